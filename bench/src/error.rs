@@ -34,6 +34,15 @@ pub enum BenchError {
         "the import was over after {kills} kills, of {nodes} nodes: more --rows, or a shorter --kill-every"
     )]
     TooFewKills { kills: usize, nodes: usize },
+    #[error("remote client {number} can't connect: {source}")]
+    Connect { number: u16, source: floe::ConnectError },
+    #[error(
+        "the clients and nodes need at least {needed} open files, but this process may have {limit}: \
+         raise the hard limit (ulimit -Hn), or use fewer --clients or --nodes"
+    )]
+    TooFewFiles { needed: u64, limit: u64 },
+    #[error("no operation was done in {seconds:.2} s: measure for more --seconds")]
+    NothingDone { seconds: f64 },
     #[error("the reopened cluster has other shards than before")]
     ShardsChanged,
     #[error("{missing} of {keys} keys couldn't be written before the reading phase: {reason}")]

@@ -5,13 +5,13 @@
 //! Memory that a smaller cluster gave back is used again by the next, so all are measured in one process, in
 //! ascending order. A shard that lost its leader meanwhile makes the run unsound.
 
-use crate::cluster::open_members;
 use crate::error::BenchError;
 use crate::home::Home;
-use crate::members::{Members, Places, Stir};
-use crate::options::{ClusterOptions, IdleOptions};
+use crate::load::members::{Members, Places, Stir};
+use crate::load::testbed::open_members;
+use crate::measure::usage;
+use crate::options::{ClusterOptions, IdleOptions, Setup};
 use crate::report::{Head, whole, write_json};
-use crate::usage;
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -53,12 +53,12 @@ struct Report {
 pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
     let mut shards = options.shards.clone();
     shards.sort_unstable();
-    let mut cluster = ClusterOptions::default();
+    let mut cluster = ClusterOptions::default().setup;
     let mut figures: Vec<Figures> = Vec::new();
     for shards in shards {
         cluster.shards = shards;
         let home = Home::new(options.output.dir.as_deref(), false)?;
-        let places = Places::choose(home.path(), cluster.nodes)?;
+        let places = Places::choose(home.path(), &cluster)?;
         let (members, _) = open_members(&places, &cluster, "opening")?;
         await_quiet(&members);
         let mut one = measure(&members, &cluster, Duration::from_secs_f64(options.seconds));
@@ -98,7 +98,7 @@ fn is_steady(before: u64, now: u64) -> bool {
     before.abs_diff(now) as f64 <= STEADY * before.max(now) as f64
 }
 
-fn measure(members: &Members, options: &ClusterOptions, time: Duration) -> Figures {
+fn measure(members: &Members, options: &Setup, time: Duration) -> Figures {
     let (begun, cpu, before) = (Instant::now(), usage::cpu_time(), members.stir());
     std::thread::sleep(time);
     let (seconds, cpu, after) = (begun.elapsed().as_secs_f64(), usage::cpu_time() - cpu, members.stir());

@@ -12,9 +12,9 @@
 
 use crate::error::BenchError;
 use crate::home::Home;
+use crate::measure::usage;
 use crate::options::LsmOptions;
 use crate::report::{Head, Latency, latency, micros, write_json};
-use crate::usage;
 use arc_swap::ArcSwap;
 use floe::store::{LsmStore, Stores};
 use floe::{LsmSettings, NodeId};

@@ -1,10 +1,13 @@
 //! The command line.
 
+mod setup;
+
+pub use setup::{Driver, Route, Setup, Store};
+
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 use std::fmt;
 use std::path::PathBuf;
-use std::time::Duration;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -13,6 +16,8 @@ Examples:
   floe-bench cluster --concurrency 1            latency of one caller at a time
   floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
   floe-bench cluster --route any                two of three requests are forwarded to the leader
+  floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
+  floe-bench overload                           what ten times the peak load does to the cluster
   floe-bench raft                               the consensus core alone, in memory
   floe-bench idle                               what 1,000 idle shards cost: processor, frames, memory
   floe-bench lsm                                reads of one hot shard's tables while it flushes
@@ -44,6 +49,8 @@ pub enum Benchmark {
     /// A whole cluster in this process: real logs with syncs, real TCP on loopback, verified data
     #[command(after_help = EXAMPLES)]
     Cluster(Box<ClusterOptions>),
+    /// Finds the peak of puts, then offers 90 % of it and ten times as much, without waiting for answers
+    Overload(Box<OverloadOptions>),
     /// The consensus core alone: three replicas in memory, entries per CPU-second
     Raft(RaftOptions),
     /// The library below the durable store: how long reads wait while one hot shard flushes
@@ -145,42 +152,15 @@ pub struct RaftOptions {
 /// What `cluster` runs with.
 #[derive(Args, Clone, Debug)]
 pub struct ClusterOptions {
-    /// Nodes of the cluster
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
-    pub nodes: u8,
-    /// Replicas of each shard, at most one per node
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
-    pub replicas: u8,
-    /// Cores (threads with their own log) per node
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
-    pub cores: u16,
-    /// Shards that the key space is split into
-    #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..=60_000))]
-    pub shards: u32,
-    /// Bytes of a value; keys have 16 bytes
-    #[arg(long, default_value_t = 128, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
-    pub payload: u32,
     /// Callers; each has one operation under way at a time, on keys of its own
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub concurrency: u32,
-    /// Number of keys
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
-    pub keys: u32,
-    /// Driver that does the nodes' input and output
-    #[arg(long, value_enum, default_value_t = Driver::DEFAULT)]
-    pub driver: Driver,
-    /// State machine of the shards
-    #[arg(long, value_enum, default_value_t = Store::Lsm)]
-    pub store: Store,
     /// closed: a caller begins its next operation when the last one is done; open: operations begin at --rate
     #[arg(long, value_enum, default_value_t = Mode::Closed)]
     pub mode: Mode,
     /// Operations per second with --mode open; latency counts from the moment each was due
     #[arg(long, required_if_eq("mode", "open"), value_parser = positive)]
     pub rate: Option<f64>,
-    /// Where a request enters: leader = the node that leads the key's shard, any = round robin
-    #[arg(long, value_enum, default_value_t = Route::Leader)]
-    pub route: Route,
     /// Seconds measured in each phase
     #[arg(long, default_value = "10", value_parser = positive)]
     pub seconds: f64,
@@ -194,23 +174,8 @@ pub struct ClusterOptions {
     /// in the second half of a phase
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "10", value_parser = positive)]
     pub soak: Option<f64>,
-    /// Threads that drive the callers [default: a quarter of the processors, at least 1]
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
-    pub client_threads: Option<u16>,
-    /// Seconds after which a caller gives up on an operation
-    #[arg(long, default_value = "10", value_parser = positive)]
-    pub timeout: f64,
-    /// Microseconds for which an idle core looks for work before it sleeps
-    #[arg(long, default_value_t = 0, value_name = "MICROSECONDS")]
-    pub spin: u64,
-    /// Bind each core's thread to a processor
-    #[arg(long)]
-    pub pin_cores: bool,
     #[command(flatten)]
-    pub output: Output,
-    /// Keep the data; it is always kept if something was lost or wrong
-    #[arg(long)]
-    pub keep: bool,
+    pub setup: Setup,
 }
 
 impl Default for ClusterOptions {
@@ -223,23 +188,23 @@ impl Default for ClusterOptions {
     }
 }
 
-impl ClusterOptions {
-    /// How many threads drive the callers.
-    pub fn client_threads(&self) -> usize {
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let wanted = self.client_threads.map_or(processors / 4, usize::from);
-        wanted.clamp(1, self.concurrency as usize)
-    }
-
-    /// Replicas of each shard, as far as there are nodes for them.
-    pub fn replicas(&self) -> u8 {
-        self.replicas.min(self.nodes)
-    }
-
-    /// The operation timeout.
-    pub fn timeout(&self) -> Duration {
-        Duration::from_secs_f64(self.timeout)
-    }
+/// What `overload` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct OverloadOptions {
+    /// Numbers of callers that are tried in the search for the peak, each for a third of --seconds
+    #[arg(long, value_delimiter = ',', default_value = "256,1024,4096,16384", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    pub concurrency: Vec<u32>,
+    /// The overload, as a multiple of the peak
+    #[arg(long, default_value = "10", value_parser = positive)]
+    pub times: f64,
+    /// Seconds measured in each step: at the peak, at 90 % of it, and in overload
+    #[arg(long, default_value = "10", value_parser = positive)]
+    pub seconds: f64,
+    /// Seconds at the start of each step that count for neither rates nor latencies
+    #[arg(long, default_value = "1", value_parser = not_negative)]
+    pub warmup: f64,
+    #[command(flatten)]
+    pub setup: Setup,
 }
 
 /// A thousandth of the largest number that is accepted: as seconds, every accepted number fits a `Duration`.
@@ -278,59 +243,6 @@ pub enum Mode {
     Open,
 }
 
-/// The node at which a request enters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Route {
-    /// The node that leads the key's shard.
-    Leader,
-    /// Each node in turn.
-    Any,
-}
-
-/// The driver that does the nodes' input and output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Driver {
-    /// A bare io_uring per core.
-    Ring,
-    /// A glommio executor per core.
-    Glommio,
-}
-
-impl Driver {
-    /// The engine's own default.
-    const DEFAULT: Self = Self::Ring;
-
-    /// The engine's name for it.
-    pub fn of_engine(self) -> floe::Driver {
-        match self {
-            Self::Ring => floe::Driver::Ring,
-            Self::Glommio => floe::Driver::Glommio,
-        }
-    }
-}
-
-/// State machine of the shards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Store {
-    /// In memory, with dumps.
-    Memory,
-    /// In tables on disk.
-    Lsm,
-}
-
-impl Store {
-    /// The engine's setting for it.
-    pub fn of_engine(self) -> floe::Store {
-        match self {
-            Self::Memory => floe::Store::Memory,
-            Self::Lsm => floe::Store::Lsm(floe::LsmSettings::default()),
-        }
-    }
-}
-
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -350,10 +262,10 @@ mod tests {
     fn no_arguments_mean_the_cluster_benchmark_with_its_defaults() {
         Cli::command().debug_assert();
         let Benchmark::Cluster(options) = Cli::parse_from(["floe-bench"]).benchmark() else { panic!() };
-        assert_eq!((options.nodes, options.cores, options.shards), (3, 1, 48));
-        assert_eq!((options.payload, options.concurrency), (128, 1024));
-        assert_eq!(options.driver.of_engine(), floe::Driver::default());
-        assert_eq!(options.store.of_engine(), floe::Store::default());
+        assert_eq!((options.setup.nodes, options.setup.cores, options.setup.shards), (3, 1, 48));
+        assert_eq!((options.setup.payload, options.concurrency), (128, 1024));
+        assert_eq!(options.setup.driver.of_engine(), floe::Driver::default());
+        assert_eq!(options.setup.store.of_engine(), floe::Store::default());
         assert_eq!(options.phases, [Workload::Put, Workload::Get, Workload::Mixed]);
     }
 

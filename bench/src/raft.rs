@@ -4,9 +4,9 @@
 //! The figure is entries per second of *processor time*, so that it means the same on a busy machine.
 
 use crate::error::BenchError;
+use crate::measure::usage;
 use crate::options::RaftOptions;
 use crate::report::{Head, write_json};
-use crate::usage;
 use bytes::Bytes;
 use serde::Serialize;
 use std::path::Path;

@@ -1,18 +1,18 @@
 //! The figures: a table for people, one JSON object for machines.
 
 use crate::error::BenchError;
-use crate::floor::Floor;
-use crate::machine::{self, Machine};
-use crate::members::WalCounters;
+use crate::load::members::WalCounters;
+use crate::load::phase::{Outcome, Point};
+use crate::load::tally::{ErrorKind, Tally};
+use crate::load::workload::KEY_LEN;
+use crate::measure::floor::Floor;
+use crate::measure::machine::{self, Machine};
+use crate::measure::parts::Parts;
+use crate::measure::soak::Soak;
 use crate::options::{ClusterOptions, Driver, Mode, Route, Store, Workload};
-use crate::phase::Outcome;
-use crate::soak::Soak;
-use crate::tally::{ErrorKind, Tally};
-use crate::workload::KEY_LEN;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::path::Path;
 
 /// Of what the figures are: the head of every report.
@@ -33,6 +33,20 @@ impl Head {
     pub fn new(benchmark: &'static str, dir: &Path) -> Self {
         let command = std::env::args().collect::<Vec<_>>().join(" ");
         Self { benchmark, machine: Machine::this(dir), commit: machine::commit(), command }
+    }
+
+    /// Prints the machine, and the disk below `dir`.
+    pub fn say(&self, dir: &Path) {
+        let machine = &self.machine;
+        let disk = &machine.disk;
+        eprintln!("{:>14}  {}, {} cores, Linux {}", "machine", machine.cpu, machine.cores, machine.kernel);
+        eprintln!("{:>14}  {} on {} ({})", "data", dir.display(), disk.device, disk.file_system);
+        if disk.is_memory() {
+            eprintln!(
+                "{:>14}  {} keeps files in memory: syncs cost nothing here",
+                "WARNING", disk.file_system
+            );
+        }
     }
 }
 
@@ -124,6 +138,8 @@ pub struct PhaseReport {
     pub offered_per_second: Option<f64>,
     /// Where requests entered.
     pub route: Route,
+    /// Clients that connected over TCP, with `--remote`.
+    pub remote_clients: Option<u16>,
     /// Length of the measured part.
     pub seconds: f64,
     /// Operations done in it.
@@ -134,6 +150,8 @@ pub struct PhaseReport {
     pub ops_per_cpu_second: f64,
     /// That processor time.
     pub cpu_seconds: f64,
+    /// The same time by kind of thread.
+    pub cpu_seconds_by_part: Parts,
     /// From the call (closed) or the due time (open) to the answer.
     pub latency_us: Latency,
     /// Of puts alone.
@@ -168,36 +186,40 @@ pub struct PhaseReport {
     pub wrong: u64,
     /// Memory and log space over the phase, with `--soak`.
     pub soak: Option<Soak>,
+    /// Throughput over the measured part.
+    pub timeline: Vec<Point>,
 }
 
 impl PhaseReport {
     /// Puts a phase's figures and circumstances together.
     pub fn new(workload: Workload, options: &ClusterOptions, outcome: &Outcome, soak: Option<Soak>) -> Self {
-        let Outcome { tally, elapsed, cpu, wal, rss_bytes } = outcome;
+        let Outcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
         let (seconds, cpu_seconds) = (elapsed.as_secs_f64(), cpu.as_secs_f64());
         let ops = tally.ops();
         Self {
             workload,
             durability: "synced",
-            driver: options.driver,
-            store: options.store,
-            nodes: options.nodes,
-            replicas: options.replicas(),
-            cores: options.cores,
-            shards: options.shards,
+            driver: options.setup.driver,
+            store: options.setup.store,
+            nodes: options.setup.nodes,
+            replicas: options.setup.replicas(),
+            cores: options.setup.cores,
+            shards: options.setup.shards,
             key_bytes: KEY_LEN,
-            payload_bytes: options.payload,
-            keys: options.keys,
+            payload_bytes: options.setup.payload,
+            keys: options.setup.keys,
             concurrency: options.concurrency,
-            client_threads: options.client_threads(),
+            client_threads: options.setup.client_threads(options.concurrency as usize),
             mode: options.mode,
             offered_per_second: options.rate.filter(|_| options.mode == Mode::Open),
-            route: options.route,
+            route: options.setup.route,
+            remote_clients: options.setup.remote_clients(),
             seconds,
             ops,
             ops_per_second: ratio(ops, seconds).unwrap_or(0.0),
             ops_per_cpu_second: ratio(ops, cpu_seconds).unwrap_or(0.0),
             cpu_seconds,
+            cpu_seconds_by_part: outcome.parts.clone(),
             latency_us: latency(&tally.latencies()),
             put_latency_us: (!tally.puts.is_empty()).then(|| latency(&tally.puts)),
             get_latency_us: (!tally.gets.is_empty()).then(|| latency(&tally.gets)),
@@ -219,6 +241,7 @@ impl PhaseReport {
             lost: tally.lost,
             wrong: tally.wrong,
             soak,
+            timeline: outcome.timeline.clone(),
         }
     }
 
@@ -234,7 +257,7 @@ fn ratio(count: u64, per: f64) -> Option<f64> {
 }
 
 fn bytes_per_user_byte(wal: &WalCounters, tally: &Tally, options: &ClusterOptions) -> Option<f64> {
-    ratio(wal.bytes, tally.puts_done as f64 * (KEY_LEN as f64 + f64::from(options.payload)))
+    ratio(wal.bytes, tally.puts_done as f64 * (KEY_LEN as f64 + f64::from(options.setup.payload)))
 }
 
 impl Report {
@@ -248,11 +271,7 @@ impl Report {
     pub fn table(&self) -> String {
         let mut table = String::new();
         let mut row = |name: &str, cell: &dyn Fn(&PhaseReport) -> String| {
-            write!(table, "{name:<26}").expect("a String takes everything");
-            for phase in &self.phases {
-                write!(table, "{:>14}", cell(phase)).expect("a String takes everything");
-            }
-            table.push('\n');
+            table += &table_row(name, self.phases.iter().map(cell))
         };
         row("", &|phase| phase.workload.to_string());
         row("ops/s", &|phase| whole(phase.ops_per_second));
@@ -277,6 +296,11 @@ impl Report {
         row("wrong", &|phase| phase.wrong.to_string());
         table
     }
+}
+
+/// One line of a table: a name, and cells that are aligned to the right.
+pub fn table_row(name: &str, cells: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    cells.into_iter().fold(format!("{name:<26}"), |line, cell| format!("{line} {cell:>13}")) + "\n"
 }
 
 /// Writes a report as JSON, if a file is named.
@@ -340,7 +364,7 @@ mod tests {
     #[test]
     fn operations_nobody_was_free_for_raise_the_percentiles() {
         let mut tally = Tally::default();
-        tally.latency(crate::tally::Operation::Get, Duration::from_millis(1));
+        tally.latency(crate::load::tally::Operation::Get, Duration::from_millis(1));
         (0..9).for_each(|_| tally.unserved(Duration::from_secs(1)));
         let shown = latency(&tally.latencies());
         assert!(shown.p50 > 990_000.0, "{shown:?}");

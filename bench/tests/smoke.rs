@@ -13,6 +13,46 @@ fn run(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), text)
 }
 
+/// A file for a test's output.
+fn file(name: &str) -> String {
+    format!("{}/smoke-{name}", env!("CARGO_TARGET_TMPDIR"))
+}
+
+/// Runs `line` and `more` arguments on a small cluster. Returns the JSON and what was printed.
+fn report_of(name: &str, line: &str, more: &[&str]) -> (serde_json::Value, String) {
+    let json = file(&format!("{name}.json"));
+    let small = ["--keys", "500", "--shards", "3", "--json", &json];
+    let (ok, text) = run(&[&line.split(' ').collect::<Vec<_>>(), more, &small].concat());
+    assert!(ok, "{text}");
+    let json = std::fs::read_to_string(json).expect("the run has written its report");
+    (serde_json::from_str(&json).expect("the report is JSON"), text)
+}
+
+#[test]
+fn more_remote_clients_than_a_node_serves_by_default_get_their_values() {
+    let line =
+        "cluster --remote --clients 140 --nodes 1 --phases mixed --concurrency 16 --seconds 1 --warmup 0";
+    let (report, _) = report_of("remote", line, &[]);
+    let phase = &report["phases"][0];
+    assert_eq!(phase["remote_clients"], 140);
+    assert!(phase["cpu_seconds_by_part"]["client connections"].is_number(), "{phase}");
+    assert_eq!(report["after_reopen"]["verified"], 500);
+}
+
+#[test]
+fn an_overload_says_what_it_offered_and_loses_nothing() {
+    let (report, text) = report_of("overload", "overload --concurrency 2,4 --seconds 1 --warmup 0", &[]);
+    let number = |path: &str| report.pointer(path).and_then(serde_json::Value::as_f64).unwrap();
+    for (step, times) in [(1, 0.9), (2, 10.0)] {
+        let wanted = number(&format!("/phases/{step}/flood/wanted_per_second"));
+        let offered = number(&format!("/phases/{step}/flood/offered_per_second"));
+        assert!((wanted / number("/phases/0/ops_per_second") - times).abs() < 1e-6, "{text}");
+        assert!(offered > 0.0 && offered <= wanted, "{text}");
+        assert_eq!(report["phases"][step]["verified"], 500);
+    }
+    assert!(text.contains("times p99 at 90 %") && text.contains("longest stall"), "{text}");
+}
+
 #[test]
 fn a_short_run_loses_nothing_and_reports_every_phase() {
     for driver in ["ring", "glommio"] {

@@ -1,6 +1,6 @@
 //! What one thread's callers count during a phase.
 
-use crate::workload::Verdict;
+use crate::load::workload::Verdict;
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,6 +58,12 @@ pub struct Tally {
     /// Ages, at its end, of operations that fell due in the measured window of an open loop and never got a
     /// caller, in nanoseconds: the least that their latencies would have been.
     pub unserved: Histogram<u64>,
+    /// Requests that a flood made in the measured window.
+    pub offered: u64,
+    /// Those of them that were refused as `Busy`.
+    pub offered_busy: u64,
+    /// The longest time in a flood's measured window in which one thread saw no success.
+    pub stall: Duration,
     /// Failed operations of the whole phase, warm-up included.
     pub errors: BTreeMap<ErrorKind, u64>,
     /// Values read that were right.
@@ -82,6 +88,9 @@ impl Default for Tally {
             puts_done: 0,
             gets_done: 0,
             unserved: histogram(),
+            offered: 0,
+            offered_busy: 0,
+            stall: Duration::ZERO,
             errors: BTreeMap::new(),
             verified: 0,
             lost: 0,
@@ -140,6 +149,11 @@ impl Tally {
         }
     }
 
+    /// Prints the errors and wrong values that were kept as text.
+    pub fn say_samples(&self) {
+        self.samples.iter().for_each(|sample| eprintln!("{:>14}  {sample}", ""));
+    }
+
     /// All latencies together.
     pub fn latencies(&self) -> Histogram<u64> {
         let mut sum = self.puts.clone();
@@ -161,6 +175,9 @@ impl Tally {
         self.puts_done += other.puts_done;
         self.gets_done += other.gets_done;
         self.unserved.add(&other.unserved).expect("all have the same bounds");
+        self.offered += other.offered;
+        self.offered_busy += other.offered_busy;
+        self.stall = self.stall.max(other.stall);
         for (kind, count) in &other.errors {
             *self.errors.entry(*kind).or_default() += count;
         }

@@ -8,7 +8,7 @@
 //!
 //! Keys are in no order in the file, as keys of real data mostly are. An export is in order of keys.
 
-use crate::workload::{Random, mix};
+use crate::load::workload::{Random, mix};
 use serde::Serialize;
 use std::io::{self, BufRead, Write};
 

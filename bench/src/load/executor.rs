@@ -17,9 +17,6 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Instant;
 
-/// One caller's whole phase.
-pub type Task<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
-
 /// Whose turn it is.
 struct Ready {
     list: Mutex<Vec<u32>>,
@@ -126,51 +123,84 @@ impl Future for Sleep<'_> {
     }
 }
 
-struct Slot<'a> {
-    task: Option<Task<'a>>,
+struct Slot<F, T> {
+    task: Option<(F, T)>,
     wakeup: Arc<Wakeup>,
     waker: Waker,
 }
 
-impl<'a> Slot<'a> {
-    fn new(index: usize, task: Task<'a>, ready: &Arc<Ready>) -> Self {
-        let index = u32::try_from(index).expect("--concurrency is a u32");
-        let wakeup = Arc::new(Wakeup { index, queued: AtomicBool::new(true), ready: ready.clone() });
-        Self { task: Some(task), waker: wakeup.clone().into(), wakeup }
+/// Any number of futures under way on this thread, each with a tag. Slots and their wakers are used again.
+pub struct Pool<F, T> {
+    ready: Arc<Ready>,
+    slots: Vec<Slot<F, T>>,
+    free: Vec<u32>,
+    turn: Vec<u32>,
+}
+
+impl<F: Future + Unpin, T> Pool<F, T> {
+    /// An empty pool of this thread.
+    pub fn new() -> Self {
+        let ready =
+            Ready { list: Mutex::default(), asleep: AtomicBool::new(false), thread: std::thread::current() };
+        Self { ready: Arc::new(ready), slots: Vec::new(), free: Vec::new(), turn: Vec::new() }
     }
 
-    /// Whether the task finished in this turn.
-    fn poll(&mut self) -> bool {
-        // Before the poll: a wake-up during it must queue the task again.
-        self.wakeup.queued.store(false, Ordering::Release);
-        let Some(task) = &mut self.task else { return false };
-        let done = task.as_mut().poll(&mut Context::from_waker(&self.waker)).is_ready();
-        if done {
-            self.task = None;
+    /// Whether every future has finished.
+    pub fn is_empty(&self) -> bool {
+        self.free.len() == self.slots.len()
+    }
+
+    /// Takes a future in and polls it. Returns its output if it finishes at once.
+    pub fn start(&mut self, future: F, tag: T) -> Option<(F::Output, T)> {
+        let index = self.free.pop().unwrap_or_else(|| {
+            let index = u32::try_from(self.slots.len()).expect("memory ends before 2^32 futures");
+            let wakeup =
+                Arc::new(Wakeup { index, queued: AtomicBool::new(false), ready: self.ready.clone() });
+            self.slots.push(Slot { task: None, waker: wakeup.clone().into(), wakeup });
+            index
+        });
+        self.slots[index as usize].task = Some((future, tag));
+        self.poll(index)
+    }
+
+    /// Polls the futures that were woken, and hands over the output of those that finish.
+    pub fn poll_woken(&mut self, mut finished: impl FnMut(F::Output, T)) {
+        let mut turn = std::mem::replace(&mut *self.ready.list(), std::mem::take(&mut self.turn));
+        for index in turn.drain(..) {
+            // Before the poll: a wake-up during it must queue the task again.
+            self.slots[index as usize].wakeup.queued.store(false, Ordering::Release);
+            if let Some((output, tag)) = self.poll(index) {
+                finished(output, tag);
+            }
         }
-        done
+        self.turn = turn;
+    }
+
+    /// Sleeps until a future is woken or `until` is reached. May return early.
+    pub fn sleep(&self, until: Option<Instant>) {
+        self.ready.sleep(until);
+    }
+
+    fn poll(&mut self, index: u32) -> Option<(F::Output, T)> {
+        let slot = &mut self.slots[index as usize];
+        let (future, _) = slot.task.as_mut()?;
+        let Poll::Ready(output) = Pin::new(future).poll(&mut Context::from_waker(&slot.waker)) else {
+            return None;
+        };
+        self.free.push(index);
+        slot.task.take().map(|(_, tag)| (output, tag))
     }
 }
 
 /// Runs all tasks to their end on this thread.
-pub fn run<'a>(tasks: impl Iterator<Item = Task<'a>>, timers: &Timers) {
-    let ready = Arc::new(Ready {
-        list: Mutex::new(Vec::new()),
-        asleep: AtomicBool::new(false),
-        thread: std::thread::current(),
-    });
-    let mut slots: Vec<_> = tasks.enumerate().map(|(index, task)| Slot::new(index, task, &ready)).collect();
-    let mut running = slots.len();
-    let mut turn: Vec<u32> = slots.iter().map(|slot| slot.wakeup.index).collect();
-    while running > 0 {
-        for index in turn.drain(..) {
-            running -= usize::from(slots[index as usize].poll());
-        }
-        let next_timer = timers.wake_due();
-        std::mem::swap(&mut turn, &mut *ready.list());
-        if turn.is_empty() && running > 0 {
-            ready.sleep(next_timer);
-        }
+pub fn run(tasks: impl Iterator<Item = impl Future<Output = ()>>, timers: &Timers) {
+    let mut pool = Pool::new();
+    for task in tasks {
+        pool.start(Box::pin(task), ());
+    }
+    while !pool.is_empty() {
+        pool.sleep(timers.wake_due());
+        pool.poll_woken(|(), ()| ());
     }
 }
 
@@ -213,7 +243,7 @@ mod tests {
                 }
             }
         };
-        run((0..8).map(|_| Box::pin(task(sender.clone())) as Task<'_>), &timers);
+        run((0..8).map(|_| task(sender.clone())), &timers);
         drop(sender);
         waking.join().expect("the other thread doesn't panic");
         assert_eq!(rounds.get(), 16_000);
@@ -233,7 +263,7 @@ mod tests {
                 order.borrow_mut().push(place);
             }
         };
-        run((0..10).map(|place| Box::pin(task(place)) as Task<'_>), &timers);
+        run((0..10).map(task), &timers);
         assert_eq!(*order.borrow(), [8, 9, 6, 7, 4, 5, 2, 3, 0, 1]);
     }
 }

@@ -1,9 +1,9 @@
 //! Nodes as processes of their own, so that they can be killed, and the command `floe` run beside them.
 
 use crate::error::BenchError;
-use crate::members::free_ports;
+use crate::load::members::free_ports;
+use crate::measure::usage;
 use crate::options::Store;
-use crate::usage;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};

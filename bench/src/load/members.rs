@@ -1,9 +1,10 @@
 //! The cluster's nodes, embedded in this process: each with its own directory, log and port.
 
-use crate::caller::Site;
 use crate::error::BenchError;
-use crate::options::ClusterOptions;
-use floe::{Config, Engine, Member, NodeId, ShardId};
+use crate::load::shift::Site;
+use crate::options::{Route, Setup};
+use crate::progress::Progress;
+use floe::{Client, Config, Engine, Member, NodeId, ShardId};
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -17,19 +18,27 @@ const LEADERS_POLL: Duration = Duration::from_millis(20);
 /// Below the range from which the kernel takes ports of outgoing connections: a node's own reconnecting
 /// neighbour could otherwise sit on its port.
 const PORTS: std::ops::Range<u16> = 17_000..32_000;
+/// Open files that a node needs besides those of its clients, roughly.
+const FILES_OF_NODE: u64 = 300;
+/// Room for clients that connect again before the node has seen their old connection end.
+const CLIENTS_SPARE: usize = 64;
 
 /// Where the nodes live, for as long as the data does.
 pub struct Places {
     /// One directory per node.
     dirs: Vec<PathBuf>,
-    /// One address per node; none if there is only one.
+    /// One address per node; none if there is only one node and no remote client.
     members: Vec<Member>,
 }
 
 impl Places {
     /// Directories below `dir` and free ports on the loopback interface.
-    pub fn choose(dir: &Path, nodes: u8) -> Result<Self, BenchError> {
-        let ports = if nodes == 1 { Vec::new() } else { free_ports(usize::from(nodes))? };
+    pub fn choose(dir: &Path, options: &Setup) -> Result<Self, BenchError> {
+        let nodes = options.nodes;
+        if options.remote {
+            raise_open_files(options)?;
+        }
+        let ports = if nodes == 1 && !options.remote { Vec::new() } else { free_ports(usize::from(nodes))? };
         let member = |(number, port): (u64, &u16)| Member {
             node: NodeId(number),
             address: format!("127.0.0.1:{port}"),
@@ -45,7 +54,19 @@ impl Places {
         &self.dirs
     }
 
-    fn config(&self, place: usize, options: &ClusterOptions) -> Config {
+    /// Connects `count` remote clients.
+    fn connect(&self, count: u16) -> Result<Vec<Client>, BenchError> {
+        let addresses: Vec<_> = self.members.iter().map(|member| &member.address).collect();
+        let progress = Progress::new("connecting", u64::from(count));
+        let connect = |number| {
+            progress.at(u64::from(number), || format!("{number} of {count} clients"));
+            Client::connect(&addresses).map_err(|source| BenchError::Connect { number, source })
+        };
+        (1..=count).map(connect).collect()
+    }
+
+    /// The settings of the node at `place`.
+    pub fn config(&self, place: usize, options: &Setup) -> Config {
         let mut config = Config::embedded(&self.dirs[place]);
         config.node = node_id(place);
         config.cluster = CLUSTER_ID;
@@ -57,7 +78,18 @@ impl Places {
         config.replication = usize::from(options.replicas());
         config.pin_cores = options.pin_cores;
         config.spin_before_park = Duration::from_micros(options.spin);
+        config.clients_max = config.clients_max.max(usize::from(options.clients) + CLIENTS_SPARE);
         config
+    }
+}
+
+/// Makes room for both ends of a connection between each client and each node.
+fn raise_open_files(options: &Setup) -> Result<(), BenchError> {
+    let needed = u64::from(options.nodes) * (FILES_OF_NODE + 2 * u64::from(options.clients));
+    match floe::open_files::raise_limit() {
+        Ok(limit) if limit < needed => Err(BenchError::TooFewFiles { needed, limit }),
+        // A limit that can't be raised may suffice. If it doesn't, the nodes say so.
+        _ => Ok(()),
     }
 }
 
@@ -135,7 +167,7 @@ impl Members {
     /// many of how many have.
     pub fn open(
         places: &Places,
-        options: &ClusterOptions,
+        options: &Setup,
         mut progress: impl FnMut(usize, usize),
     ) -> Result<Self, BenchError> {
         let open = |place: usize| {
@@ -192,19 +224,20 @@ impl Members {
     }
 
     /// What callers need.
-    pub fn site(&self, options: &ClusterOptions) -> Site {
+    pub fn site(&self, places: &Places, options: &Setup) -> Result<Site, BenchError> {
+        let (clients, route) = match options.remote_clients() {
+            // A remote client finds the leader by itself.
+            Some(count) => (places.connect(count)?, Route::Any),
+            None => (self.engines.iter().map(Engine::client).collect(), options.route),
+        };
         let site = Site {
-            clients: self
-                .engines
-                .iter()
-                .map(|engine| engine.client().with_timeout(options.timeout()))
-                .collect(),
+            clients: clients.iter().map(|client| client.with_timeout(options.timeout())).collect(),
             leaders: self.shards.iter().map(|_| AtomicU8::new(0)).collect(),
-            route: options.route,
+            route,
             payload: options.payload as usize,
         };
         self.refresh(&site);
-        site
+        Ok(site)
     }
 
     /// Brings the site's table of leaders up to date.

@@ -4,7 +4,7 @@
 //! measured part are compared: the second one's highest sample may exceed the first one's by [`GROWTH_MAX`] and
 //! [`SLACK_BYTES`]. What leaks by more than that in half a run is found; the longer the run, the slower a leak.
 
-use crate::usage;
+use crate::measure::usage;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -66,9 +66,11 @@ pub fn fill_value(id: u32, version: u32, value: &mut [u8]) {
     let (head, rest) = value.split_at_mut(HEAD_LEN);
     head[..4].copy_from_slice(&version.to_le_bytes());
     head[4..].copy_from_slice(&id.to_le_bytes());
-    for (chunk, word) in rest.chunks_mut(8).zip(filler(id, version)) {
-        chunk.copy_from_slice(&word.to_le_bytes()[..chunk.len()]);
-    }
+    // Whole words first: a copy of unknown length is a function call.
+    let (chunks, tail) = rest.as_chunks_mut::<8>();
+    let mut words = filler(id, version).map(u64::to_le_bytes);
+    chunks.iter_mut().zip(&mut words).for_each(|(chunk, word)| *chunk = word);
+    tail.iter_mut().zip(words.flatten()).for_each(|(byte, filler)| *byte = filler);
 }
 
 /// The version of a value, or `None` if these bytes were never written to this key.

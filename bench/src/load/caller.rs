@@ -1,0 +1,181 @@
+//! One concurrent caller: a plain loop of operations, each awaited, on keys of its own.
+//!
+//! A phase deals all keys out to its callers ([`Book::deal`]) and takes them back, with what became
+//! known of them, at its end. While it lasts nobody else touches a caller's keys, so that each read can
+//! be judged at once.
+
+use crate::load::shift::Shift;
+use crate::load::tally::{ErrorKind, Operation};
+use crate::load::workload::{KeyState, Random, UnknownWrites, Verdict, key};
+
+/// A caller and its keys.
+pub struct Caller {
+    /// The keys that only this caller touches.
+    pub keys: Vec<KeyState>,
+    /// Writes to them whose outcome isn't known.
+    pub unknown: UnknownWrites,
+    random: Random,
+    turn: usize,
+}
+
+impl Caller {
+    /// Reads and writes random keys until the window's end.
+    pub async fn work(&mut self, reads_percent: u32, shift: &Shift<'_>) {
+        let count = u32::try_from(self.keys.len()).expect("--keys is a u32");
+        let operate = async || {
+            let place = self.random.below(count) as usize;
+            let reads = self.random.below(100) < reads_percent;
+            if reads { self.get(place, shift).await } else { self.put(place, shift).await }
+        };
+        shift.repeat(operate).await;
+    }
+
+    async fn put(&mut self, place: usize, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
+        let state = &mut self.keys[place];
+        state.issued += 1;
+        let version = state.issued;
+        match shift.put(state, &mut self.turn).await {
+            Ok(_) => {
+                state.current = version;
+                Ok(Operation::Put)
+            }
+            Err(error) => {
+                let kind = shift.write_failed(&error);
+                if kind == ErrorKind::Unknown {
+                    self.unknown.entry(state.id).or_default().push(version);
+                }
+                Err(kind)
+            }
+        }
+    }
+
+    async fn get(&mut self, place: usize, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
+        let state = &mut self.keys[place];
+        let client = shift.site.client(state.shard, &mut self.turn);
+        match client.get(key(state.id)).await {
+            Ok(value) => {
+                let before = *state;
+                let verdict = state.judge(value.as_deref(), shift.site.payload, &mut self.unknown);
+                let describe = || format!("{before:?} but a read showed {}", head(value.as_deref()));
+                shift.tally.borrow_mut().verdict(verdict, describe);
+                Ok(Operation::Get)
+            }
+            Err(error) => Err(shift.read_failed(&error)),
+        }
+    }
+
+    /// Writes every key that was never written, and tries again until the window's end.
+    pub async fn load(&mut self, shift: &Shift<'_>) {
+        for place in 0..self.keys.len() {
+            while self.keys[place].current == 0 && !shift.is_over() {
+                if self.put(place, shift).await.is_err() {
+                    shift.back_off().await;
+                }
+            }
+            shift.step();
+        }
+    }
+
+    /// Reads every key once, and tries again until the window's end.
+    pub async fn verify(&mut self, shift: &Shift<'_>) {
+        for place in 0..self.keys.len() {
+            while self.get(place, shift).await.is_err() {
+                if shift.is_over() {
+                    let describe = || format!("{:?} can't be read", self.keys[place]);
+                    shift.tally.borrow_mut().verdict(Verdict::Lost, describe);
+                    break;
+                }
+                shift.back_off().await;
+            }
+            shift.step();
+        }
+    }
+}
+
+/// A value's first bytes, for a message.
+fn head(value: Option<&[u8]>) -> String {
+    match value {
+        None => "no value".into(),
+        Some(value) => format!("{} bytes: {:02x?}...", value.len(), &value[..value.len().min(16)]),
+    }
+}
+
+/// All keys, between phases.
+pub struct Book {
+    keys: Vec<KeyState>,
+    unknown: UnknownWrites,
+}
+
+impl Book {
+    /// `count` keys that were never written; `shard_of` gives a key's place in the table of shards.
+    pub fn new(count: u32, shard_of: impl Fn(&[u8]) -> u16) -> Self {
+        let keys = (0..count).map(|id| KeyState::new(id, shard_of(&key(id)))).collect();
+        Self { keys, unknown: UnknownWrites::new() }
+    }
+
+    /// How many keys.
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// How many of them aren't known to have a value.
+    pub fn unwritten(&self) -> usize {
+        self.keys.iter().filter(|key| key.current == 0).count()
+    }
+
+    /// Deals the keys out to `count` callers for as long as `work` takes.
+    pub fn lend<T>(&mut self, count: usize, work: impl FnOnce(&mut [Caller]) -> T) -> T {
+        let mut callers = self.deal(count);
+        let result = work(&mut callers);
+        self.collect(callers);
+        result
+    }
+
+    /// Deals the keys out to `count` callers, as evenly as possible.
+    pub fn deal(&mut self, count: usize) -> Vec<Caller> {
+        let keys = std::mem::take(&mut self.keys);
+        let mut callers: Vec<_> = (0..count.clamp(1, keys.len().max(1)))
+            .map(|number| Caller {
+                keys: Vec::with_capacity(keys.len() / count + 1),
+                unknown: UnknownWrites::new(),
+                random: Random::new(number as u64),
+                turn: number,
+            })
+            .collect();
+        let callers_count = callers.len();
+        for (place, key) in keys.into_iter().enumerate() {
+            let caller = &mut callers[place % callers_count];
+            if let Some(versions) = self.unknown.remove(&key.id) {
+                caller.unknown.insert(key.id, versions);
+            }
+            caller.keys.push(key);
+        }
+        callers
+    }
+
+    /// Takes them back.
+    fn collect(&mut self, callers: Vec<Caller>) {
+        for mut caller in callers {
+            self.keys.append(&mut caller.keys);
+            self.unknown.append(&mut caller.unknown);
+        }
+        self.keys.sort_unstable_by_key(|key| key.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dealing_and_collecting_keeps_every_key_and_its_unknown_writes() {
+        let mut book = Book::new(10, |_| 0);
+        book.unknown.insert(4, vec![9]);
+        let callers = book.deal(3);
+        assert_eq!(callers.iter().map(|caller| caller.keys.len()).collect::<Vec<_>>(), [4, 3, 3]);
+        assert_eq!(callers[1].unknown, UnknownWrites::from([(4, vec![9])]));
+        book.collect(callers);
+        assert_eq!((book.len(), book.unwritten()), (10, 10));
+        assert_eq!(book.unknown, UnknownWrites::from([(4, vec![9])]));
+    }
+}

@@ -1,0 +1,261 @@
+//! Runs all callers for one phase, and measures around them.
+
+use crate::load::caller::Book;
+use crate::load::members::{Members, WalCounters};
+use crate::load::shift::{Pacer, Shift, Site, Window};
+use crate::load::tally::Tally;
+use crate::load::{executor, flood};
+use crate::measure::parts::{self, Parts, Threads};
+use crate::measure::usage;
+use serde::Serialize;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+/// How often leaders are looked up and the progress is shown.
+const TICK: Duration = Duration::from_millis(50);
+/// Most points of a timeline.
+const POINTS_MAX: u32 = 100;
+
+/// What a phase lets its callers do.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Job {
+    /// Write every key that was never written.
+    Load,
+    /// Read every key once.
+    Verify,
+    /// Read and write keys of their own.
+    Work { reads_percent: u32 },
+    /// Put at this rate per second, without waiting for answers.
+    Flood { rate: f64 },
+}
+
+/// What a phase is.
+pub struct Plan {
+    /// What callers do.
+    pub job: Job,
+    /// How many there are.
+    pub callers: usize,
+    /// Time before the measured part.
+    pub warmup: Duration,
+    /// Length of the measured part, or how long to try.
+    pub length: Duration,
+    /// Operations per second of an open loop.
+    pub rate: Option<f64>,
+}
+
+impl Plan {
+    /// A plan without a rate; the times are seconds.
+    pub fn new(job: Job, callers: u32, warmup: f64, length: f64) -> Self {
+        let [warmup, length] = [warmup, length].map(Duration::from_secs_f64);
+        Self { job, callers: callers as usize, warmup, length, rate: None }
+    }
+}
+
+/// The throughput between the point before and this one.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Point {
+    /// Time since the end of the warm-up.
+    pub seconds: f64,
+    /// Successful operations per second.
+    pub ops_per_second: f64,
+}
+
+/// What came of a phase.
+pub struct Outcome {
+    /// What callers counted.
+    pub tally: Tally,
+    /// Real length of the measured part.
+    pub elapsed: Duration,
+    /// Processor time in it, of the whole process.
+    pub cpu: Duration,
+    /// What the logs did in it.
+    pub wal: WalCounters,
+    /// Resident memory at its end.
+    pub rss_bytes: u64,
+    /// The most resident memory that was seen during the whole phase.
+    pub rss_bytes_max: u64,
+    /// The parts of `cpu`.
+    pub parts: Parts,
+    /// Throughput over the measured part.
+    pub timeline: Vec<Point>,
+}
+
+impl Outcome {
+    /// Successful operations per second.
+    pub fn rate(&self) -> f64 {
+        self.tally.ops() as f64 / self.elapsed.as_secs_f64().max(1e-9)
+    }
+}
+
+/// A reading of everything that is measured around callers.
+struct Gauges {
+    at: Instant,
+    cpu: Duration,
+    wal: WalCounters,
+    threads: Threads,
+}
+
+impl Gauges {
+    fn read(members: &Members) -> Self {
+        Self { at: Instant::now(), cpu: usage::cpu_time(), wal: members.wal(), threads: Threads::read() }
+    }
+}
+
+/// A phase that is about to run.
+pub struct Phase<'a> {
+    /// What is to be done.
+    pub plan: &'a Plan,
+    /// Threads that drive the callers.
+    pub threads: usize,
+    /// The cluster as callers see it.
+    pub site: &'a Site,
+    /// The nodes.
+    pub members: &'a Members,
+    /// This function is told the time since the start and the steps done.
+    pub progress: &'a mut dyn FnMut(Duration, u64),
+}
+
+impl Phase<'_> {
+    /// Runs the phase on the keys of `book`.
+    pub fn run(self, book: &mut Book) -> Outcome {
+        let Plan { job, callers, .. } = *self.plan;
+        match job {
+            Job::Load => book.lend(callers, |all| self.drive(all, async |one, shift| one.load(shift).await)),
+            Job::Verify => {
+                book.lend(callers, |all| self.drive(all, async |one, shift| one.verify(shift).await))
+            }
+            Job::Work { reads_percent } => book.lend(callers, |all| {
+                self.drive(all, async |one, shift| one.work(reads_percent, shift).await)
+            }),
+            Job::Flood { rate } => book.lend(self.threads, |all| {
+                let rate = rate / all.len() as f64;
+                self.measure(all, |crew, shift| flood::run(&mut crew[0], rate, shift))
+            }),
+        }
+    }
+
+    /// Runs `task` once for each caller, all at the same time.
+    fn drive<C: Send>(self, callers: &mut [C], task: impl AsyncFn(&mut C, &Shift<'_>) + Sync) -> Outcome {
+        self.measure(callers, |crew, shift| {
+            executor::run(crew.iter_mut().map(|caller| task(caller, shift)), &shift.timers);
+            count_unserved(shift);
+        })
+    }
+
+    /// Gives each thread a crew of callers to `work` with, and watches until all are done.
+    fn measure<C: Send>(self, callers: &mut [C], work: impl Fn(&mut [C], &Shift<'_>) + Sync) -> Outcome {
+        let Self { plan, site, .. } = self;
+        let start = Instant::now();
+        let window = Window { start, begin: start + plan.warmup, end: start + plan.warmup + plan.length };
+        let crews = callers.chunks_mut(callers.len().div_ceil(self.threads));
+        let steps: Vec<_> = (0..crews.len()).map(|_| Steps::default()).collect();
+        let (working, exit) = (AtomicUsize::new(steps.len()), Mutex::new(()));
+        let work_shift = &|number: usize, crew: &mut [C]| {
+            usage::precise_timers();
+            let pacer = plan.rate.map(|rate| Pacer::new(&window, rate, number, steps.len()));
+            let shift = Shift::new(site, &steps[number].0, window, pacer);
+            work(crew, &shift);
+            working.fetch_sub(1, Ordering::Relaxed);
+            // The thread stays until its processor time has been read.
+            drop(exit.lock());
+            shift.tally.into_inner()
+        };
+        std::thread::scope(|scope| {
+            let closed = exit.lock();
+            let spawn = |(number, crew)| {
+                let thread = std::thread::Builder::new().name(parts::CALLERS.into());
+                thread
+                    .spawn_scoped(scope, move || work_shift(number, crew))
+                    .expect("the system has a thread left")
+            };
+            let threads: Vec<_> = crews.enumerate().map(spawn).collect();
+            let has_panicked = || threads.iter().any(|thread| thread.is_finished());
+            let watch = Watch { phase: self, steps: &steps, window, rss_bytes_max: 0 };
+            let mut outcome = watch.until(&|| working.load(Ordering::Relaxed) == 0 || has_panicked());
+            drop(closed);
+            for thread in threads {
+                outcome.tally.add(&thread.join().expect("a caller doesn't panic"));
+            }
+            outcome
+        })
+    }
+}
+
+/// One thread's count of steps, on a cache line of its own.
+#[derive(Default)]
+#[repr(align(128))]
+struct Steps(AtomicU64);
+
+/// The main thread during a phase.
+struct Watch<'a, 'b> {
+    phase: Phase<'a>,
+    steps: &'b [Steps],
+    window: Window,
+    rss_bytes_max: u64,
+}
+
+impl Watch<'_, '_> {
+    /// Measures from the window's begin to its end, or to the end of the work if that is earlier. The outcome's tally
+    /// is still empty.
+    fn until(mut self, is_finished: &dyn Fn() -> bool) -> Outcome {
+        let Window { begin, end, .. } = self.window;
+        self.wait(begin, is_finished);
+        let mut last = (Instant::now(), self.steps());
+        let before = Gauges::read(self.phase.members);
+        let every = TICK.max((end - begin) / POINTS_MAX);
+        let mut timeline = Vec::new();
+        while last.0 < end && !is_finished() {
+            // The last point takes the remainder along: a very short interval would show a wild rate.
+            self.wait(if last.0 + 2 * every > end { end } else { last.0 + every }, is_finished);
+            let now = (Instant::now(), self.steps());
+            let ops_per_second = ((now.1 - last.1) as f64 / (now.0 - last.0).as_secs_f64()).round();
+            timeline.push(Point { seconds: (now.0 - begin).as_secs_f64(), ops_per_second });
+            last = now;
+        }
+        let after = Gauges::read(self.phase.members);
+        while !is_finished() {
+            self.tick(Instant::now() + TICK);
+        }
+        let cpu = after.cpu - before.cpu;
+        Outcome {
+            tally: Tally::default(),
+            elapsed: after.at - before.at,
+            cpu,
+            wal: after.wal.since(&before.wal),
+            rss_bytes: usage::rss_bytes(),
+            rss_bytes_max: self.rss_bytes_max,
+            parts: after.threads.since(&before.threads, cpu),
+            timeline,
+        }
+    }
+
+    fn wait(&mut self, until: Instant, is_finished: &dyn Fn() -> bool) {
+        while Instant::now() < until && !is_finished() {
+            self.tick(until);
+        }
+    }
+
+    fn tick(&mut self, until: Instant) {
+        std::thread::sleep(TICK.min(until.saturating_duration_since(Instant::now())));
+        self.phase.members.refresh(self.phase.site);
+        self.rss_bytes_max = self.rss_bytes_max.max(usage::rss_bytes());
+        let steps = self.steps();
+        (self.phase.progress)(self.window.start.elapsed(), steps);
+    }
+
+    fn steps(&self) -> u64 {
+        self.steps.iter().map(|own| own.0.load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// Operations that nobody was free for: their latency is at least their age at the end.
+fn count_unserved(shift: &Shift<'_>) {
+    let Some(pacer) = &shift.pacer else { return };
+    let mut tally = shift.tally.borrow_mut();
+    while let Some(due) = pacer.take() {
+        if due >= shift.window.begin {
+            tally.unserved(shift.window.end - due);
+        }
+    }
+}

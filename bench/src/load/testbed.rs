@@ -1,0 +1,151 @@
+//! A running cluster and the book of its keys. Each measurement on it ends with reading every key back.
+
+use crate::error::BenchError;
+use crate::load::caller::Book;
+use crate::load::members::{Members, Places};
+use crate::load::phase::{Job, Outcome, Phase, Plan};
+use crate::load::shift::Site;
+use crate::load::tally::Tally;
+use crate::options::Setup;
+use crate::progress::Progress;
+use crate::report::{Check, whole};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// For how long loading and verification try.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Callers for loading and verification, where nothing is measured.
+const HELPERS: usize = 1024;
+
+/// A running cluster and what is known of its keys.
+pub struct Testbed<'a> {
+    options: &'a Setup,
+    /// Where the nodes live.
+    pub places: Places,
+    /// The nodes.
+    pub members: Members,
+    site: Site,
+    book: Book,
+}
+
+impl<'a> Testbed<'a> {
+    /// Founds a cluster in `dir`, and waits for its leaders.
+    pub fn open(options: &'a Setup, dir: &Path) -> Result<Self, BenchError> {
+        let places = Places::choose(dir, options)?;
+        let (members, _) = open_members(&places, options, "opening")?;
+        let site = members.site(&places, options)?;
+        let book = Book::new(options.keys, |key| members.shard_of(key));
+        Ok(Self { options, places, members, site, book })
+    }
+
+    /// Runs a phase, and reads every key back.
+    pub fn measure(&mut self, label: &str, plan: &Plan) -> Outcome {
+        self.measure_with(label, plan, |_, _| None)
+    }
+
+    /// Like [`Self::measure`]. `remark` is told the time and the steps so far, and may return a line to print.
+    pub fn measure_with(
+        &mut self,
+        label: &str,
+        plan: &Plan,
+        mut remark: impl FnMut(Duration, u64) -> Option<String>,
+    ) -> Outcome {
+        let progress = Progress::new(label, millis(plan.warmup + plan.length));
+        let mut outcome = self.run(plan, &mut |elapsed, steps| {
+            progress.at(millis(elapsed), || per_second(steps, elapsed));
+            if let Some(line) = remark(elapsed, steps) {
+                progress.say(&line);
+            }
+        });
+        progress.finish(&per_second(outcome.tally.ops(), outcome.elapsed));
+        outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
+        outcome.tally.say_samples();
+        outcome
+    }
+
+    /// Writes the keys that have no value yet.
+    pub fn load(&mut self) -> Result<(), BenchError> {
+        if self.book.unwritten() == 0 {
+            return Ok(());
+        }
+        let outcome = self.helpers(Job::Load, "load");
+        match self.book.unwritten() {
+            0 => Ok(()),
+            missing => Err(BenchError::Load {
+                missing: missing as u64,
+                keys: self.book.len() as u64,
+                reason: outcome.samples.first().cloned().unwrap_or_else(|| "it took too long".into()),
+            }),
+        }
+    }
+
+    fn verify(&mut self, label: &str) -> Tally {
+        self.helpers(Job::Verify, label)
+    }
+
+    /// An unmeasured job over all keys.
+    fn helpers(&mut self, job: Job, label: &str) -> Tally {
+        let plan = Plan { job, callers: HELPERS, warmup: Duration::ZERO, length: PATIENCE, rate: None };
+        let start = Instant::now();
+        let progress = Progress::new(label, self.book.len() as u64);
+        let outcome =
+            self.run(&plan, &mut |elapsed, steps| progress.at(steps, || per_second(steps, elapsed)));
+        let Tally { verified, lost, wrong, .. } = outcome.tally;
+        let seconds = start.elapsed().as_secs_f64();
+        progress.finish(&match job {
+            Job::Verify => format!("{verified} right, {lost} lost, {wrong} wrong in {seconds:.1} s"),
+            _ => format!("{} keys in {seconds:.1} s", self.book.len()),
+        });
+        outcome.tally
+    }
+
+    fn run(&mut self, plan: &Plan, progress: &mut dyn FnMut(Duration, u64)) -> Outcome {
+        let threads = self.options.client_threads(plan.callers);
+        Phase { plan, threads, site: &self.site, members: &self.members, progress }.run(&mut self.book)
+    }
+
+    /// Ends the clients, then the nodes.
+    pub fn close(self) {
+        drop(self.site);
+        self.members.close();
+    }
+
+    /// Closes the cluster, opens it again and reads everything back.
+    pub fn reopen(self) -> Result<Check, BenchError> {
+        let Self { options, places, members, site, book } = self;
+        let shards = members.shards().to_vec();
+        drop(site);
+        members.close();
+        let (members, open_seconds) = open_members(&places, options, "reopening")?;
+        if members.shards() != shards {
+            return Err(BenchError::ShardsChanged);
+        }
+        let site = members.site(&places, options)?;
+        let mut again = Self { options, places, members, site, book };
+        let tally = again.verify("verify again");
+        tally.say_samples();
+        again.close();
+        Ok(Check::new(open_seconds, &tally))
+    }
+}
+
+/// The cluster, and how long it took until every shard had a leader.
+pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Members, f64), BenchError> {
+    let start = Instant::now();
+    let progress = Progress::new(label, u64::from(options.shards));
+    let shown =
+        |led: usize, shards: usize| progress.at(led as u64, || format!("{led} of {shards} shards led"));
+    let members = Members::open(places, options, shown)?;
+    let seconds = start.elapsed().as_secs_f64();
+    let (nodes, shards) = (options.nodes, options.shards);
+    progress.finish(&format!("{nodes} nodes, {shards} shards, every one led after {seconds:.2} s"));
+    Ok((members, seconds))
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn per_second(steps: u64, elapsed: Duration) -> String {
+    format!("{} ops/s", whole(steps as f64 / elapsed.as_secs_f64().max(1e-9)))
+}

@@ -1,0 +1,77 @@
+//! Processor time by part of the program. A thread's name says to which part it belongs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The name of the threads that drive callers, and of their part.
+pub const CALLERS: &str = "callers";
+/// The part of all other threads, and of those that ended between two readings.
+const OTHER: &str = "other";
+/// The unit of times in `/proc`: Linux's `USER_HZ`.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Seconds of processor time per part.
+pub type Parts = BTreeMap<&'static str, f64>;
+
+/// Each thread's part and ticks so far, by its id.
+pub struct Threads(BTreeMap<u32, (&'static str, u64)>);
+
+impl Threads {
+    /// Reads the threads of this process.
+    pub fn read() -> Self {
+        let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+        Self(
+            tasks
+                .filter_map(|task| parse(&std::fs::read_to_string(task.path().join("stat")).ok()?))
+                .collect(),
+        )
+    }
+
+    /// Divides `total`, the process's time since `before`, among the parts.
+    pub fn since(&self, before: &Self, total: Duration) -> Parts {
+        let mut parts = Parts::new();
+        for (id, (part, ticks)) in &self.0 {
+            let ticks = ticks.saturating_sub(before.0.get(id).map_or(0, |(_, ticks)| *ticks));
+            *parts.entry(part).or_default() += ticks as f64 / TICKS_PER_SECOND;
+        }
+        let rest = total.as_secs_f64() - parts.values().sum::<f64>();
+        *parts.entry(OTHER).or_default() += rest.max(0.0);
+        parts
+    }
+}
+
+/// Reads `id (name) state ...`, whose fields 14 and 15 are the ticks in user and kernel mode.
+fn parse(stat: &str) -> Option<(u32, (&'static str, u64))> {
+    let (id, rest) = stat.split_once(" (")?;
+    let (name, fields) = rest.rsplit_once(") ")?;
+    let ticks = fields.split(' ').skip(11).take(2).map(|field| field.parse::<u64>().ok());
+    Some((id.parse().ok()?, (part_of(name), ticks.sum::<Option<u64>>()?)))
+}
+
+fn part_of(thread: &str) -> &'static str {
+    let without_numbers = thread.replace(|letter: char| letter.is_ascii_digit(), "");
+    match without_numbers.as_str() {
+        CALLERS => CALLERS,
+        "floe--c" => "cores",
+        "floe-store" | "floe-compact" => "compaction",
+        name if name.starts_with("floe--c-i") => "flushes and files",
+        name if name.starts_with("floe-client") || name == "floe-hello" => "client connections",
+        name if name.starts_with("iou-") => "io_uring workers",
+        _ => OTHER,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_add_up_to_the_time_of_the_process() {
+        let thread =
+            |id, name, user| parse(&format!("{id} ({name}) S 1 1 1 0 -1 0 9 9 9 9 {user} 50 7 7")).unwrap();
+        let before = Threads([thread(1, "floe-1-c0", 100), thread(2, "it (ended) ", 0)].into());
+        let after = Threads([thread(1, "floe-1-c0", 300), thread(3, "floe-2-c0-io1", 50)].into());
+        let expected = Parts::from([("cores", 2.0), ("flushes and files", 1.0), (OTHER, 4.0)]);
+        assert_eq!(after.since(&before, Duration::from_secs(7)), expected);
+    }
+}

@@ -1,0 +1,148 @@
+//! The options of every benchmark that puts load on a cluster.
+
+use super::{Output, positive};
+use crate::error::BenchError;
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+use std::time::Duration;
+
+/// The cluster, its data, and the way in which callers reach it.
+#[derive(Args, Clone, Debug)]
+pub struct Setup {
+    /// Nodes of the cluster
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
+    pub nodes: u8,
+    /// Replicas of each shard, at most one per node
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
+    pub replicas: u8,
+    /// Cores (threads with their own log) per node
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub cores: u16,
+    /// Shards that the key space is split into
+    #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..=60_000))]
+    pub shards: u32,
+    /// Bytes of a value; keys have 16 bytes
+    #[arg(long, default_value_t = 128, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
+    pub payload: u32,
+    /// Number of keys
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub keys: u32,
+    /// Driver that does the nodes' input and output
+    #[arg(long, value_enum, default_value_t = Driver::DEFAULT)]
+    pub driver: Driver,
+    /// State machine of the shards
+    #[arg(long, value_enum, default_value_t = Store::Lsm)]
+    pub store: Store,
+    /// Where a request enters: leader = the node that leads the key's shard, any = round robin
+    #[arg(long, value_enum, default_value_t = Route::Leader)]
+    pub route: Route,
+    /// Call through `Client::connect` over loopback TCP; the processor time of both sides is counted
+    #[arg(long, conflicts_with = "route")]
+    pub remote: bool,
+    /// Remote clients, each with connections of its own; a caller uses them in turn
+    #[arg(long, default_value_t = 1, requires = "remote", value_parser = clap::value_parser!(u16).range(1..=4000))]
+    pub clients: u16,
+    /// Threads that drive the callers [default: a quarter of the processors, at least 1]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub client_threads: Option<u16>,
+    /// Seconds after which a caller gives up on an operation
+    #[arg(long, default_value = "10", value_parser = positive)]
+    pub timeout: f64,
+    /// Microseconds for which an idle core looks for work before it sleeps
+    #[arg(long, default_value_t = 0, value_name = "MICROSECONDS")]
+    pub spin: u64,
+    /// Bind each core's thread to a processor
+    #[arg(long)]
+    pub pin_cores: bool,
+    #[command(flatten)]
+    pub output: Output,
+    /// Keep the data; it is always kept if something was lost or wrong
+    #[arg(long)]
+    pub keep: bool,
+}
+
+impl Setup {
+    /// How many threads drive so many callers.
+    pub fn client_threads(&self, callers: usize) -> usize {
+        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let wanted = self.client_threads.map_or(processors / 4, usize::from);
+        wanted.clamp(1, callers)
+    }
+
+    /// Replicas of each shard, as far as there are nodes for them.
+    pub fn replicas(&self) -> u8 {
+        self.replicas.min(self.nodes)
+    }
+
+    /// The number of remote clients, if callers use any.
+    pub fn remote_clients(&self) -> Option<u16> {
+        self.remote.then_some(self.clients)
+    }
+
+    /// Refuses more callers than keys.
+    pub fn check_callers(&self, concurrency: u32) -> Result<(), BenchError> {
+        if self.keys < concurrency {
+            Err(BenchError::TooFewKeys { keys: self.keys, concurrency })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The operation timeout.
+    pub fn timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.timeout)
+    }
+}
+
+/// The node at which a request enters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Route {
+    /// The node that leads the key's shard.
+    Leader,
+    /// Each node in turn.
+    Any,
+}
+
+/// The driver that does the nodes' input and output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Driver {
+    /// A bare io_uring per core.
+    Ring,
+    /// A glommio executor per core.
+    Glommio,
+}
+
+impl Driver {
+    /// The engine's own default.
+    const DEFAULT: Self = Self::Ring;
+
+    /// The engine's name for it.
+    pub fn of_engine(self) -> floe::Driver {
+        match self {
+            Self::Ring => floe::Driver::Ring,
+            Self::Glommio => floe::Driver::Glommio,
+        }
+    }
+}
+
+/// State machine of the shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Store {
+    /// In memory, with dumps.
+    Memory,
+    /// In tables on disk.
+    Lsm,
+}
+
+impl Store {
+    /// The engine's setting for it.
+    pub fn of_engine(self) -> floe::Store {
+        match self {
+            Self::Memory => floe::Store::Memory,
+            Self::Lsm => floe::Store::Lsm(floe::LsmSettings::default()),
+        }
+    }
+}
