@@ -1,4 +1,4 @@
-//! What can be set of one group, with bounds that are checked once, at construction.
+//! What can be set of one group, with bounds that are checked when a replica gets them.
 
 use crate::types::Nanos;
 use std::fmt;
@@ -90,7 +90,7 @@ impl Config {
         if self.heartbeat_interval_ns == 0 {
             return fail("heartbeat_interval_ns", "must be above 0".into());
         }
-        if self.election_timeout_min_ns <= 2 * self.heartbeat_interval_ns {
+        if self.election_timeout_min_ns <= self.heartbeat_interval_ns.saturating_mul(2) {
             return fail(
                 "election_timeout_min_ns",
                 format!(

@@ -31,6 +31,7 @@ pub(crate) struct View<'a> {
     pub(crate) tellable: Index,
     pub(crate) log: &'a Log,
     pub(crate) config: &'a Config,
+    pub(crate) append_entries_max: u32,
     pub(crate) pressed: bool,
     pub(crate) membership: &'a Membership,
 }
@@ -286,7 +287,8 @@ fn send_append(
     outbox: &mut Outbox,
 ) -> Option<(Index, usize)> {
     let prev = Mark::new(view.log.term_at(peer.next - 1)?, peer.next - 1);
-    let to = if max_bytes.is_some() { view.log.last_index() } else { prev.index };
+    let entries_max = if max_bytes.is_some() { view.append_entries_max } else { 0 };
+    let to = view.log.last_index().min(prev.index + u64::from(entries_max));
     let slice = view.log.slice(peer.next, to, max_bytes.unwrap_or(0));
     let is_full = peer.full_until.is_some();
     let can_wait = |entry: &Entry| can_wait_for_room(entry, view.term, view.tellable);
@@ -488,6 +490,7 @@ impl Raft {
             tellable: self.applying,
             log: &self.log,
             config: &self.config,
+            append_entries_max: self.append_entries_max,
             pressed: self.pressed,
             membership: &self.members.current,
         };

@@ -49,6 +49,8 @@ pub struct Lease {
 pub(crate) struct Promise {
     /// Durable, so that it may be given; 0 = none may.
     allowed_ns: Nanos,
+    /// For how long the leader's latest message has bound this replica.
+    given_ns: Nanos,
     /// By our clock, when the last promise given here or by an earlier incarnation ends.
     until: Nanos,
 }
@@ -91,15 +93,21 @@ impl Raft {
         if planted::is(Planted::PromiseBroken) { 0 } else { self.promise.until }
     }
 
-    /// What is promised to the leader that was just heard, which binds from now on; 0 = nothing.
+    /// What an answer promises to the leader; 0 = nothing. An answer may leave long after the message came. If the
+    /// settings were raised in between, it still promises no more than what binds.
     pub(crate) fn promise_ns(&self) -> Nanos {
+        self.promise.given_ns.min(self.promise_max_ns())
+    }
+
+    fn promise_max_ns(&self) -> Nanos {
         let may = self.config.leases && self.members.current.is_voter(self.id);
         if may { self.promise.allowed_ns.min(self.config.election_timeout_min_ns) } else { 0 }
     }
 
     /// The leader was heard.
     pub(crate) fn renew_promise(&mut self) {
-        let until = self.now.saturating_add(self.promise_ns());
+        self.promise.given_ns = self.promise_max_ns();
+        let until = self.now.saturating_add(self.promise.given_ns);
         self.promise.until = self.promise.until.max(until);
     }
 }

@@ -13,34 +13,19 @@ use crate::lazy::Lazy;
 use crate::leader::{Leader, View};
 use crate::lease::Promise;
 use crate::log::Log;
-use crate::membership::Membership;
 use crate::membership_log::MembershipLog;
 use crate::message::{Body, FollowerStamp, Message};
 use crate::output::Outbox;
 use crate::planted::{self, Planted};
 use crate::read_index::{Asked, Forwarded};
+use crate::restored::Restored;
 use crate::status::RoleKind;
 use crate::timer::ElectionTimer;
-use crate::types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId};
+use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term, WriteId};
 use crate::validation::Nonsense;
 use crate::writes::{Ballot, Writes};
 use bytes::Bytes;
 use std::sync::Arc;
-
-/// What a replica starts from: everything in it is durable.
-#[derive(Clone, Debug)]
-pub struct Restored {
-    /// Term, vote, and a hint of the commit index.
-    pub hard_state: HardState,
-    /// The log starts after it; the state machine holds it.
-    pub snapshot: Mark,
-    /// The membership at `snapshot`; the newest in `entries`, if there is one, is in force.
-    pub membership: Membership,
-    /// Contiguous from `snapshot.index + 1`.
-    pub entries: Vec<Entry>,
-    /// At least `snapshot.index`, and normally that.
-    pub applied: Index,
-}
 
 /// What a replica is, with what only that role has.
 #[derive(Debug)]
@@ -72,6 +57,8 @@ impl Role {
 pub struct Raft {
     pub(crate) id: ReplicaId,
     pub(crate) config: Arc<Config>,
+    /// See [`Raft::set_append_entries_max`].
+    pub(crate) append_entries_max: u32,
     pub(crate) members: MembershipLog,
     pub(crate) term: Term,
     pub(crate) vote: Option<ReplicaId>,
@@ -108,21 +95,6 @@ pub struct Raft {
     pub(crate) outbox: Lazy<Outbox>,
     /// The term and the leader that [`crate::Ready::leadership`] last said.
     pub(crate) announced: (Term, Option<ReplicaId>),
-}
-
-impl Restored {
-    /// What is wrong with the memberships in it, if anything is: one that can't be a group's, or an entry
-    /// that holds none. [`Raft::new`] panics on it, so bytes from outside are to be checked first. Linear
-    /// in the entries.
-    pub fn membership_flaw(&self) -> Option<String> {
-        if let Some(rule) = self.membership.broken_rule() {
-            return Some(format!("{rule}: {:?}", self.membership));
-        }
-        let is_bad =
-            |entry: &&Entry| entry.kind == EntryKind::Membership && Membership::decode(&entry.data).is_none();
-        let bad = self.entries.iter().find(is_bad);
-        bad.map(|entry| format!("entry {} holds no sound membership", entry.mark))
-    }
 }
 
 impl Raft {
@@ -184,6 +156,7 @@ impl Raft {
             outbox: Lazy::default(),
             announced: (hard_state.term, None),
             config,
+            append_entries_max: u32::MAX,
         };
         if raft.is_only_voter() {
             raft.timer.set_length(0);
@@ -406,6 +379,7 @@ impl Raft {
             tellable: self.applying,
             log: &self.log,
             config: &self.config,
+            append_entries_max: self.append_entries_max,
             pressed: self.pressed,
             membership: &self.members.current,
         }

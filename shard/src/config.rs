@@ -58,6 +58,23 @@ impl Default for ShardConfig {
     }
 }
 
+/// Bounds on batches by count, beside those by bytes in [`ShardConfig`]. [`crate::MultiRaft::tune`] takes them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BatchLimits {
+    /// Entries in one append message; above 0. Default 65,536.
+    pub append_entries_max: u32,
+    /// Replicas that one turn steps; above 0. Where thousands have something to do, as after the start of a node, the
+    /// core beats and reads its messages between these turns. Default 512, which take a millisecond or two.
+    pub turn_replicas_max: usize,
+}
+
+impl Default for BatchLimits {
+    fn default() -> Self {
+        Self { append_entries_max: 1 << 16, turn_replicas_max: 512 }
+    }
+}
+
 impl ShardConfig {
     /// Checks every bound.
     ///

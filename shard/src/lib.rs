@@ -79,7 +79,7 @@ pub use command::{
     ConditionView, Data, Effect, EffectView, KEY_BYTES_MAX, VALUE_BYTES_MAX, WriteBatch, check_limits,
     encode, encode_delete, encode_put, split_head, with_command,
 };
-pub use config::{DUMP_PULL_BYTES_MAX, ShardConfig};
+pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
 pub use dump::{DumpError, encode_dump, open_dump};
 pub use group::FOUNDED_AT;

@@ -29,9 +29,8 @@ mod turn;
 pub use readable::Readable;
 pub(crate) use ready_queue::ReadyQueue;
 pub use status::{ShardStatus, Stats};
-pub(crate) use turn::TURN_REPLICAS_MAX;
 
-use crate::config::ShardConfig;
+use crate::config::{BatchLimits, ShardConfig};
 use crate::dump::Dumps;
 use crate::group::{Interner, Lifecycle, OnDurable, Replica};
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -52,6 +51,7 @@ use timers::Timers;
 pub struct MultiRaft {
     pub(crate) me: CoreAddr,
     pub(crate) config: ShardConfig,
+    pub(crate) limits: BatchLimits,
     /// All replicas share this copy of `config.raft`.
     raft_config: Arc<floe_raft::Config>,
     pub(crate) boot_epoch: u64,
@@ -136,6 +136,7 @@ impl MultiRaft {
             read_context_next: boot_epoch << 40,
             raft_config: Arc::new(config.raft.clone()),
             config,
+            limits: BatchLimits::default(),
             boot_epoch,
             seed,
             now: 0,
@@ -167,6 +168,35 @@ impl MultiRaft {
             promise_owed_ns: 0,
             ready: Ready::default(),
             stats: Stats::default(),
+        }
+    }
+
+    /// Replaces the settings. Promises that were given go on binding, and longer ones also need
+    /// [`MultiRaft::allow_promises`]. Quiet groups stay quiet. O(shards of this core).
+    ///
+    /// # Panics
+    /// If the settings aren't valid, or change `cores` or `dump_chunk_bytes`.
+    pub fn tune(&mut self, now: Nanos, config: ShardConfig, limits: BatchLimits) {
+        let me = self.me;
+        if let Err(error) = config.validate() {
+            panic!("{me}: {error}");
+        }
+        assert!(limits.append_entries_max > 0 && limits.turn_replicas_max > 0, "{me}: {limits:?}");
+        let fixed = |config: &ShardConfig| (config.cores, config.dump_chunk_bytes);
+        assert_eq!(fixed(&config), fixed(&self.config), "{me}: routes and transfers rest on these");
+        if (&config, limits) == (&self.config, self.limits) {
+            return;
+        }
+        self.advance_clock(now);
+        self.beat_at = self.beat_at.min(self.now.saturating_add(config.raft.heartbeat_interval_ns));
+        self.raft_config = Arc::new(config.raft.clone());
+        (self.config, self.limits) = (config, limits);
+        for slot in 0..self.replicas.len() {
+            let raft = &mut self.replicas[slot].raft;
+            raft.set_config(self.now, Arc::clone(&self.raft_config));
+            raft.set_append_entries_max(limits.append_entries_max);
+            // The replica's turn also tells readers of a lease that has become shorter.
+            self.touch(slot);
         }
     }
 

@@ -21,7 +21,7 @@
 
 use crate::group::Replica;
 use crate::ids::{CoreAddr, ShardId};
-use crate::multi_raft::{MultiRaft, TURN_REPLICAS_MAX};
+use crate::multi_raft::MultiRaft;
 use floe_raft::{Nanos, Planted, ReplicaId, is_planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl MultiRaft {
     ///
     /// Nobody vouches for a leader whose node has a new process: that has forgotten what the old one led.
     pub(crate) fn vouch(&mut self, slot: usize) {
-        let is_crowded = self.slots.len() - self.quiet.len() > TURN_REPLICAS_MAX;
+        let is_crowded = self.slots.len() - self.quiet.len() > self.limits.turn_replicas_max;
         let Self { replicas, peers, config, now, deaf_until, .. } = self;
         let replica = &mut replicas[slot];
         let is_late = is_crowded || replica.raft.has_called_leader();

@@ -89,6 +89,7 @@ impl MultiRaft {
         };
         let seed = self.seed ^ state.shard.0.rotate_left(17);
         let mut raft = Raft::new(state.replica, Arc::clone(&self.raft_config), restored, self.now, seed);
+        raft.set_append_entries_max(self.limits.append_entries_max);
         raft.set_wedged(self.now, self.wedged);
         raft.allow_promises(self.promise_allowed_ns);
         if !is_new {

@@ -12,10 +12,6 @@ use crate::peer::PeerMessage;
 use crate::request::{Answer, BusyReason, Refusal, UnknownReason};
 use floe_raft::{EntryKind, Leadership, Message, Nanos, Planted, Ready, is_planted};
 
-/// Replicas that one turn steps. That takes a millisecond or two. Where thousands have something to do, as after the
-/// start of a node, the core beats and reads its messages between these turns.
-pub(crate) const TURN_REPLICAS_MAX: usize = 512;
-
 impl MultiRaft {
     /// Steps the replicas that are ready, each once at the most, and adds what they want done to `out`. What the caps
     /// leave over waits for the next call: see [`MultiRaft::has_work`].
@@ -23,7 +19,7 @@ impl MultiRaft {
         self.advance_clock(now);
         self.applied_bytes = 0;
         self.hand_over_next();
-        for _ in 0..self.queue.len().min(TURN_REPLICAS_MAX) {
+        for _ in 0..self.queue.len().min(self.limits.turn_replicas_max) {
             if self.applied_bytes >= self.config.turn_apply_bytes_max {
                 break;
             }

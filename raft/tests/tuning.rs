@@ -1,0 +1,57 @@
+//! A replica takes new settings while it runs.
+
+use bytes::Bytes;
+use floe_raft::{Body, Config, EntryKind, Message, Nanos, Raft};
+use group::{led_by_the_first, replica, said};
+
+mod group;
+
+const MS: Nanos = 1_000_000;
+
+fn patient() -> Config {
+    Config { election_timeout_min_ns: 5000 * MS, election_timeout_max_ns: 6000 * MS, ..Config::default() }
+}
+
+/// Proposes entries. Returns the messages for the second replica.
+fn propose(leader: &mut Raft, entries: usize) -> Vec<Message> {
+    for _ in 0..entries {
+        leader.propose(0, EntryKind::Command, 0, Bytes::from_static(b"x")).expect("it leads");
+    }
+    said(leader).into_iter().filter(|message| message.to == replica(2)).collect()
+}
+
+#[test]
+fn an_answer_promises_no_more_than_its_message_has_bound() {
+    let mut group = led_by_the_first();
+    group[1].allow_promises(5000 * MS);
+    let append = propose(&mut group[0], 1).remove(0);
+    group[1].step(0, append).unwrap();
+    group[1].set_config(0, patient());
+    let Body::AppendAccepted { stamp, .. } = said(&mut group[1]).pop().unwrap().body else {
+        panic!("it accepts")
+    };
+    group[1].set_config(0, Config::default());
+    group[1].tick(stamp.promise_ns - 1);
+    assert!(group[1].is_bound(), "it has promised {} ns", stamp.promise_ns);
+}
+
+#[test]
+fn new_timeouts_count_from_the_change() {
+    for mut raft in led_by_the_first() {
+        raft.set_config(0, patient());
+        assert!(raft.deadline() >= 5000 * MS);
+        raft.set_config(1000 * MS, Config::default());
+        assert!((1150 * MS..=1300 * MS).contains(&raft.deadline()));
+    }
+}
+
+#[test]
+fn an_append_holds_no_more_entries_than_it_may() {
+    let mut group = led_by_the_first();
+    group[0].set_append_entries_max(3);
+    let entries = |message: Message| match message.body {
+        Body::Append { entries, .. } => entries.len(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(propose(&mut group[0], 7).into_iter().map(entries).collect::<Vec<_>>(), [3, 3, 1]);
+}
