@@ -1,8 +1,20 @@
 //! The settings of a node, with their defaults and bounds.
+//!
+//! [`Config`] has those that programs set as fields. Programs may build it by a literal, so it gets no further fields.
+//! [`Settings`] wraps it and reaches all settings by name, through the one `table`.
+
+mod settings;
+mod table;
+mod value;
+
+pub use crate::seam::tuning::WalSettings;
+pub(crate) use settings::Compaction;
+pub use settings::{Setting, Settings};
+pub use value::Unit;
 
 use crate::seam::boot_record::Founding;
 use floe_raft::ConfigError;
-use floe_shard::{NodeId, ShardConfig};
+use floe_shard::NodeId;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -67,7 +79,8 @@ impl Default for LsmSettings {
 }
 
 /// Settings of a node. Start from [`Config::embedded`] or [`Config::member`] and change what you need;
-/// [`crate::Engine::open`] checks every bound and names the field that breaks one.
+/// [`crate::Engine::open`] checks every bound and names the field that breaks one. [`Settings`] has further
+/// settings, of batching and compaction.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Names the cluster; nodes of different clusters refuse each other. Any number.
@@ -133,51 +146,6 @@ pub struct Config {
     pub wal: WalSettings,
 }
 
-/// Bounds and sizes of a core's log.
-#[derive(Clone, Debug)]
-pub struct WalSettings {
-    /// Bytes of a stream's first segment. Each later one is twice as long, up to `segment_bytes_max`.
-    pub segment_bytes_min: u64,
-    /// Largest size of a segment in bytes.
-    pub segment_bytes_max: u64,
-    /// Frames in flight at once.
-    pub frames_in_flight: u32,
-    /// Largest size of a frame in bytes. A longer record has a frame of its own.
-    pub frame_bytes_max: usize,
-    /// Zeroed segments kept ready.
-    pub spares: u32,
-    /// Bytes of a node's segments in use. Beyond it, shards that pin old segments are flushed or copied forward. Each
-    /// core has an equal part of it, but at least four segments. At four times its part, a core refuses writes as
-    /// [`BusyReason::LogSpace`](crate::BusyReason). A restart reads all segments in use. Up to five more segments per
-    /// core are kept ready. Default 512 MiB.
-    pub bytes_max: u64,
-    /// Bytes that may wait for the log before new requests are refused.
-    pub queued_bytes_max: usize,
-    /// A core stops leading, and sends no heartbeats, while its oldest write to the log takes longer than this. If the
-    /// disk has answered later calls meanwhile, it is slow and not stuck: then the write may take ten times as long. At
-    /// least `heartbeat_interval`. Default: the upper election timeout.
-    ///
-    /// The default is about as long as another node needs to take over. A shorter wait would move leaders for a stall
-    /// that ends sooner than the move. A longer one would make callers wait more than twice as long as the best choice
-    /// in hindsight.
-    pub stuck_after: Option<Duration>,
-}
-
-impl Default for WalSettings {
-    fn default() -> Self {
-        Self {
-            segment_bytes_min: 4 << 20,
-            segment_bytes_max: 64 << 20,
-            frames_in_flight: 4,
-            frame_bytes_max: 4 << 20,
-            spares: 2,
-            bytes_max: 512 << 20,
-            queued_bytes_max: 64 << 20,
-            stuck_after: None,
-        }
-    }
-}
-
 impl Config {
     /// A single node that needs nothing but a directory.
     pub fn embedded(dir: impl Into<PathBuf>) -> Self {
@@ -220,23 +188,15 @@ impl Config {
     /// # Errors
     /// Names the first field that breaks its bound, and the bound.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        Settings::from(self.clone()).validate()
+    }
+
+    /// Checks the rules that the bounds in the table can't state.
+    fn validate_relations(&self) -> Result<(), ConfigError> {
         let check = |field, ok: bool, reason: &str| {
             if ok { Ok(()) } else { Err(ConfigError { field, reason: reason.into() }) }
         };
-        check("node", self.node.0 > 0, "must be above 0")?;
         check("dir", !self.dir.as_os_str().is_empty(), "must name a directory")?;
-        check("cores", (1..=1024).contains(&self.cores), "must be 1 to 1024")?;
-        check("shards", (1..=65_536).contains(&self.shards), "must be 1 to 65,536")?;
-        check("replication", (1..=7).contains(&self.replication), "must be 1 to 7")?;
-        check("timeout", !self.timeout.is_zero(), "must be above 0")?;
-        check("requests_max", (1..=1 << 24).contains(&self.requests_max), "must be 1 to 16,777,216")?;
-        check("clients_max", self.clients_max <= 4096, "must be 0 to 4096")?;
-        check(
-            "send_queue_bytes_max",
-            self.send_queue_bytes_max >= 32 << 20,
-            "must be at least 32 MiB: otherwise the largest frame doesn't fit",
-        )?;
-        check("flush_log_bytes", self.flush_log_bytes > 0, "must be above 0")?;
         check(
             "log_bytes_max",
             self.log_bytes_max >= self.flush_log_bytes,
@@ -247,8 +207,6 @@ impl Config {
             self.log_memory_bytes / usize::from(self.cores) / 2 >= self.flush_log_bytes,
             "must be at least twice flush_log_bytes for each core",
         )?;
-        check("wal.frames_in_flight", (1..=64).contains(&self.wal.frames_in_flight), "must be 1 to 64")?;
-        check("wal.segment_bytes_min", self.wal.segment_bytes_min >= 64 << 10, "must be at least 64 KiB")?;
         check(
             "wal.segment_bytes_min",
             self.wal.segment_bytes_min.is_multiple_of(4096),
@@ -265,13 +223,8 @@ impl Config {
             "must be a multiple of 4096",
         )?;
         check(
-            "wal.frame_bytes_max",
-            (16 << 10..=4 << 20).contains(&self.wal.frame_bytes_max),
-            "must be 16 KiB to 4 MiB",
-        )?;
-        check(
             "wal.bytes_max",
-            self.wal.bytes_max >= 4 * self.wal.segment_bytes_max,
+            self.wal.bytes_max / 4 >= self.wal.segment_bytes_max,
             "must be at least four times wal.segment_bytes_max",
         )?;
         check(
@@ -280,11 +233,7 @@ impl Config {
             "must be at least heartbeat_interval: otherwise leaders step down because of slow writes",
         )?;
         check("listen", self.listen.as_deref().is_none_or(has_port), "must be host:port")?;
-        if let Store::Lsm(settings) = &self.store {
-            settings.validate()?;
-        }
-        self.validate_members()?;
-        self.shard_config().raft.validate().map_err(rename_raft_field)
+        self.validate_members()
     }
 
     fn validate_members(&self) -> Result<(), ConfigError> {
@@ -321,32 +270,6 @@ impl Config {
         Ok(())
     }
 
-    /// The log's settings for one core.
-    pub(crate) fn core_wal(&self) -> WalSettings {
-        let part = self.wal.bytes_max / u64::from(self.cores);
-        WalSettings { bytes_max: part.max(4 * self.wal.segment_bytes_max), ..self.wal.clone() }
-    }
-
-    /// Settings of the layers below.
-    pub(crate) fn shard_config(&self) -> ShardConfig {
-        let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        ShardConfig {
-            raft: floe_raft::Config {
-                election_timeout_min_ns: nanos(self.election_timeout_min),
-                election_timeout_max_ns: nanos(self.election_timeout_max),
-                heartbeat_interval_ns: nanos(self.heartbeat_interval),
-                leases: self.leases,
-                ..floe_raft::Config::default()
-            },
-            cores: self.cores,
-            flush_log_bytes: self.flush_log_bytes,
-            log_bytes_max: self.log_bytes_max,
-            core_log_bytes_max: self.log_memory_bytes / usize::from(self.cores),
-            quiet_after_ns: nanos(self.quiet_after),
-            ..ShardConfig::default()
-        }
-    }
-
     /// Where this node listens, if it has a port: for other nodes and for clients.
     pub fn listen_address(&self) -> Option<&str> {
         let own = self.members.iter().find(|member| member.node == self.node);
@@ -368,25 +291,6 @@ impl Config {
 /// Whether an address ends with a port.
 fn has_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-}
-
-impl LsmSettings {
-    fn validate(&self) -> Result<(), ConfigError> {
-        let at_least = |field, is: u64, least: u64| {
-            let reason = format!("{is} must be at least {least}");
-            if is >= least { Ok(()) } else { Err(ConfigError { field, reason }) }
-        };
-        at_least("store.write_buffer_bytes", self.write_buffer_bytes, 1 << 20)?;
-        at_least("store.cache_bytes", self.cache_bytes, 1 << 20)?;
-        at_least("store.open_files_max", self.open_files_max as u64, 16)?;
-        at_least("store.background_bytes_per_second", self.background_bytes_per_second, 1 << 20)
-    }
-}
-
-/// Raft's settings are in nanoseconds; a node's are durations of the same names without the unit.
-fn rename_raft_field(error: ConfigError) -> ConfigError {
-    let field = error.field.strip_suffix("_ns").unwrap_or(error.field);
-    ConfigError { field, reason: error.reason.replace("_ns", "") }
 }
 
 #[cfg(test)]

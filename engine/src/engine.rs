@@ -7,7 +7,7 @@ use crate::client::{Backend, Client};
 use crate::clock;
 use crate::codec::NodeStatus;
 use crate::codec::Notice;
-use crate::config::{Config, Driver, Store};
+use crate::config::{Config, Driver, Settings, Store};
 use crate::driver::probe;
 use crate::driver::{CoreSetup, spawn};
 use crate::error::OpenError;
@@ -15,12 +15,15 @@ use crate::machine_kind::{self, Noted};
 use crate::metrics::{CoreMetrics, Metrics};
 use crate::open_files;
 use crate::seam::boot_record::Founding;
+use crate::seam::tuning::CoreTuning;
 use crate::seam::{Event, Failure, StartReport};
 use crate::space::{self, DiskSpace, Needs};
 use crate::store::{Janitor, LsmStore, Stores};
 use crate::transport::gateway::Gateway;
 use crate::transport::{Acceptor, HelloIdentity, Inquirer, PeerStores};
+use crate::tuning::Tuner;
 use crate::worker::{MachineFactory, Worker, WorkerConfig};
+use floe_raft::ConfigError;
 use floe_shard::{CoreAddr, Descriptor, MemoryStore, NodeId, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -40,6 +43,7 @@ pub struct Engine {
     mailboxes: Vec<Arc<Mailbox>>,
     metrics: Vec<Arc<CoreMetrics>>,
     report: StartReport,
+    tuner: Arc<Tuner>,
     /// Serves remote clients, from when the node has started until it stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
     /// Cleans up behind the durable stores; outlives the cores.
@@ -67,7 +71,7 @@ impl Engine {
     /// # Errors
     /// Says which setting, file or port is the reason, and what to do.
     pub fn open(config: Config) -> Result<Self, OpenError> {
-        Self::open_locked(config, None)
+        Self::open_tuned(config.into())
     }
 
     /// [`Engine::open`] with a state machine of your own, which takes the place of `config.store`. One extra machine is
@@ -76,22 +80,41 @@ impl Engine {
     /// # Errors
     /// As [`Engine::open`].
     pub fn open_with(config: Config, machines: MachineFactory) -> Result<Self, OpenError> {
-        Self::open_locked(config, Some(machines))
+        Self::open_tuned_with(config.into(), machines)
     }
 
-    fn open_locked(mut config: Config, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
-        config.validate()?;
+    /// [`Engine::open`] with all [`Settings`], also those that [`Config`] has no field for.
+    ///
+    /// # Errors
+    /// As [`Engine::open`].
+    pub fn open_tuned(settings: Settings) -> Result<Self, OpenError> {
+        Self::open_locked(settings, None)
+    }
+
+    /// [`Engine::open_with`] with all [`Settings`].
+    ///
+    /// # Errors
+    /// As [`Engine::open`].
+    pub fn open_tuned_with(settings: Settings, machines: MachineFactory) -> Result<Self, OpenError> {
+        Self::open_locked(settings, Some(machines))
+    }
+
+    fn open_locked(mut settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
+        settings.validate()?;
+        settings.config.clients_max = open_files::clients_served(&settings.config);
+        let config = &settings.config;
         probe::check(probe::needs(config.driver))?;
         let lock = lock_dir(&config.dir)?;
         space::release_spare(&config.dir);
-        let listener = listen(&config)?;
-        config.clients_max = open_files::clients_served(&config);
+        let listener = listen(config)?;
         let (machines, janitor) = match machines {
             Some(machines) => (machines, None),
-            None => own_machines(&config)?,
+            None => own_machines(&settings)?,
         };
         let stores = PeerStores::open(&config.dir).map_err(Failure::Boot)?;
-        let parts = Parts::new(&config, machines, Arc::new(stores));
+        let parts = Parts::new(&settings, machines, Arc::new(stores));
+        let tuner =
+            Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
         let kind = (parts.machines)(parts.descriptors[0].shard).kind_name();
         let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
         let needs: Box<dyn Fn() -> Needs + Send> = match &janitor {
@@ -103,7 +126,7 @@ impl Engine {
         let cores = 0..config.cores;
         let threads = cores
             .map(|core| {
-                spawn(config.driver, parts.core(&config, core, events.clone())).map_err(OpenError::Spawn)
+                spawn(config.driver, parts.core(config, core, events.clone())).map_err(OpenError::Spawn)
             })
             .collect::<Result<_, _>>()?;
         drop(events);
@@ -121,6 +144,7 @@ impl Engine {
             mailboxes,
             metrics,
             report: StartReport::default(),
+            tuner,
             gateway: Mutex::default(),
             janitor: Mutex::new(janitor),
             running: Mutex::new(running),
@@ -134,7 +158,7 @@ impl Engine {
         if let Some(janitor) = engine.janitor.get_mut() {
             janitor.remove_strays();
         }
-        engine.connect(&config, listener, &identity, stores)?;
+        engine.connect(config, listener, &identity, stores)?;
         Ok(engine)
     }
 
@@ -157,7 +181,14 @@ impl Engine {
         for mailbox in &self.mailboxes {
             mailbox.control(Control::Connect);
         }
-        let gateway = Gateway::new(&own, config, stores.clone(), self.shared.clone(), self.metrics.clone());
+        let gateway = Gateway::new(
+            &own,
+            config,
+            stores.clone(),
+            self.shared.clone(),
+            self.metrics.clone(),
+            self.tuner.clone(),
+        );
         *self.gateway.get_mut() = Some(gateway.clone());
         if let Some(listener) = listener {
             let known = config.founding().members.into_iter().filter(|&node| node != config.node).collect();
@@ -173,7 +204,30 @@ impl Engine {
 
     /// A handle for any thread and any async runtime.
     pub fn client(&self) -> Client {
-        self.client.clone()
+        self.client.with_timeout(self.tuner.timeout())
+    }
+
+    /// Changes settings of this node while it runs: all of `changes`, or none. Each is a name and a value, as for
+    /// [`Settings::set`]. Every core takes them with its next turn. They last until the node stops.
+    ///
+    /// No change breaks a lease or loses a write, and nodes may differ in their settings. But keep each node's
+    /// `heartbeat_interval` below half of every node's `election_timeout_min`, or there are needless elections.
+    ///
+    /// ```no_run
+    /// # let engine = floe::Engine::open(floe::Config::embedded("data"))?;
+    /// engine.tune(&[("election_timeout_min", "1s"), ("election_timeout_max", "2s")])?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Names a setting that is unknown, breaks a bound, or can't change while the node runs.
+    pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), ConfigError> {
+        self.tuner.tune(changes)
+    }
+
+    /// The settings in force.
+    pub fn settings(&self) -> Settings {
+        self.tuner.settings()
     }
 
     /// What was found at start.
@@ -305,10 +359,12 @@ struct Parts {
     machines: MachineFactory,
     new_store_uuid: u128,
     disk: Arc<DiskSpace>,
+    tuning: CoreTuning,
 }
 
 impl Parts {
-    fn new(config: &Config, machines: MachineFactory, stores: Arc<PeerStores>) -> Self {
+    fn new(settings: &Settings, machines: MachineFactory, stores: Arc<PeerStores>) -> Self {
+        let config = &settings.config;
         let Founding { members, shards, replication } = config.founding();
         let descriptors = pre_split(&members, shards, replication as usize);
         Self {
@@ -320,6 +376,7 @@ impl Parts {
             stores,
             machines,
             disk: Arc::default(),
+            tuning: settings.core_tuning(),
             new_store_uuid: u128::from(random()) << 64 | u128::from(random()),
         }
     }
@@ -331,8 +388,8 @@ impl Parts {
             cluster: config.cluster,
             new_store_uuid: self.new_store_uuid,
             founding: config.founding(),
-            shard: config.shard_config(),
-            wal: config.core_wal(),
+            shard: self.tuning.shard.clone(),
+            wal: self.tuning.wal.clone(),
             bootstrap: self.descriptors.clone(),
             machines: self.machines.clone(),
             requests_max: config.requests_max,
@@ -373,12 +430,13 @@ impl Drop for Engine {
 }
 
 /// The factory of the state machines that the configuration asks for, and the janitor if they are durable stores.
-fn own_machines(config: &Config) -> Result<(MachineFactory, Option<Janitor>), OpenError> {
-    let Store::Lsm(settings) = &config.store else {
+fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>), OpenError> {
+    let config = &settings.config;
+    let Store::Lsm(lsm) = &config.store else {
         return Ok((Arc::new(|_| Box::new(MemoryStore::new())), None));
     };
     let fail = |source| OpenError::Dir { dir: config.dir.clone(), source };
-    let (stores, janitor) = Stores::open(&config.dir, settings).map_err(fail)?;
+    let (stores, janitor) = Stores::open_with(&config.dir, lsm, settings.compaction.threads).map_err(fail)?;
     Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(janitor)))
 }
 

@@ -71,6 +71,7 @@ pub mod store;
 mod sys;
 #[doc(hidden)]
 pub mod transport;
+mod tuning;
 #[doc(hidden)]
 pub mod wal;
 #[doc(hidden)]
@@ -82,11 +83,12 @@ pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
 pub use client::{Call, Client};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, Notice, ReplicaStatus};
-pub use config::{Config, Driver, LsmSettings, Member, Store, WalSettings};
+pub use config::{Config, Driver, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings};
 pub use engine::Engine;
 pub use error::{OpenError, ReadError, TransferError, WriteError, WriteOutcome};
 pub use metrics::Metrics;
 pub use seam::StartReport;
+pub use tuning::{SettingSource, SettingStatus};
 pub use worker::MachineFactory;
 
 // Paths of the first release, kept for programs that use them.

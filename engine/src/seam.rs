@@ -6,6 +6,7 @@
 
 pub mod boot_record;
 pub mod disk;
+pub mod tuning;
 
 use crate::codec::CodecError;
 pub use crate::codec::OutFrame;
@@ -73,6 +74,8 @@ pub enum Input {
         /// What it says.
         message: CoreMessage,
     },
+    /// The core has these settings from now on.
+    Tune(Arc<tuning::CoreTuning>),
     /// Shut down cleanly: refuse new requests, seal the log, then report `Event::Stopped`.
     Shutdown,
 }

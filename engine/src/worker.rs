@@ -25,12 +25,14 @@ pub mod running;
 pub mod settle;
 pub mod start;
 mod stopping;
+mod tuning;
 
 use crate::access::read_cell::ReadCells;
 use crate::config::WalSettings;
 use crate::metrics::{CoreMetrics, add};
 use crate::seam::boot_record::{BootRecord, Founding};
 use crate::seam::disk::{DiskPath, OpOwner};
+use crate::seam::tuning::CoreTuning;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::space::DiskSpace;
 use crate::worker::boot::{Boot, Identity};
@@ -97,6 +99,7 @@ pub struct Worker {
     /// Connections that came up before the core runs.
     early_peers: BTreeMap<CoreAddr, u16>,
     early_core_messages: Vec<CoreMessage>,
+    early_tuning: Option<Arc<CoreTuning>>,
 }
 
 impl Worker {
@@ -113,7 +116,14 @@ impl Worker {
             Boot::new(identity, &mut effects.disk)
         });
         let phase = Phase::Booting(boot);
-        Self { config, seed, phase, early_peers: BTreeMap::new(), early_core_messages: Vec::new() }
+        Self {
+            config,
+            seed,
+            phase,
+            early_peers: BTreeMap::new(),
+            early_core_messages: Vec::new(),
+            early_tuning: None,
+        }
     }
 
     /// One turn: takes all inputs, and adds what is to be done to the effects.
@@ -195,6 +205,10 @@ impl Worker {
                 self.early_peers.remove(&peer);
                 Ok(())
             }
+            (_, Input::Tune(tuning)) => {
+                self.early_tuning = Some(tuning);
+                Ok(())
+            }
             (phase, Input::Request { id, .. }) => {
                 let reason = match phase {
                     Phase::Ended(reason) => reason.clone(),
@@ -251,6 +265,9 @@ impl Worker {
         effects: &mut Effects,
     ) -> Result<(), Failure> {
         let mut running = Running::new(now, &self.config, self.seed, record, found, effects)?;
+        if let Some(tuning) = self.early_tuning.take() {
+            running.tune(now, &tuning);
+        }
         for (peer, cores) in std::mem::take(&mut self.early_peers) {
             running.peer_up(now, peer, cores);
         }

@@ -6,6 +6,7 @@
 
 use crate::clock;
 use crate::seam::CoreMessage;
+use crate::seam::tuning::CoreTuning;
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, UnknownReason};
@@ -64,6 +65,8 @@ pub enum Control {
     Connect,
     /// The node runs on an older copy of its directory: close the connections with peers.
     LeavePeers,
+    /// The core has these settings from now on.
+    Tune(Arc<CoreTuning>),
     /// Shut down cleanly.
     Shutdown,
 }

@@ -1,201 +1,22 @@
 //! A node's settings as a TOML file: `floe node` reads one, `floe config` prints one with the defaults.
 //!
-//! Both come from one table per section, so every setting that can be read is explained, too. Bounds are checked where
-//! the engine checks them ([`Config::validate`]), under the same names.
+//! Both follow the table of settings ([`Settings::list`]), so every setting that can be read is explained, too.
 
-use crate::Config;
-use crate::Driver;
-use crate::LsmSettings;
-use crate::Member;
-use crate::NodeId;
-use crate::Store;
-use crate::WalSettings;
-use crate::seam::boot_record::cluster_text;
-use serde::de::{Deserialize, Deserializer, Error};
-use std::fmt::{self, Write};
+use crate::config::{Config, Member, Setting, Settings, Unit};
+use floe_shard::NodeId;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
+use toml::{Table, Value};
 
 /// More bytes than any configuration has. A larger file is refused before it is parsed.
 const FILE_BYTES_MAX: usize = 1 << 20;
-
-/// One section: the struct that serde fills, how it changes a configuration, and how it is explained.
-macro_rules! section {
-    (
-        $name:ident of $config:ty {
-            $($(#[doc = $doc:literal])+ $field:ident: $type:ty,)+
-        }
-        $($extra:ident: $extra_type:ty,)*
-    ) => {
-        #[derive(serde::Deserialize, Default)]
-        #[serde(deny_unknown_fields, default)]
-        struct $name {
-            $($field: Option<$type>,)+
-            $($extra: $extra_type,)*
-        }
-
-        impl $name {
-            fn apply(self, config: &mut $config) {
-                $(if let Some(value) = self.$field {
-                    config.$field = value.into();
-                })+
-            }
-
-            #[allow(clippy::clone_on_copy, reason = "some fields are Copy, some are not")]
-            fn explain(config: &$config, out: &mut String) {
-                $(
-                    $(out.push_str(concat!("#", $doc, "\n"));)+
-                    // Writing to a String can't fail.
-                    let _ = writeln!(out, "{} = {}\n", stringify!($field), <$type>::from(config.$field.clone()));
-                )+
-            }
-        }
-    };
-}
-
-section! {
-    NodeSection of Config {
-        /// Names the cluster: nodes of different clusters refuse each other. A number, or up to 32 digits as "0x...".
-        cluster: ClusterNumber,
-        /// This node's number: above 0, unique in the cluster, never used again for another data directory.
-        node: NodeNumber,
-        /// The data directory; created if it is missing. A relative path counts from where the node is started.
-        dir: Dir,
-        /// Where to listen, as "host:port"; "auto" = this node's address in `members`.
-        listen: Auto<Text>,
-        /// The driver of input and output: "ring" (a bare io_uring per core) or "glommio".
-        driver: DriverName,
-        /// Threads that own shards: 1 to 1024. May change between starts.
-        cores: u16,
-        /// Shards into which the key space is split evenly when the cluster first starts: 1 to 65536, the same on all
-        /// nodes and at every start.
-        shards: u32,
-        /// Replicas of each shard: 1 to 7, or the number of nodes if that is smaller. The same on all nodes and at
-        /// every start.
-        replication: usize,
-        /// Pins each core's thread to a processor.
-        pin_cores: bool,
-        /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25 to 55, but keeps a
-        /// processor busy.
-        spin_before_park: Span,
-        /// Shortest election timeout. Timeouts are drawn at random between this and `election_timeout_max`.
-        election_timeout_min: Span,
-        /// Longest election timeout: above `election_timeout_min`.
-        election_timeout_max: Span,
-        /// Longest time between two messages of a leader: below half of `election_timeout_min`.
-        heartbeat_interval: Span,
-        /// A shard that nobody uses for this long goes quiet, and costs nothing until it is used again. "never" is
-        /// possible.
-        quiet_after: Span,
-        /// Whether leaders read under leases, without a round over the network. Turn it off where machines may be
-        /// suspended, or where their hardware's clocks run more than 1 % apart.
-        leases: bool,
-        /// Deadline of calls that name none. Above 0.
-        timeout: Span,
-        /// Requests under way per core: 1 to 16777216. Further ones are refused as busy.
-        requests_max: usize,
-        /// Remote clients at once: 0 to 4096. Further ones are refused. Each takes two threads.
-        clients_max: usize,
-        /// Bytes that may wait to be sent to one core of another node: at least "32 MiB". Frames beyond that are
-        /// dropped and sent again.
-        send_queue_bytes_max: Size,
-        /// Size of a shard's in-memory log at which the shard flushes its state. Above 0.
-        flush_log_bytes: Size,
-        /// Size of a shard's in-memory log from which on slow followers must catch up by a dump: at least
-        /// `flush_log_bytes`. A log that is smaller than half of the shard's state is kept for them all the same.
-        log_bytes_max: Size,
-        /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. From
-        /// half of it on, slow followers must catch up by dumps. At all of it, writes are refused as busy.
-        log_memory_bytes: Size,
-    }
-    wal: WalSection,
-    store: StoreSection,
-    members: Vec<MemberSection>,
-}
-
-section! {
-    WalSection of WalSettings {
-        /// Size of a log's first segment: a multiple of 4096, at least "64 KiB". Each later one is twice as long, up to
-        /// `segment_bytes_max`.
-        segment_bytes_min: Size,
-        /// Largest size of a segment: a multiple of 4096.
-        segment_bytes_max: Size,
-        /// Synced writes under way at once: 1 to 64.
-        frames_in_flight: u32,
-        /// Largest size of one synced write: "16 KiB" to "4 MiB".
-        frame_bytes_max: Size,
-        /// Zeroed segments kept ready.
-        spares: u32,
-        /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that hold back old
-        /// segments are flushed. At four times this size, writes are refused as busy. The cores share it equally, but
-        /// each may use at least four segments. A restart reads the whole log.
-        bytes_max: Size,
-        /// Bytes that may wait for the log before requests are refused as busy.
-        queued_bytes_max: Size,
-        /// A core stops leading while a write to its log takes longer than this: at least `heartbeat_interval`. "auto"
-        /// = `election_timeout_max`.
-        stuck_after: Auto<Span>,
-    }
-}
-
-section! {
-    StoreSection of LsmSettings {
-        /// The settings below are for "lsm", and for all shards together.
-        /// Memory for what isn't in tables yet: at least "1 MiB". From half of it on, the shards with the most are
-        /// flushed. At all of it, writes are refused as busy.
-        write_buffer_bytes: Size,
-        /// Memory for blocks that were read from tables: at least "1 MiB".
-        cache_bytes: Size,
-        /// Table files that are kept open: at least 16.
-        open_files_max: usize,
-        /// Bytes that flushes and compaction together may write per second: at least "1 MiB". Flushes go beyond it
-        /// while memory is short.
-        background_bytes_per_second: Size,
-    }
-    kind: StoreKind,
-}
-
-#[derive(serde::Deserialize, Clone, Copy, Default)]
-#[serde(rename_all = "lowercase")]
-enum StoreKind {
-    Memory,
-    #[default]
-    Lsm,
-}
-
-impl StoreSection {
-    fn store(self) -> Store {
-        let mut settings = LsmSettings::default();
-        match self.kind {
-            StoreKind::Memory => Store::Memory,
-            StoreKind::Lsm => {
-                self.apply(&mut settings);
-                Store::Lsm(settings)
-            }
-        }
-    }
-
-    fn explain_store(store: &Store, out: &mut String) {
-        let (kind, settings) = match store {
-            Store::Memory => ("memory", LsmSettings::default()),
-            Store::Lsm(settings) => ("lsm", *settings),
-        };
-        out.push_str(
-            "# Where the shards' state is kept. `kind` must be the same at each start of a node.\n[store]\n",
-        );
-        out.push_str(
-            "# \"memory\": in memory, dumped whole from time to time. \"lsm\": in tables on disk.\n",
-        );
-        let _ = writeln!(out, "kind = \"{kind}\"\n");
-        Self::explain(&settings, out);
-    }
-}
+/// Characters in a line of a printed comment.
+const COMMENT_WIDTH: usize = 110;
 
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MemberSection {
-    node: NodeNumber,
+    node: u64,
     address: String,
 }
 
@@ -203,7 +24,7 @@ struct MemberSection {
 ///
 /// # Errors
 /// A sentence that names the file, the field, and what is wrong with it.
-pub fn read(path: &Path) -> Result<Config, String> {
+pub fn read_settings(path: &Path) -> Result<Settings, String> {
     let name = path.display();
     let text = std::fs::read_to_string(path).map_err(|error| {
         let hint = match error.kind() {
@@ -218,9 +39,9 @@ pub fn read(path: &Path) -> Result<Config, String> {
             text.len()
         ));
     }
-    let config = parse(&text).map_err(|reason| format!("configuration {name}: {reason}"))?;
-    config.validate().map_err(|error| format!("configuration {name}: {error}"))?;
-    Ok(config)
+    let settings = parse_settings(&text).map_err(|reason| format!("configuration {name}: {reason}"))?;
+    settings.validate().map_err(|error| format!("configuration {name}: {error}"))?;
+    Ok(settings)
 }
 
 /// Parses the text of a configuration file. Its values are yet to be validated.
@@ -228,247 +49,164 @@ pub fn read(path: &Path) -> Result<Config, String> {
 /// # Errors
 /// Says what is wrong with the text: it is no TOML, has an unknown field or a value of another kind, or names no
 /// members.
-pub fn parse(text: &str) -> Result<Config, String> {
-    let mut file: NodeSection =
-        toml::from_str(text).map_err(|error| format!("{error}{}", misplaced(error.message())))?;
-    let mut config = Config::embedded("floe-data");
-    let members = std::mem::take(&mut file.members);
-    config.members = members
-        .into_iter()
-        .map(|member| Member { node: member.node.into(), address: member.address })
-        .collect();
-    std::mem::take(&mut file.wal).apply(&mut config.wal);
-    config.store = std::mem::take(&mut file.store).store();
-    file.apply(&mut config);
-    if config.members.is_empty() {
+pub fn parse_settings(text: &str) -> Result<Settings, String> {
+    let mut file: Table = toml::from_str(text).map_err(|error| error.to_string())?;
+    let mut settings = Settings::default();
+    if let Some(members) = file.remove("members") {
+        settings.config.members = parse_members(members)?;
+    }
+    for (name, value) in &file {
+        match value {
+            Value::Table(section) if Settings::list().iter().any(|setting| place(setting).0 == name) => {
+                for (key, value) in section {
+                    assign(&mut settings, &format!("{name}.{key}"), value)?;
+                }
+            }
+            value => assign(&mut settings, name, value)?,
+        }
+    }
+    if settings.config.members.is_empty() {
         return Err("`members` is missing: it lists every node of the cluster, this one too, as \
                     [[members]] with `node` and `address`"
             .into());
     }
-    Ok(config)
+    Ok(settings)
+}
+
+fn parse_members(members: Value) -> Result<Vec<Member>, String> {
+    let members: Vec<MemberSection> = members.try_into().map_err(|error| {
+        let unknown = error.message().strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
+        unknown.and_then(misplaced).unwrap_or_else(|| format!("members: {error}"))
+    })?;
+    Ok(members
+        .into_iter()
+        .map(|MemberSection { node, address }| Member { node: NodeId(node), address })
+        .collect())
+}
+
+fn assign(settings: &mut Settings, name: &str, value: &Value) -> Result<(), String> {
+    let setting = Setting::named(name)
+        .map_err(|error| name.rsplit('.').next().and_then(misplaced).unwrap_or_else(|| error.to_string()))?;
+    let text = match value {
+        Value::String(text) => text.clone(),
+        _ if setting.unit() == Unit::Text => return Err(format!("{name}: {value} is not a text in quotes")),
+        _ => value.to_string(),
+    };
+    setting.assign(settings, &text).map_err(|error| error.to_string())
 }
 
 /// Advice for a setting of the node that stands below the heading of another section.
-fn misplaced(message: &str) -> String {
-    let name = message.split_once("unknown field `").and_then(|(_, rest)| rest.split_once('`'));
-    let known = explain(&defaults());
-    let of_node = known.split("\n[").next().unwrap_or_default();
-    match name {
-        Some((name, _)) if of_node.contains(&format!("\n{name} = ")) => format!(
-            "`{name}` is a setting of the node: move it above the first heading in brackets, such as [wal] or [[members]]\n"
-        ),
-        _ => String::new(),
-    }
+fn misplaced(key: &str) -> Option<String> {
+    Setting::named(key).ok()?;
+    Some(format!(
+        "`{key}` is a setting of the node: move it above the first heading in brackets, such as [wal] or [[members]]"
+    ))
 }
 
-/// A configuration as a file, each setting with its meaning.
-pub fn explain(config: &Config) -> String {
+/// A setting's section, and its key there.
+fn place(setting: &Setting) -> (&str, &str) {
+    setting.name().split_once('.').unwrap_or(("", setting.name()))
+}
+
+/// Settings as a file, each with its meaning, its default and its bounds.
+pub fn explain_settings(settings: &Settings) -> String {
     let mut out = String::from(
-        "# Configuration of a Floe node. A setting that is left out has the value that `floe config` prints.\n\
-         # Durations: \"150ms\", \"10s\" (ns, us, ms, s). Sizes: a number of bytes, or \"64 MiB\" (KiB, MiB, GiB).\n\n",
+        "# Configuration of a Floe node. A setting that is left out has its default.\n\
+         # Durations: \"150ms\", \"10s\" (ns, us, ms, s). Sizes: a number of bytes, or \"64 MiB\" (KiB, MiB, GiB).\n\
+         # `floe tune set` changes the settings that may change while running.\n\n",
     );
-    NodeSection::explain(config, &mut out);
-    out.push_str("# The log.\n[wal]\n");
-    WalSection::explain(&config.wal, &mut out);
-    StoreSection::explain_store(&config.store, &mut out);
-    out.push_str("# Every node of the cluster, this one included; the same on all nodes.\n");
-    for Member { node, address } in &config.members {
-        let address = quoted(address);
-        let _ = writeln!(out, "[[members]]\nnode = {}\naddress = {address}\n", node.0);
+    let mut current = "";
+    for setting in Settings::list() {
+        let (section, key) = place(setting);
+        if std::mem::replace(&mut current, section) != section {
+            out += &format!("[{section}]\n");
+        }
+        out += &comment(setting.meaning());
+        let bounds = setting.bounds().map(|bounds| format!(" Must be {bounds}.")).unwrap_or_default();
+        out +=
+            &format!("# Default: {}.{bounds} May change {}.\n", setting.default_value(), setting.changes());
+        let value = setting.value(settings);
+        let is_bare =
+            setting.unit() == Unit::Switch || setting.unit() != Unit::Text && value.parse::<i64>().is_ok();
+        out += &format!("{key} = {}\n\n", if is_bare { value } else { quoted(&value) });
+    }
+    out += "# Every node of the cluster, this one included; the same on all nodes.\n";
+    for Member { node, address } in &settings.config.members {
+        out += &format!("[[members]]\nnode = {}\naddress = {}\n\n", node.0, quoted(address));
     }
     out
 }
 
+/// A text as lines of a comment.
+fn comment(text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < COMMENT_WIDTH => line.extend([" ", word]),
+            _ => lines.push(format!("# {word}")),
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+/// [`read_settings`] for a program that needs a [`Config`].
+///
+/// # Errors
+/// As [`read_settings`]. A file that changes a setting which `Config` lacks is refused, too.
+pub fn read(path: &Path) -> Result<Config, String> {
+    only_config(read_settings(path)?).map_err(|reason| format!("configuration {}: {reason}", path.display()))
+}
+
+/// [`parse_settings`] for a program that needs a [`Config`].
+///
+/// # Errors
+/// As [`parse_settings`]. A text that changes a setting which `Config` lacks is refused, too.
+pub fn parse(text: &str) -> Result<Config, String> {
+    only_config(parse_settings(text)?)
+}
+
+/// [`explain_settings`] for a [`Config`].
+pub fn explain(config: &Config) -> String {
+    explain_settings(&config.clone().into())
+}
+
+fn only_config(settings: Settings) -> Result<Config, String> {
+    match settings.beyond_config() {
+        Some(name) => {
+            Err(format!("{name}: this program would ignore it; it needs `config_file::read_settings`"))
+        }
+        None => Ok(settings.config),
+    }
+}
+
 /// What `floe config` prints: a single node that clients can reach.
 pub fn defaults() -> Config {
-    let mut config = Config::embedded("floe-data");
+    let mut config = Settings::default().config;
     config.members = vec![Member { node: config.node, address: "127.0.0.1:7401".into() }];
     config
 }
 
 fn quoted(text: &str) -> String {
-    toml::Value::String(text.into()).to_string()
-}
-
-// ---- kinds of values
-
-/// A value with a text of its own in the file: how it is read, printed, and turned into the engine's type.
-macro_rules! kind {
-    ($name:ident($inner:ty), $parse:expr, $print:expr, $($target:ty: $into:expr, $from:expr;)+) => {
-        struct $name($inner);
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let parse: fn(toml::Value) -> Result<$inner, String> = $parse;
-                parse(toml::Value::deserialize(deserializer)?).map(Self).map_err(D::Error::custom)
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                let print: fn(&$inner) -> String = $print;
-                f.write_str(&print(&self.0))
-            }
-        }
-
-        $(
-            impl From<$name> for $target {
-                fn from(value: $name) -> Self {
-                    let into: fn($inner) -> Self = $into;
-                    into(value.0)
-                }
-            }
-
-            impl From<$target> for $name {
-                fn from(value: $target) -> Self {
-                    let from: fn($target) -> $inner = $from;
-                    Self(from(value))
-                }
-            }
-        )+
-    };
-}
-
-kind!(Span(Duration), parse_span, print_span, Duration: |span| span, |span| span;);
-kind!(Size(u64), parse_size, print_size,
-    u64: |size| size, |size| size;
-    // 64-bit systems alone are supported: io_uring is used everywhere.
-    usize: |size| size as usize, |size| size as u64;);
-kind!(Text(String), parse_text, |text| quoted(text), String: |text| text, |text| text;);
-kind!(Dir(String), parse_text, |text| quoted(text),
-    PathBuf: PathBuf::from, |dir| dir.to_string_lossy().into_owned(););
-kind!(ClusterNumber(u128), parse_cluster, print_cluster, u128: |number| number, |number| number;);
-kind!(NodeNumber(u64), parse_number, |number| number.to_string(), NodeId: NodeId, |node| node.0;);
-kind!(DriverName(Driver), parse_driver, |driver| match driver {
-    Driver::Ring => quoted("ring"),
-    Driver::Glommio => quoted("glommio"),
-}, Driver: |driver| driver, |driver| driver;);
-
-/// "auto", or a value.
-struct Auto<T>(Option<T>);
-
-impl<'de, T: serde::de::DeserializeOwned> Deserialize<'de> for Auto<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match toml::Value::deserialize(deserializer)? {
-            toml::Value::String(text) if text == "auto" => Ok(Self(None)),
-            value => T::deserialize(value).map(|value| Self(Some(value))).map_err(D::Error::custom),
-        }
-    }
-}
-
-impl<T: fmt::Display> fmt::Display for Auto<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(value) => value.fmt(f),
-            None => f.write_str("\"auto\""),
-        }
-    }
-}
-
-impl From<Auto<Span>> for Option<Duration> {
-    fn from(value: Auto<Span>) -> Self {
-        value.0.map(|Span(span)| span)
-    }
-}
-
-impl From<Option<Duration>> for Auto<Span> {
-    fn from(value: Option<Duration>) -> Self {
-        Self(value.map(Span))
-    }
-}
-
-impl From<Auto<Text>> for Option<String> {
-    fn from(value: Auto<Text>) -> Self {
-        value.0.map(|Text(text)| text)
-    }
-}
-
-impl From<Option<String>> for Auto<Text> {
-    fn from(value: Option<String>) -> Self {
-        Self(value.map(Text))
-    }
-}
-
-fn parse_text(value: toml::Value) -> Result<String, String> {
-    value.as_str().map(str::to_owned).ok_or_else(|| format!("{value} is not a text in quotes"))
-}
-
-fn parse_number(value: toml::Value) -> Result<u64, String> {
-    let number = value.as_integer().and_then(|number| u64::try_from(number).ok());
-    number.ok_or_else(|| format!("{value} is not a number from 0"))
-}
-
-fn parse_cluster(value: toml::Value) -> Result<u128, String> {
-    let Some(text) = value.as_str() else { return parse_number(value).map(u128::from) };
-    let number = match text.strip_prefix("0x") {
-        Some(digits) => u128::from_str_radix(digits, 16),
-        None => text.parse(),
-    };
-    number.map_err(|_| format!("{value} is neither a number nor \"0x\" and up to 32 hexadecimal digits"))
-}
-
-fn print_cluster(number: &u128) -> String {
-    let text = cluster_text(*number);
-    if text.starts_with("0x") { format!("\"{text}\"") } else { text }
-}
-
-fn parse_driver(value: toml::Value) -> Result<Driver, String> {
-    match value.as_str() {
-        Some("ring") => Ok(Driver::Ring),
-        Some("glommio") => Ok(Driver::Glommio),
-        _ => Err(format!("{value} is no driver: choose \"ring\" or \"glommio\"")),
-    }
-}
-
-const SPAN_UNITS: [(&str, u64); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1000), ("ns", 1)];
-const SIZE_UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-
-/// Splits "150ms" into 150 and what "ms" stands for.
-fn number_and_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let at = text.find(|c: char| !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(at);
-    let scale = units.iter().find(|(name, _)| *name == unit.trim())?.1;
-    number.parse::<u64>().ok()?.checked_mul(scale)
-}
-
-fn parse_span(value: toml::Value) -> Result<Duration, String> {
-    if value.as_str() == Some("never") {
-        return Ok(Duration::MAX);
-    }
-    let nanos = value.as_str().and_then(|text| number_and_unit(text, &SPAN_UNITS));
-    nanos.map(Duration::from_nanos).ok_or_else(|| {
-        format!(
-            "{value} is no duration: write a whole number and a unit in quotes, such as \"150ms\" (ns, us, ms, s)"
-        )
-    })
-}
-
-fn print_span(span: &Duration) -> String {
-    let Ok(nanos) = u64::try_from(span.as_nanos()) else { return quoted("never") };
-    let fits = |(_, scale): &&(&str, u64)| nanos.is_multiple_of(*scale);
-    let (unit, scale) = SPAN_UNITS.iter().find(fits).expect("every number is a multiple of 1");
-    format!("\"{}{unit}\"", nanos / scale)
-}
-
-fn parse_size(value: toml::Value) -> Result<u64, String> {
-    let from_number = value.as_integer().and_then(|number| u64::try_from(number).ok());
-    let from_text = || value.as_str().and_then(|text| number_and_unit(text, &SIZE_UNITS));
-    from_number.or_else(from_text).ok_or_else(|| {
-        format!("{value} is no size: write a number of bytes, or a text such as \"64 MiB\" (KiB, MiB, GiB)")
-    })
-}
-
-fn print_size(size: &u64) -> String {
-    let fits = |(_, scale): &&(&str, u64)| *size > 0 && size.is_multiple_of(*scale);
-    match SIZE_UNITS.iter().find(fits) {
-        Some((unit, scale)) => format!("\"{} {unit}\"", size / scale),
-        None => size.to_string(),
-    }
+    Value::String(text.into()).to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{Driver, LsmSettings, Store};
+    use std::time::Duration;
+
+    #[test]
+    fn a_setting_that_config_lacks_comes_back_and_is_never_dropped_in_silence() {
+        let mut settings = Settings::from(defaults());
+        settings.set("store.kind", "memory").unwrap();
+        settings.set("store.open_files_max", "99").unwrap();
+        parse(&explain_settings(&settings)).expect("a store in memory ignores the settings of tables");
+        settings.set("turn.requests_max", "7").unwrap();
+        let text = explain_settings(&settings);
+        assert_eq!(parse_settings(&text).unwrap().get("turn.requests_max").unwrap(), "7");
+        assert!(parse(&text).unwrap_err().starts_with("turn.requests_max: "));
+    }
 
     #[test]
     fn the_printed_defaults_are_a_valid_file_that_means_the_defaults() {
@@ -527,6 +265,8 @@ mod tests {
             ("[store]\nkind = \"lsm\"\nopen_files_max = 3", "store.open_files_max"),
             ("timeout = 3", "is no duration"),
             ("timeout = \"3 weeks\"", "\"150ms\""),
+            ("frames_in_flight = 2", "did you mean `wal.frames_in_flight`?"),
+            ("[[members]]\nnode = 2\naddress = \"h:2\"\ncores = 2", "`cores` is a setting of the node"),
             ("cores = -1", "cores"),
             ("cores = 0", "cores: must be 1 to 1024"),
             ("cluster = \"ice\"", "up to 32 hexadecimal digits"),

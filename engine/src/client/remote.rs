@@ -18,8 +18,10 @@
 
 mod link;
 mod routes;
+mod tune;
 
 pub use link::{ConnectError, ask_map, ask_notice, ask_status, ask_to_forget_store};
+pub use tune::{ask_settings, ask_to_tune};
 
 use self::link::Wire;
 use self::routes::{Pending, Place, Table};

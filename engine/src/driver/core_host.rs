@@ -11,6 +11,7 @@ use super::requests::Requests;
 use crate::access::mailbox::{Control, Mailbox, PeerSocket, Post};
 use crate::clock;
 use crate::metrics::CoreMetrics;
+use crate::seam::tuning::CoreTuning;
 use crate::seam::{Effects, Event, Input};
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
 use crate::worker::Worker;
@@ -22,8 +23,6 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
-/// Requests taken in one turn.
-const POSTS_MAX: usize = 4096;
 /// Replicas whose status is collected in one turn.
 const STATUSES_MAX: usize = 512;
 
@@ -43,6 +42,8 @@ pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
     worker: Worker,
+    /// Requests taken in one turn.
+    posts_max: usize,
     /// Questions how the replicas stand, each with the part of its answer that is ready.
     asked: VecDeque<(Sender<Vec<ShardStatus>>, Vec<ShardStatus>)>,
     pub(super) inputs: Vec<Input>,
@@ -72,6 +73,7 @@ impl CoreHost {
         Self {
             requests: Requests::new(setup.requests_max),
             worker,
+            posts_max: CoreTuning::default().turn_requests_max,
             asked: VecDeque::new(),
             inputs: Vec::new(),
             effects,
@@ -90,7 +92,7 @@ impl CoreHost {
         }
     }
 
-    /// Takes everything that waits, but at most [`POSTS_MAX`] requests.
+    /// Takes everything that waits, but at most `posts_max` requests.
     pub(super) fn collect(&mut self) -> Collected {
         let mut collected = Collected::default();
         while let Some(done) = self.background.take_done() {
@@ -107,11 +109,15 @@ impl CoreHost {
                 Control::LeavePeers => collected.leaves_peers = true,
                 Control::Connect => self.start_dialers(),
                 Control::Status(reply) => self.asked.push_back((reply, Vec::new())),
+                Control::Tune(tuning) => {
+                    self.posts_max = tuning.turn_requests_max;
+                    self.inputs.push(Input::Tune(tuning));
+                }
                 Control::Shutdown => self.inputs.push(Input::Shutdown),
             }
         }
         self.look_at_replicas();
-        for _ in 0..POSTS_MAX {
+        for _ in 0..self.posts_max {
             let Some(post) = self.mailbox.take_post() else { break };
             self.on_post(post);
         }

@@ -17,6 +17,7 @@
 use super::changes::Changes;
 use super::memtable::Budget;
 use super::tree::TABLES;
+use crate::config::Compaction;
 use crate::space::{Measured, Needs};
 use crate::sys;
 use floe_shard::Pressure;
@@ -25,19 +26,19 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Bytes of a step.
-const STEP_BYTES: u64 = 512 << 10;
 /// What the largest merge takes, roughly: a table of 64 MiB with those of the next level that it overlaps.
 const MERGE_BYTES_MAX: u64 = 1 << 30;
 
 /// A budget of bytes per second; nothing is saved up while it isn't used.
 pub(super) struct Limiter {
-    bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
+    step_bytes: AtomicU64,
+    compact_after_tables: AtomicU8,
     /// Until this moment the rate is used up by what was taken.
     paid_until: Mutex<Instant>,
     memory: Arc<Budget>,
@@ -48,7 +49,26 @@ pub(super) struct Limiter {
 impl Limiter {
     pub(super) fn new(bytes_per_second: u64, memory: Arc<Budget>) -> Self {
         let (paid_until, merged) = (Mutex::new(Instant::now()), AtomicU64::new(0));
-        Self { bytes_per_second, paid_until, memory, merged }
+        let Compaction { step_bytes, after_tables, .. } = Compaction::default();
+        Self {
+            bytes_per_second: bytes_per_second.into(),
+            step_bytes: step_bytes.into(),
+            compact_after_tables: after_tables.into(),
+            paid_until,
+            memory,
+            merged,
+        }
+    }
+
+    pub(super) fn tune(&self, bytes_per_second: u64, compaction: Compaction) {
+        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+        self.step_bytes.store(compaction.step_bytes, Ordering::Relaxed);
+        self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
+    }
+
+    /// How many tables of level 0 make a merge due.
+    pub(super) fn compact_after_tables(&self) -> u8 {
+        self.compact_after_tables.load(Ordering::Relaxed)
     }
 
     /// Bytes of disk that are needed next. `largest` is the size of the largest tree.
@@ -65,7 +85,8 @@ impl Limiter {
 
     /// Takes `bytes` out of the budget, and sleeps until the rate allows them.
     fn take(&self, bytes: u64) {
-        let price = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+        let price =
+            Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.load(Ordering::Relaxed) as f64);
         let due = {
             let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
             let due = (*paid_until).max(Instant::now());
@@ -115,7 +136,7 @@ impl Writing {
     /// Counts `bytes` more as written. Once per step this waits for the disk and for the rate.
     pub(super) fn wrote(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
-        if self.bytes < STEP_BYTES {
+        if self.bytes < self.limiter.step_bytes.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.write_back()?;
@@ -222,8 +243,12 @@ mod tests {
     use super::super::memtable::Charge;
     use super::*;
 
+    const STEP_BYTES: u64 = 64 << 10;
+
     fn limiter(bytes_per_second: u64, memory: &Arc<Budget>) -> Arc<Limiter> {
-        Arc::new(Limiter::new(bytes_per_second, memory.clone()))
+        let limiter = Limiter::new(u64::MAX, memory.clone());
+        limiter.tune(bytes_per_second, Compaction { step_bytes: STEP_BYTES, ..Compaction::default() });
+        Arc::new(limiter)
     }
 
     #[test]

@@ -14,7 +14,7 @@
 use super::gaps::Lookout;
 use super::memtable::Budget;
 use super::tree::{Step, Tables, Tree, TreeResources};
-use crate::config::LsmSettings;
+use crate::config::{Compaction, LsmSettings};
 use crate::metrics::Latency;
 use crate::space::Needs;
 use crate::sys;
@@ -33,8 +33,6 @@ use std::time::{Duration, Instant};
 
 /// Directory of the trees, below the node's directory.
 const DIR: &str = "store";
-/// Trees that are compacted at a time. Two are enough to reach the default rate.
-const COMPACTORS: usize = 2;
 /// Pause before a blocked compaction is tried again, and the shortest pause after a failed one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The pause after a failed compaction is this many times as long as the attempt, so that failures don't keep the disk
@@ -94,6 +92,15 @@ impl Stores {
     /// # Errors
     /// The directory can't be made or listed, or a thread can't be started.
     pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, Janitor)> {
+        Self::open_with(dir, settings, Compaction::default().threads)
+    }
+
+    /// [`Stores::open`] with so many threads that compact.
+    pub(crate) fn open_with(
+        dir: &Path,
+        settings: &LsmSettings,
+        compactors: usize,
+    ) -> io::Result<(Arc<Self>, Janitor)> {
         let dir = dir.join(DIR);
         let is_new = !dir.exists();
         fs::create_dir_all(&dir)?;
@@ -118,11 +125,16 @@ impl Stores {
             due: Arc::default(),
         });
         let mut threads = vec![background("floe-store".into(), move || clean_up(&tasks))?];
-        for number in 0..COMPACTORS {
+        for number in 0..compactors {
             let due = stores.due.clone();
             threads.push(background(format!("floe-compact{number}"), move || compact_all(&due))?);
         }
         Ok((stores.clone(), Janitor { stores, threads }))
+    }
+
+    /// Changes how tables are written and merged, from the next step of each writer on.
+    pub(crate) fn tune(&self, settings: &LsmSettings, compaction: Compaction) {
+        self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
     }
 
     /// What memtables take, and may take.
@@ -181,6 +193,10 @@ impl Stores {
 }
 
 impl Janitor {
+    pub(crate) fn stores(&self) -> Weak<Stores> {
+        Arc::downgrade(&self.stores)
+    }
+
     /// How long some of the commands took to apply.
     pub(crate) fn apply_latency(&self) -> &Latency {
         self.stores.apply_latency()
@@ -379,6 +395,21 @@ impl Home {
 mod tests {
     use super::*;
     use crate::store::tree::LEVEL0_RUNS_MAX;
+
+    #[test]
+    fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
+        let dir = tempfile::tempdir().unwrap();
+        let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+        let tuner = crate::tuning::Tuner::new(&Default::default(), Vec::new(), Some(janitor.stores()));
+        let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
+        for _ in 0..5 {
+            tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
+        }
+        for (tables, step) in [("6", Step::Idle), ("5", Step::Done)] {
+            tuner.tune(&[("store.compact_after_tables", tables)]).unwrap();
+            assert_eq!(tree.compact(), Ok(step));
+        }
+    }
 
     #[test]
     fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not() {

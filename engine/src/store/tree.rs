@@ -66,7 +66,7 @@ pub(super) const TABLES: &str = "tables";
 pub(super) struct TreeResources {
     cache: Arc<Cache>,
     files: Arc<DescriptorTable>,
-    limiter: Arc<Limiter>,
+    pub(super) limiter: Arc<Limiter>,
     /// What each tree has published.
     trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
 }
@@ -203,7 +203,8 @@ impl Tree {
             return self.rewrite();
         }
         let Some(_beside_others) = self.merging.try_read() else { return Ok(Step::Blocked) };
-        let step = self.merge(|| self.tree.compact(Arc::new(Leveled::default()), NEWEST))?;
+        let leveled = Leveled::default().with_l0_threshold(self.limiter.compact_after_tables());
+        let step = self.merge(|| self.tree.compact(Arc::new(leveled.clone()), NEWEST))?;
         Ok(if is_rewrite_due && step == Step::Idle { Step::Blocked } else { step })
     }
 

@@ -25,6 +25,7 @@ use crate::metrics::CoreMetrics;
 use crate::seam::OutFrame;
 use crate::sys;
 use crate::transport::{Hello, HelloIdentity, PeerStores};
+use crate::tuning::Tuner;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_shard::peer::{ALL_OTHERS, PeerBatch, PeerMessage};
@@ -73,6 +74,7 @@ pub struct Gateway {
     stores: Arc<PeerStores>,
     shared: Arc<NodeAccess>,
     metrics: Vec<Arc<CoreMetrics>>,
+    tuner: Arc<Tuner>,
     sessions_max: usize,
     sessions: Mutex<BTreeMap<u64, Arc<Session>>>,
     opened: AtomicU64,
@@ -109,6 +111,7 @@ impl Gateway {
         stores: Arc<PeerStores>,
         shared: Arc<NodeAccess>,
         metrics: Vec<Arc<CoreMetrics>>,
+        tuner: Arc<Tuner>,
     ) -> Arc<Self> {
         let shards: Vec<_> = shared.map.iter().map(|descriptor| descriptor.encode().to_vec()).collect();
         let version =
@@ -124,6 +127,7 @@ impl Gateway {
             stores,
             shared,
             metrics,
+            tuner,
             sessions_max: config.clients_max,
             sessions: Mutex::default(),
             opened: AtomicU64::new(0),
@@ -266,7 +270,8 @@ impl Gateway {
 
     fn on_request(&self, session: &Arc<Session>, id: u64, remaining_ns: Nanos, mut request: Request) {
         if request.shard() == notice::NODE {
-            return session.answer(id, notice::encode_notice(self.notice()));
+            let answer = self.tuner.answer(&request).unwrap_or_else(|| notice::encode_notice(self.notice()));
+            return session.answer(id, answer);
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);

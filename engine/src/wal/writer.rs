@@ -19,6 +19,7 @@ use super::stats::{WalFailure, WalStats};
 use super::supply::{Position, Supply};
 use super::{FrameSeq, Record, ShardState, StreamEnd, WalConfig, salt};
 use crate::seam::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
+use crate::seam::tuning::WalSettings;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -62,6 +63,8 @@ struct Current {
 /// The writer of one stream.
 pub struct Wal {
     config: WalConfig,
+    /// The K that this boot's segments state. The next boot skips so many sequences.
+    frames_in_flight_max: u32,
     ops: Ops,
     supply: Supply,
     /// Segments that hold something, ascending; the one in use is the last.
@@ -120,6 +123,7 @@ impl Wal {
         let next_id = recovered.map_or(1, |found| found.segments.next_id);
         let left = recovered.map(|found| found.segments.clone()).unwrap_or_default();
         let mut wal = Wal {
+            frames_in_flight_max: config.frames_in_flight,
             ops: Ops::default(),
             supply: Supply::new(config.clone(), next_id, end, left.unused),
             oldest: left.used.first().map_or(next_id, |file| file.id),
@@ -151,6 +155,18 @@ impl Wal {
         };
         wal.supply.pump(now, &mut wal.ops, calls);
         wal
+    }
+
+    /// Changes the limits of the frames to come. Each frame states the K under which it was issued.
+    ///
+    /// # Panics
+    /// If K is 0, or above the K that the log was opened with.
+    pub fn tune(&mut self, settings: &WalSettings, seal_idle_ns: Nanos) {
+        let (wanted, most) = (settings.frames_in_flight, self.frames_in_flight_max);
+        assert!((1..=most).contains(&wanted), "{wanted} frames in flight, but the segments state {most}");
+        self.config.frames_in_flight = wanted;
+        self.config.frame_bytes_max = settings.frame_bytes_max;
+        self.config.seal_idle_ns = seal_idle_ns;
     }
 
     /// Issues frames as far as K and the segments allow. Call it at the end of every turn.

@@ -55,6 +55,14 @@ impl Connections {
         Self { up: BTreeMap::new(), looks_max }
     }
 
+    /// Takes another election timeout. Silences count anew, since a peer may have beaten less often until now.
+    pub(crate) fn set_timeout(&mut self, election_timeout_max_ns: Nanos, interval_ns: Nanos) {
+        let Self { looks_max, .. } = Self::new(election_timeout_max_ns, interval_ns);
+        if std::mem::replace(&mut self.looks_max, looks_max) != looks_max {
+            self.up.values_mut().for_each(|connection| connection.silent_looks = 0);
+        }
+    }
+
     pub(crate) fn up(&mut self, peer: CoreAddr, cores: u16) {
         self.up.insert(peer, Connection { cores, ..Connection::default() });
     }
@@ -147,6 +155,15 @@ impl Connections {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_connection_that_is_silent_beyond_a_lowered_timeout_is_still_found() {
+        let (mut connections, peer) = (Connections::new(100, 1), CoreAddr { node: NodeId(2), core: 0 });
+        connections.up(peer, 1);
+        assert!((0..100).all(|_| connections.look().stuck.is_empty()));
+        connections.set_timeout(2, 1);
+        assert_eq!((1..1000).find(|_| connections.look().stuck == [peer]), Some(10));
+    }
 
     #[test]
     fn what_brings_nothing_is_stuck_and_what_gets_nothing_is_owed_something() {

@@ -47,13 +47,17 @@ struct Oldest {
 
 impl Oldest {
     fn is_overdue_at(&self, patience: Nanos) -> Nanos {
-        self.seen_at + if self.is_overtaken { SLOW_TIMES * patience } else { patience }
+        self.seen_at.saturating_add(patience.saturating_mul(if self.is_overtaken { SLOW_TIMES } else { 1 }))
     }
 }
 
 impl DiskWatch {
     pub(crate) fn new(patience: Nanos) -> Self {
         Self { patience, oldest: None, answers: 0, turned_at: Nanos::MAX, stuck_since: None }
+    }
+
+    pub(crate) fn set_patience(&mut self, patience: Nanos) {
+        self.patience = patience;
     }
 
     /// Takes the time when the oldest call was issued, and how many calls have come back so far. Called at the start of
@@ -107,6 +111,13 @@ mod tests {
     use super::*;
 
     const PATIENCE: Nanos = 100;
+
+    #[test]
+    fn with_endless_patience_no_disk_is_stuck() {
+        let mut watch = DiskWatch::new(PATIENCE);
+        watch.set_patience(Nanos::MAX);
+        assert!((20..2000).all(|now| watch.turn(now, Some(10), now / 500).is_none()));
+    }
 
     #[test]
     fn a_call_that_stays_out_is_found_and_its_return_too() {

@@ -4,6 +4,7 @@ use crate::config::WalSettings;
 use crate::machine_kind;
 use crate::open_files;
 use crate::seam::boot_record::{BootRecord, WITHOUT_IT, stream_name};
+use crate::seam::tuning::{CoreTuning, FRAMES_IN_FLIGHT_MAX};
 use crate::seam::{Effects, Event, Failure, StartReport};
 use crate::wal::{Record, Wal, WalConfig};
 use crate::worker::WorkerConfig;
@@ -11,9 +12,9 @@ use crate::worker::connections::Connections;
 use crate::worker::disk_watch::DiskWatch;
 use crate::worker::dumps::Dumps;
 use crate::worker::founding::{self, Founders};
-use crate::worker::promise::DurablePromise;
+use crate::worker::promise::{DurablePromise, wanted_promise_ns};
 use crate::worker::requests::Requests;
-use crate::worker::running::{HOUSEKEEPING_NS, MS, Running, patience};
+use crate::worker::running::{HOUSEKEEPING_NS, Running, patience};
 use crate::worker::settle::Settling;
 use crate::worker::start::{FoundAtStart, FoundShard};
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
@@ -38,8 +39,10 @@ impl Running {
         let stream = record.current().first + u32::from(config.me.core);
         let wal_config = wal_config(&config.wal, record, stream);
         let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
+        wal.tune(&config.wal, CoreTuning::default().seal_after_ns);
         let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
-        let promise = DurablePromise::start(now, wanted_promise_ns(config), &found, &mut wal, &mut multi);
+        let promise =
+            DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
         let report = report(record, &found);
         for (&shard, &lowest_replica) in &found.tombstones {
             let own = found.own.as_ref().and_then(|own| own.tombstones.get(&shard));
@@ -97,17 +100,11 @@ fn wal_config(settings: &WalSettings, record: &BootRecord, stream: u32) -> WalCo
         boot_epoch: record.boot_epoch,
         segment_bytes_min: settings.segment_bytes_min,
         segment_bytes_max: settings.segment_bytes_max,
-        frames_in_flight: settings.frames_in_flight,
+        frames_in_flight: FRAMES_IN_FLIGHT_MAX,
         frame_bytes_max: settings.frame_bytes_max,
         spares: settings.spares,
-        seal_idle_ns: 10 * MS,
+        seal_idle_ns: CoreTuning::default().seal_after_ns,
     }
-}
-
-/// How long voters promise not to elect another leader: their minimum election timeout; 0 without leases.
-fn wanted_promise_ns(config: &WorkerConfig) -> Nanos {
-    let raft = &config.shard.raft;
-    if raft.leases { raft.election_timeout_min_ns } else { 0 }
 }
 
 fn report(record: &BootRecord, found: &FoundAtStart) -> StartReport {

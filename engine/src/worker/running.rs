@@ -99,6 +99,7 @@ impl Running {
             Input::PeerDown { peer } => self.peer_down(now, peer, effects),
             Input::FrameDropped { peer } => self.frame_dropped(peer),
             Input::Core { message, .. } => self.on_core(now, &message, effects),
+            Input::Tune(tuning) => self.tune(now, &tuning),
             Input::Shutdown => self.stop(now),
         }
         Ok(())

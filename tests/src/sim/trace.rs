@@ -34,6 +34,7 @@ impl Trace {
             Input::Arriving { from } => [17, from.node.0, u64::from(from.core)],
             Input::Disk { op, result } => [14, op_number(*op), u64::from(result.is_ok())],
             Input::Core { from, .. } => [15, u64::from(*from), 0],
+            Input::Tune(tuning) => [19, tuning.shard.raft.election_timeout_min_ns, 0],
             Input::Shutdown => [16, 0, 0],
         };
         self.core(now, me, &words, || match input {

@@ -37,4 +37,5 @@ mod sim_command;
 mod slow_network;
 mod swarm;
 mod tidy;
+mod tuning;
 mod watching;

@@ -88,7 +88,7 @@ pub fn run(args: &LocalArgs) -> Result<(), String> {
 fn config_of(args: &LocalArgs, dir: &Path, node: u16) -> Result<PathBuf, String> {
     let file = dir.join(format!("node-{node}.toml"));
     if file.exists() {
-        let config = config_file::read(&file)?;
+        let config = config_file::read_settings(&file)?.config;
         if config.members.len() != usize::from(args.nodes) {
             return Err(format!(
                 "{} belongs to a cluster of {} nodes: use --nodes {}, or another --dir",
@@ -119,7 +119,7 @@ fn config_of(args: &LocalArgs, dir: &Path, node: u16) -> Result<PathBuf, String>
 /// The address of each node.
 fn addresses(files: &[PathBuf]) -> Result<Vec<String>, String> {
     let address = |(number, file): (usize, &PathBuf)| {
-        let config = config_file::read(file)?;
+        let config = config_file::read_settings(file)?.config;
         config.listen_address().map(str::to_owned).ok_or_else(|| format!("node {number} listens nowhere"))
     };
     (1..).zip(files).map(address).collect()

@@ -11,6 +11,7 @@ mod node;
 mod scrape;
 mod signals;
 mod status;
+mod tune;
 mod wal;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -72,6 +73,9 @@ enum Command {
     Admit(members::AdmitArgs),
     /// Prints the default settings with their meaning, as a file for `floe node --config`.
     Config,
+    /// Shows and changes the settings of running nodes.
+    #[command(subcommand)]
+    Tune(tune::TuneCommand),
     /// Inspects the write-ahead log of a stopped node. Changes nothing.
     #[command(subcommand)]
     Wal(wal::WalCommand),
@@ -107,6 +111,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Evict(args) => members::evict(&args)?,
         Command::Admit(args) => members::admit(&args)?,
         Command::Config => print(&floe::config_file::explain(&floe::config_file::defaults()))?,
+        Command::Tune(command) => tune::run(&command)?,
         Command::Wal(command) => return Ok(wal::run(&command)),
         Command::Completions { shell } => {
             let mut script = Vec::new();

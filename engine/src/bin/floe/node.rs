@@ -45,13 +45,14 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
     let log = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
     tracing_subscriber::fmt().with_env_filter(log).with_writer(std::io::stderr).init();
-    let config = config_file::read(&args.config)?;
+    let settings = config_file::read_settings(&args.config)?;
+    let config = settings.config.clone();
     if let Err(error) = floe::open_files::raise_limit() {
         tracing::warn!(%error, "can't raise the limit of open files");
     }
     let metrics = args.metrics.as_deref().map(crate::scrape::listen).transpose()?;
     let begun = Instant::now();
-    let engine = Engine::open(config.clone()).map_err(|error| error.to_string())?;
+    let engine = Engine::open_tuned(settings).map_err(|error| error.to_string())?;
     crate::print(&started(&config, engine.start_report(), begun.elapsed()))?;
     let mut engine = Arc::new(engine);
     tell_notices(&engine)?;

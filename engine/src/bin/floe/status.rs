@@ -297,7 +297,8 @@ impl Picture {
     }
 }
 
-fn first_map(endpoints: &[String], limit: Duration) -> Result<MapInfo, String> {
+/// The cluster, as the first endpoint that answers knows it.
+pub fn first_map(endpoints: &[String], limit: Duration) -> Result<MapInfo, String> {
     let mut reasons = Vec::new();
     for endpoint in endpoints {
         match ask_map(endpoint, limit) {

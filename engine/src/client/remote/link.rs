@@ -13,6 +13,7 @@ use crate::transport::{self, Hello, HelloKind, RefusalCode};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::request::{Answer, Request};
 use parking_lot::{Condvar, MutexGuard};
 use std::io;
 use std::net::TcpStream;
@@ -279,15 +280,19 @@ pub fn ask_to_forget_store(endpoint: &str, node: NodeId, limit: Duration) -> Res
 /// # Errors
 /// As [`ask_status`].
 pub fn ask_notice(endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
+    ask_node(endpoint, notice::question(), limit).map(notice::decode_notice)
+}
+
+/// Sends one request about the node itself, over a connection of its own.
+pub(super) fn ask_node(endpoint: &str, request: Request, limit: Duration) -> Result<Answer, ConnectError> {
     let remaining_ns = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
-    let question =
-        PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request: notice::question() };
+    let question = PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request };
     let question = codec::encode(&PeerBatch { messages: vec![question], ..PeerBatch::default() });
     let Frame::Batch(mut batch) = exchange(endpoint, &question, limit)? else {
         return Err(no_answer(endpoint));
     };
     match batch.messages.pop() {
-        Some(PeerMessage::Answer { answer, .. }) => Ok(notice::decode_notice(answer)),
+        Some(PeerMessage::Answer { answer, .. }) => Ok(answer),
         _ => Err(no_answer(endpoint)),
     }
 }

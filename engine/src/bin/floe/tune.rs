@@ -1,0 +1,222 @@
+//! `floe tune`: shows and changes the settings of running nodes.
+
+use crate::Failure;
+use crate::cluster::Cluster;
+use crate::status::first_map;
+use clap::{Args, Subcommand};
+use floe::remote::{ask_settings, ask_to_tune};
+use floe::{SettingSource, SettingStatus, Settings};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::Duration;
+
+/// How long a node may take to answer if its answer serves only for a warning.
+const WARN_LIMIT: Duration = Duration::from_secs(1);
+
+#[derive(Subcommand)]
+pub enum TuneCommand {
+    /// Shows each setting: its value, its default, where the value comes from, and when it may change.
+    ///
+    /// Nodes that agree share a line. Exit status 1 if a node doesn't tell its settings.
+    #[command(after_help = "Examples:\n  floe tune show\n  floe tune show wal. election --node 2 --json")]
+    Show {
+        /// Show only settings whose names contain one of these texts.
+        names: Vec<String>,
+        #[command(flatten)]
+        nodes: Nodes,
+        /// Print one JSON object.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Changes settings until the nodes restart. To keep a change, put it into the nodes' files, too.
+    ///
+    /// All nodes are asked first. If one would refuse or doesn't answer, nothing is changed.
+    #[command(
+        after_help = "Examples:\n  floe tune set wal.frames_in_flight=8 --node 2\n  floe tune set election_timeout_min=1s election_timeout_max=2s"
+    )]
+    Set {
+        /// Names and values as `floe config` prints them, with the section before a dot.
+        #[arg(required = true, value_parser = change, value_name = "NAME=VALUE")]
+        changes: Vec<(String, String)>,
+        #[command(flatten)]
+        nodes: Nodes,
+    },
+}
+
+#[derive(Args)]
+pub struct Nodes {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// Only these nodes, separated by commas. Default: all.
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    node: Vec<u64>,
+}
+
+type Addresses = BTreeMap<u64, String>;
+
+/// What nodes have answered, by node.
+#[derive(Default)]
+struct Replies {
+    settings: BTreeMap<u64, Vec<SettingStatus>>,
+    errors: BTreeMap<u64, String>,
+}
+
+fn change(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, as wal.frames_in_flight=8")?;
+    Ok((name.trim().into(), value.trim().trim_matches('"').into()))
+}
+
+pub fn run(command: &TuneCommand) -> Result<(), Failure> {
+    match command {
+        TuneCommand::Show { names, nodes, json } => show(names, nodes, *json),
+        TuneCommand::Set { changes, nodes } => set(changes, nodes),
+    }
+}
+
+impl Nodes {
+    /// The nodes that are meant, and the others.
+    fn find(&self) -> Result<(Addresses, Addresses), String> {
+        let map = first_map(self.cluster.named()?, self.cluster.limit())?;
+        if let Some(node) = self.node.iter().find(|node| !map.nodes.contains(node)) {
+            return Err(format!("there is no node {node}; the cluster's nodes are {}", listed(&map.nodes)));
+        }
+        let all = map.nodes.into_iter().zip(map.addresses);
+        Ok(all.partition(|(node, _)| self.node.is_empty() || self.node.contains(node)))
+    }
+}
+
+fn listed(nodes: &[u64]) -> String {
+    nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn show(names: &[String], nodes: &Nodes, json: bool) -> Result<(), Failure> {
+    let mut replies =
+        Replies::of(&nodes.find()?.0, |address| ask_settings(address, &[], nodes.cluster.limit()));
+    let is_known = |name: &&String| replies.settings.values().flatten().any(|one| one.name.contains(*name));
+    if let Some(name) = names.iter().find(|name| !replies.settings.is_empty() && !is_known(name)) {
+        return Err(format!("no setting has `{name}` in its name; `floe tune show` lists all").into());
+    }
+    for settings in replies.settings.values_mut().filter(|_| !names.is_empty()) {
+        settings.retain(|setting| names.iter().any(|name| setting.name.contains(name)));
+    }
+    let text = if json { format!("{:#}\n", replies.json()) } else { replies.table() };
+    crate::show(text.as_bytes())?;
+    replies.verdict("not all nodes have told their settings").map_err(Failure::No)
+}
+
+fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
+    let changes: Vec<_> = changes.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let ((meant, others), limit) = (nodes.find()?, nodes.cluster.limit());
+    let before = Replies::of(&meant, |address| ask_settings(address, &changes, limit));
+    let advice = if before.settings.is_empty() { "" } else { "; --node chooses nodes" };
+    before.verdict(&format!("nothing was changed{advice}"))?;
+    let mut after = Replies::of(&meant, |address| ask_to_tune(address, &changes, limit));
+    for (node, settings) in &after.settings {
+        for (old, new) in before.settings[node].iter().zip(settings) {
+            if changes.iter().any(|(name, _)| *name == new.name) {
+                crate::print(&format!("node {node}: {} = {} (was {})\n", new.name, new.value, old.value))?;
+            }
+        }
+    }
+    after.settings.extend(Replies::of(&others, |address| ask_settings(address, &[], WARN_LIMIT)).settings);
+    if let Some((slow, hasty)) = after.misfits() {
+        eprintln!(
+            "floe: warning: heartbeat_interval of node {slow} isn't below half of election_timeout_min of node \
+             {hasty}: expect needless elections until it is"
+        );
+    }
+    Ok(after.verdict("not all nodes have confirmed the change; `floe tune show` tells how they stand")?)
+}
+
+impl Replies {
+    /// Asks all nodes at once, so that their timeouts differ for a moment only.
+    fn of(nodes: &Addresses, ask: impl Fn(&str) -> Result<Vec<SettingStatus>, String> + Sync) -> Self {
+        let mut replies = Self::default();
+        thread::scope(|scope| {
+            let asked: Vec<_> =
+                nodes.iter().map(|(node, address)| (*node, scope.spawn(|| ask(address)))).collect();
+            for (node, thread) in asked {
+                match thread.join().unwrap_or_else(|_| Err("the thread that asked has panicked".into())) {
+                    Ok(settings) => drop(replies.settings.insert(node, settings)),
+                    Err(error) => drop(replies.errors.insert(node, error)),
+                }
+            }
+        });
+        replies
+    }
+
+    /// Fails if a node has. The message has a line for each reason below its `head`.
+    fn verdict(&self, head: &str) -> Result<(), String> {
+        let mut reasons = BTreeMap::<&str, Vec<u64>>::new();
+        for (node, error) in &self.errors {
+            reasons.entry(error).or_default().push(*node);
+        }
+        let lines: Vec<_> =
+            reasons.iter().map(|(why, nodes)| format!("node {}: {why}", listed(nodes))).collect();
+        if lines.is_empty() { Ok(()) } else { Err(format!("{head}\n{}", lines.join("\n"))) }
+    }
+
+    /// A node that beats too seldom for another one, and that other node.
+    fn misfits(&self) -> Option<(u64, u64)> {
+        let configs = self.settings.iter().map(|(node, told)| {
+            let mut settings = Settings::default();
+            // A node of a later release may have settings that are unknown here.
+            told.iter().for_each(|setting| drop(settings.set(&setting.name, &setting.value)));
+            (*node, settings.config)
+        });
+        let (beat, slow) = configs.clone().map(|(node, config)| (config.heartbeat_interval, node)).max()?;
+        let (timeout, hasty) = configs.map(|(node, config)| (config.election_timeout_min, node)).min()?;
+        (beat >= timeout / 2).then_some((slow, hasty))
+    }
+
+    fn table(&self) -> String {
+        let mut shared: Vec<(&SettingStatus, Vec<u64>)> = Vec::new();
+        for (&node, settings) in &self.settings {
+            for setting in settings {
+                if let Some((_, nodes)) = shared.iter_mut().find(|(other, _)| *other == setting) {
+                    nodes.push(node);
+                } else {
+                    let last = shared.iter().rposition(|(other, _)| other.name == setting.name);
+                    shared.insert(last.map_or(shared.len(), |last| last + 1), (setting, vec![node]));
+                }
+            }
+        }
+        let mut rows =
+            vec![["setting", "nodes", "value", "default", "source", "may change"].map(String::from)];
+        rows.extend(shared.iter().map(|(one, nodes)| {
+            [&*one.name, &listed(nodes), &one.value, &one.default, source(one), &one.changes]
+                .map(String::from)
+        }));
+        let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+        let line = |row: &[String; 6]| {
+            let cells: Vec<_> =
+                row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at))).collect();
+            format!("{}\n", cells.join("  ").trim_end())
+        };
+        if shared.is_empty() { String::new() } else { rows.iter().map(line).collect() }
+    }
+
+    fn json(&self) -> Value {
+        let entry = |one: &SettingStatus| {
+            let SettingStatus { name, value, default, changes, .. } = one;
+            (
+                name.clone(),
+                json!({ "value": value, "default": default, "source": source(one), "changes": changes }),
+            )
+        };
+        let told = self.settings.iter().map(|(node, settings)| {
+            json!({ "node": node, "settings": Value::Object(settings.iter().map(entry).collect()) })
+        });
+        let failed = self.errors.iter().map(|(node, error)| json!({ "node": node, "error": error }));
+        json!({ "nodes": told.chain(failed).collect::<Vec<_>>() })
+    }
+}
+
+fn source(setting: &SettingStatus) -> &'static str {
+    match setting.source {
+        SettingSource::Default => "default",
+        SettingSource::Configuration => "configuration",
+        SettingSource::Tuned => "tuned",
+    }
+}

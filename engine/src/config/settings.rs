@@ -1,0 +1,346 @@
+//! All settings of a node, by the names of its file.
+
+use super::table::TABLE;
+use super::value::{Value, nanos};
+use super::{Config, LsmSettings, Store, Unit, WalSettings};
+use crate::seam::tuning::CoreTuning;
+use floe_raft::ConfigError;
+use std::ops::RangeInclusive;
+
+/// All settings of a node: a [`Config`], and those of batching and compaction that have only a name. Names and values
+/// are those of the file that `floe config` prints, without quotes.
+///
+/// ```
+/// let mut settings = floe::Settings::from(floe::Config::embedded("data"));
+/// settings.set("raft.append_bytes_max", "256KiB")?;
+/// assert_eq!(settings.get("raft.append_bytes_max")?, "256 KiB");
+/// # Ok::<(), floe::ConfigError>(())
+/// ```
+///
+/// [`Engine::open_tuned`](crate::Engine::open_tuned) opens a node with them.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The settings that are fields, too.
+    pub config: Config,
+    /// Where `config` has the same setting, `config` counts: see [`Settings::core_tuning`].
+    pub(super) core: CoreTuning,
+    pub(crate) compaction: Compaction,
+    /// Takes the settings of tables while the store has none.
+    unused_lsm: LsmSettings,
+}
+
+/// How tables are written and merged. The rows `store.*` of the table explain the fields.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Compaction {
+    pub step_bytes: u64,
+    pub after_tables: u8,
+    pub threads: usize,
+}
+
+impl Default for Compaction {
+    fn default() -> Self {
+        // Two threads are enough to reach the default rate.
+        Self { step_bytes: 512 << 10, after_tables: 4, threads: 2 }
+    }
+}
+
+/// The description of one setting. [`Settings::list`] has all.
+#[derive(Debug)]
+pub struct Setting {
+    pub(super) name: &'static str,
+    pub(super) meaning: &'static str,
+    pub(super) field: fn(&mut Settings) -> &mut dyn Value,
+    pub(super) unit: Unit,
+    pub(super) bounds: RangeInclusive<u64>,
+    pub(super) changes: Changes,
+}
+
+/// When a setting may change.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Changes {
+    Live,
+    /// A higher value takes a restart.
+    LiveUpTo(u64),
+    AtStart,
+    Never,
+}
+
+impl From<Config> for Settings {
+    fn from(config: Config) -> Self {
+        Self {
+            config,
+            core: CoreTuning::default(),
+            compaction: Compaction::default(),
+            unused_lsm: LsmSettings::default(),
+        }
+    }
+}
+
+impl Default for Settings {
+    /// The values of settings that a file leaves out.
+    fn default() -> Self {
+        Config::embedded("floe-data").into()
+    }
+}
+
+impl Settings {
+    /// Every setting except `members`, in the order of the file.
+    pub fn list() -> &'static [Setting] {
+        TABLE
+    }
+
+    /// A setting's value, as [`Settings::set`] takes it.
+    ///
+    /// # Errors
+    /// No setting has this name.
+    pub fn get(&self, name: &str) -> Result<String, ConfigError> {
+        Ok(Setting::named(name)?.value(self))
+    }
+
+    /// Changes a setting. Rules between several settings are left to [`Settings::validate`], so that they can be set in
+    /// any order.
+    ///
+    /// # Errors
+    /// No setting has this name, or the value can't be read or is out of bounds. Nothing has changed.
+    pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
+        let (setting, mut changed) = (Setting::named(name)?, self.clone());
+        setting.assign(&mut changed, value)?;
+        setting.check(&mut changed)?;
+        *self = changed;
+        Ok(())
+    }
+
+    /// Checks every bound, and the rules between settings.
+    ///
+    /// # Errors
+    /// Names the first setting that breaks one.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let mut used = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
+        TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
+        self.config.validate_relations()?;
+        self.core_tuning().shard.validate().map_err(rename_field)
+    }
+
+    /// These settings with changes that a running node can take. A value that stays as it is counts as no change.
+    pub(crate) fn tuned(&self, changes: &[(&str, &str)]) -> Result<Self, ConfigError> {
+        let mut tuned = self.clone();
+        for (name, value) in changes {
+            tuned.set(name, value)?;
+            if tuned.get(name)? != self.get(name)? {
+                Setting::named(name)?.check_live(&mut tuned)?;
+            }
+        }
+        tuned.validate()?;
+        Ok(tuned)
+    }
+
+    /// A setting whose value would be lost if only `config` were kept.
+    #[cfg(feature = "cli")]
+    pub(crate) fn beyond_config(&self) -> Option<&'static str> {
+        let kept = Self { unused_lsm: self.unused_lsm, ..self.config.clone().into() };
+        TABLE.iter().find(|setting| setting.value(self) != setting.value(&kept)).map(Setting::name)
+    }
+
+    /// The settings of one core.
+    pub(crate) fn core_tuning(&self) -> CoreTuning {
+        let (config, mut core) = (&self.config, self.core.clone());
+        let shard = &mut core.shard;
+        shard.raft.election_timeout_min_ns = nanos(config.election_timeout_min);
+        shard.raft.election_timeout_max_ns = nanos(config.election_timeout_max);
+        shard.raft.heartbeat_interval_ns = nanos(config.heartbeat_interval);
+        shard.raft.leases = config.leases;
+        shard.cores = config.cores;
+        shard.flush_log_bytes = config.flush_log_bytes;
+        shard.log_bytes_max = config.log_bytes_max;
+        shard.core_log_bytes_max = config.log_memory_bytes / usize::from(config.cores);
+        shard.quiet_after_ns = nanos(config.quiet_after);
+        let part = config.wal.bytes_max / u64::from(config.cores);
+        core.wal =
+            WalSettings { bytes_max: part.max(4 * config.wal.segment_bytes_max), ..config.wal.clone() };
+        core
+    }
+
+    pub(super) fn lsm(&mut self) -> &mut LsmSettings {
+        match &mut self.config.store {
+            Store::Lsm(settings) => settings,
+            Store::Memory => &mut self.unused_lsm,
+        }
+    }
+}
+
+/// Gives an error of the layers below the names of the file.
+fn rename_field(error: ConfigError) -> ConfigError {
+    let field = match error.field {
+        "dump_chunk_bytes" => "dump.chunk_bytes",
+        field => field.strip_suffix("_ns").unwrap_or(field),
+    };
+    ConfigError { field, reason: error.reason.replace("_ns", "") }
+}
+
+impl Setting {
+    /// Finds a setting.
+    ///
+    /// # Errors
+    /// No setting has this name. The error names similar ones.
+    pub fn named(name: &str) -> Result<&'static Self, ConfigError> {
+        TABLE.iter().find(|setting| setting.name == name).ok_or_else(|| {
+            let key = name.rsplit('.').next().unwrap_or(name);
+            let similar: Vec<_> = TABLE.iter().map(Self::name).filter(|name| name.contains(key)).collect();
+            let advice = match similar.len() {
+                1..=4 => format!("did you mean `{}`?", similar.join("` or `")),
+                _ => "`floe config` prints all settings".into(),
+            };
+            ConfigError { field: "unknown setting", reason: format!("`{name}`; {advice}") }
+        })
+    }
+
+    /// The name, with its section in the file: `wal.frames_in_flight`.
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// What the setting means, and what is traded by changing it.
+    pub fn meaning(&self) -> &'static str {
+        self.meaning.trim_start()
+    }
+
+    /// What the value is.
+    pub fn unit(&self) -> Unit {
+        self.unit
+    }
+
+    /// The setting's value in `settings`.
+    pub fn value(&self, settings: &Settings) -> String {
+        (self.field)(&mut settings.clone()).text(self.unit)
+    }
+
+    /// The value if nobody sets one.
+    pub fn default_value(&self) -> String {
+        self.value(&Settings::default())
+    }
+
+    /// The setting's own bounds in words, such as `1 to 64`; `None` if it has none.
+    pub fn bounds(&self) -> Option<String> {
+        match (*self.bounds.start(), *self.bounds.end()) {
+            (0, u64::MAX) => None,
+            (1, u64::MAX) => Some("above 0".into()),
+            (least, u64::MAX) => Some(format!("at least {}", self.unit.print(least))),
+            (least, most) => Some(format!("{} to {}", self.unit.print(least), self.unit.print(most))),
+        }
+    }
+
+    /// Whether [`Engine::tune`](crate::Engine::tune) can change the setting.
+    pub fn is_live(&self) -> bool {
+        matches!(self.changes, Changes::Live | Changes::LiveUpTo(_))
+    }
+
+    /// When the setting may change, in words.
+    pub fn changes(&self) -> String {
+        match self.changes {
+            Changes::Live => "while running".into(),
+            Changes::LiveUpTo(most) => format!("while running, up to {}", self.unit.print(most)),
+            Changes::AtStart => "at a restart".into(),
+            Changes::Never => "before the first start".into(),
+        }
+    }
+
+    /// Reads a value into `settings`, whatever the bounds are.
+    pub(crate) fn assign(&self, settings: &mut Settings, value: &str) -> Result<(), ConfigError> {
+        (self.field)(settings).set(value, self.unit).or_else(|reason| self.refuse(reason))
+    }
+
+    fn check(&self, settings: &mut Settings) -> Result<(), ConfigError> {
+        match (self.field)(settings).number().zip(self.bounds()) {
+            Some((number, bounds)) if !self.bounds.contains(&number) => {
+                self.refuse(format!("must be {bounds}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_live(&self, settings: &mut Settings) -> Result<(), ConfigError> {
+        const RESTART: &str =
+            "while the node runs: change it in the node's configuration, and restart the node";
+        match self.changes {
+            Changes::LiveUpTo(most) if (self.field)(settings).number() > Some(most) => {
+                self.refuse(format!("can't go above {} {RESTART}", self.unit.print(most)))
+            }
+            Changes::Live | Changes::LiveUpTo(_) => Ok(()),
+            Changes::AtStart => self.refuse(format!("can't change {RESTART}")),
+            Changes::Never => self.refuse("can't change after the node's first start".into()),
+        }
+    }
+
+    fn refuse(&self, reason: String) -> Result<(), ConfigError> {
+        Err(ConfigError { field: self.name, reason })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    /// A valid value that isn't the default.
+    fn other_value(setting: &Setting) -> String {
+        let number = (setting.field)(&mut Settings::default()).number().unwrap_or(1);
+        let numbers = [number + 1, number * 2, number / 2].map(|number| setting.unit.print(number));
+        let texts = ["true", "false", "glommio", "memory", "h:1", "1s"].map(String::from);
+        let is_valid = |value: &String| {
+            let mut settings = Settings::default();
+            *value != setting.default_value()
+                && settings.set(setting.name, value).is_ok()
+                && settings.validate().is_ok()
+        };
+        numbers.into_iter().chain(texts).find(is_valid).expect(setting.name)
+    }
+
+    #[test]
+    fn each_name_changes_its_own_value_and_no_other() {
+        for setting in TABLE {
+            let (mut settings, value) = (Settings::default(), other_value(setting));
+            settings.set(setting.name, &value).unwrap();
+            assert_eq!(settings.get(setting.name).unwrap(), value);
+            let changed = TABLE.iter().filter(|other| other.value(&settings) != other.default_value());
+            assert_eq!(changed.map(Setting::name).collect::<Vec<_>>(), [setting.name]);
+        }
+    }
+
+    #[test]
+    fn a_setting_reaches_a_part_of_the_running_node_or_says_that_it_cannot() {
+        let handed_on = |mut settings: Settings| {
+            let rate = settings.lsm().background_bytes_per_second;
+            format!("{:?}", (settings.core_tuning(), settings.compaction, rate, settings.config.timeout))
+        };
+        let mut seen = BTreeSet::from([handed_on(Settings::default())]);
+        for setting in TABLE {
+            match Settings::default().tuned(&[(setting.name, &other_value(setting))]) {
+                Ok(tuned) => assert!(setting.is_live() && seen.insert(handed_on(tuned)), "{}", setting.name),
+                Err(error) => assert!(!setting.is_live() && error.reason.contains("can't change"), "{error}"),
+            }
+        }
+    }
+
+    #[test]
+    fn extreme_values_cause_no_panic_and_a_refused_one_changes_nothing() {
+        for setting in TABLE {
+            for value in ["", "0", "0s", "-1", "never", "18446744073709547520", "99999999999 GiB", "1é"] {
+                let mut settings = Settings::default();
+                match settings.set(setting.name, value) {
+                    Ok(()) => drop(settings.validate()),
+                    Err(error) => assert_eq!(
+                        (error.field, setting.value(&settings)),
+                        (setting.name, setting.default_value())
+                    ),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_running_node_takes_no_election_timeout_of_hours() {
+        let changes = [("election_timeout_min", "15000s"), ("election_timeout_max", "30000s")];
+        let error = Settings::default().tuned(&changes).unwrap_err();
+        assert!(error.to_string().starts_with("election_timeout_min: can't go above 60s"), "{error}");
+    }
+}

@@ -1,0 +1,176 @@
+//! The table of all settings. The file, `floe config`, the check of bounds and tuning are made from it.
+//!
+//! A row is: meaning and trade, name, field of [`Settings`](super::Settings), unit, bounds, and when the setting may
+//! change. The default is that of the field. Rules between two settings are in `Config::validate_relations`. The rows
+//! of a section stand together.
+
+use super::Setting;
+use super::Unit::{Bytes, Count, Switch, Text, Time};
+use super::settings::Changes::{AtStart, Live, LiveUpTo, Never};
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+const MS: u64 = 1_000_000;
+const ANY: u64 = u64::MAX;
+/// A voter's promise lasts an election timeout, and not even a restart takes it back. So a slip of the hand must not
+/// make it last for hours.
+const MINUTE: u64 = 60_000 * MS;
+const FRAMES_MAX: u64 = crate::seam::tuning::FRAMES_IN_FLIGHT_MAX as u64;
+
+macro_rules! table {
+    ($($(#[doc = $doc:literal])+ $name:literal: [$($field:tt)+], $unit:expr, $bounds:expr, $changes:expr;)+) => {
+        pub(super) static TABLE: &[Setting] = &[$(Setting {
+            name: $name,
+            meaning: concat!($($doc),+),
+            field: |settings| &mut settings.$($field)+,
+            unit: $unit,
+            bounds: $bounds,
+            changes: $changes,
+        }),+];
+    };
+}
+
+table! {
+    /// Names the cluster: nodes of different clusters refuse each other. A number, or up to 32 digits as "0x...".
+    "cluster": [config.cluster], Count, 0..=ANY, Never;
+    /// This node's number: unique in the cluster, never used again for another data directory.
+    "node": [config.node], Count, 1..=ANY, Never;
+    /// The data directory; created if it is missing. A relative path counts from where the node is started.
+    "dir": [config.dir], Text, 0..=ANY, AtStart;
+    /// Where to listen, as "host:port"; "auto" = this node's address in `members`.
+    "listen": [config.listen], Text, 0..=ANY, AtStart;
+    /// The driver of input and output: "ring" (a bare io_uring per core) or "glommio".
+    "driver": [config.driver], Text, 0..=ANY, AtStart;
+    /// Threads that own shards. More use more processors, but each makes smaller batches.
+    "cores": [config.cores], Count, 1..=1024, AtStart;
+    /// Shards into which the key space is split evenly when the cluster first starts. The same on all nodes.
+    "shards": [config.shards], Count, 1..=65_536, Never;
+    /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes.
+    "replication": [config.replication], Count, 1..=7, Never;
+    /// Pins each core's thread to a processor.
+    "pin_cores": [config.pin_cores], Switch, 0..=ANY, AtStart;
+    /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25 to 55, but keeps a
+    /// processor busy.
+    "spin_before_park": [config.spin_before_park], Time, 0..=ANY, AtStart;
+    /// Shortest election timeout, and the length of a lease. Timeouts are drawn at random between this and
+    /// `election_timeout_max`. A shorter one replaces a dead leader sooner, but takes a slow one for dead more often.
+    "election_timeout_min": [config.election_timeout_min], Time, 0..=ANY, LiveUpTo(MINUTE);
+    /// Longest election timeout: above `election_timeout_min`. A wider span splits fewer votes, but elects later.
+    "election_timeout_max": [config.election_timeout_max], Time, 0..=ANY, LiveUpTo(2 * MINUTE);
+    /// Longest time between two messages of a leader: below half of every node's `election_timeout_min`. A shorter one
+    /// bears more lost messages, but costs more processor time.
+    "heartbeat_interval": [config.heartbeat_interval], Time, 1..=ANY, Live;
+    /// A shard that nobody uses for this long goes quiet, and costs nothing until it is used again. Its next read then
+    /// takes a round over the network. "never" is possible.
+    "quiet_after": [config.quiet_after], Time, 0..=ANY, Live;
+    /// Whether leaders read under leases, without a round over the network. Turn it off where machines may be
+    /// suspended, or where their hardware's clocks run more than 1 % apart.
+    "leases": [config.leases], Switch, 0..=ANY, Live;
+    /// A leader ends its lease this much early: below `election_timeout_min`. More allows for coarser clocks, but more
+    /// reads take a round over the network.
+    "lease_slack": [core.shard.raft.lease_slack_ns], Time, 0..=ANY, Live;
+    /// Deadline of calls in the node's own process that name none. A longer one outlasts more trouble, but reports it
+    /// later. A client keeps the value that it was made with.
+    "timeout": [config.timeout], Time, 1..=ANY, Live;
+    /// Requests under way per core. Further ones are refused as busy. More take up longer bursts, but wait longer and
+    /// take more memory.
+    "requests_max": [config.requests_max], Count, 1..=1 << 24, AtStart;
+    /// Remote clients at once. Further ones are refused. Each takes two threads.
+    "clients_max": [config.clients_max], Count, 0..=4096, AtStart;
+    /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped and sent again.
+    "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
+    /// Size of a shard's in-memory log at which the shard flushes its state. More means fewer flushes, but more memory.
+    "flush_log_bytes": [config.flush_log_bytes], Bytes, 1..=ANY, Live;
+    /// Size of a shard's in-memory log from which on slow followers must catch up by a dump: at least
+    /// `flush_log_bytes`. A log that is smaller than half of the shard's state is kept for them all the same.
+    "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
+    /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. From
+    /// half of it on, slow followers must catch up by dumps. At all of it, writes are refused as busy.
+    "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
+
+    /// Entries in one message to a follower. More cost less per entry, but the first one arrives later.
+    "raft.append_entries_max": [core.limits.append_entries_max], Count, 1..=1 << 20, Live;
+    /// Bytes in one message to a follower; one entry always fits. More cost less per entry, but the first one arrives
+    /// later.
+    "raft.append_bytes_max": [core.shard.raft.append_bytes_max], Bytes, KIB..=8 * MIB, Live;
+    /// The window in messages: how many a shard's follower may leave unanswered. More keep a long network path busy.
+    /// Fewer make larger batches, which wait for a round trip.
+    "raft.inflight_messages_max": [core.shard.raft.inflight_messages_max], Count, 1..=4096, Live;
+    /// The window in bytes; one message always fits. More keep a long network path busy, but all shards' windows share
+    /// `send_queue_bytes_max`.
+    "raft.inflight_bytes_max": [core.shard.raft.inflight_bytes_max], Bytes, KIB..=256 * MIB, Live;
+    /// Bytes of a shard's writes that wait for their commit. Further ones are refused as busy. More take up longer
+    /// bursts, but wait longer.
+    "raft.uncommitted_bytes_max": [core.shard.raft.uncommitted_bytes_max], Bytes, KIB..=GIB, Live;
+    /// Rounds of reads that a shard's follower may wait for at its leader. More suit a long network path, but take more
+    /// memory.
+    "raft.peer_reads_max": [core.shard.raft.peer_reads_max], Count, 1..=65_536, Live;
+    /// Campaigns that a core has under way at once. More elect many shards' leaders sooner, but can flood slow peers.
+    "raft.campaigns_max": [core.shard.campaigns_per_turn_max], Count, 1..=4096, Live;
+
+    /// Requests that a core takes from its mailbox in one turn. More make larger batches, but longer turns.
+    "turn.requests_max": [core.turn_requests_max], Count, 1..=65_536, Live;
+    /// Replicas that a core steps in one turn. More share one write to the log, but delay heartbeats.
+    "turn.replicas_max": [core.limits.turn_replicas_max], Count, 16..=65_536, Live;
+    /// A turn ends when it has applied this many bytes. More catch up faster, but delay heartbeats and answers.
+    "turn.apply_bytes_max": [core.shard.turn_apply_bytes_max], Bytes, KIB..=64 * MIB, Live;
+    /// Bytes that one shard applies in one turn; one entry always fits. More favour a busy shard over the others.
+    "turn.shard_apply_bytes_max": [core.shard.raft.apply_bytes_max], Bytes, KIB..=64 * MIB, Live;
+    /// Bytes that one shard proposes in one turn; one write always fits. More favour a busy shard over the others.
+    "turn.shard_propose_bytes_max": [core.shard.turn_bytes_max], Bytes, KIB..=64 * MIB, Live;
+
+    /// Bytes of a dump that a follower pulls at a time: a multiple of 4096. More catch up faster, but delay other
+    /// messages.
+    "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
+    /// Shards that a core flushes or dumps at once. More free memory sooner, but take the disk from the log.
+    "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
+
+    /// Size of a log's first segment: a multiple of 4096. Each later one is twice as long, up to `segment_bytes_max`. A
+    /// smaller one is ready sooner, but is full sooner.
+    "wal.segment_bytes_min": [config.wal.segment_bytes_min], Bytes, 64 * KIB..=ANY, AtStart;
+    /// Largest size of a segment: a multiple of 4096. Larger ones are made less often, but are freed later.
+    "wal.segment_bytes_max": [config.wal.segment_bytes_max], Bytes, 64 * KIB..=ANY, AtStart;
+    /// Synced writes under way at once. More shorten the wait on a disk that works in parallel. Fewer make larger
+    /// batches, which cost less processor time.
+    "wal.frames_in_flight": [config.wal.frames_in_flight], Count, 1..=FRAMES_MAX, Live;
+    /// Largest size of one synced write. Larger ones need fewer syncs, but each takes longer.
+    "wal.frame_bytes_max": [config.wal.frame_bytes_max], Bytes, 16 * KIB..=4 * MIB, Live;
+    /// Segments kept ready. More take up longer bursts, but take more of the disk.
+    "wal.spares": [config.wal.spares], Count, 0..=ANY, AtStart;
+    /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that hold back old
+    /// segments are flushed. At four times this size, writes are refused as busy. The cores share it equally, but
+    /// each may use at least four segments. A restart reads the whole log.
+    "wal.bytes_max": [config.wal.bytes_max], Bytes, 0..=ANY, Live;
+    /// Bytes that may wait for the log before requests are refused as busy. More take up longer bursts, but wait
+    /// longer.
+    "wal.queued_bytes_max": [config.wal.queued_bytes_max], Bytes, 0..=ANY, Live;
+    /// A core stops leading while a write to its log takes longer than this: at least `heartbeat_interval`. "auto"
+    /// = `election_timeout_max`. A shorter time leaves a dead disk sooner, but moves leaders for mere stalls.
+    "wal.stuck_after": [config.wal.stuck_after], Time, 0..=ANY, Live;
+    /// An idle log is sealed after this time. Until then, damage to its last writes looks like a torn write. A shorter
+    /// time costs more synced writes.
+    "wal.seal_after": [core.seal_after_ns], Time, MS..=1000 * MS, Live;
+
+    /// Where the shards' state is kept. "memory": in memory, dumped whole from time to time. "lsm": in tables on disk.
+    /// The store's other settings are for "lsm", and for all shards together.
+    "store.kind": [config.store], Text, 0..=ANY, Never;
+    /// Memory for what isn't in tables yet. From half of it on, the shards with the most are flushed. At all of it,
+    /// writes are refused as busy.
+    "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
+    /// Memory for blocks that were read from tables. With more, fewer reads need the disk.
+    "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
+    /// Table files that are kept open. With more, fewer reads have to open one.
+    "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
+    /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is short.
+    /// More keep up with more writes, but take the disk from the log.
+    "store.background_bytes_per_second": [lsm().background_bytes_per_second], Bytes, MIB..=ANY, Live;
+    /// Bytes that a flush or a compaction hands to the disk at a time. More write tables faster, but the log's writes
+    /// wait behind them.
+    "store.step_bytes": [compaction.step_bytes], Bytes, 64 * KIB..=16 * MIB, Live;
+    /// A shard is compacted when this many flushed tables wait. With more, rows are written anew less often, but reads
+    /// look into more tables.
+    "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
+    /// Shards that are compacted at once, each by a thread. More keep up with more writes, but take more processors.
+    "store.compactors": [compaction.threads], Count, 1..=64, AtStart;
+}

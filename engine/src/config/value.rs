@@ -1,0 +1,228 @@
+//! Values of settings as text: `150ms`, `64 MiB`, `true`. The file and the command line use the same texts.
+
+use super::{Driver, Store};
+use crate::seam::boot_record::cluster_text;
+use floe_shard::NodeId;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const TIME_UNITS: [(&str, u64); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1000), ("ns", 1)];
+const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("", 1)];
+
+/// What a setting's value is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unit {
+    /// A whole number.
+    Count,
+    /// A size: `4096`, `64 MiB` (KiB, MiB, GiB).
+    Bytes,
+    /// A duration: `150ms` (ns, us, ms, s), or `never`.
+    Time,
+    /// `true` or `false`.
+    Switch,
+    /// A name, a path or an address.
+    Text,
+}
+
+impl Unit {
+    /// Reads a number of this unit. Durations are in nanoseconds, and `never` is the largest number.
+    fn parse(self, text: &str) -> Result<u64, String> {
+        let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+        let scaled = |units: &[(&str, u64)]| {
+            let (_, scale) = units.iter().find(|(name, _)| *name == unit.trim())?;
+            digits.parse::<u64>().ok()?.checked_mul(*scale)
+        };
+        let (number, otherwise) = match self {
+            Self::Time if text == "never" => return Ok(u64::MAX),
+            Self::Time => (
+                scaled(&TIME_UNITS),
+                "no duration: write a whole number and a unit, such as \"150ms\" (ns, us, ms, s)",
+            ),
+            Self::Bytes => (
+                scaled(&SIZE_UNITS),
+                "no size: write a number of bytes, or a text such as \"64 MiB\" (KiB, MiB, GiB)",
+            ),
+            _ => (text.parse().ok(), "not a whole number from 0"),
+        };
+        number.ok_or_else(|| format!("`{text}` is {otherwise}"))
+    }
+
+    /// Prints a number with the largest unit that divides it.
+    pub(super) fn print(self, number: u64) -> String {
+        let (units, space) = match self {
+            Self::Time if number == u64::MAX => return "never".into(),
+            Self::Time => (TIME_UNITS, ""),
+            Self::Bytes if number > 0 => (SIZE_UNITS, " "),
+            _ => return number.to_string(),
+        };
+        let fits = units.into_iter().find(|(_, scale)| number.is_multiple_of(*scale));
+        let (unit, scale) = fits.expect("every number is a multiple of 1");
+        format!("{}{space}{unit}", number / scale).trim_end().into()
+    }
+}
+
+/// A duration in nanoseconds; the largest number if it has more.
+pub(super) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// A field that holds a setting.
+pub(super) trait Value {
+    /// Takes a new value. After an error the old one stays.
+    fn set(&mut self, text: &str, unit: Unit) -> Result<(), String>;
+
+    fn text(&self, unit: Unit) -> String {
+        self.number().map(|number| unit.print(number)).unwrap_or_default()
+    }
+
+    /// The number that bounds apply to. A value without one has a `text` of its own.
+    fn number(&self) -> Option<u64> {
+        None
+    }
+}
+
+macro_rules! numbers {
+    ($($type:ty),+) => {$(
+        impl Value for $type {
+            fn set(&mut self, text: &str, unit: Unit) -> Result<(), String> {
+                *self = Self::try_from(unit.parse(text)?).map_err(|_| format!("`{text}` is too large"))?;
+                Ok(())
+            }
+
+            fn number(&self) -> Option<u64> {
+                u64::try_from(*self).ok()
+            }
+        }
+    )+};
+}
+
+numbers!(u8, u16, u32, u64, usize);
+
+impl Value for NodeId {
+    fn set(&mut self, text: &str, unit: Unit) -> Result<(), String> {
+        self.0.set(text, unit)
+    }
+
+    fn number(&self) -> Option<u64> {
+        Some(self.0)
+    }
+}
+
+impl Value for Duration {
+    fn set(&mut self, text: &str, unit: Unit) -> Result<(), String> {
+        *self = match unit.parse(text)? {
+            u64::MAX => Self::MAX,
+            nanos => Self::from_nanos(nanos),
+        };
+        Ok(())
+    }
+
+    fn number(&self) -> Option<u64> {
+        Some(nanos(*self))
+    }
+}
+
+/// The number of a cluster.
+impl Value for u128 {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        let number =
+            text.strip_prefix("0x").map_or_else(|| text.parse(), |digits| Self::from_str_radix(digits, 16));
+        *self = number.map_err(|_| {
+            format!("`{text}` is neither a number nor \"0x\" and up to 32 hexadecimal digits")
+        })?;
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        cluster_text(*self)
+    }
+}
+
+impl Value for bool {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        *self = text.parse().map_err(|_| format!("`{text}` is neither true nor false"))?;
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        self.to_string()
+    }
+}
+
+impl Value for String {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        *self = text.into();
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        self.clone()
+    }
+}
+
+impl Value for PathBuf {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        *self = text.into();
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        self.to_string_lossy().into_owned()
+    }
+}
+
+impl Value for Driver {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        *self = match text {
+            "ring" => Self::Ring,
+            "glommio" => Self::Glommio,
+            _ => return Err(format!("`{text}` is no driver: choose \"ring\" or \"glommio\"")),
+        };
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        match self {
+            Self::Ring => "ring".into(),
+            Self::Glommio => "glommio".into(),
+        }
+    }
+}
+
+/// The kind of the store.
+impl Value for Store {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        match (text, &*self) {
+            ("lsm", Self::Lsm(_)) => {}
+            ("lsm", Self::Memory) => *self = Self::default(),
+            ("memory", _) => *self = Self::Memory,
+            _ => return Err(format!("`{text}` is no kind of store: choose `lsm` or `memory`")),
+        }
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        match self {
+            Self::Memory => "memory".into(),
+            Self::Lsm(_) => "lsm".into(),
+        }
+    }
+}
+
+/// `auto`, or a value.
+impl<T: Value + Default> Value for Option<T> {
+    fn set(&mut self, text: &str, unit: Unit) -> Result<(), String> {
+        let mut value = T::default();
+        *self = if text == "auto" { None } else { value.set(text, unit).map(|()| Some(value))? };
+        Ok(())
+    }
+
+    fn text(&self, unit: Unit) -> String {
+        self.as_ref().map_or_else(|| "auto".into(), |value| value.text(unit))
+    }
+
+    fn number(&self) -> Option<u64> {
+        self.as_ref()?.number()
+    }
+}

@@ -1,0 +1,81 @@
+//! The settings of one core. They cross the seam as [`Input::Tune`](super::Input::Tune).
+
+use floe_raft::Nanos;
+use floe_shard::{BatchLimits, ShardConfig};
+use std::time::Duration;
+
+/// The highest limit K on a log's frames in flight. Segments state this K, and each frame states the K in force. So the
+/// next boot skips the sequences of all lost frames, however K was tuned.
+pub const FRAMES_IN_FLIGHT_MAX: u32 = 64;
+
+/// Valid settings of one core. Those that can't change while it runs are as at its start.
+#[derive(Clone, Debug)]
+pub struct CoreTuning {
+    /// Raft and shard settings.
+    pub shard: ShardConfig,
+    /// Bounds on the replicas' batches.
+    pub limits: BatchLimits,
+    /// The log's settings. `bytes_max` is this core's part of the node's bound.
+    pub wal: WalSettings,
+    /// The log is sealed after this time without a write.
+    pub seal_after_ns: Nanos,
+    /// Requests that the driver takes from the mailbox for one turn.
+    pub turn_requests_max: usize,
+}
+
+impl Default for CoreTuning {
+    fn default() -> Self {
+        Self {
+            shard: ShardConfig::default(),
+            limits: BatchLimits::default(),
+            wal: WalSettings::default(),
+            seal_after_ns: 10_000_000,
+            turn_requests_max: 4096,
+        }
+    }
+}
+
+/// Bounds and sizes of a core's log.
+#[derive(Clone, Debug)]
+pub struct WalSettings {
+    /// Bytes of a stream's first segment. Each later one is twice as long, up to `segment_bytes_max`.
+    pub segment_bytes_min: u64,
+    /// Largest size of a segment in bytes.
+    pub segment_bytes_max: u64,
+    /// Frames in flight at once.
+    pub frames_in_flight: u32,
+    /// Largest size of a frame in bytes. A longer record has a frame of its own.
+    pub frame_bytes_max: usize,
+    /// Zeroed segments kept ready.
+    pub spares: u32,
+    /// Bytes of a node's segments in use. Beyond it, shards that pin old segments are flushed or copied forward. Each
+    /// core has an equal part of it, but at least four segments. At four times its part, a core refuses writes as
+    /// [`BusyReason::LogSpace`](crate::BusyReason). A restart reads all segments in use. Up to five more segments per
+    /// core are kept ready. Default 512 MiB.
+    pub bytes_max: u64,
+    /// Bytes that may wait for the log before new requests are refused.
+    pub queued_bytes_max: usize,
+    /// A core stops leading, and sends no heartbeats, while its oldest write to the log takes longer than this. If the
+    /// disk has answered later calls meanwhile, it is slow and not stuck: then the write may take ten times as long. At
+    /// least `heartbeat_interval`. Default: the upper election timeout.
+    ///
+    /// The default is about as long as another node needs to take over. A shorter wait would move leaders for a stall
+    /// that ends sooner than the move. A longer one would make callers wait more than twice as long as the best choice
+    /// in hindsight.
+    pub stuck_after: Option<Duration>,
+}
+
+impl Default for WalSettings {
+    fn default() -> Self {
+        Self {
+            segment_bytes_min: 4 << 20,
+            segment_bytes_max: 64 << 20,
+            frames_in_flight: 4,
+            frame_bytes_max: 4 << 20,
+            spares: 2,
+            bytes_max: 512 << 20,
+            queued_bytes_max: 64 << 20,
+            stuck_after: None,
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Changes the settings of a running node, for [`Engine::tune`](crate::Engine::tune) and for remote clients (`wire`).
+//!
+//! The [`Tuner`] checks a change as a whole, and then hands the new settings to each core and to the stores. It waits
+//! for none of them, so any thread may call it. Nothing is stored: a restart begins with the node's configuration.
+
+pub(crate) mod wire;
+
+use crate::access::mailbox::{Control, Mailbox};
+use crate::config::{Setting, Settings, Store};
+use crate::store::Stores;
+use floe_raft::ConfigError;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+pub use wire::{SettingSource, SettingStatus};
+
+/// Holds the settings in force.
+pub(crate) struct Tuner {
+    at_start: Settings,
+    /// Locked until a change is handed on, so that all cores get changes in the same order.
+    current: Mutex<Settings>,
+    mailboxes: Vec<Arc<Mailbox>>,
+    /// `None` if the node keeps no tables.
+    stores: Option<Weak<Stores>>,
+}
+
+impl Tuner {
+    /// Hands valid settings to cores that are yet to start.
+    pub(crate) fn new(
+        settings: &Settings,
+        mailboxes: Vec<Arc<Mailbox>>,
+        stores: Option<Weak<Stores>>,
+    ) -> Self {
+        let tuner =
+            Self { at_start: settings.clone(), current: Mutex::new(settings.clone()), mailboxes, stores };
+        tuner.hand_on(settings);
+        tuner
+    }
+
+    /// Makes all changes, or none.
+    pub(crate) fn tune(&self, changes: &[(&str, &str)]) -> Result<(), ConfigError> {
+        let mut current = self.current.lock();
+        let tuned = current.tuned(changes)?;
+        for setting in Settings::list() {
+            let (from, to) = (setting.value(&current), setting.value(&tuned));
+            if from != to {
+                tracing::info!(node = %tuned.config.node, setting = setting.name(), from, to, "tuned");
+            }
+        }
+        self.hand_on(&tuned);
+        *current = tuned;
+        Ok(())
+    }
+
+    fn hand_on(&self, settings: &Settings) {
+        let tuning = Arc::new(settings.core_tuning());
+        for mailbox in self.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
+            mailbox.control(Control::Tune(tuning.clone()));
+        }
+        if let Some(stores) = self.stores.as_ref().and_then(Weak::upgrade)
+            && let Store::Lsm(lsm) = &settings.config.store
+        {
+            stores.tune(lsm, settings.compaction);
+        }
+    }
+
+    pub(crate) fn settings(&self) -> Settings {
+        self.current.lock().clone()
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.current.lock().config.timeout
+    }
+
+    fn statuses(&self) -> Vec<SettingStatus> {
+        let current = self.settings();
+        let status = |setting: &Setting| {
+            let (value, default) = (setting.value(&current), setting.default_value());
+            let source = match () {
+                () if value != setting.value(&self.at_start) => SettingSource::Tuned,
+                () if value != default => SettingSource::Configuration,
+                () => SettingSource::Default,
+            };
+            SettingStatus { name: setting.name().into(), value, default, source, changes: setting.changes() }
+        };
+        Settings::list().iter().map(status).collect()
+    }
+}
