@@ -16,7 +16,7 @@
 //! trace      the hash that makes runs comparable
 //! hellos     what nodes note of each other      wipe       directories that are lost
 //! older_copy directories that are put back      leaks      files that nothing names
-//! counter    a state machine of a user's own
+//! counter    a state machine of a user's own    tuning     settings that change while nodes run
 //! ```
 //!
 //! Everything is a function of the seed: one generator per part, ordered maps only, and no clock but
@@ -46,5 +46,6 @@ pub mod plan;
 pub mod run;
 mod theme;
 pub mod trace;
+mod tuning;
 mod watch;
 pub mod wipe;

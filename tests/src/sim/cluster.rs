@@ -67,6 +67,8 @@ pub enum Event {
     Candidate(usize),
     /// A fault that was to meet a candidate has waited long enough for one.
     NoCandidate,
+    /// Some nodes get other settings, drawn from this seed.
+    Tune(u64),
     /// A fault ends.
     Undo(Fault),
     /// A copy of a node's directory waits to be put back.
@@ -158,6 +160,8 @@ pub struct Found {
     pub condemned: u64,
     /// Reads that clients did without the core, under a lease.
     pub reads_here: u64,
+    /// Changes of a running node's settings.
+    pub tunings: u64,
 }
 
 /// Clients of one operation, that come many at once, have numbers from here on.
@@ -176,6 +180,7 @@ impl std::ops::AddAssign for Found {
         self.failed_cores += other.failed_cores;
         self.condemned += other.condemned;
         self.reads_here += other.reads_here;
+        self.tunings += other.tunings;
     }
 }
 
@@ -320,6 +325,7 @@ impl Cluster {
             Event::Plot => self.go_on_plotting(),
             Event::Candidate(node) => self.strike_armed(Some(node)),
             Event::NoCandidate => self.strike_armed(None),
+            Event::Tune(seed) => self.tune_at_random(seed),
             Event::Undo(fault) => self.undo(&fault),
             Event::OlderCopy(node, step) => self.age_copy(node, step),
             Event::Restart(node, incarnation) => {

@@ -55,6 +55,7 @@ impl Cluster {
     /// Lets faults happen until [`Self::heal`].
     pub fn start_faults(&mut self) {
         self.faults_on = true;
+        self.start_tuning();
         if self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Members) {
             self.queue.after(2 * self.plan.election_timeout_ns(), Event::FirstLearners);
         }
@@ -547,6 +548,7 @@ impl Cluster {
         let now = self.now();
         self.trace.note(now, &[21], || "heal".into());
         self.faults_on = false;
+        self.end_tuning();
         (self.armed, self.plot) = (None, None);
         self.network.profile = self.plan.network.clone();
         self.network.profile.loss_ppm = 0;

@@ -177,6 +177,8 @@ pub struct Plan {
     pub drift_ppm_max: u64,
     /// Whether processes start with lower election timeouts now and then, and so with shorter promises.
     pub retunes: bool,
+    /// Whether nodes get other settings while they run.
+    pub tunes_live: bool,
     /// Whether a clock that changes its rate is a leader's, which gets as slow as it may be, while all others get as
     /// fast; and so does, in every second case, that of a leader that is cut off.
     pub drifts_apart: bool,
@@ -254,6 +256,8 @@ impl Plan {
         plan.shard.core_log_bytes_max = budget.max(32 * plan.load.value_bytes_max as usize);
         // From the first command of a turn to all there are.
         plan.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
+        // Timeouts that don't fit together depose leaders, which leaves outcomes unknown.
+        plan.tunes_live = seed % 7 >= 5 && plan.stops_are_felt;
         plan.machine = Machine::of_seed(seed);
         plan.machine.suit(&mut plan);
         plan
@@ -282,6 +286,7 @@ impl Plan {
             // Two clocks, one as much too fast as the other is too slow, are as far apart as leases allow for.
             drift_ppm_max: 5_000,
             retunes: true,
+            tunes_live: false,
             drifts_apart: false,
             machine: Machine::Memory,
             requests_max: 1_000,
