@@ -7,9 +7,11 @@ use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::phase::{Job, Plan};
 use crate::load::testbed::Testbed;
+use crate::load::ycsb::{Action, Mix};
 use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
-use crate::options::{ClusterOptions, Mode, Workload};
+use crate::options::{ClusterOptions, Distribution, Mode, Workload};
+use crate::report::page::Page;
 use crate::report::{Head, PhaseReport, Report, micros, whole, write_json};
 use std::path::Path;
 use std::time::Duration;
@@ -31,12 +33,14 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     let mut testbed = Testbed::open(&options.setup, home.path())?;
     report.leaders_per_node = testbed.members.spread();
     eprintln!("{:>14}  {:?} per node", "leaders", report.leaders_per_node);
+    let mut page = Page::default();
     for &workload in &options.phases {
-        report.phases.push(phase(&mut testbed, workload, options)?);
+        report.phases.push(phase(&mut testbed, &mut page, workload, options)?);
     }
     report.after_reopen = Some(testbed.reopen()?);
     println!("\n{}", report.table());
     write_json(&report, options.setup.output.json.as_deref())?;
+    page.write(&report.head, &report.table(), options.setup.html.as_deref())?;
     home.close(options.setup.keep || !report.is_sound());
     Ok(report.is_sound())
 }
@@ -73,17 +77,14 @@ fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError
 /// Loads what is missing, runs the phase, and reads everything back.
 fn phase(
     testbed: &mut Testbed<'_>,
+    page: &mut Page,
     workload: Workload,
     options: &ClusterOptions,
 ) -> Result<PhaseReport, BenchError> {
     if workload != Workload::Put {
         testbed.load()?;
     }
-    let job = match workload {
-        Workload::Put => Job::Work { reads_percent: 0 },
-        Workload::Get => Job::Work { reads_percent: 100 },
-        Workload::Mixed => Job::Work { reads_percent: 90 },
-    };
+    let job = job(workload, options.distribution);
     let rate = options.rate.filter(|_| options.mode == Mode::Open);
     let plan = Plan { rate, ..Plan::new(job, options.concurrency, options.warmup, options.seconds) };
     let dirs = testbed.places.dirs().to_vec();
@@ -93,7 +94,26 @@ fn phase(
         sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
     });
     let soak = sampler.map(Sampler::finish).inspect(say_verdict);
-    Ok(PhaseReport::new(workload, options, &outcome, soak))
+    page.add_phase(&workload.to_string(), &outcome);
+    Ok(PhaseReport::new(workload, job, options, &outcome, soak))
+}
+
+/// What callers do in a workload. `chosen` replaces the usual distribution of a workload of YCSB.
+fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
+    let usual = if workload == Workload::YcsbD { Distribution::Latest } else { Distribution::Zipfian };
+    let distribution = chosen.unwrap_or(usual);
+    let ycsb = |percent, first, second| Job::Ycsb(Mix { percent, first, second, distribution });
+    match workload {
+        Workload::Put => Job::Work { reads_percent: 0 },
+        Workload::Get => Job::Work { reads_percent: 100 },
+        Workload::Mixed => Job::Work { reads_percent: 90 },
+        Workload::YcsbA => ycsb(50, Action::Read, Action::Update),
+        Workload::YcsbB => ycsb(95, Action::Read, Action::Update),
+        Workload::YcsbC => ycsb(100, Action::Read, Action::Update),
+        Workload::YcsbD => ycsb(95, Action::Read, Action::Insert),
+        Workload::YcsbE => ycsb(95, Action::Scan, Action::Insert),
+        Workload::YcsbF => ycsb(50, Action::Read, Action::ReadModifyWrite),
+    }
 }
 
 fn describe(sample: &Sample) -> String {

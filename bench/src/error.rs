@@ -43,6 +43,10 @@ pub enum BenchError {
     TooFewFiles { needed: u64, limit: u64 },
     #[error("no operation was done in {seconds:.2} s: measure for more --seconds")]
     NothingDone { seconds: f64 },
+    #[error("{path} is no JSON report of cluster, ycsb or overload: {reason}")]
+    NoReport { path: String, reason: String },
+    #[error("the runs have no phase in common")]
+    NothingInCommon,
     #[error("the reopened cluster has other shards than before")]
     ShardsChanged,
     #[error("{missing} of {keys} keys couldn't be written before the reading phase: {reason}")]

@@ -14,6 +14,7 @@
 
 mod allocator;
 mod cluster;
+mod compare;
 mod error;
 mod home;
 mod idle;
@@ -42,8 +43,9 @@ fn main() -> ExitCode {
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let measured = match Cli::parse().benchmark() {
-        Benchmark::Cluster(options) => cluster::run(&options),
+        Benchmark::Cluster(options) | Benchmark::Ycsb(options) => cluster::run(&options),
         Benchmark::Overload(options) => overload::run(&options),
+        Benchmark::Compare(options) => compare::run(&options),
         Benchmark::Raft(options) => raft::run(&options),
         Benchmark::Lsm(options) => lsm::run(&options),
         Benchmark::Import(options) => import::run(&options),

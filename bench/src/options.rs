@@ -18,6 +18,8 @@ Examples:
   floe-bench cluster --route any                two of three requests are forwarded to the leader
   floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
   floe-bench overload                           what ten times the peak load does to the cluster
+  floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
+  floe-bench compare old.json new.json          what changed between two runs
   floe-bench raft                               the consensus core alone, in memory
   floe-bench idle                               what 1,000 idle shards cost: processor, frames, memory
   floe-bench lsm                                reads of one hot shard's tables while it flushes
@@ -49,8 +51,14 @@ pub enum Benchmark {
     /// A whole cluster in this process: real logs with syncs, real TCP on loopback, verified data
     #[command(after_help = EXAMPLES)]
     Cluster(Box<ClusterOptions>),
+    /// `cluster` with YCSB's workloads A to F as its phases, and values of 1,000 bytes
+    #[command(mut_arg("phases", |phases| phases.default_value("a,b,c,f,d,e").visible_alias("workloads")))]
+    #[command(mut_arg("payload", |payload| payload.default_value("1000")))]
+    Ycsb(Box<ClusterOptions>),
     /// Finds the peak of puts, then offers 90 % of it and ten times as much, without waiting for answers
     Overload(Box<OverloadOptions>),
+    /// Says what changed beyond the noise between runs of `cluster`, `ycsb` or `overload`
+    Compare(CompareOptions),
     /// The consensus core alone: three replicas in memory, entries per CPU-second
     Raft(RaftOptions),
     /// The library below the durable store: how long reads wait while one hot shard flushes
@@ -70,6 +78,20 @@ pub struct Output {
     /// Directory for the data [default: a new one in ./target, or in . if there is none]
     #[arg(long)]
     pub dir: Option<PathBuf>,
+}
+
+/// What `compare` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct CompareOptions {
+    /// The JSON file of a run before the change, or those of several runs with commas between them
+    #[arg(value_name = "A.json")]
+    pub before: String,
+    /// The same after the change
+    #[arg(value_name = "B.json")]
+    pub after: String,
+    /// The noise that is assumed with fewer than four runs in all; p99 and p99.9 get three times as much
+    #[arg(long, default_value = "15", value_name = "PERCENT", value_parser = not_negative)]
+    pub noise: f64,
 }
 
 /// What `import` runs with.
@@ -152,7 +174,7 @@ pub struct RaftOptions {
 /// What `cluster` runs with.
 #[derive(Args, Clone, Debug)]
 pub struct ClusterOptions {
-    /// Callers; each has one operation under way at a time, on keys of its own
+    /// Callers; each has one operation under way at a time
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub concurrency: u32,
     /// closed: a caller begins its next operation when the last one is done; open: operations begin at --rate
@@ -167,9 +189,12 @@ pub struct ClusterOptions {
     /// Seconds at the start of each phase that are verified but not measured
     #[arg(long, default_value = "1", value_parser = not_negative)]
     pub warmup: f64,
-    /// Phases in order: put, get, mixed (nine reads to one write)
+    /// Phases in order: put, get, mixed (nine reads to one write), or YCSB's workloads (a is short for ycsb-a)
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,mixed")]
     pub phases: Vec<Workload>,
+    /// How YCSB's workloads choose keys [default: latest in D, zipfian in the others]
+    #[arg(long, value_enum)]
+    pub distribution: Option<Distribution>,
     /// Sample memory and log space at this interval (10 seconds without a number), and fail if one of them still grows
     /// in the second half of a phase
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "10", value_parser = positive)]
@@ -210,6 +235,15 @@ pub struct OverloadOptions {
 /// A thousandth of the largest number that is accepted: as seconds, every accepted number fits a `Duration`.
 const NUMBER_MAX: f64 = 1e6;
 
+/// Refuses a file in a missing directory before the run rather than after it.
+fn new_file(text: &str) -> Result<PathBuf, String> {
+    let path = PathBuf::from(text);
+    match path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir()) {
+        Some(dir) => Err(format!("there is no directory {}", dir.display())),
+        None => Ok(path),
+    }
+}
+
 fn not_negative(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(number) if (0.0..=NUMBER_MAX * 1e3).contains(&number) => Ok(number),
@@ -223,7 +257,7 @@ fn positive(text: &str) -> Result<f64, String> {
 
 /// What callers do in a phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum Workload {
     /// Writes only.
     Put,
@@ -231,6 +265,36 @@ pub enum Workload {
     Get,
     /// Nine reads to one write.
     Mixed,
+    /// YCSB A: 50 % reads, 50 % updates.
+    #[value(aliases = ["a", "A", "workloada"])]
+    YcsbA,
+    /// YCSB B: 95 % reads, 5 % updates.
+    #[value(aliases = ["b", "B", "workloadb"])]
+    YcsbB,
+    /// YCSB C: reads only.
+    #[value(aliases = ["c", "C", "workloadc"])]
+    YcsbC,
+    /// YCSB D: 95 % reads of the latest keys, 5 % inserts.
+    #[value(aliases = ["d", "D", "workloadd"])]
+    YcsbD,
+    /// YCSB E: 95 % short scans, 5 % inserts.
+    #[value(aliases = ["e", "E", "workloade"])]
+    YcsbE,
+    /// YCSB F: 50 % reads, 50 % read-modify-writes.
+    #[value(aliases = ["f", "F", "workloadf"])]
+    YcsbF,
+}
+
+/// How YCSB's workloads choose keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Distribution {
+    /// A few keys are popular; they are spread over the key space.
+    Zipfian,
+    /// The keys that were inserted last are popular.
+    Latest,
+    /// All keys are equally popular.
+    Uniform,
 }
 
 /// When an operation begins.
@@ -245,11 +309,7 @@ pub enum Mode {
 
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Mixed => "mixed",
-        })
+        f.write_str(self.to_possible_value().expect("every workload has a name").get_name())
     }
 }
 

@@ -10,6 +10,7 @@ use crate::load::tally::ErrorKind;
 use crate::load::testbed::Testbed;
 use crate::measure::parts::{self, Parts};
 use crate::options::OverloadOptions;
+use crate::report::page::Page;
 use crate::report::{Check, Head, Latency, latency, micros, table_row, whole, write_json};
 use floe::{Config, Store};
 use serde::Serialize;
@@ -78,8 +79,9 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     let head = Head::new("overload", home.path());
     head.say(home.path());
     let mut testbed = Testbed::open(setup, home.path())?;
+    let mut page = Page::default();
     let mut step = |name: &str, job, callers, seconds| {
-        Step::measure(&mut testbed, name, &Plan::new(job, callers, warmup, seconds))
+        Step::measure(&mut testbed, &mut page, name, &Plan::new(job, callers, warmup, seconds))
     };
     let puts = Job::Work { reads_percent: 0 };
     let try_out = |&callers| step(&format!("{callers} callers"), puts, callers, seconds / 3.0);
@@ -101,8 +103,10 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&testbed.places.config(0, setup)),
         after_reopen: testbed.reopen()?,
     };
-    println!("\n{}\n{}", report.table(), report.summary());
+    let text = format!("{}\n{}", report.table(), report.summary());
+    println!("\n{text}");
     write_json(&report, setup.output.json.as_deref())?;
+    page.write(&report.head, &text, setup.html.as_deref())?;
     home.close(setup.keep || !report.is_sound());
     Ok(report.is_sound())
 }
@@ -120,9 +124,10 @@ fn memory_settings(config: &Config) -> u64 {
 }
 
 impl Step {
-    fn measure(testbed: &mut Testbed<'_>, name: &str, plan: &Plan) -> Self {
+    fn measure(testbed: &mut Testbed<'_>, page: &mut Page, name: &str, plan: &Plan) -> Self {
         let elections = testbed.members.stir().elections;
         let outcome = testbed.measure(name, plan);
+        page.add_phase(name, &outcome);
         let tally = &outcome.tally;
         let errors = |kind| tally.errors.get(&kind).copied().unwrap_or(0);
         let flood = |rate| Flood {

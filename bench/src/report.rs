@@ -1,15 +1,19 @@
-//! The figures: a table for people, one JSON object for machines.
+//! The figures: a table and a [`page`] for people, one JSON object for machines.
+
+pub mod change;
+pub mod page;
+pub mod plot;
 
 use crate::error::BenchError;
 use crate::load::members::WalCounters;
-use crate::load::phase::{Outcome, Point};
+use crate::load::phase::{Job, Outcome, Point};
 use crate::load::tally::{ErrorKind, Tally};
 use crate::load::workload::KEY_LEN;
 use crate::measure::floor::Floor;
 use crate::measure::machine::{self, Machine};
 use crate::measure::parts::Parts;
 use crate::measure::soak::Soak;
-use crate::options::{ClusterOptions, Driver, Mode, Route, Store, Workload};
+use crate::options::{ClusterOptions, Distribution, Driver, Mode, Route, Store, Workload};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -108,6 +112,8 @@ pub fn latency(nanos: &Histogram<u64>) -> Latency {
 pub struct PhaseReport {
     /// What callers did.
     pub workload: Workload,
+    /// How a workload of YCSB chose its keys.
+    pub distribution: Option<Distribution>,
     /// What an acknowledgement means: `synced` = on the disks of a majority, synced.
     pub durability: &'static str,
     /// What did the nodes' input and output.
@@ -192,12 +198,19 @@ pub struct PhaseReport {
 
 impl PhaseReport {
     /// Puts a phase's figures and circumstances together.
-    pub fn new(workload: Workload, options: &ClusterOptions, outcome: &Outcome, soak: Option<Soak>) -> Self {
+    pub fn new(
+        workload: Workload,
+        job: Job,
+        options: &ClusterOptions,
+        outcome: &Outcome,
+        soak: Option<Soak>,
+    ) -> Self {
         let Outcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
         let (seconds, cpu_seconds) = (elapsed.as_secs_f64(), cpu.as_secs_f64());
         let ops = tally.ops();
         Self {
             workload,
+            distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
             durability: "synced",
             driver: options.setup.driver,
             store: options.setup.store,

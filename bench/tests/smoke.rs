@@ -54,6 +54,46 @@ fn an_overload_says_what_it_offered_and_loses_nothing() {
 }
 
 #[test]
+fn ycsb_runs_its_six_workloads_and_the_page_has_their_plots() {
+    let html = file("ycsb<b>.html");
+    let (report, _) = report_of("ycsb", "ycsb --concurrency 16 --seconds 0.7 --warmup 0 --html", &[&html]);
+    for (place, letter) in "abcfde".chars().enumerate() {
+        let phase = &report["phases"][place];
+        assert_eq!(phase["workload"], format!("ycsb-{letter}"));
+        assert_eq!(phase["distribution"], if letter == 'd' { "latest" } else { "zipfian" });
+        assert_eq!(phase["payload_bytes"], 1000);
+        assert!(phase["verified"].as_u64() > Some(500), "{phase}");
+        assert!(
+            ["cores", "callers"].iter().all(|part| phase["cpu_seconds_by_part"][part].is_number()),
+            "{phase}"
+        );
+    }
+    assert!(report["after_reopen"]["verified"].as_u64() > Some(500), "inserted keys are read back, too");
+    let page = std::fs::read_to_string(html).unwrap();
+    assert_eq!(page.matches("<svg").count(), 6 * 3);
+    for unwanted in ["src=", "href=", "<script", "<b>", "NaN"] {
+        assert!(!page.contains(unwanted), "the page has {unwanted}");
+    }
+}
+
+#[test]
+fn a_run_is_compared_with_a_report_of_the_first_release() {
+    report_of("compared", "cluster --phases get --nodes 1 --concurrency 4 --seconds 0.5 --warmup 0", &[]);
+    let compare = |old: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_floe-bench"));
+        let output = command.args(["compare", old, &file("compared.json")]).output().unwrap();
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let (status, text) = compare("tests/first-release.json");
+    assert_eq!(status, Some(0), "{text}");
+    for part in ["ops per CPU second", "latency p99.9", "differ in nodes: 3 and 1", "noise is assumed"] {
+        assert!(text.contains(part), "{text}");
+    }
+    let (status, text) = compare("Cargo.toml");
+    assert!(status == Some(2) && text.contains("Cargo.toml is no JSON report"), "{text}");
+}
+
+#[test]
 fn a_short_run_loses_nothing_and_reports_every_phase() {
     for driver in ["ring", "glommio"] {
         short_run(driver);

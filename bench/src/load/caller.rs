@@ -102,8 +102,10 @@ fn head(value: Option<&[u8]>) -> String {
 
 /// All keys, between phases.
 pub struct Book {
-    keys: Vec<KeyState>,
-    unknown: UnknownWrites,
+    /// The keys, in the order of their numbers.
+    pub keys: Vec<KeyState>,
+    /// Writes whose outcome isn't known.
+    pub unknown: UnknownWrites,
 }
 
 impl Book {

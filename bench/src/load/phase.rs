@@ -4,6 +4,7 @@ use crate::load::caller::Book;
 use crate::load::members::{Members, WalCounters};
 use crate::load::shift::{Pacer, Shift, Site, Window};
 use crate::load::tally::Tally;
+use crate::load::ycsb::{self, Mix, Table};
 use crate::load::{executor, flood};
 use crate::measure::parts::{self, Parts, Threads};
 use crate::measure::usage;
@@ -26,6 +27,8 @@ pub enum Job {
     Verify,
     /// Read and write keys of their own.
     Work { reads_percent: u32 },
+    /// Do a workload of YCSB, on keys that all of them share.
+    Ycsb(Mix),
     /// Put at this rate per second, without waiting for answers.
     Flood { rate: f64 },
 }
@@ -128,6 +131,13 @@ impl Phase<'_> {
             Job::Work { reads_percent } => book.lend(callers, |all| {
                 self.drive(all, async |one, shift| one.work(reads_percent, shift).await)
             }),
+            Job::Ycsb(mix) => {
+                let table = Table::new(mix, book, self.site.payload, self.members);
+                let mut all: Vec<_> = (0..callers).map(|number| ycsb::Caller::new(number, &table)).collect();
+                let outcome = self.drive(&mut all, async |one, shift| one.work(shift).await);
+                *book = table.into_book();
+                outcome
+            }
             Job::Flood { rate } => book.lend(self.threads, |all| {
                 let rate = rate / all.len() as f64;
                 self.measure(all, |crew, shift| flood::run(&mut crew[0], rate, shift))

@@ -40,8 +40,17 @@ impl Random {
 
     /// A number below `bound`, which isn't 0.
     pub fn below(&mut self, bound: u32) -> u32 {
+        (((self.next() >> 32) * u64::from(bound)) >> 32) as u32
+    }
+
+    /// A number from 0 to 1.
+    pub fn fraction(&mut self) -> f64 {
+        self.next() as f64 / u64::MAX as f64
+    }
+
+    fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(GOLDEN);
-        (((mix(self.0) >> 32) * u64::from(bound)) >> 32) as u32
+        mix(self.0)
     }
 }
 
@@ -51,6 +60,12 @@ pub fn key(id: u32) -> [u8; KEY_LEN] {
     key[..8].copy_from_slice(&mix(u64::from(id).wrapping_add(GOLDEN)).to_be_bytes());
     key[8..].copy_from_slice(&u64::from(id).to_be_bytes());
     key
+}
+
+/// The number of a key, or `None` if these bytes are no [`key`].
+pub fn id_of(bytes: &[u8]) -> Option<u32> {
+    let id = u32::from_be_bytes(*bytes.last_chunk()?);
+    (key(id) == bytes).then_some(id)
 }
 
 fn filler(id: u32, version: u32) -> impl Iterator<Item = u64> {
@@ -74,7 +89,7 @@ pub fn fill_value(id: u32, version: u32, value: &mut [u8]) {
 }
 
 /// The version of a value, or `None` if these bytes were never written to this key.
-fn version_of(id: u32, value: &[u8], payload: usize) -> Option<u32> {
+pub fn version_of(id: u32, value: &[u8], payload: usize) -> Option<u32> {
     if value.len() != payload {
         return None;
     }

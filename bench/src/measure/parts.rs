@@ -52,9 +52,9 @@ fn part_of(thread: &str) -> &'static str {
     let without_numbers = thread.replace(|letter: char| letter.is_ascii_digit(), "");
     match without_numbers.as_str() {
         CALLERS => CALLERS,
-        "floe--c" => "cores",
+        "floe-n-c" => "cores",
         "floe-store" | "floe-compact" => "compaction",
-        name if name.starts_with("floe--c-i") => "flushes and files",
+        name if name.starts_with("floe-n-c-i") => "flushes and files",
         name if name.starts_with("floe-client") || name == "floe-hello" => "client connections",
         name if name.starts_with("iou-") => "io_uring workers",
         _ => OTHER,
@@ -69,8 +69,8 @@ mod tests {
     fn parts_add_up_to_the_time_of_the_process() {
         let thread =
             |id, name, user| parse(&format!("{id} ({name}) S 1 1 1 0 -1 0 9 9 9 9 {user} 50 7 7")).unwrap();
-        let before = Threads([thread(1, "floe-1-c0", 100), thread(2, "it (ended) ", 0)].into());
-        let after = Threads([thread(1, "floe-1-c0", 300), thread(3, "floe-2-c0-io1", 50)].into());
+        let before = Threads([thread(1, "floe-n1-c0", 100), thread(2, "it (ended) ", 0)].into());
+        let after = Threads([thread(1, "floe-n1-c0", 300), thread(3, "floe-2-c0-io1", 50)].into());
         let expected = Parts::from([("cores", 2.0), ("flushes and files", 1.0), (OTHER, 4.0)]);
         assert_eq!(after.since(&before, Duration::from_secs(7)), expected);
     }

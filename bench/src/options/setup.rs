@@ -1,9 +1,10 @@
 //! The options of every benchmark that puts load on a cluster.
 
-use super::{Output, positive};
+use super::{Output, new_file, positive};
 use crate::error::BenchError;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The cluster, its data, and the way in which callers reach it.
@@ -56,6 +57,9 @@ pub struct Setup {
     pub pin_cores: bool,
     #[command(flatten)]
     pub output: Output,
+    /// Write the figures and their plots to this file, as one self-contained page
+    #[arg(long, value_name = "FILE", value_parser = new_file)]
+    pub html: Option<PathBuf>,
     /// Keep the data; it is always kept if something was lost or wrong
     #[arg(long)]
     pub keep: bool,

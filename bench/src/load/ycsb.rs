@@ -1,0 +1,220 @@
+//! The core workloads of the Yahoo! Cloud Serving Benchmark (YCSB). All callers share all keys.
+//!
+//! A record is one value, so an update writes all of it. A scan counts as one get, and a read-modify-write as one put.
+
+use crate::load::caller::Book;
+use crate::load::ledger::Ledger;
+use crate::load::members::Members;
+use crate::load::shift::Shift;
+use crate::load::tally::{ErrorKind, Operation};
+use crate::load::workload::{KEY_LEN, Random, Verdict, key, mix};
+use crate::options::Distribution;
+use floe::ScanOptions;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The exponent of YCSB's zipfian distribution.
+const SKEW: f64 = 0.99;
+/// YCSB draws from so many ranks and hashes them onto the keys, whatever their number is.
+const RANKS: f64 = 1e10;
+/// A scan asks for 1 to so many rows.
+const SCAN_ROWS_MAX: u32 = 100;
+
+/// An operation of YCSB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Reads a key.
+    Read,
+    /// Writes a key that exists.
+    Update,
+    /// Writes a new key.
+    Insert,
+    /// Reads a short range.
+    Scan,
+    /// Reads a key and then writes it, without a condition.
+    ReadModifyWrite,
+}
+
+/// A workload: two actions and the way in which their keys are chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mix {
+    /// The share of `first` among all operations.
+    pub percent: u32,
+    /// The action that only reads.
+    pub first: Action,
+    /// The action of all other operations.
+    pub second: Action,
+    /// How keys are chosen.
+    pub distribution: Distribution,
+}
+
+/// Draws rank k of 1 to `ranks` with a weight of k^-[`SKEW`], by rejection-inversion: a point of the area below
+/// x^-[`SKEW`] names a rank, and counts if it lies in a part of that rank's strip that is as large as its weight.
+fn zipf(ranks: f64, random: &mut Random) -> u64 {
+    const RISE: f64 = 1.0 - SKEW;
+    let area = |x: f64| x.powf(RISE) / RISE;
+    let (low, high) = (area(1.5) - 1.0, area(ranks + 0.5));
+    loop {
+        let point = low + (high - low) * random.fraction();
+        let x = (point * RISE).powf(1.0 / RISE);
+        let rank = x.round().clamp(1.0, ranks);
+        // Only the strip's first tenth can lie outside of that part.
+        if rank - x <= 0.4 || point >= area(rank + 0.5) - rank.powf(-SKEW) {
+            return rank as u64;
+        }
+    }
+}
+
+/// Chooses one of `keys` keys, of which the phase began with `loaded`.
+fn choose(distribution: Distribution, loaded: u32, keys: u32, random: &mut Random) -> u32 {
+    match distribution {
+        Distribution::Uniform => random.below(keys),
+        // Among the loaded keys only: otherwise each insert would make other keys popular.
+        Distribution::Zipfian => (mix(zipf(RANKS, random)) % u64::from(loaded)) as u32,
+        Distribution::Latest => keys - zipf(f64::from(keys), random) as u32,
+    }
+}
+
+/// What the callers of a phase share.
+pub struct Table<'a> {
+    mix: Mix,
+    members: &'a Members,
+    ledger: Ledger,
+    loaded: u32,
+    /// The inserts of all keys below this number have ended. Callers choose among these keys.
+    settled: AtomicU32,
+    /// Higher keys whose inserts have ended.
+    ahead: Mutex<BTreeSet<u32>>,
+    /// The numbers of the keys that a scan must find; `None` in a workload without scans.
+    sorted: Option<RwLock<BTreeMap<[u8; KEY_LEN], u32>>>,
+}
+
+impl<'a> Table<'a> {
+    /// Begins with the keys of `book`, which all have a value.
+    pub fn new(mix: Mix, book: &Book, payload: usize, members: &'a Members) -> Self {
+        let loaded = u32::try_from(book.len()).expect("a key's number is a u32");
+        let sorted =
+            (mix.first == Action::Scan).then(|| RwLock::new((0..loaded).map(|id| (key(id), id)).collect()));
+        let ledger = Ledger::new(book, payload);
+        Self { mix, members, ledger, loaded, settled: loaded.into(), ahead: Mutex::default(), sorted }
+    }
+
+    /// What is known of all keys at the phase's end.
+    pub fn into_book(self) -> Book {
+        self.ledger.into_book()
+    }
+
+    fn end_insert(&self, id: u32, is_written: bool) {
+        if is_written && let Some(sorted) = &self.sorted {
+            sorted.write().insert(key(id), id);
+        }
+        let mut ahead = self.ahead.lock();
+        ahead.insert(id);
+        while ahead.remove(&self.settled.load(Ordering::Acquire)) {
+            self.settled.fetch_add(1, Ordering::Release);
+        }
+    }
+}
+
+/// One concurrent caller.
+pub struct Caller<'a> {
+    table: &'a Table<'a>,
+    random: Random,
+    turn: usize,
+}
+
+impl<'a> Caller<'a> {
+    /// Each `number` makes choices of its own.
+    pub fn new(number: usize, table: &'a Table<'a>) -> Self {
+        Self { table, random: Random::new(number as u64), turn: number }
+    }
+
+    /// Does operations until the window's end.
+    pub async fn work(&mut self, shift: &Shift<'_>) {
+        shift.repeat(async || self.operate(shift).await).await;
+    }
+
+    async fn operate(&mut self, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
+        let Table { mix, ledger, members, loaded, settled, .. } = self.table;
+        let id = choose(mix.distribution, *loaded, settled.load(Ordering::Acquire), &mut self.random);
+        let action = if self.random.below(100) < mix.percent { mix.first } else { mix.second };
+        match action {
+            Action::Read => self.read(id, shift).await,
+            Action::Update => self.write(id, shift).await,
+            Action::Scan => self.scan(id, shift).await,
+            Action::ReadModifyWrite => {
+                self.read(id, shift).await?;
+                self.write(id, shift).await
+            }
+            Action::Insert => {
+                let id = ledger.add(|id| members.shard_of(&key(id)));
+                let outcome = self.write(id, shift).await;
+                self.table.end_insert(id, outcome.is_ok());
+                outcome
+            }
+        }
+    }
+
+    async fn write(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
+        let write = self.table.ledger.begin_write(id);
+        let outcome = shift.put(&write.0, &mut self.turn).await.map_err(|error| shift.write_failed(&error));
+        let verdict = self.table.ledger.end_write(write, outcome);
+        if verdict != Verdict::Right {
+            shift.tally.borrow_mut().verdict(verdict, || format!("the write {write:?} ended as {outcome:?}"));
+        }
+        outcome.map(|_| Operation::Put)
+    }
+
+    async fn read(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
+        let (shard, before) = self.table.ledger.begin_read(id);
+        let call = shift.site.client(shard, &mut self.turn).get_versioned(key(id));
+        let found = call.await.map_err(|error| shift.read_failed(&error))?;
+        let verdict = self.table.ledger.end_read(id, before, found.as_ref());
+        let order = found.map(|found| found.version);
+        let describe = || format!("key {id} was {before:?}, but a read showed order {order:?}");
+        shift.tally.borrow_mut().verdict(verdict, describe);
+        Ok(Operation::Get)
+    }
+
+    async fn scan(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
+        let (ledger, start, limit) =
+            (&self.table.ledger, key(id), self.random.below(SCAN_ROWS_MAX) as usize + 1);
+        let sorted = self.table.sorted.as_ref().expect("a workload with scans sorts its keys");
+        let expected: Vec<_> = sorted
+            .read()
+            .range(start..)
+            .take(limit)
+            .map(|(key, &id)| (*key, ledger.begin_read(id).1))
+            .collect();
+        let options = ScanOptions { start: start.to_vec().into(), limit, ..ScanOptions::default() };
+        let call = shift.site.client(ledger.begin_read(id).0, &mut self.turn).scan(options);
+        let rows = call.await.map_err(|error| shift.read_failed(&error))?;
+        let verdict = ledger.end_scan(&start, limit, &expected, &rows);
+        let describe = || format!("a scan for {limit} rows from key {id}, which returned {}", rows.len());
+        shift.tally.borrow_mut().verdict(verdict, describe);
+        Ok(Operation::Get)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The key that is chosen most often among `keys`, and its share in percent.
+    fn favourite(distribution: Distribution, keys: u32) -> (usize, u32) {
+        let (mut counts, mut random) = (vec![0; keys as usize], Random::new(1));
+        (0..100_000).for_each(|_| counts[choose(distribution, 1000, keys, &mut random) as usize] += 1);
+        let (id, count) = counts.into_iter().enumerate().max_by_key(|(_, count)| *count).unwrap();
+        (id, (count + 500) / 1000)
+    }
+
+    /// The first of n ranks has the share 1 / (1^-0.99 + ... + n^-0.99).
+    #[test]
+    fn each_distribution_has_its_favourite_key() {
+        assert_eq!(favourite(Distribution::Uniform, 1000).1, 0);
+        assert_eq!(favourite(Distribution::Zipfian, 1000).1, 4);
+        assert_eq!(favourite(Distribution::Zipfian, 1001), favourite(Distribution::Zipfian, 1000));
+        assert_eq!(favourite(Distribution::Latest, 1001), (1000, 13));
+    }
+}

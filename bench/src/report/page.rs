@@ -1,0 +1,63 @@
+//! `--html`: one page that needs no other file and no script.
+
+use super::{Head, plot};
+use crate::error::BenchError;
+use crate::load::phase::Outcome;
+use std::path::Path;
+
+const STYLE: &str = "\
+body { font-family: sans-serif; color: #222; background: #fff; max-width: 1300px; margin: 2em auto; padding: 0 1em }
+pre { background: #f4f6f8; padding: 1em; overflow-x: auto }
+figure { display: inline-block; vertical-align: top; margin: 0 0 1em; max-width: 100% }
+figcaption { text-align: center }
+svg { max-width: 100%; height: auto }";
+
+/// The plots of a run so far.
+#[derive(Default)]
+pub struct Page {
+    sections: String,
+}
+
+impl Page {
+    /// Adds the three plots of a phase.
+    pub fn add_phase(&mut self, name: &str, outcome: &Outcome) {
+        let figures = [
+            ("Throughput over time", plot::throughput(&outcome.timeline)),
+            ("Latency percentiles", plot::percentiles(&outcome.tally.latencies())),
+            ("Processor time by part", plot::parts(&outcome.parts)),
+        ];
+        self.add(name, &figures);
+    }
+
+    /// Adds a heading, and below it figures: each a caption and its SVG.
+    pub fn add(&mut self, heading: &str, figures: &[(&str, String)]) {
+        self.sections += &format!("<h2>{}</h2>\n", escape(heading));
+        for (caption, svg) in figures {
+            self.sections += &format!("<figure><figcaption>{}</figcaption>{svg}</figure>\n", escape(caption));
+        }
+    }
+
+    /// Writes the page, if a file is named. `text` is what the run has printed as its result.
+    pub fn write(&self, head: &Head, text: &str, path: Option<&Path>) -> Result<(), BenchError> {
+        let Some(path) = path else { return Ok(()) };
+        let Head { benchmark, machine, commit, command } = head;
+        let about = format!(
+            "{}, {} processors, Linux {}, {} on {}; commit {commit}",
+            machine.cpu, machine.cores, machine.kernel, machine.disk.file_system, machine.disk.device
+        );
+        let [about, command, text] = [&about, command, text].map(escape);
+        let page = format!(
+            "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+             <meta name=\"viewport\" content=\"width=device-width\">\n\
+             <title>floe-bench {benchmark}</title>\n<style>{STYLE}</style>\n<h1>floe-bench {benchmark}</h1>\n\
+             <p><code>{command}</code></p>\n<p>{about}</p>\n<pre>{text}</pre>\n{}</html>\n",
+            self.sections
+        );
+        std::fs::write(path, page).map_err(BenchError::file(path))
+    }
+}
+
+/// Makes text safe between tags.
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}

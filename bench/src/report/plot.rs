@@ -1,0 +1,90 @@
+//! The plots of a page, as SVG.
+
+use super::{micros, whole};
+use crate::load::phase::Point;
+use crate::measure::parts::Parts;
+use hdrhistogram::Histogram;
+use plotters::prelude::*;
+
+/// Three plots of this size fit beside each other.
+const SIZE: (u32, u32) = (425, 280);
+const FONT: (&str, u32) = ("sans-serif", 14);
+const INK: RGBColor = RGBColor(31, 105, 170);
+/// Percentiles are drawn up to so many nines: 99.99.
+const NINES_MAX: u32 = 4;
+
+type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+
+fn svg(size: (u32, u32), draw: impl FnOnce(&mut ChartBuilder<'_, '_, SVGBackend<'_>>) -> Drawn) -> String {
+    let mut text = String::new();
+    {
+        let area = SVGBackend::with_string(&mut text, size).into_drawing_area();
+        let mut builder = ChartBuilder::on(&area);
+        builder.margin(10).margin_right(25).x_label_area_size(40).y_label_area_size(80);
+        draw(&mut builder).and_then(|()| area.present()).expect("a String takes everything");
+    }
+    text
+}
+
+/// An axis from 0 to a little beyond the highest value.
+fn axis(values: impl Iterator<Item = f64>) -> std::ops::Range<f64> {
+    0.0..1.05 * values.fold(0.01, f64::max)
+}
+
+/// Operations per second over time.
+pub fn throughput(timeline: &[Point]) -> String {
+    let points = || timeline.iter().map(|point| (point.seconds, point.ops_per_second));
+    svg(SIZE, |builder| {
+        let mut chart =
+            builder.build_cartesian_2d(axis(points().map(|at| at.0)), axis(points().map(|at| at.1)))?;
+        let mut mesh = chart.configure_mesh();
+        mesh.max_light_lines(0).label_style(FONT).x_desc("seconds");
+        mesh.y_label_formatter(&|rate| format!("{}/s", whole(*rate))).draw()?;
+        chart.draw_series(LineSeries::new(points(), INK.stroke_width(2))).map(drop)
+    })
+}
+
+/// Latency by percentile, of a histogram of nanoseconds. Both axes are logarithmic.
+pub fn percentiles(nanos: &Histogram<u64>) -> String {
+    let quantile = |nines: f64| 1.0 - 0.1f64.powf(nines);
+    let at = |nines: f64| (nanos.value_at_quantile(quantile(nines)) as f64 / 1e3).max(0.1).log10();
+    let points = (0..=10 * NINES_MAX).map(|step| f64::from(step) / 10.0).map(|nines| (nines, at(nines)));
+    let last = f64::from(NINES_MAX);
+    let (low, high) = (at(0.0).floor(), at(last).floor() + 1.0);
+    let name = |nines: &f64| format!("p{}", (1e4 * quantile(*nines)).round() / 100.0);
+    svg(SIZE, |builder| {
+        let mut chart = builder.build_cartesian_2d(0.0..last, low..high)?;
+        let mut mesh = chart.configure_mesh();
+        mesh.max_light_lines(0).label_style(FONT).x_labels(NINES_MAX as usize + 1).x_label_formatter(&name);
+        mesh.y_labels((high - low) as usize + 1)
+            .y_label_formatter(&|power| micros(10f64.powf(*power)))
+            .draw()?;
+        chart.draw_series(LineSeries::new(points, INK.stroke_width(2))).map(drop)
+    })
+}
+
+/// A bar for each part's processor time.
+pub fn parts(parts: &Parts) -> String {
+    let total = parts.values().sum::<f64>().max(1e-9);
+    svg(SIZE, |builder| {
+        builder.y_label_area_size(15);
+        let mut chart = builder.build_cartesian_2d(axis(parts.values().copied()), 0.0..parts.len() as f64)?;
+        chart
+            .configure_mesh()
+            .disable_mesh()
+            .disable_y_axis()
+            .label_style(FONT)
+            .x_desc("CPU seconds")
+            .draw()?;
+        for (row, (name, &seconds)) in parts.iter().rev().enumerate() {
+            let (area, row) = (chart.plotting_area(), row as f64);
+            area.draw(&Rectangle::new([(0.0, row + 0.15), (seconds, row + 0.55)], INK.filled()))?;
+            area.draw(&Text::new(
+                format!("{name}: {:.0} %", 100.0 * seconds / total),
+                (0.0, row + 0.9),
+                FONT,
+            ))?;
+        }
+        Ok(())
+    })
+}
