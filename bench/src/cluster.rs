@@ -60,8 +60,7 @@ fn plan(options: &ClusterOptions) -> String {
 }
 
 fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError> {
-    let head = Head::new("cluster", dir);
-    head.say(dir);
+    let head = Head::announce("cluster", dir, &options.setup);
     let floor = floor::measure(dir, usize::from(options.setup.nodes) * usize::from(options.setup.cores))?;
     let (disk_us, loopback_us) = (floor.disk_write_us.p50, floor.loopback_round_trip_us.p50);
     eprintln!(

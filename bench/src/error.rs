@@ -47,6 +47,8 @@ pub enum BenchError {
     NoReport { path: String, reason: String },
     #[error("the runs have no phase in common")]
     NothingInCommon,
+    #[error("the nodes' settings are refused: {0}")]
+    Settings(#[from] floe::ConfigError),
     #[error("the reopened cluster has other shards than before")]
     ShardsChanged,
     #[error("{missing} of {keys} keys couldn't be written before the reading phase: {reason}")]

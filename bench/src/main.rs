@@ -27,6 +27,7 @@ mod overload;
 mod progress;
 mod raft;
 mod report;
+mod tune;
 
 use clap::Parser;
 use options::{Benchmark, Cli};
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         Benchmark::Cluster(options) | Benchmark::Ycsb(options) => cluster::run(&options),
         Benchmark::Overload(options) => overload::run(&options),
         Benchmark::Compare(options) => compare::run(&options),
+        Benchmark::Tune(options) => tune::run(&options),
         Benchmark::Raft(options) => raft::run(&options),
         Benchmark::Lsm(options) => lsm::run(&options),
         Benchmark::Import(options) => import::run(&options),

@@ -20,6 +20,8 @@ Examples:
   floe-bench overload                           what ten times the peak load does to the cluster
   floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
   floe-bench compare old.json new.json          what changed between two runs
+  floe-bench cluster --set wal.spares=4         the nodes run with another setting
+  floe-bench tune --goal latency                good settings for this machine, as floe-tuned.toml
   floe-bench raft                               the consensus core alone, in memory
   floe-bench idle                               what 1,000 idle shards cost: processor, frames, memory
   floe-bench lsm                                reads of one hot shard's tables while it flushes
@@ -57,6 +59,8 @@ pub enum Benchmark {
     Ycsb(Box<ClusterOptions>),
     /// Finds the peak of puts, then offers 90 % of it and ten times as much, without waiting for answers
     Overload(Box<OverloadOptions>),
+    /// Sweeps batching and timeouts for one workload, and writes the best settings as a file for `floe node`
+    Tune(Box<TuneOptions>),
     /// Says what changed beyond the noise between runs of `cluster`, `ycsb` or `overload`
     Compare(CompareOptions),
     /// The consensus core alone: three replicas in memory, entries per CPU-second
@@ -230,6 +234,40 @@ pub struct OverloadOptions {
     pub warmup: f64,
     #[command(flatten)]
     pub setup: Setup,
+}
+
+/// What `tune` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct TuneOptions {
+    /// What the settings are to be good for
+    #[arg(long, value_enum, default_value_t = Goal::Balanced)]
+    pub goal: Goal,
+    /// Seconds for all trials together; longer trials show smaller gains
+    #[arg(long, default_value = "180", value_parser = positive)]
+    pub seconds: f64,
+    /// Callers; each has one operation under way at a time
+    #[arg(long, visible_alias = "callers", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    pub concurrency: u32,
+    /// The share of reads among the operations
+    #[arg(long, default_value_t = 0, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(0..=100))]
+    pub reads: u32,
+    /// Write the settings to this file
+    #[arg(long, default_value = "floe-tuned.toml", value_name = "FILE", value_parser = new_file)]
+    pub toml: PathBuf,
+    #[command(flatten)]
+    pub setup: Setup,
+}
+
+/// What `tune` looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Goal {
+    /// The most operations per second.
+    Throughput,
+    /// The lowest p99.
+    Latency,
+    /// The highest ratio of throughput to p99.
+    Balanced,
 }
 
 /// A thousandth of the largest number that is accepted: as seconds, every accepted number fits a `Duration`.

@@ -76,8 +76,7 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         "measures"
     );
     let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
-    let head = Head::new("overload", home.path());
-    head.say(home.path());
+    let head = Head::announce("overload", home.path(), setup);
     let mut testbed = Testbed::open(setup, home.path())?;
     let mut page = Page::default();
     let mut step = |name: &str, job, callers, seconds| {
@@ -100,7 +99,7 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         search,
         peak_concurrency: callers,
         phases: [peak, high, over],
-        memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&testbed.places.config(0, setup)),
+        memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&testbed.places.settings(0).config),
         after_reopen: testbed.reopen()?,
     };
     let text = format!("{}\n{}", report.table(), report.summary());

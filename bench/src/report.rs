@@ -13,7 +13,7 @@ use crate::measure::floor::Floor;
 use crate::measure::machine::{self, Machine};
 use crate::measure::parts::Parts;
 use crate::measure::soak::Soak;
-use crate::options::{ClusterOptions, Distribution, Driver, Mode, Route, Store, Workload};
+use crate::options::{ClusterOptions, Distribution, Driver, Mode, Route, Setup, Store, Workload};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -30,18 +30,28 @@ pub struct Head {
     commit: String,
     /// Called how.
     command: String,
+    /// The settings that `--set` has changed.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    settings: BTreeMap<String, String>,
 }
 
 impl Head {
     /// Of this process, whose data lies in `dir`.
     pub fn new(benchmark: &'static str, dir: &Path) -> Self {
         let command = std::env::args().collect::<Vec<_>>().join(" ");
-        Self { benchmark, machine: Machine::this(dir), commit: machine::commit(), command }
+        Self {
+            benchmark,
+            machine: Machine::this(dir),
+            commit: machine::commit(),
+            command,
+            settings: BTreeMap::new(),
+        }
     }
 
-    /// Prints the machine, and the disk below `dir`.
-    pub fn say(&self, dir: &Path) {
-        let machine = &self.machine;
+    /// The head of a benchmark on a cluster. Prints the machine, and the disk below `dir`.
+    pub fn announce(benchmark: &'static str, dir: &Path, setup: &Setup) -> Self {
+        let head = Self { settings: setup.set.iter().cloned().collect(), ..Self::new(benchmark, dir) };
+        let machine = &head.machine;
         let disk = &machine.disk;
         eprintln!("{:>14}  {}, {} cores, Linux {}", "machine", machine.cpu, machine.cores, machine.kernel);
         eprintln!("{:>14}  {} on {} ({})", "data", dir.display(), disk.device, disk.file_system);
@@ -51,6 +61,7 @@ impl Head {
                 "WARNING", disk.file_system
             );
         }
+        head
     }
 }
 

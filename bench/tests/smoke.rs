@@ -94,6 +94,42 @@ fn a_run_is_compared_with_a_report_of_the_first_release() {
 }
 
 #[test]
+fn a_node_starts_with_the_file_that_tune_writes() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let toml = dir.path().join("tuned.toml");
+    let line = "tune --seconds 2 --goal latency --callers 8 --reads 50 --set turn.requests_max=77 --toml";
+    let (report, text) = report_of("tune", line, &[toml.to_str().unwrap()]);
+    assert!(text.contains("digits = the front") && text.contains("Recommended: "), "{text}");
+    assert_eq!(report["sweep"][1]["changes"][0][0], "wal.frames_in_flight");
+    let settings = std::fs::read_to_string(&toml).unwrap();
+    assert!(settings.contains("requests_max = 77\n") && settings.contains("listen = \"auto\""), "{settings}");
+    // The usual port may be taken.
+    std::fs::write(&toml, settings.replace("listen = \"auto\"", "listen = \"127.0.0.1:0\"")).unwrap();
+    let mut node =
+        Command::new(std::path::Path::new(env!("CARGO_BIN_EXE_floe-bench")).with_file_name("floe"));
+    let output = node
+        .args(["node", "--until-stdin-ends", "--config", "tuned.toml"])
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert!(output.status.success() && dir.path().join("floe-data/wal").is_dir(), "{output:?}");
+}
+
+#[test]
+fn a_setting_reaches_the_nodes_or_is_refused_with_a_reason() {
+    let line = "cluster --phases put --nodes 1 --concurrency 200 --seconds 1 --warmup 0 --set requests_max=8";
+    let (report, text) = report_of("set", line, &[]);
+    assert!(report["phases"][0]["errors_by_kind"]["busy"].as_u64() > Some(0), "{text}");
+    assert_eq!(report["settings"]["requests_max"], "8");
+    for (setting, reason) in
+        [("spares=1", "wal.spares"), ("shards=2", "use --shards"), ("leases", "write NAME=VALUE")]
+    {
+        let (ok, text) = run(&["cluster", "--set", setting]);
+        assert!(!ok && text.contains(reason), "{text}");
+    }
+}
+
+#[test]
 fn a_short_run_loses_nothing_and_reports_every_phase() {
     for driver in ["ring", "glommio"] {
         short_run(driver);

@@ -4,7 +4,7 @@ use crate::error::BenchError;
 use crate::load::shift::Site;
 use crate::options::{Route, Setup};
 use crate::progress::Progress;
-use floe::{Client, Config, Engine, Member, NodeId, ShardId};
+use floe::{Client, Engine, Member, NodeId, Settings, ShardId};
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -20,8 +20,6 @@ const LEADERS_POLL: Duration = Duration::from_millis(20);
 const PORTS: std::ops::Range<u16> = 17_000..32_000;
 /// Open files that a node needs besides those of its clients, roughly.
 const FILES_OF_NODE: u64 = 300;
-/// Room for clients that connect again before the node has seen their old connection end.
-const CLIENTS_SPARE: usize = 64;
 
 /// Where the nodes live, for as long as the data does.
 pub struct Places {
@@ -29,6 +27,8 @@ pub struct Places {
     dirs: Vec<PathBuf>,
     /// One address per node; none if there is only one node and no remote client.
     members: Vec<Member>,
+    /// The settings that all nodes share.
+    shared: Settings,
 }
 
 impl Places {
@@ -46,6 +46,7 @@ impl Places {
         Ok(Self {
             dirs: (1..=nodes).map(|node| dir.join(format!("node-{node}"))).collect(),
             members: (1..).zip(&ports).map(member).collect(),
+            shared: options.settings()?,
         })
     }
 
@@ -66,20 +67,14 @@ impl Places {
     }
 
     /// The settings of the node at `place`.
-    pub fn config(&self, place: usize, options: &Setup) -> Config {
-        let mut config = Config::embedded(&self.dirs[place]);
+    pub fn settings(&self, place: usize) -> Settings {
+        let mut settings = self.shared.clone();
+        let config = &mut settings.config;
+        config.dir = self.dirs[place].clone();
         config.node = node_id(place);
         config.cluster = CLUSTER_ID;
         config.members = self.members.clone();
-        config.driver = options.driver.of_engine();
-        config.store = options.store.of_engine();
-        config.cores = options.cores;
-        config.shards = options.shards;
-        config.replication = usize::from(options.replicas());
-        config.pin_cores = options.pin_cores;
-        config.spin_before_park = Duration::from_micros(options.spin);
-        config.clients_max = config.clients_max.max(usize::from(options.clients) + CLIENTS_SPARE);
-        config
+        settings
     }
 }
 
@@ -172,7 +167,7 @@ impl Members {
     ) -> Result<Self, BenchError> {
         let open = |place: usize| {
             let node = node_id(place).0;
-            Engine::open(places.config(place, options)).map_err(|source| BenchError::Open { node, source })
+            Engine::open_tuned(places.settings(place)).map_err(|source| BenchError::Open { node, source })
         };
         let engines = std::thread::scope(|scope| {
             let threads: Vec<_> =
@@ -247,6 +242,11 @@ impl Members {
                 slot.store(place, Ordering::Relaxed);
             }
         }
+    }
+
+    /// Changes settings of all nodes while they run.
+    pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), BenchError> {
+        Ok(self.engines.iter().try_for_each(|engine| engine.tune(changes))?)
     }
 
     /// How many shards each node leads.

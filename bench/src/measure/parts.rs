@@ -70,7 +70,7 @@ mod tests {
         let thread =
             |id, name, user| parse(&format!("{id} ({name}) S 1 1 1 0 -1 0 9 9 9 9 {user} 50 7 7")).unwrap();
         let before = Threads([thread(1, "floe-n1-c0", 100), thread(2, "it (ended) ", 0)].into());
-        let after = Threads([thread(1, "floe-n1-c0", 300), thread(3, "floe-2-c0-io1", 50)].into());
+        let after = Threads([thread(1, "floe-n1-c0", 300), thread(3, "floe-n2-c0-io1", 50)].into());
         let expected = Parts::from([("cores", 2.0), ("flushes and files", 1.0), (OTHER, 4.0)]);
         assert_eq!(after.since(&before, Duration::from_secs(7)), expected);
     }

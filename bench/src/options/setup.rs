@@ -3,9 +3,13 @@
 use super::{Output, new_file, positive};
 use crate::error::BenchError;
 use clap::{Args, ValueEnum};
+use floe::Settings;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
+
+/// Room for clients that connect again before the node has seen their old connection end.
+const CLIENTS_SPARE: usize = 64;
 
 /// The cluster, its data, and the way in which callers reach it.
 #[derive(Args, Clone, Debug)]
@@ -55,6 +59,9 @@ pub struct Setup {
     /// Bind each core's thread to a processor
     #[arg(long)]
     pub pin_cores: bool,
+    /// Change a setting of all nodes; `floe config` lists the names. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
+    pub set: Vec<(String, String)>,
     #[command(flatten)]
     pub output: Output,
     /// Write the figures and their plots to this file, as one self-contained page
@@ -65,7 +72,39 @@ pub struct Setup {
     pub keep: bool,
 }
 
+/// Reads `NAME=VALUE`. Settings that the benchmark must know of are left to their own options.
+fn setting(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, such as wal.frames_in_flight=2")?;
+    match name {
+        "cluster" | "node" | "listen" => Err(format!("the benchmark chooses `{name}` itself")),
+        "dir" | "driver" | "cores" | "shards" | "timeout" => Err(format!("use --{name}")),
+        "replication" => Err("use --replicas".into()),
+        "store.kind" => Err("use --store".into()),
+        _ => match Settings::default().set(name, value) {
+            Ok(()) => Ok((name.into(), value.into())),
+            Err(error) => Err(error.to_string()),
+        },
+    }
+}
+
 impl Setup {
+    /// The settings that all nodes share. Name, directory and members are those that `floe config` prints.
+    pub fn settings(&self) -> Result<Settings, BenchError> {
+        let mut config = floe::config_file::defaults();
+        config.driver = self.driver.of_engine();
+        config.store = self.store.of_engine();
+        config.cores = self.cores;
+        config.shards = self.shards;
+        config.replication = usize::from(self.replicas());
+        config.pin_cores = self.pin_cores;
+        config.spin_before_park = Duration::from_micros(self.spin);
+        config.clients_max = config.clients_max.max(usize::from(self.clients) + CLIENTS_SPARE);
+        let mut settings = Settings::from(config);
+        self.set.iter().try_for_each(|(name, value)| settings.set(name, value))?;
+        settings.validate()?;
+        Ok(settings)
+    }
+
     /// How many threads drive so many callers.
     pub fn client_threads(&self, callers: usize) -> usize {
         let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);

@@ -40,7 +40,7 @@ impl Page {
     /// Writes the page, if a file is named. `text` is what the run has printed as its result.
     pub fn write(&self, head: &Head, text: &str, path: Option<&Path>) -> Result<(), BenchError> {
         let Some(path) = path else { return Ok(()) };
-        let Head { benchmark, machine, commit, command } = head;
+        let Head { benchmark, machine, commit, command, .. } = head;
         let about = format!(
             "{}, {} processors, Linux {}, {} on {}; commit {commit}",
             machine.cpu, machine.cores, machine.kernel, machine.disk.file_system, machine.disk.device

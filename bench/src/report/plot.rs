@@ -88,3 +88,25 @@ pub fn parts(parts: &Parts) -> String {
         Ok(())
     })
 }
+
+/// Trials as dots of throughput and p99 in microseconds. The dots of the front are joined, and numbered from 1.
+pub fn front(all: &[(f64, f64)], defaults: &[(f64, f64)], front: &[(f64, f64)]) -> String {
+    svg((2 * SIZE.0, 3 * SIZE.1 / 2), |builder| {
+        let mut chart =
+            builder.build_cartesian_2d(span(all.iter().map(|at| at.0)), span(all.iter().map(|at| at.1)))?;
+        let mut mesh = chart.configure_mesh();
+        mesh.max_light_lines(0).label_style(FONT).x_desc("operations per second");
+        mesh.x_label_formatter(&|rate| whole(*rate)).y_label_formatter(&|time| micros(*time)).draw()?;
+        chart.draw_series(all.iter().map(|&at| Circle::new(at, 4, INK.mix(0.5).filled())))?;
+        chart.draw_series(defaults.iter().map(|&at| Cross::new(at, 5, RED.stroke_width(2))))?;
+        chart.draw_series(LineSeries::new(front.iter().copied(), INK.stroke_width(2)))?;
+        let label =
+            |(number, &at): (u32, _)| EmptyElement::at(at) + Text::new(number.to_string(), (6, -14), FONT);
+        chart.draw_series((1..).zip(front).map(label)).map(drop)
+    })
+}
+
+/// An axis that reaches a little beyond values above 0 on both sides.
+pub fn span(values: impl Iterator<Item = f64> + Clone) -> std::ops::Range<f64> {
+    0.95 * values.clone().fold(f64::MAX, f64::min)..1.05 * values.fold(0.0, f64::max)
+}

@@ -1,0 +1,115 @@
+//! `floe-bench tune`: good settings for one workload on this machine.
+//!
+//! One cluster runs throughout, and its settings change between trials. [`knobs`] lists what is tried, [`search`]
+//! decides on the trials and their winner, and [`findings`] shows them. "Defaults" are the settings that the cluster
+//! began with, so they include `--set`.
+
+mod findings;
+mod knobs;
+mod search;
+
+use self::search::{Figures, Found};
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::load::phase::{Job, Plan};
+use crate::load::tally::ErrorKind;
+use crate::load::testbed::Testbed;
+use crate::options::TuneOptions;
+use crate::report::page::Page;
+use crate::report::{Check, Head, latency, write_json};
+use floe::Settings;
+use serde::Serialize;
+use std::time::Instant;
+
+/// The part of a trial in which the cluster gets used to its settings.
+const WARMUP_PART: f64 = 0.2;
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    #[serde(flatten)]
+    found: Found,
+    after_reopen: Check,
+}
+
+/// Runs it. False if anything was lost or wrong; no settings are written then.
+pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
+    let setup = &options.setup;
+    setup.check_callers(options.concurrency)?;
+    let defaults = setup.settings()?;
+    let candidates = knobs::candidates(&defaults, &setup.set);
+    eprintln!("{:>14}  up to {} changes of settings in {} s", "measures", candidates.len(), options.seconds);
+    let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
+    let head = Head::announce("tune", home.path(), setup);
+    let mut testbed = Testbed::open(setup, home.path())?;
+    testbed.load()?;
+    let (start, mut faults) = (Instant::now(), 0);
+    let found = search::run(options.goal, &candidates, options.seconds, &mut |changes, seconds| {
+        let at = format!("{:.0} of {} s", start.elapsed().as_secs_f64(), options.seconds);
+        eprintln!("{at:>14}  {}", knobs::describe(changes));
+        trial(&mut testbed, &knobs::changed(&defaults, changes)?, options, seconds, &mut faults)
+    })?;
+    let report = Report { head, found, after_reopen: testbed.reopen()? };
+    let text = findings::text(&report.found);
+    println!("\n{}\n{text}", findings::plot_as_text(&report.found));
+    let is_sound = faults + report.after_reopen.lost + report.after_reopen.wrong == 0;
+    home.close(setup.keep || !is_sound);
+    if is_sound {
+        let file = node_file(&defaults, &report.found.recommended)?;
+        std::fs::write(&options.toml, file).map_err(BenchError::file(&options.toml))?;
+        println!(
+            "Set node, dir and members in the file, then: floe node --config {}",
+            options.toml.display()
+        );
+    }
+    write_json(&report, setup.output.json.as_deref())?;
+    let mut page = Page::default();
+    let caption = "p99 against throughput. Crosses are the defaults; the line is the front.";
+    page.add("Trials", &[(caption, findings::plot_as_svg(&report.found))]);
+    page.write(&report.head, &text, setup.html.as_deref())?;
+    Ok(is_sound)
+}
+
+/// Measures the workload under `settings`. Lost and wrong values are added to `faults`.
+fn trial(
+    testbed: &mut Testbed<'_>,
+    settings: &Settings,
+    options: &TuneOptions,
+    seconds: f64,
+    faults: &mut u64,
+) -> Result<Figures, BenchError> {
+    let start = Instant::now();
+    let live = Settings::list().iter().filter(|setting| setting.is_live());
+    let values: Vec<_> = live.map(|setting| (setting.name(), setting.value(settings))).collect();
+    testbed.members.tune(&values.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>())?;
+    let (job, warmup) = (Job::Work { reads_percent: options.reads }, WARMUP_PART * seconds);
+    let outcome = testbed.measure("trial", &Plan::new(job, options.concurrency, warmup, seconds - warmup));
+    let tally = &outcome.tally;
+    *faults += tally.lost + tally.wrong;
+    // A trial without any answer counts as one operation that took all of its time.
+    let p99_us = if tally.ops() == 0 { seconds * 1e6 } else { latency(&tally.latencies()).p99 };
+    Ok(Figures {
+        ops_per_second: outcome.rate().max(1.0 / seconds),
+        p99_us: p99_us.max(0.1),
+        troubles: outcome.wal.elections + tally.errors.get(&ErrorKind::Unknown).unwrap_or(&0),
+        seconds: start.elapsed().as_secs_f64(),
+    })
+}
+
+/// The text of a configuration file with the recommended changes.
+fn node_file(defaults: &Settings, changes: &[knobs::Assignment]) -> Result<String, BenchError> {
+    let settings = floe::config_file::explain_settings(&knobs::changed(defaults, changes)?);
+    Ok(format!("# Recommended by `floe-bench tune`: {}\n{settings}", knobs::describe(changes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_has_the_recommended_changes() {
+        let file = node_file(&floe::config_file::defaults().into(), &[("turn.requests_max", "77")]).unwrap();
+        assert_eq!(floe::config_file::parse_settings(&file).unwrap().get("turn.requests_max").unwrap(), "77");
+    }
+}

@@ -1,0 +1,72 @@
+//! The settings that are swept, and their values. All of them can change while a node runs.
+
+use floe::{ConfigError, Settings};
+
+/// A setting's name and a value for it.
+pub type Assignment = (&'static str, &'static str);
+
+/// The knobs that are most likely to matter come first: a short sweep doesn't get to the last ones. No election
+/// timeout is longer than the default upper one, because a healthy cluster can't show what that would cost.
+const KNOBS: [(&str, &[&str]); 11] = [
+    ("wal.frames_in_flight", &["1", "2", "4", "8"]),
+    ("raft.inflight_messages_max", &["1", "2", "8"]),
+    ("turn.requests_max", &["128", "16384"]),
+    ("flush_log_bytes", &["1 MiB", "16 MiB"]),
+    ("wal.frame_bytes_max", &["256 KiB"]),
+    ("raft.append_entries_max", &["32"]),
+    ("raft.append_bytes_max", &["64 KiB", "4 MiB"]),
+    ("turn.apply_bytes_max", &["128 KiB", "16 MiB"]),
+    ("store.step_bytes", &["128 KiB", "2 MiB"]),
+    ("heartbeat_interval", &["10ms", "60ms"]),
+    ("election_timeout_min", &["225ms"]),
+];
+
+/// The changes that are worth a trial: valid ones, to another value, of settings that aren't `fixed`.
+pub fn candidates(defaults: &Settings, fixed: &[(String, String)]) -> Vec<Assignment> {
+    let is_free = |name| fixed.iter().all(|(other, _)| other != name);
+    let differs = |name, settings: Settings| settings.get(name).ok() != defaults.get(name).ok();
+    all()
+        .filter(|&(name, value)| {
+            is_free(name) && changed(defaults, &[(name, value)]).is_ok_and(|new| differs(name, new))
+        })
+        .collect()
+}
+
+fn all() -> impl Iterator<Item = Assignment> {
+    KNOBS.into_iter().flat_map(|(name, values)| values.iter().map(move |value| (name, *value)))
+}
+
+/// The defaults with these changes.
+pub fn changed(defaults: &Settings, changes: &[Assignment]) -> Result<Settings, ConfigError> {
+    let mut settings = defaults.clone();
+    changes.iter().try_for_each(|(name, value)| settings.set(name, value))?;
+    settings.validate().map(|()| settings)
+}
+
+/// Changes in the form that `--set` and `floe tune set` take.
+pub fn describe(changes: &[Assignment]) -> String {
+    let texts: Vec<_> =
+        changes.iter().map(|(name, value)| format!("{name}={}", value.replace(' ', ""))).collect();
+    if texts.is_empty() { "defaults".into() } else { texts.join(" ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_node_takes_every_pair_of_values() {
+        for first in all() {
+            assert!(floe::Setting::named(first.0).unwrap().is_live(), "{first:?}");
+            all().for_each(|second| drop(changed(&Settings::default(), &[first, second]).unwrap()));
+        }
+    }
+
+    #[test]
+    fn fixed_settings_and_present_values_are_not_tried() {
+        let defaults = changed(&Settings::default(), &[("heartbeat_interval", "10ms")]).unwrap();
+        let tried = candidates(&defaults, &[("flush_log_bytes".into(), "2MiB".into())]);
+        assert!(tried.contains(&("heartbeat_interval", "60ms")));
+        assert!(tried.iter().all(|&(name, value)| name != "flush_log_bytes" && value != "10ms"));
+    }
+}
