@@ -1,6 +1,6 @@
 //! One budget for the logs in memory of all shards of a core. A node's budget is divided among its cores.
 //!
-//! A log is kept in memory until it is dumped and every follower has it. One slow follower per shard could thus fill
+//! A log is kept in memory at least until every follower has it. One slow follower per shard could thus fill
 //! the memory of a node with many shards, though each shard is within its own bound. When memory runs short, it is
 //! taken back in this order:
 //!
@@ -93,7 +93,9 @@ impl MultiRaft {
         self.drop_for_laggards();
         self.give_up_a_transfer();
         if self.dumps.log_budget.bytes > self.log_aim() {
-            self.dump_where_most(|replica| replica.dumping.undumped_bytes as u64);
+            self.dump_where_most(|replica| {
+                replica.dumping.undumped_bytes.min(replica.raft.log_bytes()) as u64
+            });
         }
         self.refuse_or_take_commands();
     }

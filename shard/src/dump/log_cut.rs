@@ -3,6 +3,10 @@
 //! A segment can go once no shard needs a record in it. A shard that nobody writes to would keep its last records in an
 //! old segment for ever. So its few entries are *copied forward*: one `Reset` record states all of the shard anew. That
 //! is done once between two dumps; if the shard pins the log again, it is dumped.
+//!
+//! A busy shard is never copied forward if its machine has files, because a flush writes only what is new. So it drops
+//! an entry from memory as soon as the entry is applied and every replica holds it. The next entries then take the same
+//! memory, which is still in the processor's cache.
 
 use super::schedule::Dumping;
 use crate::group::Replica;
@@ -13,6 +17,8 @@ use floe_raft::Entry;
 
 /// A shard with at most this much log since its last dump is copied forward once, before it is dumped.
 const RESET_BYTES_MAX: usize = 1 << 20;
+/// A shard is busy once this part of `flush_log_bytes` was applied since its last dump.
+const BUSY_PART: usize = 32;
 /// Shards that one pass copies forward at most. With a pass every 20 ms ten thousand cold ones take less than a second.
 const RESETS_PER_PASS: usize = 256;
 /// Bytes of log after which a pass copies no further shard.
@@ -70,8 +76,19 @@ impl Replica {
         };
         let log = self.base.flushed.index + 1..self.raft.last_mark().index + 1;
         let add = |sum: usize, entry: &Entry| Some(sum + entry.size()).filter(|&sum| sum <= bytes_max);
-        let mut entries = self.raft.slice(log).expect("nothing that isn't dumped leaves the log");
-        entries.try_fold(0, add)
+        // A busy shard has dropped a part of this log.
+        self.raft.slice(log).ok()?.try_fold(0, add)
+    }
+
+    /// Drops the applied entries of a busy shard from memory, as far as no follower and no `Reset` can need them.
+    pub(crate) fn maybe_drop_applied(&mut self, flush_log_bytes: usize) {
+        let is_busy = self.dumping.undumped_bytes > flush_log_bytes / BUSY_PART && self.machine.has_files();
+        if !is_busy || self.install.is_some() || !self.work.outgoing.is_empty() {
+            return;
+        }
+        // A `Reset` may follow the dump that is being saved, with all entries after the dump's mark.
+        let unneeded = self.dumping.saving.as_ref().map_or(self.applied, |saving| saving.mark);
+        self.raft.compact(unneeded.index.min(self.raft.held_by_all()));
     }
 
     /// Drops the log in memory that is dumped and that nobody is going to be sent: up to what every follower has and

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - `base.flushed <= applied`, by index.
-//! - Raft's log in memory begins at `base.flushed` or before, so that a [`crate::LogWrite::Reset`] can always be
-//!   made.
+//! - Raft's log in memory begins at `base.flushed` or before, so that a [`crate::LogWrite::Reset`] can be made. For a
+//!   busy shard that holds only right after a dump: see `dump/log_cut.rs`.
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`].
 
 use super::interner::Interner;

@@ -107,10 +107,23 @@ impl Leader {
 
     /// The learner has nothing.
     fn hear_nothing_is_there(&mut self, at: usize) -> Output {
+        let prev = self.asked[&self.descriptors[at].shard];
+        self.hear_body(at, Body::AppendRejected { prev, hint: Mark::ZERO, stamp: FollowerStamp::default() })
+    }
+
+    /// The learner of the first shard holds all of its log. Returns the bytes of that log in memory afterwards.
+    fn hear_all_is_there(&mut self) -> usize {
+        let status = |leader: &Self| leader.multi.status(leader.descriptors[0].shard).expect("it is here");
+        self.hear_body(
+            0,
+            Body::AppendAccepted { matched: status(self).last.index, stamp: FollowerStamp::default() },
+        );
+        status(self).log_bytes
+    }
+
+    fn hear_body(&mut self, at: usize, body: Body) -> Output {
         let Descriptor { shard, epoch, .. } = self.descriptors[at];
         let status = self.multi.status(shard).expect("it is here");
-        let prev = self.asked[&shard];
-        let body = Body::AppendRejected { prev, hint: Mark::ZERO, stamp: FollowerStamp::default() };
         let (from, to) = (self.replica(at, 1), self.replica(at, 0));
         let message = Message { from, to, term: status.term, body };
         self.hear(PeerMessage::Raft { shard, epoch, message })
@@ -171,4 +184,19 @@ fn a_dump_for_a_follower_that_is_gone_goes_at_once() {
     let out = leader.saved(0, generation, 9000);
     let (shard, replica) = (leader.descriptors[0].shard, leader.replica(0, 0));
     assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
+}
+
+#[test]
+fn a_busy_shard_keeps_only_the_log_that_a_follower_or_a_reset_needs() {
+    let mut leader = Leader::new();
+    leader.fill(0, 1000);
+    leader.fill(0, 1000);
+    assert!(leader.multi.log_bytes() > 2000, "the learner lacks it");
+    assert_eq!(leader.hear_all_is_there(), 0);
+    leader.multi.free_bases(&[leader.descriptors[0].shard]);
+    assert_eq!(leader.turns().dump_saves.len(), 1, "what is gone can't be copied forward");
+    leader.fill(0, 1000);
+    assert!(leader.hear_all_is_there() > 1000, "the reset will need it");
+    let writes = leader.saved(0, 1, 100).writes;
+    assert!(matches!(writes.last(), Some(LogWrite::Reset(state)) if state.entries.len() == 1));
 }
