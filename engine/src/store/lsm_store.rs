@@ -11,7 +11,7 @@
 use super::dump_format::{self, WholeDump};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
-use super::memtable::{Charge, Entry, Memtable, Sealed, value};
+use super::memtable::{Active, Charge, Sealed, value};
 use super::staging::{StagedTree, Staging};
 use super::stores::{Home, Stores};
 #[cfg(test)]
@@ -26,6 +26,7 @@ use floe_shard::{
     Pressure, Query, QueryResult, ShardId, Stage, StateMachine, StoredKey, View, check_command, is_within,
     only_deletes, open_dump, with_command,
 };
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// [`StateMachine::kind_name`] of the durable store.
@@ -40,7 +41,8 @@ const FREED_MIN: u64 = 1 << 20;
 pub struct LsmStore {
     shard: ShardId,
     stores: Arc<Stores>,
-    active: Memtable,
+    /// Only the core locks it: a read sorts the rows that wait.
+    active: Mutex<Active>,
     deletions: Deletions,
     /// What `active` takes of the budget.
     charge: Charge,
@@ -64,7 +66,7 @@ impl LsmStore {
         Self {
             shard,
             stores: stores.clone(),
-            active: Memtable::default(),
+            active: Mutex::default(),
             deletions: Deletions::default(),
             charge: Charge::new(stores.budget()),
             sealed: Vec::new(),
@@ -81,7 +83,7 @@ impl LsmStore {
     pub(super) fn snapshot(&self) -> LsmView {
         let (at, gaps) = self.deletions.known();
         LsmView {
-            active: self.active.clone(),
+            active: self.active.lock().sorted().clone(),
             sealed: self.sealed.clone(),
             tables: self.home.tables(),
             home: Arc::downgrade(&self.home),
@@ -104,7 +106,7 @@ impl LsmStore {
         let Self { active, sealed, home, fetched, .. } = self;
         let judged = fetched.judge(command, |key| {
             let sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(key));
-            let known = active.get(key).or_else(sealed).cloned();
+            let known = active.lock().sorted().get(key).or_else(sealed).cloned();
             known.or_else(|| home.tables().is_none().then_some(None))
         });
         if judged == CommandResult::Written {
@@ -115,35 +117,30 @@ impl LsmStore {
 
     fn apply_effects(&mut self, at: Mark, command: &CommandView, range: &KeyRange) {
         self.deletions.begin(at.index);
-        let mut rows = Vec::with_capacity(command.effects.len());
-        for effect in command.effects.iter() {
-            match effect {
-                EffectView::Put { key, value: bytes } => {
-                    rows.push((StoredKey::new(key), value(at.index, bytes)));
-                }
-                EffectView::Delete { key } => rows.push((StoredKey::new(key), None)),
-                EffectView::DeleteRange { start, end } => {
-                    self.set_all(std::mem::take(&mut rows));
-                    if let Some((low, high)) = clip(start, end, range) {
-                        let range = (StoredKey::new(low), high.map(StoredKey::new));
-                        self.deletions.on_delete_range(range.clone());
-                        self.active.delete_range(range.0, range.1);
-                    }
-                }
+        let row = |effect: &EffectView| match effect {
+            EffectView::Put { key, value: bytes } => Some((StoredKey::new(key), value(at.index, bytes))),
+            EffectView::Delete { key } => Some((StoredKey::new(key), None)),
+            EffectView::DeleteRange { .. } => None,
+        };
+        let active = self.active.get_mut();
+        for effects in
+            command.effects.split_inclusive(|effect| matches!(effect, EffectView::DeleteRange { .. }))
+        {
+            active.set_all(effects.iter().filter_map(row), |rows| self.deletions.on_rows(rows));
+            if let Some(EffectView::DeleteRange { start, end }) = effects.last()
+                && let Some((low, high)) = clip(start, end, range)
+            {
+                let range = (StoredKey::new(low), high.map(StoredKey::new));
+                self.deletions.on_delete_range(range.clone());
+                active.sorted().delete_range(range.0, range.1);
             }
         }
-        self.set_all(rows);
         // This comes last, because gaps are looked for in the state that the whole command leaves.
         if let Some(row) = self.deletions.take_to_look_around()
             && self.deletions.lookout().add(self.snapshot(), row)
         {
             self.stores.look(self.deletions.lookout());
         }
-    }
-
-    fn set_all(&mut self, rows: Vec<(StoredKey, Entry)>) {
-        self.deletions.on_rows(&rows);
-        self.active.set_all(rows);
     }
 
     /// Takes the tree that a dump names, staged or on the disk.
@@ -239,7 +236,7 @@ impl StateMachine for LsmStore {
         let result = applied.unwrap_or(CommandResult::Malformed);
         if result != CommandResult::Pending {
             self.hash = chain(self.hash, at, payload, result);
-            self.charge.set(self.active.bytes());
+            self.charge.set(self.active.get_mut().bytes());
         }
         if let Some(begun) = begun {
             self.stores.apply_latency().record_all([clock::now().saturating_sub(begun)]);
@@ -289,9 +286,10 @@ impl StateMachine for LsmStore {
             self.stores.compact(&self.home);
             return None;
         }
-        if !self.active.is_empty() {
+        let active = std::mem::take(self.active.get_mut().sorted());
+        if !active.is_empty() {
             let charge = std::mem::replace(&mut self.charge, Charge::new(self.stores.budget()));
-            self.sealed.insert(0, Sealed::new(std::mem::take(&mut self.active), charge));
+            self.sealed.insert(0, Sealed::new(active, charge));
         }
         Some(Box::new(TreeFlush {
             stores: self.stores.clone(),
@@ -320,12 +318,14 @@ impl StateMachine for LsmStore {
     /// Memtables that an earlier flush has sealed and couldn't write count, because the next flush writes them.
     fn unflushed_bytes(&self) -> u64 {
         let sealed = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
-        self.active.bytes() + sealed.map(|sealed| sealed.memtable.bytes()).sum::<u64>()
+        self.active.lock().bytes() + sealed.map(|sealed| sealed.memtable.bytes()).sum::<u64>()
     }
 
     fn is_mostly_deleted(&self) -> bool {
         let Some(tables) = self.home.tables() else { return false };
-        let freed = tables.bytes_freed_by(self.active.deleted(), self.active.ranges());
+        let active = self.active.lock();
+        let (rows, ranges) = active.deletions();
+        let freed = tables.bytes_freed_by(rows, ranges);
         freed >= FREED_MIN && freed >= tables.bytes() / 2
     }
 
@@ -335,11 +335,11 @@ impl StateMachine for LsmStore {
 
     fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
         self.deletions = Deletions::default();
-        self.active = Memtable::default();
+        self.active = Mutex::default();
         self.sealed.clear();
         self.retire_home();
         (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
-        self.charge.set(self.active.bytes());
+        self.charge.set(0);
         let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
         let (hash, number) = dump_format::tree_of(dump).ok_or_else(no_name)?;
         self.take_tree(number, hash)
@@ -361,7 +361,7 @@ impl StateMachine for LsmStore {
 
     fn size_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.bytes()).sum();
-        self.active.bytes() + sealed + self.home.tables().map_or(0, |tables| tables.bytes())
+        self.active.lock().bytes() + sealed + self.home.tables().map_or(0, |tables| tables.bytes())
     }
 
     fn state_hash(&self) -> u64 {

@@ -16,6 +16,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// What a row or a range takes besides its bytes, roughly.
 const OVERHEAD_BYTES: u64 = 128;
 
+/// Rows that wait for the tree at the most. A read sorts them in first.
+const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
+
 /// A row: a value, or `None` for a key that was deleted.
 pub(super) type Entry = Option<Versioned>;
 
@@ -63,11 +66,6 @@ impl Memtable {
 
     pub(super) fn ranges(&self) -> &[Range] {
         &self.ranges
-    }
-
-    /// Rows that say "deleted". Ranges don't count.
-    pub(super) fn deleted(&self) -> u64 {
-        self.deleted
     }
 
     /// Sets these rows. Of rows with equal keys the last one stays.
@@ -120,6 +118,55 @@ impl Memtable {
             true
         });
         self.set_all(rows);
+    }
+}
+
+/// The memtable that commands write to.
+///
+/// A row's way through the tree misses the processor's cache at each step. So rows wait in a list until there are many
+/// of them or somebody reads, and then go into the tree together.
+#[derive(Default)]
+pub(super) struct Active {
+    memtable: Memtable,
+    /// From old to new, and newer than everything in `memtable`.
+    unsorted: Vec<(StoredKey, Entry)>,
+    unsorted_bytes: u64,
+}
+
+impl Active {
+    /// Sets these rows, and shows them to `see` together.
+    pub(super) fn set_all(
+        &mut self,
+        rows: impl Iterator<Item = (StoredKey, Entry)>,
+        see: impl FnOnce(&[(StoredKey, Entry)]),
+    ) {
+        let before = self.unsorted.len();
+        self.unsorted.extend(rows.inspect(|(key, entry)| self.unsorted_bytes += row_bytes(key.len(), entry)));
+        see(&self.unsorted[before..]);
+        if self.unsorted.len() >= UNSORTED_MAX {
+            self.sorted();
+            self.unsorted.reserve_exact(UNSORTED_MAX);
+        }
+    }
+
+    /// The memtable with all rows in it.
+    pub(super) fn sorted(&mut self) -> &mut Memtable {
+        if !self.unsorted.is_empty() {
+            self.memtable.set_all(std::mem::take(&mut self.unsorted));
+            self.unsorted_bytes = 0;
+        }
+        &mut self.memtable
+    }
+
+    /// What it takes in memory, roughly.
+    pub(super) fn bytes(&self) -> u64 {
+        self.memtable.bytes() + self.unsorted_bytes
+    }
+
+    /// How many rows say "deleted", roughly, and the ranges that were deleted.
+    pub(super) fn deletions(&self) -> (u64, &[Range]) {
+        let unsorted = self.unsorted.iter().filter(|(_, entry)| entry.is_none()).count() as u64;
+        (self.memtable.deleted + unsorted, self.memtable.ranges())
     }
 }
 
