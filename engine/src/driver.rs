@@ -20,6 +20,7 @@ pub mod probe;
 mod requests;
 pub mod ring;
 mod send_queue;
+mod zeros;
 
 use self::background::Background;
 use crate::access::mailbox::Mailbox;

@@ -7,12 +7,10 @@
 //! Calls of one core run in any order. When the pool is dropped, what was handed in is still done: nothing
 //! touches the disk on behalf of a core whose thread has ended.
 
-use super::direct;
+use super::zeros;
 use crate::access::mailbox::Mailbox;
 use crate::open_files;
-use crate::seam::disk::{
-    BLOCK, DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId,
-};
+use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
 use crate::sys;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
@@ -21,10 +19,10 @@ use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -56,13 +54,17 @@ pub(super) struct Background {
     threads: Vec<JoinHandle<()>>,
     /// The core has ended: nobody waits for a descriptor any more.
     is_over: Arc<AtomicBool>,
+    /// Bytes that the core's log has written. New segments are made at that pace.
+    log_bytes: Arc<AtomicU64>,
 }
 
 /// A kind of calls that has threads of its own.
 #[derive(Clone, Copy)]
 enum Kind {
-    /// Names, new segments, reads of files.
+    /// Names, and reads of files.
     File,
+    /// New segments of the log.
+    Create,
     /// Writes of a log that aren't direct. A write that waits for room must not hold up calls that make room.
     Write,
     /// Removals: the space of a long file may take a while to be given back.
@@ -76,7 +78,8 @@ enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 6] = [Self::File, Self::Write, Self::Remove, Self::Save, Self::Long, Self::Read];
+    const ALL: [Self; 7] =
+        [Self::File, Self::Create, Self::Write, Self::Remove, Self::Save, Self::Long, Self::Read];
 
     fn of(call: &DiskCall) -> Self {
         match call {
@@ -85,13 +88,14 @@ impl Kind {
             DiskCall::Run { .. } => Self::Read,
             DiskCall::Remove { .. } => Self::Remove,
             DiskCall::Write { .. } => Self::Write,
+            DiskCall::Create { .. } => Self::Create,
             _ => Self::File,
         }
     }
 
     fn threads(self) -> usize {
         match self {
-            Self::File | Self::Write | Self::Remove | Self::Long => 1,
+            Self::File | Self::Create | Self::Write | Self::Remove | Self::Long => 1,
             // One flush at a time is what leaves the disk to the log.
             Self::Save => 1,
             Self::Read => 2,
@@ -110,19 +114,33 @@ impl Background {
     ) -> io::Result<Self> {
         let (done, is_over) = (Arc::new(SegQueue::new()), Arc::new(AtomicBool::new(false)));
         let (mut queues, mut threads) = (Vec::new(), Vec::new());
+        let log_bytes = Arc::<AtomicU64>::default();
         for kind in Kind::ALL {
             let (jobs, queue) = channel();
             queues.push(jobs);
             let queue = Arc::new(Mutex::new(queue));
             for _ in 0..kind.threads() {
-                let disk = Disk { root: root.to_owned(), is_over: Arc::clone(&is_over) };
+                let disk = Disk {
+                    root: root.to_owned(),
+                    is_over: Arc::clone(&is_over),
+                    log_bytes: Arc::clone(&log_bytes),
+                };
                 let (queue, done) = (Arc::clone(&queue), Arc::clone(&done));
                 let mailbox = Arc::clone(mailbox);
                 let thread = std::thread::Builder::new().name(format!("{name}-io{}", threads.len()));
                 threads.push(thread.spawn(move || serve(&disk, &queue, &done, &mailbox, nudge))?);
             }
         }
-        Ok(Self { queues, done, threads, is_over })
+        Ok(Self { queues, done, threads, is_over, log_bytes })
+    }
+
+    /// Notes what a turn writes to the log, whoever carries the calls out.
+    pub(super) fn note_writes(&self, calls: &[(OpId, DiskCall)]) {
+        for (_, call) in calls {
+            if let DiskCall::Write { data, .. } = call {
+                self.log_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+            }
+        }
     }
 
     /// Hands a call in.
@@ -244,6 +262,7 @@ fn sync_dir(dir: &Path) -> Result<(), DiskError> {
 
 struct Disk {
     root: PathBuf,
+    log_bytes: Arc<AtomicU64>,
     is_over: Arc<AtomicBool>,
 }
 
@@ -276,7 +295,9 @@ impl Disk {
                 let listed = self.patiently(|| list(&self.path(&dir)));
                 (listed.map(DiskDone::Listed), NameChange::None)
             }
-            DiskCall::Create { path, len } => done(self.patiently(|| create(&self.path(&path), len))),
+            DiskCall::Create { path, len } => {
+                done(self.patiently(|| create(&self.path(&path), len, &self.log_bytes)))
+            }
             DiskCall::Rename { from, to } => {
                 let (old, new) = (self.path(&from), self.path(&to));
                 let what = || format!("renaming {} to", old.display());
@@ -339,45 +360,13 @@ fn make_parent(path: &Path) -> Result<(), DiskError> {
     path.parent().map_or(Ok(()), make_dirs)
 }
 
-fn create(path: &Path, len: u64) -> Result<(), DiskError> {
+fn create(path: &Path, len: u64, log_bytes: &AtomicU64) -> Result<(), DiskError> {
     make_parent(path)?;
     let created = File::create(path).and_then(|file| {
-        zero(path, len)?;
+        zeros::fill(path, len, log_bytes)?;
         file.sync_data()
     });
     created.map_err(|error: io::Error| disk_error("creating", path, &error))
-}
-
-/// Writes zeros past the page cache, where the file system can: they would be copied there for nothing, and
-/// the log's direct writes would have to drop them from it again. What goes through the cache is synced piece by piece.
-fn zero(path: &Path, len: u64) -> io::Result<()> {
-    let piece_len = PIECE.min(usize::try_from(len).unwrap_or(PIECE));
-    let mut zeros = AlignedVec::<BLOCK>::with_capacity(piece_len);
-    zeros.resize(piece_len, 0);
-    let mut options = OpenOptions::new();
-    options.write(true);
-    let (mut file, mut is_direct) = match options.clone().custom_flags(libc::O_DIRECT).open(path) {
-        Err(error) if direct::is_refusal(&error) => (options.open(path)?, false),
-        opened => (opened?, true),
-    };
-    let mut at = 0;
-    while at < len {
-        let piece = &zeros[..(len - at).min(PIECE as u64) as usize];
-        match file.write_all_at(piece, at) {
-            // Opened, but not written to in this way.
-            Err(error) if at == 0 && is_direct && direct::is_refusal(&error) => {
-                (file, is_direct) = (options.open(path)?, false);
-            }
-            written => {
-                written?;
-                at += piece.len() as u64;
-                if !is_direct {
-                    file.sync_data()?;
-                }
-            }
-        }
-    }
-    Ok(())
 }
 
 fn remove(path: &Path) -> Result<(), DiskError> {
@@ -513,7 +502,7 @@ mod tests {
 
     #[test]
     fn a_write_without_room_is_tried_again_until_there_is_some_or_the_core_has_ended() {
-        let disk = Disk { root: "/dev".into(), is_over: Arc::default() };
+        let disk = Disk { root: "/dev".into(), is_over: Arc::default(), log_bytes: Arc::default() };
         let mut tries = 0;
         let written = disk.with_room(|| {
             tries += 1;

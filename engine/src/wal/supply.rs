@@ -124,6 +124,10 @@ impl Supply {
 
     /// Begins to make the next segment and to remove surplus files, where that is due.
     pub fn pump(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
+        if self.frame_waiting == 0 && matches!(self.step, Step::Creating(_)) {
+            // A driver takes its time over a file that no frame waits for.
+            self.step_at = now;
+        }
         if let Step::Waiting(file, at) = &self.step
             && (now >= *at || self.spare_for(file).is_some())
         {
