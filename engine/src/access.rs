@@ -1,19 +1,22 @@
 //! Where callers' threads and the cores of a node meet. Requests go in through mailboxes, and answers come back through
-//! slots. What a core has published is read without asking the core.
+//! slots. What a core has published is read without asking the core. Remote clients are served at desks.
 //!
 //! Neither side knows the other: [`client`](crate::client) and the gateway are on the callers' side, a driver on the
 //! cores'.
 
+pub mod desk;
+pub mod gate;
 pub mod held_views;
 pub mod mailbox;
 pub mod read_cell;
+pub(crate) mod session;
 
 use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
-use floe_shard::{NodeId, ShardMap};
+use floe_shard::{NodeId, ShardId, ShardMap};
 use std::sync::Arc;
 
 /// What callers' threads reach of a node.
@@ -42,8 +45,11 @@ impl NodeAccess {
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
         self.check_nodes(&request)?;
-        let mailbox = &self.mailboxes[usize::from(request.shard().core(self.cores))];
-        mailbox.post(Post { request, deadline, park_until, slot })
+        self.mailbox_of(request.shard()).post(Post { request, deadline, park_until, slot })
+    }
+
+    pub(crate) fn mailbox_of(&self, shard: ShardId) -> &Mailbox {
+        &self.mailboxes[usize::from(shard.core(self.cores))]
     }
 
     /// Refuses to seat a node that the cluster doesn't have. Such a node may still be taken out.

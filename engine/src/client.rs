@@ -25,7 +25,7 @@ use floe_raft::Nanos;
 use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{
-    Answer, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
+    Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
 };
 use floe_shard::{
     CommandError, KEY_BYTES_MAX, NodeId, ShardId, ShardMap, WriteBatch, encode, encode_delete, encode_put,
@@ -333,12 +333,12 @@ impl Client {
 
     fn start_put(&self, key: &[u8], value: &[u8]) -> Result<Wait, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, encode_put(range_epoch, key, value)?)
+        self.start_write(shard, || encode_put(range_epoch, key, value))
     }
 
     fn start_delete(&self, key: &[u8]) -> Result<Wait, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, encode_delete(range_epoch, key)?)
+        self.start_write(shard, || encode_delete(range_epoch, key))
     }
 
     fn start_batch(&self, batch: &WriteBatch) -> Result<Wait, WriteError> {
@@ -353,7 +353,7 @@ impl Client {
         if !boundary.is_empty() && batch.range_ends().any(|end| *end > boundary) {
             return Err(WriteError::SpansShards { boundary });
         }
-        self.start_write(descriptor.shard, encode(batch, descriptor.epoch.range)?)
+        self.start_write(descriptor.shard, || encode(batch, descriptor.epoch.range))
     }
 
     fn start_command(&self, key: &[u8], payload: &[u8]) -> Result<Wait, WriteError> {
@@ -362,12 +362,20 @@ impl Client {
             return Err(CommandError::BatchTooLarge(len).into());
         }
         let (shard, range_epoch) = self.locate(key);
-        let command = [&range_epoch.to_le_bytes()[..], payload].concat();
-        self.start_write(shard, command.into())
+        self.start_write(shard, || Ok([&range_epoch.to_le_bytes()[..], payload].concat().into()))
     }
 
-    fn start_write(&self, shard: ShardId, command: Bytes) -> Result<Wait, WriteError> {
-        self.post(Request::Write { shard, command }).map_err(WriteError::from_refusal)
+    fn start_write(
+        &self,
+        shard: ShardId,
+        command: impl FnOnce() -> Result<Bytes, CommandError>,
+    ) -> Result<Wait, WriteError> {
+        if let Backend::Node(shared) = &self.backend
+            && shared.mailbox_of(shard).is_overloaded()
+        {
+            return Err(WriteError::from_refusal(Refusal::Busy(BusyReason::Requests)));
+        }
+        self.post(Request::Write { shard, command: command()? }).map_err(WriteError::from_refusal)
     }
 
     /// A get on this thread; `None` = ask the core.

@@ -22,8 +22,6 @@ const LACKING_NS: Nanos = 1_000_000_000;
 const OF_NODE: u64 = 64;
 /// Descriptors of a core: open segments, a ring, and files that background threads work on.
 const OF_CORE: u64 = 32;
-/// Descriptors of a client: its session reads on one and writes on the other.
-const OF_CLIENT: u64 = 2;
 /// Clients that are served whatever the limit is. Few nodes need all the descriptors that they may have, and running
 /// out costs time only.
 const CLIENTS_MIN: usize = 128;
@@ -55,8 +53,7 @@ pub fn raise_limit() -> io::Result<u64> {
 /// few for the node's settings.
 pub(crate) fn clients_served(config: &Config) -> usize {
     let limit = sys::open_files_max().unwrap_or(u64::MAX);
-    let (served, needed) =
-        (clients_within(limit, config), needed(config) + OF_CLIENT * config.clients_max as u64);
+    let (served, needed) = (clients_within(limit, config), needed(config) + config.clients_max as u64);
     if needed > limit {
         tracing::warn!(
             limit,
@@ -70,7 +67,7 @@ pub(crate) fn clients_served(config: &Config) -> usize {
 }
 
 fn clients_within(limit: u64, config: &Config) -> usize {
-    let left = limit.saturating_sub(needed(config)) / OF_CLIENT;
+    let left = limit.saturating_sub(needed(config));
     config.clients_max.min(usize::try_from(left).unwrap_or(usize::MAX).max(CLIENTS_MIN))
 }
 
@@ -138,7 +135,7 @@ mod tests {
         let mut config = Config::embedded("d");
         assert_eq!(clients_within(1024, &config), 128, "the defaults fit the usual limit");
         config.clients_max = 4096;
-        assert_eq!(clients_within(1024, &config), (1024 - 64 - 256 - 32) / 2);
+        assert_eq!(clients_within(1024, &config), 1024 - 64 - 256 - 32);
         assert_eq!(clients_within(1 << 20, &config), 4096);
         config.cores = 32;
         assert_eq!(clients_within(1024, &config), 128, "as many as ever");

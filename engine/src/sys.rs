@@ -2,13 +2,14 @@
 
 #![allow(unsafe_code)]
 
+pub(crate) mod poll;
+
 use bytes::Bytes;
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::Duration;
 
 /// Parts that one `sendmsg` takes.
 pub(crate) const PARTS_MAX: usize = 64;
@@ -104,18 +105,6 @@ pub(crate) fn write_back(file: BorrowedFd<'_>) -> io::Result<()> {
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) }).map(drop)
 }
 
-/// Waits until a descriptor can be read, or accepted from; false if the time runs out.
-pub(crate) fn wait_readable(descriptor: BorrowedFd<'_>, limit: Duration) -> io::Result<bool> {
-    let mut poll = libc::pollfd { fd: descriptor.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let limit_ms = libc::c_int::try_from(limit.as_millis()).unwrap_or(libc::c_int::MAX);
-    // SAFETY: exactly one pollfd, which lives across the call.
-    match check(unsafe { libc::poll(&raw mut poll, 1, limit_ms) }) {
-        Ok(ready) => Ok(ready > 0),
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
 /// A counter that wakes its reader once it isn't 0. Reading sets it back to 0.
 pub(crate) fn event_counter() -> io::Result<OwnedFd> {
     // SAFETY: no pointers.
@@ -202,6 +191,7 @@ mod tests {
     use super::*;
     use std::net::{TcpListener, TcpStream};
     use std::os::fd::AsFd;
+    use std::time::Duration;
 
     fn segment_bytes(socket: &TcpStream) -> libc::c_int {
         let (mut value, mut len) = (0, size_of::<libc::c_int>() as libc::socklen_t);

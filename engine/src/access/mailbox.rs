@@ -4,6 +4,8 @@
 //! whoever posts then wakes it, once per batch and not once per item. An answer travels back through
 //! a [`Slot`], which is a plain future and can be waited for without any executor.
 
+use super::desk::DeskLoan;
+use super::gate::Gate;
 use crate::clock;
 use crate::seam::CoreMessage;
 use crate::seam::tuning::CoreTuning;
@@ -59,6 +61,8 @@ pub enum Control {
     },
     /// A connection with a core of another node is up.
     Accepted(PeerSocket),
+    /// Remote clients for the core to serve. It comes once, with the first of them.
+    Serve(DeskLoan),
     /// Asks for the status of this core's replicas. If the core doesn't run, the sender is dropped without an answer.
     Status(Sender<Vec<ShardStatus>>),
     /// The node has booted and its identity is set: connect to the peers.
@@ -73,6 +77,8 @@ pub enum Control {
 
 /// The way into one core.
 pub struct Mailbox {
+    /// Refuses writes while the core is overloaded.
+    pub gate: Gate,
     posts: ArrayQueue<Post>,
     control: SegQueue<Control>,
     asleep: AtomicBool,
@@ -84,6 +90,7 @@ impl Mailbox {
     /// A mailbox that holds up to `capacity` requests.
     pub fn new(capacity: usize) -> Self {
         Self {
+            gate: Gate::new(),
             posts: ArrayQueue::new(capacity),
             control: SegQueue::new(),
             asleep: AtomicBool::new(false),
@@ -95,10 +102,13 @@ impl Mailbox {
     /// Hands a request in.
     ///
     /// # Errors
-    /// The mailbox is full (`Busy`) or closed (`Unavailable`).
+    /// The mailbox is full or the core is overloaded (`Busy`), or the mailbox is closed (`Unavailable`).
     pub fn post(&self, post: Post) -> Result<(), Refusal> {
         if self.closed.load(Ordering::Acquire) {
             return Err(Refusal::Unavailable { reason: "the node has shut down".into() });
+        }
+        if matches!(post.request, Request::Write { .. }) && !self.gate.enter() {
+            return Err(Refusal::Busy(BusyReason::Requests));
         }
         self.posts.push(post).map_err(|_| Refusal::Busy(BusyReason::Requests))?;
         self.wake();
@@ -109,6 +119,16 @@ impl Mailbox {
         Ok(())
     }
 
+    /// Whether a write would be refused for overload. Its caller can then spare the encoding.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        !self.is_closed() && self.gate.refuses()
+    }
+
+    /// Whether no further request fits.
+    pub fn is_full(&self) -> bool {
+        self.posts.is_full()
+    }
+
     /// Refuses all requests that still wait in a closed mailbox.
     pub fn refuse_posts(&self) {
         while let Some(post) = self.take_post() {
@@ -117,10 +137,11 @@ impl Mailbox {
         }
     }
 
-    /// Hands in something that isn't a request.
+    /// Hands in something that isn't a request. A closed mailbox drops it.
     pub fn control(&self, control: Control) {
         self.control.push(control);
         self.wake();
+        while self.is_closed() && self.take_control().is_some() {}
     }
 
     /// The core takes its next request.

@@ -1,7 +1,6 @@
 //! A client's side of a cluster in other processes: [`Client::connect`](crate::Client::connect).
 //!
-//! There is one connection per node, with a thread that sends and one that receives (`remote/link.rs`). One more thread
-//! watches the clock.
+//! There is one connection per node, and one thread for all of them (`remote/carrier.rs`).
 //!
 //! A caller's thread puts its request into one table and into the queue of one connection. That is the connection to
 //! the node that leads the shard, if this node is known; otherwise it is one to any node that answers. Every node
@@ -16,6 +15,7 @@
 //! Invariants: every request in the table is answered exactly once, soon after its deadline at the latest; an answer
 //! counts only if it comes from where the request was sent last; callers are woken without any lock held.
 
+mod carrier;
 mod link;
 mod routes;
 mod tune;
@@ -23,16 +23,16 @@ mod tune;
 pub use link::{ConnectError, ask_map, ask_notice, ask_status, ask_to_forget_store};
 pub use tune::{ask_settings, ask_to_tune};
 
-use self::link::Wire;
+use self::carrier::Carrier;
 use self::routes::{Pending, Place, Table};
 use crate::access::mailbox::Slot;
 use crate::client::Client;
 use crate::clock;
 use crate::codec::MapInfo;
+use crate::sys::poll::Doorbell;
 use arc_swap::ArcSwap;
 use floe_raft::Nanos;
 use floe_shard::ShardMap;
-use floe_shard::peer::ALL_OTHERS;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
@@ -45,16 +45,16 @@ const REQUESTS_MAX: usize = 65_536;
 const REQUEST_BYTES_MAX: usize = 256 << 20;
 /// How long [`Remote::connect`] waits for the first node.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// How often the clock is looked at while requests wait.
-const TICK: Duration = Duration::from_millis(10);
 
 /// The connections of a client. Dropping it ends them; what was not answered yet has an unknown outcome.
 pub(crate) struct Remote(Arc<Inner>);
 
-/// What callers' threads and those of the connections share.
+/// What callers' threads and the carrier share.
 struct Inner {
     table: Mutex<Table>,
-    /// Wakes the thread that watches the clock, and the one that waits for the first map.
+    /// Wakes the carrier.
+    bell: Doorbell,
+    /// Wakes the thread that waits for the first map.
     changed: Condvar,
     map: ArcSwap<ShardMap>,
     /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
@@ -78,20 +78,19 @@ impl Remote {
         if endpoints.is_empty() {
             return Err(ConnectError::NoEndpoints);
         }
+        let mut table = Table::default();
+        endpoints.iter().for_each(|endpoint| table.add_link(endpoint.clone()));
         let inner = Arc::new(Inner {
-            table: Mutex::new(Table::default()),
+            table: Mutex::new(table),
+            bell: Doorbell::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
             map: ArcSwap::from_pointee(ShardMap::default()),
             for_rows,
         });
-        // From here on, an error drops `remote`, which ends the threads that were started.
+        // From here on, an error drops `remote`, which ends the thread.
         let remote = Self(inner);
-        for endpoint in endpoints {
-            remote.0.start_link(endpoint.clone()).map_err(ConnectError::Thread)?;
-        }
-        let watch = Arc::clone(&remote.0);
-        let thread =
-            thread::Builder::new().name("floe-client-clock".into()).spawn(move || watch.watch_clock());
+        let inner = Arc::clone(&remote.0);
+        let thread = thread::Builder::new().name("floe-client".into()).spawn(move || Carrier::run(inner));
         thread.map_err(ConnectError::Thread)?;
         remote.await_map()?;
         Ok(remote)
@@ -124,7 +123,6 @@ impl Remote {
         if table.bytes > 0 && table.bytes + size > REQUEST_BYTES_MAX {
             return Err(Refusal::Busy(BusyReason::Transport));
         }
-        let was_idle = table.requests.is_empty();
         let id = table.insert(Pending {
             request,
             deadline,
@@ -134,9 +132,10 @@ impl Remote {
             refusal: None,
         });
         table.route(id);
+        let was_asleep = std::mem::take(&mut table.is_asleep);
         drop(table);
-        if was_idle {
-            self.0.changed.notify_all();
+        if was_asleep {
+            self.0.bell.ring();
         }
         Ok(())
     }
@@ -146,10 +145,9 @@ impl Drop for Remote {
     fn drop(&mut self) {
         let mut table = self.0.table.lock();
         table.closed = true;
-        table.links.iter().for_each(|link| link.cut());
         let left = table.take_all();
         drop(table);
-        self.0.changed.notify_all();
+        self.0.bell.ring();
         deliver(left);
     }
 }
@@ -162,61 +160,6 @@ fn deliver(answers: Vec<(Arc<Slot>, Answer)>) {
 }
 
 impl Inner {
-    fn start_link(self: &Arc<Self>, address: String) -> std::io::Result<()> {
-        let wake = Arc::new(Condvar::new());
-        let at = self.table.lock().add_link(address.clone(), Arc::clone(&wake));
-        let inner = Arc::clone(self);
-        let thread = thread::Builder::new().name("floe-client-link".into());
-        thread.spawn(move || link::run(&inner, at, &address, &wake)).map(drop)
-    }
-
-    /// Watches deadlines and silent nodes, and starts connections to nodes that have none, until the client is dropped.
-    fn watch_clock(self: &Arc<Self>) {
-        let mut table = self.table.lock();
-        while !table.closed {
-            if table.requests.is_empty() {
-                self.changed.wait(&mut table);
-            } else {
-                self.changed.wait_for(&mut table, TICK);
-            }
-            let late = table.tick(clock::now());
-            let found = table.take_found();
-            parking_lot::MutexGuard::unlocked(&mut table, || {
-                deliver(late);
-                for address in found {
-                    if let Err(error) = self.start_link(address) {
-                        tracing::warn!(%error, "can't start a thread for a connection to another node");
-                    }
-                }
-            });
-        }
-    }
-
-    /// A connection works.
-    fn on_up(&self, at: usize, wire: Wire) {
-        self.table.lock().up(at, wire);
-    }
-
-    /// A connection is gone, or never came to be.
-    fn on_down(&self, at: usize, reason: String) {
-        let lost = self.table.lock().down(at, reason);
-        deliver(lost);
-        self.changed.notify_all();
-    }
-
-    fn on_answers(&self, at: usize, answers: impl Iterator<Item = (u64, Answer)>) {
-        let mut table = self.table.lock();
-        let mut done = Vec::new();
-        for (id, answer) in answers {
-            match id {
-                ALL_OTHERS => table.stops(at),
-                id => done.extend(table.on_answer(at, id, answer)),
-            }
-        }
-        drop(table);
-        deliver(done);
-    }
-
     /// Takes in the map of the cluster that a node has sent.
     ///
     /// # Errors

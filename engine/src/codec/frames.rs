@@ -1,19 +1,18 @@
-//! Reads and writes frames on a blocking socket. Clients do so on threads of their own, and so do the nodes that serve
-//! them.
+//! Reads and writes the frames of a connection between a client and a node, as far as its socket takes and gives bytes
+//! without waiting.
 
-use crate::clock;
-use crate::codec::OutFrame;
-use crate::codec::{self, CodecError, FrameKind, HEADER_LEN, Info};
-use bytes::Bytes;
-use floe_raft::Nanos;
-use floe_shard::peer::PeerBatch;
+use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, Info};
+use crate::sys;
+use bytes::{Buf, Bytes};
+use floe_shard::peer::{PeerBatch, PeerMessage};
 use rkyv::util::AlignedVec;
-use std::io::{self, BufReader, Read, Write};
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Read};
 use std::net::TcpStream;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::os::fd::AsFd;
 
-const BUFFER_BYTES: usize = 64 << 10;
+/// A good length for the buffer of [`FrameReader::read`].
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// A frame that came in.
 pub(crate) enum Frame {
@@ -34,89 +33,131 @@ pub(crate) enum FrameError {
     Codec(#[from] CodecError),
 }
 
-/// When bytes last moved on a connection, by [`clock::now`]; 0 = never. The bytes of an incomplete frame count, too.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Pulse(Arc<AtomicU64>);
-
-impl Pulse {
-    pub(crate) fn beat(&self, now: Nanos) {
-        self.0.store(now, Ordering::Relaxed);
-    }
-
-    pub(crate) fn last(&self) -> Nanos {
-        self.0.load(Ordering::Relaxed)
-    }
+/// What was received of the next frame.
+#[derive(Default)]
+pub(crate) struct FrameReader {
+    header: [u8; HEADER_LEN],
+    header_have: usize,
+    /// Present once the header is complete. It grows with the bytes that came, not with the announced length.
+    body: Option<(FrameHead, FrameKind, AlignedVec)>,
 }
-
-/// A socket that sets its pulse with each read.
-struct Felt {
-    socket: TcpStream,
-    pulse: Pulse,
-}
-
-impl Read for Felt {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.socket.read(into)?;
-        self.pulse.beat(clock::now());
-        Ok(read)
-    }
-}
-
-/// Reads frames from a socket.
-pub(crate) struct FrameReader(BufReader<Felt>);
 
 impl FrameReader {
-    pub(crate) fn new(socket: TcpStream) -> Self {
-        Self(BufReader::with_capacity(BUFFER_BYTES, Felt { socket, pulse: Pulse::default() }))
-    }
-
-    /// The pulse of the incoming bytes.
-    pub(crate) fn pulse(&self) -> Pulse {
-        self.0.get_ref().pulse.clone()
-    }
-
-    /// Waits for a whole frame.
-    pub(crate) fn next(&mut self) -> Result<Frame, FrameError> {
-        let mut header = [0; HEADER_LEN];
-        self.fill(&mut header)?;
-        let (head, kind) = codec::parse_client_header(&header)?;
-        let body = self.body(head.body_len())?;
-        codec::check_body(&head, &body)?;
-        Ok(match kind {
-            FrameKind::Batch => Frame::Batch(codec::decode(Bytes::from_owner(body))?),
-            FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
-        })
-    }
-
-    /// Reads a body. The buffer grows with the bytes that came, not with the length that was announced.
-    fn body(&mut self, len: usize) -> Result<AlignedVec, FrameError> {
-        let mut body = AlignedVec::with_capacity(len.min(BUFFER_BYTES));
-        while body.len() < len {
-            let have = body.len();
-            body.resize(len.min(have + BUFFER_BYTES.max(have)), 0);
-            self.fill(&mut body[have..])?;
+    /// Reads once through `buffer`, and adds the frames that are complete to `frames`, also before an error. Returns
+    /// how many bytes came; 0 = the socket has none.
+    pub(crate) fn read(
+        &mut self,
+        mut socket: impl Read,
+        buffer: &mut [u8],
+        frames: &mut Vec<Frame>,
+    ) -> Result<usize, FrameError> {
+        loop {
+            return match socket.read(buffer) {
+                Ok(0) => Err(FrameError::Closed),
+                Ok(got) => Ok(self.feed(&buffer[..got], frames).map(|()| got)?),
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
+                Err(error) => Err(FrameError::Io(error)),
+            };
         }
-        Ok(body)
     }
 
-    fn fill(&mut self, into: &mut [u8]) -> Result<(), FrameError> {
-        self.0.read_exact(into).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => FrameError::Closed,
-            _ => FrameError::Io(error),
-        })
+    fn feed(&mut self, mut bytes: &[u8], frames: &mut Vec<Frame>) -> Result<(), CodecError> {
+        while !bytes.is_empty() {
+            let Some((head, _, body)) = &mut self.body else {
+                bytes = self.feed_header(bytes)?;
+                continue;
+            };
+            let (taken, rest) = bytes.split_at((head.body_len() - body.len()).min(bytes.len()));
+            body.extend_from_slice(taken);
+            bytes = rest;
+            if let Some((head, kind, body)) =
+                self.body.take_if(|(head, _, body)| body.len() == head.body_len())
+            {
+                codec::check_body(&head, &body)?;
+                frames.push(match kind {
+                    FrameKind::Batch => Frame::Batch(codec::decode(Bytes::from_owner(body))?),
+                    FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes behind the header.
+    fn feed_header<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
+        let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_have).min(bytes.len()));
+        self.header[self.header_have..][..taken.len()].copy_from_slice(taken);
+        self.header_have = (self.header_have + taken.len()) % HEADER_LEN;
+        if self.header_have == 0 {
+            let (head, kind) = codec::parse_client_header(&self.header)?;
+            self.body = Some((head, kind, AlignedVec::with_capacity(head.body_len().min(BUFFER_BYTES))));
+        }
+        Ok(rest)
     }
 }
 
-/// Sends a frame, or several back to back.
-pub(crate) fn write_frame(socket: &TcpStream, frame: &OutFrame) -> io::Result<()> {
-    write_with_pulse(socket, frame, &Pulse::default())
+/// Frames that the socket has yet to take.
+#[derive(Default)]
+pub(crate) struct FrameWriter(VecDeque<Bytes>);
+
+impl FrameWriter {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds one frame with all messages, and one for each info.
+    pub(crate) fn push(&mut self, messages: Vec<PeerMessage>, infos: &[Info]) {
+        if !messages.is_empty() {
+            self.0.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
+        }
+        for info in infos {
+            match codec::encode_info(info) {
+                Some(bytes) => self.0.push_back(bytes.into()),
+                None => tracing::error!("what a client asked for doesn't fit into a frame"),
+            }
+        }
+    }
+
+    /// Sends what the socket takes at once. Returns whether it took something. If it fails, the frames are dropped and
+    /// the connection is shut down: its reader gets what had arrived, and then the end.
+    pub(crate) fn write(&mut self, socket: &TcpStream) -> bool {
+        let mut has_moved = false;
+        while !self.is_empty() {
+            match sys::send_parts(socket.as_fd(), self.0.iter()) {
+                Ok(mut sent) => {
+                    has_moved = true;
+                    while let Some(part) = self.0.pop_front_if(|part| part.len() <= sent) {
+                        sent -= part.len();
+                    }
+                    self.0.front_mut().into_iter().for_each(|part| part.advance(sent));
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
+                Err(error) => {
+                    tracing::debug!(%error, "a connection between a client and a node is gone");
+                    self.0.clear();
+                    sys::shutdown(socket.as_fd());
+                }
+            }
+        }
+        has_moved
+    }
 }
 
-/// Sends a frame, and lets the pulse beat as the other end takes it.
-pub(crate) fn write_with_pulse(mut socket: &TcpStream, frame: &OutFrame, pulse: &Pulse) -> io::Result<()> {
-    for piece in frame.parts.iter().flat_map(|part| part.chunks(BUFFER_BYTES)) {
-        socket.write_all(piece)?;
-        pulse.beat(clock::now());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_come_whole_however_their_bytes_are_cut() {
+        let question = |known| codec::encode_info(&Info::AskMap { known }).unwrap();
+        let bytes = [question(1), question(2), question(3)].concat();
+        for piece in 1..=bytes.len() {
+            let (mut reader, mut left, mut frames) = (FrameReader::default(), &bytes[..], Vec::new());
+            while reader.read(&mut left, &mut vec![0; piece], &mut frames).is_ok() {}
+            let known =
+                |frame: &Frame| if let Frame::Info(Info::AskMap { known }) = frame { *known } else { 0 };
+            assert_eq!(frames.iter().map(known).collect::<Vec<_>>(), [1, 2, 3], "in pieces of {piece}");
+        }
     }
-    Ok(())
 }

@@ -8,6 +8,8 @@
 use super::CoreSetup;
 use super::background::{Background, NameChange};
 use super::requests::Requests;
+use crate::access::desk::DeskLoan;
+use crate::access::gate::Gatekeeper;
 use crate::access::mailbox::{Control, Mailbox, PeerSocket, Post};
 use crate::clock;
 use crate::metrics::CoreMetrics;
@@ -16,7 +18,7 @@ use crate::seam::{Effects, Event, Input};
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
 use crate::worker::Worker;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Refusal};
+use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use floe_shard::{CoreAddr, NodeId, ShardStatus};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -33,6 +35,8 @@ pub(super) struct Collected {
     pub(super) names: Vec<NameChange>,
     /// Connections whose hellos were exchanged.
     pub(super) accepted: Vec<PeerSocket>,
+    /// Remote clients. If the driver leaves them here, they get a thread of their own.
+    pub(super) clients: Option<DeskLoan>,
     /// All connections with peers are to be closed.
     pub(super) leaves_peers: bool,
 }
@@ -41,6 +45,7 @@ pub(super) struct Collected {
 pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
+    gatekeeper: Gatekeeper,
     worker: Worker,
     /// Requests taken in one turn.
     posts_max: usize,
@@ -72,6 +77,7 @@ impl CoreHost {
         let worker = (setup.worker)(&mut effects, clock::now());
         Self {
             requests: Requests::new(setup.requests_max),
+            gatekeeper: Gatekeeper::default(),
             worker,
             posts_max: CoreTuning::default().turn_requests_max,
             asked: VecDeque::new(),
@@ -106,6 +112,7 @@ impl CoreHost {
                 // peers.
                 Control::Accepted(_) if self.stores.is_older_copy() => {}
                 Control::Accepted(connection) => collected.accepted.push(connection),
+                Control::Serve(desk) => collected.clients = Some(desk),
                 Control::LeavePeers => collected.leaves_peers = true,
                 Control::Connect => self.start_dialers(),
                 Control::Status(reply) => self.asked.push_back((reply, Vec::new())),
@@ -117,9 +124,13 @@ impl CoreHost {
             }
         }
         self.look_at_replicas();
+        let now = clock::now();
+        if self.mailbox.is_full() {
+            self.gatekeeper.on_bound_reached(now);
+        }
         for _ in 0..self.posts_max {
             let Some(post) = self.mailbox.take_post() else { break };
-            self.on_post(post);
+            self.on_post(now, post);
         }
         collected
     }
@@ -141,11 +152,13 @@ impl CoreHost {
         }
     }
 
-    fn on_post(&mut self, post: Post) {
+    fn on_post(&mut self, now: Nanos, post: Post) {
         let Post { request, deadline, park_until, slot } = post;
-        match self.requests.insert(&request, Arc::clone(&slot)) {
+        let arrival = self.gatekeeper.on_request(now, matches!(request, Request::Write { .. }));
+        match self.requests.insert(arrival, &request, Arc::clone(&slot)) {
             Some(id) => self.inputs.push(Input::Request { id, deadline, park_until, request }),
             None => {
+                self.gatekeeper.on_bound_reached(now);
                 self.metrics.busy.fetch_add(1, Ordering::Relaxed);
                 slot.answer(Answer::Refused(Refusal::Busy(BusyReason::Requests)));
             }
@@ -228,8 +241,27 @@ impl CoreHost {
         self.inputs.extend(peers.into_iter().map(|peer| Input::FrameDropped { peer }));
     }
 
+    fn adjust_gate(&mut self) {
+        let now = clock::now();
+        for (id, answer) in &self.effects.answers {
+            match (answer, self.requests.arrival(*id)) {
+                (Answer::Written { .. } | Answer::ConditionFailed { .. }, Some(arrival)) => {
+                    self.gatekeeper.on_written(now, arrival)
+                }
+                (Answer::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)), _) => {
+                    self.gatekeeper.on_bound_reached(now)
+                }
+                _ => {}
+            }
+        }
+        let refused = self.gatekeeper.adjust(&self.mailbox.gate, now, self.mailbox.len());
+        self.metrics.busy.fetch_add(refused, Ordering::Relaxed);
+    }
+
     /// Carries out the effects that need neither file nor socket.
     pub(super) fn carry_out(&mut self) {
+        // The gate comes first: a caller may send its next write as soon as it has its answer.
+        self.adjust_gate();
         for (id, answer) in self.effects.answers.drain(..) {
             self.requests.answer(id, answer);
         }

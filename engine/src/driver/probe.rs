@@ -58,6 +58,7 @@ pub const FOR_GLOMMIO: &[Need] = &[
 pub const FOR_RING: &[Need] = &[
     (opcode::Read::CODE, "reads"),
     (opcode::Write::CODE, "writes"),
+    (opcode::PollAdd::CODE, "polling sockets"),
     (opcode::Recv::CODE, "receiving from sockets"),
     (opcode::SendMsg::CODE, "sending to sockets"),
 ];

@@ -1,5 +1,6 @@
 //! Callers that wait for an answer of their core.
 
+use crate::access::gate::Arrival;
 use crate::access::mailbox::Slot;
 use floe_shard::request::{Answer, Refusal, Request, RequestId, UnknownReason};
 use std::sync::Arc;
@@ -20,6 +21,7 @@ struct Place {
 struct Waiting {
     slot: Arc<Slot>,
     changes_something: bool,
+    arrival: Arrival,
 }
 
 impl Requests {
@@ -28,7 +30,12 @@ impl Requests {
     }
 
     /// A number for a request; `None` if too many wait already.
-    pub(super) fn insert(&mut self, request: &Request, slot: Arc<Slot>) -> Option<RequestId> {
+    pub(super) fn insert(
+        &mut self,
+        arrival: Arrival,
+        request: &Request,
+        slot: Arc<Slot>,
+    ) -> Option<RequestId> {
         let at = match self.free.pop() {
             Some(at) => at,
             None if self.places.len() < self.waiting_max => {
@@ -38,8 +45,14 @@ impl Requests {
             None => return None,
         };
         let place = &mut self.places[at as usize];
-        place.waiting = Some(Waiting { slot, changes_something: !matches!(request, Request::Read { .. }) });
+        place.waiting =
+            Some(Waiting { slot, arrival, changes_something: !matches!(request, Request::Read { .. }) });
         Some(RequestId(u64::from(place.round) << 32 | u64::from(at)))
+    }
+
+    /// How a request that waits came in.
+    pub(super) fn arrival(&self, id: RequestId) -> Option<Arrival> {
+        Some(self.places.get(id.0 as u32 as usize)?.waiting.as_ref()?.arrival)
     }
 
     /// Answers a request. An answer to one that was answered is dropped.
@@ -99,11 +112,11 @@ mod tests {
         let (a, b) = (Slot::new(), Slot::new());
         let c = Slot::new();
         let mut requests = Requests::new(3);
-        requests.insert(&write(), Arc::clone(&a)).unwrap();
+        requests.insert(Arrival::default(), &write(), Arc::clone(&a)).unwrap();
         let transfer = Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
-        requests.insert(&transfer, Arc::clone(&b)).unwrap();
-        requests.insert(&read(), Arc::clone(&c)).unwrap();
-        assert!(requests.insert(&write(), Slot::new()).is_none());
+        requests.insert(Arrival::default(), &transfer, Arc::clone(&b)).unwrap();
+        requests.insert(Arrival::default(), &read(), Arc::clone(&c)).unwrap();
+        assert!(requests.insert(Arrival::default(), &write(), Slot::new()).is_none());
         drop(requests);
         assert_eq!(a.wait(Nanos::MAX), Answer::Unknown(UnknownReason::ShuttingDown));
         assert_eq!(b.wait(Nanos::MAX), Answer::Unknown(UnknownReason::ShuttingDown));
@@ -113,10 +126,10 @@ mod tests {
     #[test]
     fn a_second_answer_never_reaches_the_next_request() {
         let mut requests = Requests::new(1);
-        let first = requests.insert(&write(), Slot::new()).unwrap();
+        let first = requests.insert(Arrival::default(), &write(), Slot::new()).unwrap();
         requests.answer(first, Answer::Done);
         let slot = Slot::new();
-        let second = requests.insert(&write(), Arc::clone(&slot)).unwrap();
+        let second = requests.insert(Arrival::default(), &write(), Arc::clone(&slot)).unwrap();
         requests.answer(first, Answer::Done);
         assert_eq!(requests.len(), 1);
         requests.answer(second, Answer::Written { version: 7 });

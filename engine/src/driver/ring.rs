@@ -42,7 +42,7 @@ fn run(ring: Uring, setup: CoreSetup, background: Background) {
     let _closing = CloseMailbox(Arc::clone(&setup.mailbox));
     let (core, events, metrics) = (setup.me.core, setup.events.clone(), setup.metrics.clone());
     let failure = match CoreLoop::new(ring, setup, background) {
-        Ok(pump) => pump.run().err().map(|error| format!("the ring can't be used any more: {error}")),
+        Ok(core) => core.run().err().map(|error| format!("the ring can't be used any more: {error}")),
         Err(error) => Some(error.message),
     };
     if let Some(reason) = failure {

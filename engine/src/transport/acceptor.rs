@@ -8,6 +8,7 @@ use crate::access::mailbox::{Control, Mailbox};
 use crate::open_files;
 use crate::seam::boot_record::cluster_text;
 use crate::sys;
+use crate::sys::poll::{self, Interest};
 use crate::transport::gateway::Gateway;
 use floe_shard::NodeId;
 use std::io::{self, Write};
@@ -98,7 +99,7 @@ impl Drop for Acceptor {
 
 fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
     while !shared.stop.load(Ordering::Acquire) {
-        match sys::wait_readable(listener.as_fd(), STOP_POLL) {
+        match poll::wait([(listener.as_fd(), Interest::READ)], STOP_POLL).map(|ready| ready[0]) {
             Ok(false) => continue,
             Ok(true) => {}
             Err(error) => {
@@ -133,12 +134,7 @@ fn maybe_greet(socket: TcpStream, from: SocketAddr, shared: &Arc<AcceptorState>)
         move || {
             let greeted = greet(socket, &shared);
             shared.hellos.fetch_sub(1, Ordering::AcqRel);
-            let ended = match greeted {
-                // This thread stays with the client.
-                Ok(Some((gateway, client, hello))) => gateway.serve(client, &hello),
-                other => other.map(drop),
-            };
-            if let Err(reason) = ended {
+            if let Err(reason) = greeted {
                 tracing::warn!(%from, reason, "connection closed");
             }
         }
@@ -149,18 +145,15 @@ fn maybe_greet(socket: TcpStream, from: SocketAddr, shared: &Arc<AcceptorState>)
     }
 }
 
-/// The gateway that serves a client, the client's connection, and its hello.
-type Client = (Arc<Gateway>, TcpStream, Hello);
-
-/// Exchanges hellos. A core's socket goes to the core that it asks for, a client's comes back. The error is for the
-/// log.
-fn greet(mut socket: TcpStream, shared: &AcceptorState) -> Result<Option<Client>, String> {
+/// Exchanges hellos. A core's socket goes to the core that it asks for, a client's to the gateway. The error is for
+/// the log.
+fn greet(mut socket: TcpStream, shared: &AcceptorState) -> Result<(), String> {
     let io = |what: &str, error: io::Error| format!("{what}: {error}");
     socket.set_nonblocking(false).map_err(|e| io("socket", e))?;
     socket.set_write_timeout(Some(HELLO_TIMEOUT)).map_err(|e| io("socket", e))?;
     let bytes = match read_within(&socket, HELLO_TIMEOUT) {
         // A command that ended early, or a probe that only looks whether somebody listens.
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
         read => read.map_err(|e| io("reading a hello", e))?,
     };
     let hello = Hello::parse(&bytes).map_err(|e| e.to_string())?;
@@ -181,12 +174,12 @@ fn greet(mut socket: TcpStream, shared: &AcceptorState) -> Result<Option<Client>
     }
     let socket = hand_over(socket).map_err(|e| io("socket", e))?;
     if hello.kind == HelloKind::Client {
-        return Ok(shared.gateway.clone().map(|gateway| (gateway, socket.into(), hello)));
+        return shared.gateway.as_ref().map_or(Ok(()), |gateway| gateway.serve(socket.into(), &hello));
     }
     shared.stores.note(&hello).map_err(|(_, text)| text)?;
     let mailbox = &shared.mailboxes[usize::from(hello.target_core)];
     mailbox.control(Control::Accepted(hello.connection(socket)));
-    Ok(None)
+    Ok(())
 }
 
 impl AcceptorState {

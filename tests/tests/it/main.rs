@@ -19,6 +19,7 @@ mod fuzz;
 mod log_space;
 mod loop_disk;
 mod lost_store;
+mod many_clients;
 mod many_groups;
 mod members;
 mod node_process;

@@ -65,6 +65,10 @@ impl Process {
         (rest, self.child.wait().unwrap())
     }
 
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn signal(&self, name: &str) {
         signal(self.child.id(), name);
     }

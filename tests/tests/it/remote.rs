@@ -45,7 +45,7 @@ fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
 }
 
 /// Says a client's hello and takes the reply.
-fn greeted(address: &str) -> TcpStream {
+pub(crate) fn greeted(address: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     socket.write_all(&Hello::of_client(0).encode()).unwrap();

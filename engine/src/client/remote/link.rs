@@ -1,31 +1,21 @@
-//! One connection of a remote client. It is made again whenever it breaks. One thread sends what is queued for it,
-//! another one takes in the answers.
+//! How a client connects to one node, and the questions that it asks over a connection of their own.
 
-use super::routes::{Place, Table};
-use super::{Inner, TICK};
-use crate::clock;
-use crate::codec::frames::{Frame, FrameReader, Pulse, write_frame, write_with_pulse};
+use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::codec::notice::{self, Notice};
 use crate::codec::{self, Info, MapInfo, NodeStatus};
 use crate::seam::OutFrame;
 use crate::sys;
 use crate::transport::{self, Hello, HelloKind, RefusalCode};
-use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Request};
-use parking_lot::{Condvar, MutexGuard};
-use std::io;
+use std::io::{self, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
-use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Requests in one frame: a bigger batch would only make the first one wait.
-const BATCH_MAX: usize = 1024;
+/// A question gets at least this long for its answer.
+const LIMIT_MIN: Duration = Duration::from_millis(10);
 
 /// Why a client has no connection to a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -72,30 +62,8 @@ fn listed(failures: &[(String, String)]) -> String {
     failures.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-/// An open connection, which any thread can end.
-pub(super) struct Wire {
-    socket: Arc<TcpStream>,
-    hello: Hello,
-    /// Beats while bytes come and go.
-    pulse: Pulse,
-}
-
-impl Wire {
-    pub(super) fn node(&self) -> NodeId {
-        self.hello.node
-    }
-
-    pub(super) fn cut(&self) {
-        sys::shutdown(self.socket.as_fd());
-    }
-
-    pub(super) fn moved_at(&self) -> Nanos {
-        self.pulse.last()
-    }
-}
-
 /// Connects and exchanges hellos.
-fn dial(address: &str, cluster: u128, for_rows: bool) -> Result<Wire, String> {
+pub(super) fn dial(address: &str, cluster: u128, for_rows: bool) -> Result<(TcpStream, Hello), String> {
     let own = Hello { for_rows, ..Hello::of_client(cluster) };
     let (socket, hello) = transport::connect(address, &own).map_err(|e| e.to_string())?;
     if hello.kind != HelloKind::Core || (cluster != 0 && hello.cluster != cluster) {
@@ -103,142 +71,7 @@ fn dial(address: &str, cluster: u128, for_rows: bool) -> Result<Wire, String> {
     }
     let socket = TcpStream::from(socket);
     sys::watch_connection(socket.as_fd()).map_err(|error| error.to_string())?;
-    Ok(Wire { socket: Arc::new(socket), hello, pulse: Pulse::default() })
-}
-
-/// Keeps the connection up until the client is dropped.
-pub(super) fn run(inner: &Arc<Inner>, at: usize, address: &str, wake: &Arc<Condvar>) {
-    let mut backoff = BACKOFF_MIN;
-    while !inner.table.lock().closed {
-        let cluster = inner.table.lock().cluster;
-        let begun = Instant::now();
-        let reason = match dial(address, cluster, inner.for_rows) {
-            Ok(wire) => serve(inner, at, wire, wake),
-            Err(reason) => reason,
-        };
-        tracing::debug!(address, reason, "no connection; it is tried again");
-        inner.on_down(at, reason);
-        if begun.elapsed() > BACKOFF_MAX {
-            backoff = BACKOFF_MIN;
-        }
-        pause(&mut inner.table.lock(), wake, backoff);
-        backoff = (backoff * 2).min(BACKOFF_MAX);
-    }
-}
-
-/// Waits, but not longer than the client lives.
-fn pause(table: &mut MutexGuard<'_, Table>, wake: &Condvar, length: Duration) {
-    let until = Instant::now() + length;
-    while !table.closed && !wake.wait_until(table, until).timed_out() {}
-}
-
-/// Sends and receives until the connection ends; says why it did.
-fn serve(inner: &Arc<Inner>, at: usize, mut wire: Wire, wake: &Condvar) -> String {
-    let socket = Arc::clone(&wire.socket);
-    let reader = match socket.try_clone() {
-        Ok(socket) => FrameReader::new(socket),
-        Err(error) => return error.to_string(),
-    };
-    let pulse = reader.pulse();
-    wire.pulse = pulse.clone();
-    {
-        let mut table = inner.table.lock();
-        if table.cluster == 0 {
-            table.cluster = wire.hello.cluster;
-        } else if table.cluster != wire.hello.cluster {
-            return format!("{} belongs to another cluster", wire.hello.node);
-        }
-    }
-    inner.on_up(at, wire);
-    let receiver = thread::Builder::new().name("floe-client-in".into()).spawn({
-        let (inner, socket) = (Arc::clone(inner), Arc::clone(&socket));
-        move || {
-            let reason = receive_all(&inner, at, reader);
-            sys::shutdown(socket.as_fd());
-            inner.table.lock().links[at].broken = true;
-            inner.table.lock().links[at].wake();
-            reason
-        }
-    });
-    let sent = send_all(inner, at, &socket, &pulse, wake);
-    sys::shutdown(socket.as_fd());
-    match receiver.map(thread::JoinHandle::join) {
-        Ok(Ok(reason)) => sent.err().map_or(reason, |error| error.to_string()),
-        Ok(Err(_)) => "the receiving thread panicked".into(),
-        Err(error) => format!("no thread to receive with: {error}"),
-    }
-}
-
-/// Sends what is queued, until the connection breaks or the client is dropped.
-fn send_all(inner: &Inner, at: usize, socket: &TcpStream, pulse: &Pulse, wake: &Condvar) -> io::Result<()> {
-    loop {
-        let mut table = inner.table.lock();
-        loop {
-            let link = &table.links[at];
-            if table.closed || link.broken {
-                return Ok(());
-            }
-            if link.asks || !link.queue.is_empty() {
-                break;
-            }
-            wake.wait(&mut table);
-        }
-        let asks = std::mem::take(&mut table.links[at].asks).then_some(Info::AskMap { known: table.version });
-        let messages = take_batch(&mut table, at);
-        drop(table);
-        let mut frame = OutFrame::default();
-        if !messages.is_empty() {
-            frame = codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
-        }
-        if let Some(question) = asks {
-            frame.parts.extend(codec::encode_info(&question).map(Into::into));
-        }
-        write_with_pulse(socket, &frame, pulse)?;
-    }
-}
-
-/// Takes the requests for the next frame out of the queue. From now on they count as sent.
-fn take_batch(table: &mut Table, at: usize) -> Vec<PeerMessage> {
-    let now = clock::now();
-    let count = table.links[at].queue.len().min(BATCH_MAX);
-    let ids: Vec<_> = table.links[at].queue.drain(..count).collect();
-    let mut messages = Vec::with_capacity(ids.len());
-    for id in ids {
-        let Some(pending) = table.requests.get_mut(&id) else { continue };
-        if pending.place != Place::Queued(at) {
-            continue;
-        }
-        pending.place = Place::Sent(at);
-        messages.push(PeerMessage::Request {
-            id,
-            origin: NodeId(0),
-            remaining_ns: pending.deadline.saturating_sub(now),
-            request: pending.request.clone(),
-        });
-    }
-    messages
-}
-
-/// Takes answers in until the connection ends; says why it did.
-fn receive_all(inner: &Inner, at: usize, mut reader: FrameReader) -> String {
-    loop {
-        let nonsense = match reader.next() {
-            Ok(Frame::Batch(batch)) => {
-                let answers = batch.messages.into_iter().filter_map(|message| match message {
-                    PeerMessage::Answer { id, answer } => Some((id, answer)),
-                    _ => None,
-                });
-                inner.on_answers(at, answers);
-                continue;
-            }
-            Ok(Frame::Info(Info::Map(info))) => inner.on_map(at, info).err(),
-            Ok(Frame::Info(_)) => Some("the node's answer doesn't fit the question".into()),
-            Err(error) => return error.to_string(),
-        };
-        if let Some(reason) = nonsense {
-            return reason;
-        }
-    }
+    Ok((socket, hello))
 }
 
 /// Asks one node for its status, over a connection of its own.
@@ -312,104 +145,15 @@ fn ask(endpoint: &str, question: &Info, limit: Duration) -> Result<Info, Connect
 /// Sends one frame over a connection of its own, and waits for the one that answers it.
 fn exchange(endpoint: &str, question: &OutFrame, limit: Duration) -> Result<Frame, ConnectError> {
     let fail = |reason: String| ConnectError::NoNode(vec![(endpoint.to_owned(), reason)]);
-    let wire = dial(endpoint, 0, false).map_err(fail)?;
+    let (mut socket, _) = dial(endpoint, 0, false).map_err(fail)?;
     let io = |error: io::Error| fail(error.to_string());
-    wire.socket.set_read_timeout(Some(limit.max(TICK))).map_err(io)?;
-    let mut reader = FrameReader::new(wire.socket.try_clone().map_err(io)?);
-    write_frame(&wire.socket, question).map_err(io)?;
-    reader.next().map_err(|error| fail(error.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::routes::{Pending, Place};
-    use super::*;
-    use crate::access::mailbox::Slot;
-    use arc_swap::ArcSwap;
-    use floe_shard::ShardId;
-    use floe_shard::ShardMap;
-    use floe_shard::peer::ALL_OTHERS;
-    use floe_shard::request::{Answer, Consistency, Query, Refusal, Request};
-    use parking_lot::Mutex;
-    use std::io::Read;
-    use std::net::TcpListener;
-
-    const SEC: Nanos = 1_000_000_000;
-
-    /// A request that has left on one of two connections, at second 100; and the other end of that.
-    fn sent(request: Request) -> (Table, Pulse, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut table = Table::default();
-        let [slow, other] = [1, 2].map(|node| {
-            let socket = Arc::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
-            let hello = Hello { node: NodeId(node), ..Hello::of_client(1) };
-            let at = table.add_link(format!("{node}"), Arc::default());
-            let pulse = Pulse::default();
-            table.up(at, Wire { socket, hello, pulse: pulse.clone() });
-            (pulse, listener.accept().unwrap().0)
-        });
-        other.0.beat(u64::MAX);
-        let (deadline, slot) = (Nanos::MAX, Slot::new());
-        let place = Place::Sent(0);
-        table.tick(100 * SEC);
-        table.insert(Pending { request, deadline, slot, place, avoid: None, refusal: None });
-        table.tick(100 * SEC);
-        (table, slow.0, slow.1)
-    }
-
-    #[test]
-    fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
-        let query = Query::Get { key: "k".into() };
-        let consistency = Consistency::Linearizable;
-        let (mut table, pulse, far_end) =
-            sent(Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency });
-        for second in 101..160 {
-            pulse.beat(second * SEC - SEC / 2);
-            table.tick(second * SEC);
-            assert!(
-                table.requests.values().all(|pending| pending.place == Place::Sent(0)),
-                "second {second}"
-            );
+    socket.set_read_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
+    socket.write_all(&question.parts.concat()).map_err(io)?;
+    let (mut reader, mut buffer, mut frames) = (FrameReader::default(), vec![0; BUFFER_BYTES], Vec::new());
+    while frames.is_empty() {
+        if reader.read(&socket, &mut buffer, &mut frames).map_err(|error| fail(error.to_string()))? == 0 {
+            return Err(fail(format!("no answer within {limit:?}")));
         }
-        far_end.set_nonblocking(true).unwrap();
-        assert!((&far_end).read(&mut [0]).is_err(), "it is open");
-        table.tick(162 * SEC);
-        assert!(
-            table.requests.values().all(|pending| pending.place == Place::Queued(1)),
-            "it has fallen silent"
-        );
-        table.tick(171 * SEC);
-        far_end.set_nonblocking(false).unwrap();
-        assert_eq!((&far_end).read(&mut [0]).unwrap(), 0, "it is given up");
     }
-    #[test]
-    fn a_write_that_a_stopping_node_leaves_unanswered_goes_to_another_one() {
-        let (table, ..) = sent(Request::Write { shard: ShardId(1), command: "c".into() });
-        let inner = Inner {
-            table: Mutex::new(table),
-            changed: Condvar::new(),
-            map: ArcSwap::from_pointee(ShardMap::default()),
-            for_rows: true,
-        };
-        let refusal = Answer::Refused(Refusal::NotLeader { leader: None });
-        inner.on_answers(0, std::iter::once((ALL_OTHERS, refusal)));
-        inner.on_down(0, "closed".into());
-        let mut table = inner.table.lock();
-        table.tick(100 * SEC);
-        let places: Vec<_> = table.requests.values().map(|pending| pending.place).collect();
-        assert_eq!(places, [Place::Queued(1)], "its outcome isn't unknown");
-    }
-
-    #[test]
-    fn a_request_that_no_node_has_room_for_is_told_so() {
-        let mut table = Table::default();
-        table.add_link("1".into(), Arc::default());
-        let full = format!("{:?}: too many clients", RefusalCode::ManyClients);
-        assert!(table.down(0, full.clone()).is_empty());
-        let request = Request::Write { shard: ShardId(1), command: "c".into() };
-        let (deadline, slot, place) = (100 * SEC, Slot::new(), Place::Parked);
-        table.insert(Pending { request, deadline, slot, place, avoid: None, refusal: None });
-        let (_, answer) = table.tick(deadline).remove(0);
-        assert_eq!(answer, Answer::Refused(Refusal::Unavailable { reason: full }));
-    }
+    Ok(frames.swap_remove(0))
 }

@@ -1,17 +1,23 @@
 //! The requests of a remote client, and where each of them goes. Plain data: time is an argument, and nothing here
 //! touches a socket.
 
-use super::link::{Wire, is_turned_away};
+use super::link::is_turned_away;
 use crate::access::mailbox::Slot;
-use crate::codec::MapInfo;
+use crate::codec::{Info, MapInfo};
 use floe_raft::Nanos;
+use floe_shard::peer::{ALL_OTHERS, PeerMessage};
 use floe_shard::request::{Answer, Refusal, Request, UnknownReason};
 use floe_shard::{Descriptor, NodeId, ShardId, ShardMap};
-use parking_lot::Condvar;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 const MS: Nanos = 1_000_000;
+/// Requests in one frame: a bigger one would only make its first request wait.
+const FRAME_REQUESTS_MAX: usize = 1024;
+/// The shortest time between two looks at the clock. Parked requests are tried again that often.
+const TICK_MIN_NS: Nanos = 10 * MS;
+/// The longest one while requests are under way.
+const TICK_MAX_NS: Nanos = 250 * MS;
 /// How often each node is asked for the map while requests are under way. The answer says who leads, and shows that the
 /// node is alive.
 const ASK_EVERY_NS: Nanos = 500 * MS;
@@ -53,12 +59,12 @@ impl Pending {
 }
 
 /// One connection, up or not.
+#[derive(Default)]
 pub(super) struct Link {
     pub(super) address: String,
     /// The node that was at the other end last.
     pub(super) node: Option<NodeId>,
-    /// Present while the connection is up.
-    pub(super) wire: Option<Wire>,
+    is_up: bool,
     /// Why there is no connection; `None` while it is up, and until the first attempt has failed.
     pub(super) failure: Option<String>,
     pub(super) queue: VecDeque<u64>,
@@ -67,30 +73,22 @@ pub(super) struct Link {
     /// When the map was asked for, while the answer is awaited.
     pub(super) asked_at: Option<Nanos>,
     asked_last: Nanos,
-    /// Nothing more can be sent: the receiving thread has ended, or the node is stopping.
-    pub(super) broken: bool,
-    /// Wakes the sending thread.
-    wake: Arc<Condvar>,
+    /// When bytes last came or went. The bytes of an incomplete frame count, too.
+    pub(super) moved_at: Nanos,
+    /// Why the carrier is to close the connection.
+    pub(super) given_up: Option<&'static str>,
 }
 
 impl Link {
     /// Whether an answer has been awaited for longer than `limit` while no bytes moved. As long as bytes move, the
     /// answer may stand behind a long one on a slow link.
     fn is_silent(&self, now: Nanos, limit: Nanos) -> bool {
-        let moved_at = self.wire.as_ref().map_or(0, Wire::moved_at);
-        self.asked_at.is_some_and(|at| now.saturating_sub(at.max(moved_at)) > limit)
+        self.asked_at.is_some_and(|at| now.saturating_sub(at.max(self.moved_at)) > limit)
     }
 
-    pub(super) fn wake(&self) {
-        self.wake.notify_all();
-    }
-
-    /// Ends the connection, whatever its threads are waiting for.
-    pub(super) fn cut(&self) {
-        if let Some(wire) = &self.wire {
-            wire.cut();
-        }
-        self.wake();
+    /// Whether something waits to be sent.
+    pub(super) fn has_frame(&self) -> bool {
+        self.asks || !self.queue.is_empty()
     }
 }
 
@@ -101,6 +99,8 @@ pub(super) struct Table {
     pub(super) bytes: usize,
     pub(super) links: Vec<Link>,
     pub(super) closed: bool,
+    /// The carrier must be woken for a new request.
+    pub(super) is_asleep: bool,
     /// The cluster of the first node that answered; 0 before that.
     pub(super) cluster: u128,
     leaders: BTreeMap<ShardId, NodeId>,
@@ -120,20 +120,8 @@ pub(super) struct Table {
 type Done = (Arc<Slot>, Answer);
 
 impl Table {
-    pub(super) fn add_link(&mut self, address: String, wake: Arc<Condvar>) -> usize {
-        self.links.push(Link {
-            address,
-            node: None,
-            wire: None,
-            failure: None,
-            queue: VecDeque::new(),
-            asks: false,
-            asked_at: None,
-            asked_last: 0,
-            broken: false,
-            wake,
-        });
-        self.links.len() - 1
+    pub(super) fn add_link(&mut self, address: String) {
+        self.links.push(Link { address, ..Link::default() });
     }
 
     pub(super) fn insert(&mut self, pending: Pending) -> u64 {
@@ -162,19 +150,32 @@ impl Table {
         self.has_parked |= target.is_none();
         if let Some(at) = target {
             pending.place = Place::Queued(at);
-            let link = &mut self.links[at];
-            link.queue.push_back(id);
-            if link.queue.len() == 1 {
-                link.wake();
+            self.links[at].queue.push_back(id);
+        }
+    }
+
+    /// Takes what a connection sends next. From now on these requests count as sent.
+    pub(super) fn take_frame(&mut self, at: usize, now: Nanos) -> (Vec<PeerMessage>, Option<Info>) {
+        let link = &mut self.links[at];
+        let ids = link.queue.drain(..link.queue.len().min(FRAME_REQUESTS_MAX));
+        let mut messages = Vec::with_capacity(ids.len());
+        for id in ids {
+            if let Some(pending) =
+                self.requests.get_mut(&id).filter(|pending| pending.place == Place::Queued(at))
+            {
+                pending.place = Place::Sent(at);
+                let (remaining_ns, request) = (pending.deadline.saturating_sub(now), pending.request.clone());
+                messages.push(PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request });
             }
         }
+        (messages, std::mem::take(&mut link.asks).then_some(Info::AskMap { known: self.version }))
     }
 
     /// The connection to the `best` node, which leads the shard or holds the view; otherwise one to any node that
     /// works.
     fn choose(&mut self, best: Option<NodeId>, avoid: Option<usize>) -> Option<usize> {
         let (links, now) = (&self.links, self.now);
-        let is_up = |link: &Link| link.wire.is_some() && !link.broken;
+        let is_up = |link: &Link| link.is_up && link.given_up.is_none();
         let works = |at: &usize| is_up(&links[*at]) && !links[*at].is_silent(now, SILENT_AFTER_NS);
         let all = || (0..links.len()).filter(works).filter(|at| avoid != Some(*at));
         let is_best = |at: &usize| best.is_some() && links[*at].node == best;
@@ -186,11 +187,10 @@ impl Table {
         all().nth(self.turn % count.max(1)).or_else(|| avoid.filter(works))
     }
 
-    pub(super) fn up(&mut self, at: usize, wire: Wire) {
+    pub(super) fn up(&mut self, at: usize, node: NodeId) {
         let link = &mut self.links[at];
-        link.node = Some(wire.node());
-        link.wire = Some(wire);
-        (link.failure, link.broken) = (None, false);
+        link.node = Some(node);
+        (link.is_up, link.failure) = (true, None);
         link.asks = true;
         link.asked_at = None;
         self.route_parked();
@@ -200,7 +200,7 @@ impl Table {
     /// unknown outcome.
     pub(super) fn down(&mut self, at: usize, reason: String) -> Vec<Done> {
         let link = &mut self.links[at];
-        (link.wire, link.asked_at, link.asks) = (None, None, false);
+        (link.is_up, link.given_up, link.asked_at, link.asks) = (false, None, None, false);
         link.failure = Some(reason);
         link.queue.clear();
         let gone: Vec<_> = self.of(|place| place == Place::Queued(at) || place == Place::Sent(at));
@@ -209,10 +209,8 @@ impl Table {
 
     /// The node there stops. It has answered all requests that it took in, and refused the rest. So the rest go to
     /// other nodes, writes too.
-    pub(super) fn stops(&mut self, at: usize) {
-        // Nothing more is sent there.
-        self.links[at].broken = true;
-        self.links[at].wake();
+    fn stops(&mut self, at: usize) {
+        self.links[at].given_up = Some("the node stops");
         self.links[at].queue.clear();
         for id in self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)) {
             let pending = self.requests.get_mut(&id).expect("listed right above");
@@ -245,8 +243,24 @@ impl Table {
         }
     }
 
+    /// Takes in the answers of a frame. Returns what callers get.
+    pub(super) fn on_answers(
+        &mut self,
+        at: usize,
+        answers: impl Iterator<Item = (u64, Answer)>,
+    ) -> Vec<Done> {
+        let mut done = Vec::with_capacity(answers.size_hint().1.unwrap_or(0));
+        for (id, answer) in answers {
+            match id {
+                ALL_OTHERS => self.stops(at),
+                id => done.extend(self.on_answer(at, id, answer)),
+            }
+        }
+        done
+    }
+
     /// Takes in an answer. Returns what the caller gets, or `None` if the request is tried elsewhere.
-    pub(super) fn on_answer(&mut self, at: usize, id: u64, answer: Answer) -> Option<Done> {
+    fn on_answer(&mut self, at: usize, id: u64, answer: Answer) -> Option<Done> {
         let pending = self.requests.get_mut(&id).filter(|pending| pending.place == Place::Sent(at))?;
         let answer = match answer {
             answer if !pending.request.accepts(&answer) => bad_answer(pending),
@@ -268,9 +282,17 @@ impl Table {
         };
         if let Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
             self.links[at].asks = true;
-            self.links[at].wake();
         }
         self.remove(id).map(|pending| (pending.slot, answer))
+    }
+
+    /// When [`Table::tick`] is due.
+    pub(super) fn tick_at(&self) -> Nanos {
+        match () {
+            () if self.requests.is_empty() => Nanos::MAX,
+            () if self.has_parked => self.now + TICK_MIN_NS,
+            () => self.earliest.clamp(self.now + TICK_MIN_NS, self.now + TICK_MAX_NS),
+        }
     }
 
     /// Moves the time on. Returns the requests that nobody answered in time.
@@ -278,13 +300,11 @@ impl Table {
         self.now = now;
         let busy = !self.requests.is_empty();
         for link in &mut self.links {
-            if busy && link.wire.is_some() && link.asked_at.is_none() && now >= link.asked_last + ASK_EVERY_NS
-            {
+            if busy && link.is_up && link.asked_at.is_none() && now >= link.asked_last + ASK_EVERY_NS {
                 (link.asks, link.asked_at, link.asked_last) = (true, Some(now), now);
-                link.wake();
             }
             if link.is_silent(now, DEAD_AFTER_NS) {
-                link.cut();
+                link.given_up = Some("the node doesn't answer");
             }
         }
         self.leave_silent(now);
@@ -331,7 +351,7 @@ impl Table {
 
     /// The reason if no node is in reach because they all serve as many clients as they may.
     fn turned_away(&self) -> Option<Refusal> {
-        if self.links.iter().any(|link| link.wire.is_some()) {
+        if self.links.iter().any(|link| link.is_up) {
             return None;
         }
         let reason =
@@ -362,17 +382,17 @@ impl Table {
         self.members = info.nodes.into_iter().map(NodeId).zip(info.addresses).collect();
     }
 
-    /// Addresses of nodes that have no connection yet. There are none until each endpoint was tried, because an
-    /// endpoint may be one of these nodes.
-    pub(super) fn take_found(&mut self) -> Vec<String> {
-        if self.links.iter().any(|link| link.wire.is_none() && link.failure.is_none()) {
-            return Vec::new();
+    /// Adds a link for each node that has none. That waits until each endpoint was tried, because an endpoint may be
+    /// one of these nodes.
+    pub(super) fn add_found(&mut self) {
+        if self.links.iter().any(|link| !link.is_up && link.failure.is_none()) {
+            return;
         }
-        let members = std::mem::take(&mut self.members);
-        let is_new = |(node, address): &(NodeId, String)| {
-            !self.links.iter().any(|link| link.node == Some(*node) || link.address == *address)
-        };
-        members.into_iter().filter(is_new).map(|(_, address)| address).collect()
+        for (node, address) in std::mem::take(&mut self.members) {
+            if !self.links.iter().any(|link| link.node == Some(node) || link.address == address) {
+                self.add_link(address);
+            }
+        }
     }
 
     /// Each endpoint, with the reason why it has no connection.
@@ -434,4 +454,73 @@ pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, Str
 pub(super) fn is_news(old: &ShardMap, new: &ShardMap) -> bool {
     let newest = |map: &ShardMap| map.iter().map(|descriptor| descriptor.epoch.range).max();
     newest(new) > newest(old)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::RefusalCode;
+    use floe_shard::request::{Consistency, Query};
+
+    const SEC: Nanos = 1_000 * MS;
+
+    fn write() -> Request {
+        Request::Write { shard: ShardId(1), command: "c".into() }
+    }
+
+    /// A request that has left at second 100, on the first of two connections. The second one is always alive.
+    fn sent(request: Request) -> Table {
+        let mut table = Table::default();
+        for (at, node) in [(0, 1), (1, 2)] {
+            table.add_link(format!("{node}"));
+            table.up(at, NodeId(node));
+        }
+        table.links[1].moved_at = Nanos::MAX;
+        let (deadline, slot, place) = (Nanos::MAX, Slot::new(), Place::Sent(0));
+        table.insert(Pending { request, deadline, slot, place, avoid: None, refusal: None });
+        table.tick(100 * SEC);
+        table
+    }
+
+    fn places(table: &Table) -> Vec<Place> {
+        table.requests.values().map(|pending| pending.place).collect()
+    }
+
+    #[test]
+    fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
+        let (query, consistency) = (Query::Get { key: "k".into() }, Consistency::Linearizable);
+        let mut table = sent(Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency });
+        for second in 101..160 {
+            table.links[0].moved_at = second * SEC - SEC / 2;
+            table.tick(second * SEC);
+            assert_eq!(places(&table), [Place::Sent(0)], "second {second}");
+        }
+        table.tick(162 * SEC);
+        assert_eq!(places(&table), [Place::Queued(1)], "it has fallen silent");
+        assert_eq!(table.links[0].given_up, None);
+        table.tick(171 * SEC);
+        assert!(table.links[0].given_up.is_some());
+    }
+
+    #[test]
+    fn a_write_that_a_stopping_node_leaves_unanswered_goes_to_another_one() {
+        let mut table = sent(write());
+        let refusal = Answer::Refused(Refusal::NotLeader { leader: None });
+        table.on_answers(0, std::iter::once((ALL_OTHERS, refusal)));
+        table.down(0, "closed".into());
+        table.tick(100 * SEC);
+        assert_eq!(places(&table), [Place::Queued(1)], "its outcome isn't unknown");
+    }
+
+    #[test]
+    fn a_request_that_no_node_has_room_for_is_told_so() {
+        let mut table = Table::default();
+        table.add_link("1".into());
+        let full = format!("{:?}: too many clients", RefusalCode::ManyClients);
+        assert!(table.down(0, full.clone()).is_empty());
+        let (deadline, slot, place) = (100 * SEC, Slot::new(), Place::Parked);
+        table.insert(Pending { request: write(), deadline, slot, place, avoid: None, refusal: None });
+        let (_, answer) = table.tick(deadline).remove(0);
+        assert_eq!(answer, Answer::Refused(Refusal::Unavailable { reason: full }));
+    }
 }

@@ -8,6 +8,7 @@ use super::CoreSetup;
 use super::connection::{Connection, ConnectionError, ConnectionId};
 use super::files::Files;
 use super::uring::{Completion, Uring, Work};
+use crate::access::desk::{Desk, DeskLoan};
 use crate::access::mailbox::PeerSocket;
 use crate::clock;
 use crate::seam::disk::{DiskCall, DiskError, DiskErrorKind};
@@ -48,6 +49,7 @@ impl Wake for Bell {
 pub(super) struct CoreLoop {
     // The first field is dropped first: callers that wait are answered.
     host: CoreHost,
+    clients: Option<DeskLoan>,
     connections: BTreeMap<CoreAddr, Connection>,
     connections_made: u64,
     send_queue_bytes_max: usize,
@@ -67,7 +69,8 @@ impl CoreLoop {
         let bell = sys::event_counter().map(|counter| Arc::new(File::from(counter))).map_err(|error| {
             DiskError { kind: DiskErrorKind::Io, message: format!("making an eventfd: {error}") }
         })?;
-        let mut pump = Self {
+        let mut core = Self {
+            clients: None,
             connections: BTreeMap::new(),
             connections_made: 0,
             send_queue_bytes_max: setup.send_queue_bytes_max,
@@ -79,8 +82,8 @@ impl CoreLoop {
             completed: Vec::new(),
             host: CoreHost::new(setup, background),
         };
-        pump.listen_to_bell();
-        Ok(pump)
+        core.listen_to_bell();
+        Ok(core)
     }
 
     fn listen_to_bell(&mut self) {
@@ -97,11 +100,19 @@ impl CoreLoop {
             if self.host.turn() {
                 self.carry_out();
             }
+            self.at_desk(Desk::send);
             self.enter()?;
+            self.at_desk(|desk| desk.attend());
             self.reap();
             self.files.try_again(&mut self.ring);
         }
         self.finish()
+    }
+
+    fn at_desk(&mut self, act: impl FnOnce(&mut Desk)) {
+        if let Some(clients) = &mut self.clients {
+            act(clients.desk());
+        }
     }
 
     fn collect(&mut self) {
@@ -109,6 +120,10 @@ impl CoreLoop {
         collected.names.into_iter().for_each(|change| self.files.on_name_change(change));
         for connection in collected.accepted {
             self.connect(connection);
+        }
+        if let Some(clients) = collected.clients {
+            let door = Arc::clone(&self.clients.insert(clients).desk().door);
+            self.ring.start(Work::Clients(door));
         }
         if collected.leaves_peers {
             let peers: Vec<_> = self.connections.keys().copied().collect();
@@ -231,7 +246,11 @@ impl CoreLoop {
                 Work::Wake { event, count } if !self.host.stopped => {
                     self.ring.start(Work::Wake { event, count });
                 }
-                Work::Wake { .. } => {}
+                Work::Clients(door) if !self.host.stopped => {
+                    self.at_desk(|desk| desk.receive(false));
+                    self.ring.start(Work::Clients(door));
+                }
+                Work::Wake { .. } | Work::Clients(_) => {}
                 Work::Receive { of, buffer, from, whole, .. } => {
                     self.on_received(of, Landing { buffer, from, whole }, result, more);
                 }
@@ -284,11 +303,12 @@ impl CoreLoop {
     fn finish(mut self) -> io::Result<()> {
         self.host.close();
         let is_flushed =
-            |pump: &Self| pump.files.writing() == 0 && !pump.connections.values().any(Connection::has_queue);
+            |core: &Self| core.files.writing() == 0 && !core.connections.values().any(Connection::has_queue);
         self.wait_for(FLUSH_LIMIT, is_flushed)?;
         self.connections.clear();
         self.waker.wake_by_ref();
-        self.wait_for(DRAIN_LIMIT, |pump| pump.ring.in_flight() == 0)
+        self.at_desk(|desk| desk.door.ring());
+        self.wait_for(DRAIN_LIMIT, |core| core.ring.in_flight() == 0)
     }
 
     fn wait_for(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> io::Result<()> {

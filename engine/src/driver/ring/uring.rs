@@ -8,6 +8,7 @@
 
 use super::connection::ConnectionId;
 use super::files::DiskWrite;
+use crate::access::desk::Door;
 use bytes::Bytes;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{Builder, IoUring, cqueue, opcode, squeue};
@@ -15,7 +16,7 @@ use rkyv::util::AlignedVec;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,8 @@ const POLL_FIRST: u16 = 1;
 pub(super) enum Work {
     /// Takes the count out of an eventfd once it isn't 0.
     Wake { event: Arc<File>, count: AlignedVec<8> },
+    /// Waits until a desk of clients has something to do.
+    Clients(Arc<Door>),
     /// Receives into `buffer[from..]`; with `whole`, until that is full.
     Receive {
         of: ConnectionId,
@@ -206,6 +209,9 @@ fn describe(work: &mut Work, takes_hints: bool) -> squeue::Entry {
     match work {
         Work::Wake { event, count } => {
             opcode::Read::new(Fd(event.as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
+        }
+        Work::Clients(door) => {
+            opcode::PollAdd::new(Fd(door.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
         }
         Work::Receive { socket, buffer, from, whole, wait, .. } => {
             let into = &mut buffer[*from..];

@@ -1,0 +1,212 @@
+//! A desk is the set of remote clients that one thread serves. That thread is a core, whose ring waits for the desk
+//! along with everything else. Before a turn the core reads what the clients have sent. After the turn it gives each of
+//! them all its answers in one write.
+//!
+//! A desk is never left alone: when a core drops its [`DeskLoan`], the desk gets a thread of its own. So clients are
+//! answered and can ask how the node stands after a core has ended.
+//!
+//! Other threads reach a desk through its [`Door`]. The gateway decides what a client's frames mean.
+
+use super::session::Session;
+use crate::codec::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
+use crate::sys::poll::{Doorbell, Epoll};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+
+/// The token of the bell. Sessions have their numbers as tokens.
+const BELL: u64 = u64::MAX;
+/// Bytes that are read before one turn. The clients that are ready have equal parts of it.
+const TURN_BYTES_MAX: usize = 1 << 20;
+
+/// Takes a client's frame, and must not wait. An error ends the session. It is dropped when the session has ended.
+pub(crate) type OnFrame = Box<dyn FnMut(Frame) -> Result<(), String> + Send>;
+
+/// A session, with what only the desk's thread needs of it.
+struct Guest {
+    session: Arc<Session>,
+    reader: FrameReader,
+    on_frame: OnFrame,
+}
+
+/// The way to a desk from any thread. Its descriptor can be read while the desk has something to do.
+pub struct Door {
+    pub(super) sockets: Epoll,
+    bell: Doorbell,
+    news: Mutex<News>,
+}
+
+#[derive(Default)]
+struct News {
+    arrived: Vec<Guest>,
+    /// Numbers of the sessions that have something to send.
+    due: Vec<u64>,
+    /// The desk will look at `due` without another ring of the bell.
+    is_noticed: bool,
+    is_closed: bool,
+}
+
+impl Door {
+    /// Makes a desk.
+    pub(crate) fn open() -> io::Result<(Arc<Self>, DeskLoan)> {
+        let door = Arc::new(Self { sockets: Epoll::new()?, bell: Doorbell::new()?, news: Mutex::default() });
+        door.sockets.add(door.bell.as_fd(), BELL)?;
+        let desk = Desk { door: Arc::clone(&door), guests: BTreeMap::new(), buffer: vec![0; BUFFER_BYTES] };
+        Ok((door, DeskLoan(Some(desk))))
+    }
+
+    /// Has the desk serve a session that was made with this door.
+    pub(crate) fn enter(&self, session: Arc<Session>, on_frame: OnFrame) -> io::Result<()> {
+        let mut news = self.news.lock();
+        if news.is_closed {
+            return Err(io::Error::other("the node serves no more clients"));
+        }
+        self.sockets.add(session.socket.as_fd(), session.number)?;
+        news.arrived.push(Guest { session, reader: FrameReader::default(), on_frame });
+        Ok(())
+    }
+
+    /// A session has something to send.
+    pub(super) fn call(&self, number: u64) {
+        let mut news = self.news.lock();
+        news.due.push(number);
+        let was_noticed = std::mem::replace(&mut news.is_noticed, true);
+        drop(news);
+        if !was_noticed {
+            self.ring();
+        }
+    }
+
+    /// Wakes whoever waits for the desk.
+    pub fn ring(&self) {
+        self.bell.ring();
+    }
+
+    /// Ends the desk's own thread, and with it all sessions.
+    pub(crate) fn close(&self) {
+        self.news.lock().is_closed = true;
+        self.ring();
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.news.lock().is_closed
+    }
+}
+
+impl AsFd for Door {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.sockets.as_fd()
+    }
+}
+
+/// See the head of this file.
+pub struct Desk {
+    /// What to wait for.
+    pub door: Arc<Door>,
+    guests: BTreeMap<u64, Guest>,
+    buffer: Vec<u8>,
+}
+
+impl Desk {
+    /// Promises a call of [`Desk::send`] before this thread sleeps, so that answers ring no bell until then.
+    pub fn attend(&self) {
+        self.door.news.lock().is_noticed = true;
+    }
+
+    /// Takes in what clients have sent. With `waits` it first waits until there is something to do.
+    pub fn receive(&mut self, waits: bool) {
+        let all = self.door.sockets.ready(waits);
+        let part = TURN_BYTES_MAX / all.len().max(1);
+        self.seat_arrived();
+        for ready in all {
+            if ready.token == BELL {
+                self.door.bell.silence();
+            } else if ready.is_over {
+                self.guests.remove(&ready.token);
+            } else if let Some(guest) = self.guests.get_mut(&ready.token) {
+                if ready.is_readable {
+                    guest.receive(&mut self.buffer[..part.min(BUFFER_BYTES)], part);
+                }
+                guest.session.send();
+            }
+        }
+    }
+
+    /// Sends the answers that have come.
+    pub fn send(&mut self) {
+        let mut news = self.door.news.lock();
+        news.is_noticed = false;
+        let due = std::mem::take(&mut news.due);
+        drop(news);
+        self.seat_arrived();
+        due.iter().filter_map(|number| self.guests.get(number)).for_each(|guest| guest.session.send());
+    }
+
+    fn seat_arrived(&mut self) {
+        let arrived = std::mem::take(&mut self.door.news.lock().arrived);
+        self.guests.extend(arrived.into_iter().map(|guest| (guest.session.number, guest)));
+    }
+
+    fn serve_until_closed(mut self) {
+        while !self.door.is_closed() {
+            self.send();
+            self.receive(true);
+        }
+    }
+}
+
+impl Drop for Desk {
+    fn drop(&mut self) {
+        self.door.close();
+        self.seat_arrived();
+    }
+}
+
+impl Guest {
+    /// Reads about `bytes_max` bytes, or fewer. Closes the session if the client has gone or sends nonsense.
+    fn receive(&mut self, buffer: &mut [u8], bytes_max: usize) {
+        let mut frames = Vec::new();
+        self.session.note_heard();
+        for _ in 0..bytes_max / buffer.len() {
+            let read = self.reader.read(&self.session.socket, buffer, &mut frames);
+            let reason = match (frames.drain(..).try_for_each(&mut self.on_frame), read) {
+                (Ok(()), Ok(got)) if got == buffer.len() && self.session.takes_more() => continue,
+                (Ok(()), Ok(_)) => return,
+                (Ok(()), Err(FrameError::Closed | FrameError::Io(_))) => return self.session.close(),
+                (Ok(()), Err(FrameError::Codec(error))) => error.to_string(),
+                (Err(reason), _) => reason,
+            };
+            let from = self.session.socket.peer_addr().ok().map(tracing::field::display);
+            tracing::warn!(from, reason, "connection closed");
+            return self.session.close();
+        }
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.session.end();
+    }
+}
+
+/// A desk for a core to serve. Dropping it gives the desk a thread of its own.
+pub struct DeskLoan(Option<Desk>);
+
+impl DeskLoan {
+    /// The desk.
+    pub fn desk(&mut self) -> &mut Desk {
+        self.0.as_mut().expect("it is taken only when the loan is dropped")
+    }
+}
+
+impl Drop for DeskLoan {
+    fn drop(&mut self) {
+        let Some(desk) = self.0.take() else { return };
+        let thread = std::thread::Builder::new().name("floe-desk".into());
+        if let Err(error) = thread.spawn(move || desk.serve_until_closed()) {
+            tracing::error!(%error, "clients are disconnected: no thread can be started for them");
+        }
+    }
+}

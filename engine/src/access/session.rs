@@ -1,0 +1,242 @@
+//! One remote client's connection on a node: what is under way for the client, and what waits to be sent to it.
+//!
+//! Requests under way are bounded by number and bytes; more are refused as `Busy`. Answers that a client doesn't take
+//! are bounded, too: beyond that, reads get `Busy(Transport)` as their answer, and nothing more is read from the
+//! client.
+//!
+//! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
+
+use super::desk::Door;
+use crate::clock;
+use crate::codec::Info;
+use crate::codec::frames::FrameWriter;
+use crate::sys::{self, poll::Interest};
+use floe_raft::Nanos;
+use floe_shard::peer::PeerMessage;
+use floe_shard::request::{Answer, BusyReason, Refusal};
+use parking_lot::{Mutex, MutexGuard};
+use std::net::TcpStream;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Requests of one session under way.
+const REQUESTS_MAX: usize = 16_384;
+/// Bytes of the requests of one session under way.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+/// Bytes of answers that wait for the client to take them.
+const ANSWER_BYTES_MAX: usize = 32 << 20;
+/// Questions about the node whose replies have not left. A client has one or two.
+const QUESTIONS_MAX: usize = 16;
+
+/// See the head of this file.
+pub(crate) struct Session {
+    /// Unique on the node.
+    pub(crate) number: u64,
+    /// It doesn't block.
+    pub(super) socket: TcpStream,
+    door: Arc<Door>,
+    heard_at: AtomicU64,
+    state: Mutex<State>,
+}
+
+struct State {
+    answers: Vec<PeerMessage>,
+    replies: Vec<Info>,
+    /// Bytes of rows in `answers`.
+    waiting_bytes: usize,
+    /// Bytes of rows in `writer`.
+    leaving_bytes: usize,
+    /// `None` while a thread sends. That thread looks for more before it gives the writer back.
+    writer: Option<FrameWriter>,
+    /// What the desk waits for on the socket.
+    interest: Interest,
+    /// The desk was told that there is something to send.
+    is_called: bool,
+    requests: usize,
+    request_bytes: usize,
+    questions: usize,
+    /// The session ends: nothing more is read, and what waits is still sent.
+    is_closed: bool,
+}
+
+/// A request that a session has counted in.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticket {
+    id: u64,
+    bytes: usize,
+}
+
+impl State {
+    fn push(&mut self, id: u64, mut answer: Answer) {
+        let (size, held) = (row_bytes(&answer), self.waiting_bytes + self.leaving_bytes);
+        if size > 0 && held > 0 && held + size > ANSWER_BYTES_MAX {
+            // It was a read, and can be asked again.
+            answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
+        } else {
+            self.waiting_bytes += size;
+        }
+        self.answers.push(PeerMessage::Answer { id, answer });
+    }
+
+    fn finish(&mut self, ticket: Ticket, answer: Answer) {
+        self.requests -= 1;
+        self.request_bytes -= ticket.bytes;
+        self.push(ticket.id, answer);
+    }
+
+    fn takes_more(&self) -> bool {
+        !self.is_closed && self.answers.len() <= REQUESTS_MAX
+    }
+}
+
+impl Session {
+    pub(crate) fn new(number: u64, socket: TcpStream, door: Arc<Door>) -> Arc<Self> {
+        let state = Mutex::new(State {
+            answers: Vec::new(),
+            replies: Vec::new(),
+            waiting_bytes: 0,
+            leaving_bytes: 0,
+            writer: Some(FrameWriter::default()),
+            interest: Interest::READ,
+            is_called: false,
+            requests: 0,
+            request_bytes: 0,
+            questions: 0,
+            is_closed: false,
+        });
+        Arc::new(Self { number, socket, door, heard_at: AtomicU64::new(clock::now()), state })
+    }
+
+    /// Counts a request in, or says why not.
+    pub(crate) fn begin(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
+        let mut state = self.state.lock();
+        if state.requests >= REQUESTS_MAX {
+            return Err(Refusal::Busy(BusyReason::Requests));
+        }
+        if state.request_bytes > 0 && state.request_bytes + bytes > REQUEST_BYTES_MAX {
+            return Err(Refusal::Busy(BusyReason::Transport));
+        }
+        state.requests += 1;
+        state.request_bytes += bytes;
+        Ok(Ticket { id, bytes })
+    }
+
+    /// Answers a request that was counted in. The desk sends the answer.
+    pub(crate) fn finish(&self, ticket: Ticket, answer: Answer) {
+        self.call_desk(|state| state.finish(ticket, answer));
+    }
+
+    /// Answers a request that was counted in. The caller sends the answer later, along with others.
+    pub(crate) fn finish_unsent(&self, ticket: Ticket, answer: Answer) {
+        self.state.lock().finish(ticket, answer);
+    }
+
+    /// Answers a request that wasn't counted in. The desk sends the answer.
+    pub(crate) fn answer(&self, id: u64, answer: Answer) {
+        self.call_desk(|state| state.push(id, answer));
+    }
+
+    fn call_desk(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        change(&mut state);
+        let was_called = std::mem::replace(&mut state.is_called, true);
+        drop(state);
+        if !was_called {
+            self.door.call(self.number);
+        }
+    }
+
+    /// Counts in a question about the node. [`Session::reply`] follows.
+    pub(crate) fn begin_question(&self) -> Result<(), String> {
+        let mut state = self.state.lock();
+        state.questions += 1;
+        match state.questions > QUESTIONS_MAX {
+            true => Err(format!("a client asked more than {QUESTIONS_MAX} questions at once")),
+            false => Ok(()),
+        }
+    }
+
+    /// Sends the reply to a question.
+    pub(crate) fn reply(&self, info: Info) {
+        self.state.lock().replies.push(info);
+        self.send();
+    }
+
+    /// Sends what waits, as far as the socket takes it. The desk goes on when the socket has room again.
+    pub(crate) fn send(&self) {
+        let mut state = self.state.lock();
+        state.is_called = false;
+        let Some(mut writer) = state.writer.take() else { return };
+        loop {
+            let (mut answers, mut replies) = (Vec::new(), Vec::new());
+            if writer.is_empty() {
+                (answers, replies) = (std::mem::take(&mut state.answers), std::mem::take(&mut state.replies));
+                state.leaving_bytes = std::mem::take(&mut state.waiting_bytes);
+                state.questions -= replies.len();
+                if answers.is_empty() && replies.is_empty() {
+                    break;
+                }
+            }
+            MutexGuard::unlocked(&mut state, || {
+                writer.push(answers, &replies);
+                writer.write(&self.socket);
+            });
+            if !writer.is_empty() {
+                break;
+            }
+        }
+        let interest = Interest { read: state.takes_more(), write: !writer.is_empty() };
+        state.writer = Some(writer);
+        let is_watched = std::mem::replace(&mut state.interest, interest) == interest
+            || self.door.sockets.change(self.socket.as_fd(), self.number, interest).is_ok();
+        if !is_watched || state.is_closed && !interest.write {
+            // The desk notices that the connection is over.
+            sys::shutdown(self.socket.as_fd());
+        }
+    }
+
+    /// Whether more is read from the client.
+    pub(super) fn takes_more(&self) -> bool {
+        self.state.lock().takes_more()
+    }
+
+    pub(super) fn note_heard(&self) {
+        self.heard_at.store(clock::now(), Ordering::Relaxed);
+    }
+
+    /// When bytes last came from the client.
+    pub(crate) fn heard_at(&self) -> Nanos {
+        self.heard_at.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+
+    /// Reads nothing more, and ends the connection when all that waits is sent.
+    pub(crate) fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.send();
+    }
+
+    /// The desk lets go of the session. Requests under way may keep the socket open for a while.
+    pub(super) fn end(&self) {
+        self.state.lock().is_closed = true;
+        sys::shutdown(self.socket.as_fd());
+        if let Err(error) = self.door.sockets.remove(self.socket.as_fd()) {
+            tracing::error!(%error, "a client's socket can't be taken from its desk");
+        }
+    }
+}
+
+/// Bytes that a read brought. Other answers count as 0: they are small, and no more than there are requests.
+fn row_bytes(answer: &Answer) -> usize {
+    match answer {
+        Answer::Value(Some(value)) => value.value.len(),
+        Answer::Rows { rows, .. } => {
+            rows.iter().map(|row| row.key.len() + row.value.value.len() + size_of_val(row)).sum()
+        }
+        _ => 0,
+    }
+}

@@ -1,0 +1,227 @@
+//! The one thread of a remote client. It sends what callers have queued, takes in the answers of all nodes, and watches
+//! the clock. It waits in one place only, for all of that at once.
+//!
+//! A caller wakes the thread only if it sleeps. While many requests are under way, the thread lets a short time pass
+//! between two frames, and nobody wakes it: callers fill the next frame meanwhile. A lone request leaves at once.
+//!
+//! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
+
+use super::link::dial;
+use super::routes::Table;
+use super::{Inner, deliver};
+use crate::clock;
+use crate::codec::Info;
+use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
+use crate::sys::poll::{self, Interest};
+use crate::transport::Hello;
+use floe_raft::Nanos;
+use floe_shard::peer::PeerMessage;
+use std::net::TcpStream;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::Duration;
+
+const MS: Nanos = 1_000_000;
+/// The pause before a node is dialed again. It doubles with each failure.
+const BACKOFF_MIN_NS: Nanos = 50 * MS;
+const BACKOFF_MAX_NS: Nanos = 1_000 * MS;
+/// From this many requests under way on, frames keep a distance.
+const GATHER_FROM: usize = 8;
+/// That distance for each request under way. It is less than a node needs for a request, so the wait for the next frame
+/// is short against the wait behind the other requests.
+const GATHER_EACH_NS: Nanos = 1_000;
+const GATHER_MAX_NS: Nanos = MS / 2;
+
+/// What came of an attempt to connect the link with this number.
+type Dialed = (usize, Result<(TcpStream, Hello), String>);
+
+/// An open connection.
+struct Wire {
+    socket: TcpStream,
+    reader: FrameReader,
+    writer: FrameWriter,
+    since: Nanos,
+    moved_at: Nanos,
+}
+
+/// The carrier's part of a link.
+#[derive(Default)]
+struct Line {
+    wire: Option<Wire>,
+    /// `Nanos::MAX` during an attempt, and while there is a wire.
+    dial_at: Nanos,
+    backoff: Nanos,
+}
+
+/// See the head of this file.
+pub(super) struct Carrier {
+    inner: Arc<Inner>,
+    /// In the order of the table's links.
+    lines: Vec<Line>,
+    dialed: (Sender<Dialed>, Receiver<Dialed>),
+    /// No requests leave before this time.
+    send_at: Nanos,
+    buffer: Vec<u8>,
+}
+
+impl Carrier {
+    /// Runs until the client is dropped.
+    pub(super) fn run(inner: Arc<Inner>) {
+        let buffer = vec![0; BUFFER_BYTES];
+        let mut carrier = Self { inner, lines: Vec::new(), dialed: channel(), send_at: 0, buffer };
+        while !carrier.inner.table.lock().closed {
+            let now = clock::now();
+            carrier.watch_clock(now);
+            for at in 0..carrier.lines.len() {
+                carrier.look_after(at, now);
+            }
+            while let Ok((at, dialed)) = carrier.dialed.1.try_recv() {
+                let up = dialed.and_then(|(socket, hello)| carrier.on_up(at, socket, &hello, now));
+                up.unwrap_or_else(|reason| carrier.on_down(at, reason));
+            }
+            carrier.send(now);
+            for at in carrier.wait() {
+                carrier.receive(at).unwrap_or_else(|reason| carrier.on_down(at, reason));
+            }
+        }
+    }
+
+    fn watch_clock(&mut self, now: Nanos) {
+        let mut table = self.inner.table.lock();
+        table.add_found();
+        self.lines.resize_with(table.links.len(), Line::default);
+        if now >= table.tick_at() {
+            self.wires().for_each(|(at, wire)| table.links[at].moved_at = wire.moved_at);
+            let late = table.tick(now);
+            drop(table);
+            deliver(late);
+        }
+    }
+
+    fn wires(&self) -> impl Iterator<Item = (usize, &Wire)> {
+        self.lines.iter().enumerate().filter_map(|(at, line)| Some((at, line.wire.as_ref()?)))
+    }
+
+    /// Closes a connection that was given up, and begins one that is due.
+    fn look_after(&mut self, at: usize, now: Nanos) {
+        let mut table = self.inner.table.lock();
+        if let Some(reason) = table.links[at].given_up.take() {
+            drop(table);
+            self.on_down(at, reason.into());
+        } else if now >= self.lines[at].dial_at {
+            let (address, cluster) = (table.links[at].address.clone(), table.cluster);
+            drop(table);
+            self.lines[at].dial_at = Nanos::MAX;
+            let (inner, dialed) = (Arc::clone(&self.inner), self.dialed.0.clone());
+            let attempt = thread::Builder::new().name("floe-dial".into()).spawn(move || {
+                // The client may be gone by then.
+                let _ = dialed.send((at, dial(&address, cluster, inner.for_rows)));
+                inner.bell.ring();
+            });
+            if let Err(error) = attempt {
+                self.on_down(at, format!("no thread to connect with: {error}"));
+            }
+        }
+    }
+
+    fn on_up(&mut self, at: usize, socket: TcpStream, hello: &Hello, now: Nanos) -> Result<(), String> {
+        socket.set_nonblocking(true).map_err(|error| error.to_string())?;
+        let mut table = self.inner.table.lock();
+        if ![0, hello.cluster].contains(&table.cluster) {
+            return Err(format!("{} belongs to another cluster", hello.node));
+        }
+        table.cluster = hello.cluster;
+        table.up(at, hello.node);
+        let (reader, writer) = Default::default();
+        self.lines[at].wire = Some(Wire { socket, reader, writer, since: now, moved_at: now });
+        Ok(())
+    }
+
+    /// A connection is gone, or never came to be.
+    fn on_down(&mut self, at: usize, reason: String) {
+        let (line, now) = (&mut self.lines[at], clock::now());
+        let has_lasted = line.wire.take().is_some_and(|wire| now - wire.since > BACKOFF_MAX_NS);
+        line.backoff = if has_lasted { 0 } else { line.backoff * 2 }.clamp(BACKOFF_MIN_NS, BACKOFF_MAX_NS);
+        line.dial_at = now + line.backoff;
+        let mut table = self.inner.table.lock();
+        tracing::debug!(address = table.links[at].address, reason, "no connection; it is tried again");
+        let lost = table.down(at, reason);
+        drop(table);
+        deliver(lost);
+        self.inner.changed.notify_all();
+    }
+
+    /// Sends a frame on each connection that has taken its last one.
+    fn send(&mut self, now: Nanos) {
+        let is_due = now >= self.send_at;
+        for (at, line) in self.lines.iter_mut().enumerate() {
+            let Some(wire) = &mut line.wire else { continue };
+            if is_due && wire.writer.is_empty() {
+                let mut table = self.inner.table.lock();
+                let (requests, question) = table.take_frame(at, now);
+                if !requests.is_empty() && table.requests.len() >= GATHER_FROM {
+                    self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
+                }
+                drop(table);
+                wire.writer.push(requests, question.as_slice());
+            }
+            if wire.writer.write(&wire.socket) {
+                wire.moved_at = now;
+            }
+        }
+    }
+
+    /// When the thread has something to do, if nobody wakes it.
+    fn wake_at(&self, table: &mut Table, now: Nanos) -> Nanos {
+        let has_frame = self.wires().any(|(at, wire)| wire.writer.is_empty() && table.links[at].has_frame());
+        if has_frame || now < self.send_at {
+            return self.send_at;
+        }
+        table.is_asleep = true;
+        self.lines.iter().map(|line| line.dial_at).fold(table.tick_at(), Nanos::min)
+    }
+
+    /// Waits for something to do. Returns the links from which something has come.
+    fn wait(&self) -> Vec<usize> {
+        let now = clock::now();
+        let limit = self.wake_at(&mut self.inner.table.lock(), now).saturating_sub(now);
+        let interest = |wire: &Wire| Interest { read: true, write: !wire.writer.is_empty() };
+        let sockets = self.wires().map(|(_, wire)| (wire.socket.as_fd(), interest(wire)));
+        let all = sockets.chain([(self.inner.bell.as_fd(), Interest::READ)]);
+        let mut readable = poll::wait(all, Duration::from_nanos(limit)).unwrap_or_else(|error| {
+            tracing::warn!(%error, "a client can't wait for its connections");
+            thread::sleep(Duration::from_nanos(BACKOFF_MIN_NS));
+            Vec::new()
+        });
+        self.inner.table.lock().is_asleep = false;
+        if readable.pop() == Some(true) {
+            self.inner.bell.silence();
+        }
+        self.wires().zip(readable).filter_map(|((at, _), is_readable)| is_readable.then_some(at)).collect()
+    }
+
+    /// Takes in what a node has sent. The error says why the connection has ended.
+    fn receive(&mut self, at: usize) -> Result<(), String> {
+        let Some(wire) = &mut self.lines[at].wire else { return Ok(()) };
+        let mut frames = Vec::new();
+        let read = wire.reader.read(&wire.socket, &mut self.buffer, &mut frames);
+        wire.moved_at = clock::now();
+        for frame in frames {
+            match frame {
+                Frame::Batch(batch) => {
+                    let answers = batch.messages.into_iter().filter_map(|message| match message {
+                        PeerMessage::Answer { id, answer } => Some((id, answer)),
+                        _ => None,
+                    });
+                    let done = self.inner.table.lock().on_answers(at, answers);
+                    deliver(done);
+                }
+                Frame::Info(Info::Map(info)) => self.inner.on_map(at, info)?,
+                Frame::Info(_) => return Err("the node's answer doesn't fit the question".into()),
+            }
+        }
+        read.map(drop).map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,133 @@
+//! What a client's frames mean. This code runs at a desk, mostly on a core's thread, so it never waits.
+//!
+//! Writes go into the mailbox of the core that owns the shard. Reads may need the disk, so all reads of a frame go to
+//! one of the gateway's readers, which tries them under the lease and sends their answers together.
+
+use super::{Gateway, Visit};
+use crate::access::mailbox::Slot;
+use crate::access::session::{Session, Ticket};
+use crate::clock;
+use crate::codec::frames::Frame;
+use crate::codec::{Info, notice};
+use floe_raft::Nanos;
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::request::{Answer, Query, Refusal, Request};
+use std::sync::Arc;
+
+/// No client waits longer; a later deadline would let forgotten requests stay.
+const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
+/// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
+/// that isn't cut off from the others.
+const PARK_NS: Nanos = 1_000_000_000;
+/// Bytes of rows in one answer: what a scan asks for beyond that comes in pages.
+const PAGE_BYTES_MAX: u32 = 1 << 20;
+/// How long a reader works for one frame before other clients' reads are due.
+const READ_TURN_NS: Nanos = 2_000_000;
+
+/// A request that its session has counted in.
+struct Taken {
+    ticket: Ticket,
+    request: Request,
+    deadline: Nanos,
+}
+
+impl Visit {
+    pub(super) fn on_frame(&mut self, frame: Frame) -> Result<(), String> {
+        match frame {
+            Frame::Batch(batch) => self.on_batch(batch),
+            Frame::Info(question) => self.on_question(question),
+        }
+    }
+
+    fn on_question(&self, question: Info) -> Result<(), String> {
+        self.session.begin_question()?;
+        // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
+        let is_quick = matches!(question, Info::AskMap { .. });
+        let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
+        let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
+        pool.run(move || match gateway.reply_to(question) {
+            Some(reply) => session.reply(reply),
+            None => {
+                tracing::warn!("connection closed: a client sent a message that only nodes send");
+                session.close();
+            }
+        })
+    }
+
+    fn on_batch(&mut self, batch: PeerBatch) -> Result<(), String> {
+        if batch.beat.is_some() || batch.beat_reply.is_some() {
+            return Err("a client sent a beat, as only nodes do".into());
+        }
+        let (now, mut reads) = (clock::now(), Vec::new());
+        for message in batch.messages {
+            let (id, remaining_ns, request) = match message {
+                PeerMessage::Request { id, remaining_ns, request, .. } => (id, remaining_ns, request),
+                PeerMessage::Answer { .. } => return Err("a client sent an answer".into()),
+                _ => return Err("a client sent a message of a replica".into()),
+            };
+            match self.take(id, request, now + remaining_ns.min(REMAINING_MAX_NS)) {
+                Ok(read @ Taken { request: Request::Read { .. }, .. }) => reads.push(read),
+                Ok(other) => self.gateway.post(&self.session, other, now),
+                Err(answer) => self.session.answer(id, answer),
+            }
+        }
+        self.gateway.read_later(&self.session, reads.into_iter())
+    }
+
+    /// Counts a request in, unless it is answered at once.
+    fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
+        if request.shard() == notice::NODE {
+            let notice = || notice::encode_notice(self.gateway.notice());
+            return Err(self.gateway.tuner.answer(&request).unwrap_or_else(notice));
+        }
+        if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
+            *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
+        }
+        if matches!(request, Request::Read { .. } | Request::Write { .. }) && !self.may_have_rows() {
+            return Err(Answer::Refused(Refusal::Unavailable { reason: self.gateway.too_many() }));
+        }
+        let ticket = self.session.begin(id, request.size()).map_err(Answer::Refused)?;
+        Ok(Taken { ticket, request, deadline })
+    }
+}
+
+type Reads = std::vec::IntoIter<Taken>;
+
+impl Gateway {
+    fn post(&self, session: &Arc<Session>, Taken { ticket, request, deadline }: Taken, now: Nanos) {
+        let slot = Slot::calling({
+            let session = Arc::clone(session);
+            Box::new(move |answer| session.finish(ticket, answer))
+        });
+        if let Err(refusal) = self.shared.post(request, deadline, now + PARK_NS, slot) {
+            session.finish(ticket, Answer::Refused(refusal));
+        }
+    }
+
+    fn read_later(self: &Arc<Self>, session: &Arc<Session>, reads: Reads) -> Result<(), String> {
+        if reads.len() == 0 || session.is_closed() {
+            return Ok(());
+        }
+        let (gateway, session) = (Arc::clone(self), Arc::clone(session));
+        self.readers.run(move || gateway.read(&session, reads))
+    }
+
+    /// Reads on a reader's thread. What can't be read under a lease, or is too late, goes to the shard's core.
+    fn read(self: &Arc<Self>, session: &Arc<Session>, mut reads: Reads) {
+        let began = clock::now();
+        let mut now = began;
+        while now < began + READ_TURN_NS
+            && let Some(read) = reads.next()
+        {
+            match (now < read.deadline).then(|| self.shared.read_here(&read.request)).flatten() {
+                Some(answer) => session.finish_unsent(read.ticket, answer),
+                None => self.post(session, read, now),
+            }
+            now = clock::now();
+        }
+        session.send();
+        if self.read_later(session, reads).is_err() {
+            session.close();
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! What remote clients cost a node, and that none of them holds up another one.
+
+use crate::processes::{GUARD, Process, floe, temp_dir};
+use crate::remote::{addresses, greeted, members, open};
+use floe::codec::{self, HEADER_LEN};
+use floe::{BusyReason, Client, Consistency, Driver, NodeId, Query, ShardId};
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::{Answer, Refusal, Request};
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+#[test]
+fn hundreds_of_clients_take_no_threads_of_a_node() {
+    const CLIENTS: usize = 200;
+    let (dir, members) = (temp_dir(), members(1));
+    let (file, data, address) = (dir.path().join("node.toml"), dir.path().join("data"), &members[0].address);
+    let settings =
+        format!("dir = {data:?}\nclients_max = {CLIENTS}\n[[members]]\nnode = 1\naddress = {address:?}\n");
+    fs::write(&file, settings).unwrap();
+    let mut node = Process::start(floe().arg("node").arg("--config").arg(&file));
+    node.await_line("serves on");
+    let threads = || fs::read_dir(format!("/proc/{}/task", node.id())).unwrap().count();
+    let before = threads();
+    let clients: Vec<_> =
+        (0..CLIENTS).map(|_| Client::connect(&[address]).unwrap().with_timeout(GUARD)).collect();
+    let all = || clients.iter().zip((0..).map(|at| format!("{at}")));
+    let puts: Vec<_> = all().map(|(client, key)| client.put(&key, &key)).collect();
+    assert!(puts.into_iter().all(|put| put.wait().is_ok()));
+    let gets: Vec<_> = all().map(|(client, key)| (client.get(&key), key)).collect();
+    gets.into_iter().for_each(|(get, key)| assert_eq!(get.wait().unwrap().unwrap(), key));
+    assert!(threads() < before + CLIENTS / 10, "{before} threads became {}", threads());
+}
+
+fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
+    let mut header = [0; HEADER_LEN];
+    socket.read_exact(&mut header).unwrap();
+    let mut body = vec![0; codec::parse_header(&header).unwrap().body_len()];
+    socket.read_exact(&mut body).unwrap();
+    codec::decode(body.into()).unwrap().messages
+}
+
+#[test]
+fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
+    const GETS: u64 = 100;
+    let (dir, members) = (temp_dir(), members(1));
+    let _engine = open(dir.path(), &members, 0, |config| (config.cores, config.shards) = (1, 1));
+    // Both clients are served at the front desk.
+    let other =
+        floe::remote::connect_to_administer(&[members[0].address.clone()]).unwrap().with_timeout(GUARD);
+    other.put_blocking("big", vec![7; 1 << 20]).unwrap();
+    let get = |id| {
+        let (query, consistency) = (Query::Get { key: "big".into() }, Consistency::Linearizable);
+        let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
+        PeerMessage::Request { id, origin: NodeId(0), remaining_ns: GUARD.as_nanos() as u64, request }
+    };
+    let mut lazy = greeted(&members[0].address);
+    let batch = PeerBatch { messages: (1..=GETS).map(get).collect(), ..PeerBatch::default() };
+    lazy.write_all(&codec::encode(&batch).parts.concat()).unwrap();
+    lazy.peek(&mut [0]).unwrap();
+    for round in 0..5 {
+        other.put_blocking("small", [round]).unwrap();
+        assert_eq!(other.get_blocking("small").unwrap().unwrap()[..], [round]);
+    }
+    let (mut values, mut refused) = (0, 0);
+    while values + refused < GETS {
+        for message in next_answers(&mut lazy) {
+            match message {
+                PeerMessage::Answer { answer: Answer::Value(Some(_)), .. } => values += 1,
+                PeerMessage::Answer {
+                    answer: Answer::Refused(Refusal::Busy(BusyReason::Transport)), ..
+                } => refused += 1,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    assert!(values >= 32 && refused > 0, "{values} values, {refused} refusals");
+}
+
+#[test]
+fn clients_are_served_with_either_driver_and_on_every_core() {
+    for driver in [Driver::Ring, Driver::Glommio] {
+        let (dir, members) = (temp_dir(), members(1));
+        let _engine = open(dir.path(), &members, 0, |config| config.driver = driver);
+        for turn in 0..4_u8 {
+            let client = Client::connect(&addresses(&members)).unwrap().with_timeout(GUARD);
+            for key in (0..8).map(|shard| [shard * 32, 1]) {
+                client.put_blocking(key, [turn]).unwrap();
+                assert_eq!(client.get_blocking(key).unwrap().unwrap()[..], [turn], "{driver:?}");
+            }
+        }
+    }
+}
