@@ -211,13 +211,16 @@ fn split_off<T>(of_node: &mut Vec<T>, at: usize, max: usize) -> Vec<T> {
     upper
 }
 
+/// Where a key is, or where it belongs. Nodes are searched from their start: the processor then fetches their memory
+/// ahead, while each step of a binary search would wait for its own.
 fn position<S>(rows: &[(StoredKey, S)], key: &StoredKey) -> Result<usize, usize> {
-    rows.binary_search_by(|(held, _)| held.cmp(key))
+    let at = rows.iter().take_while(|(held, _)| held < key).count();
+    if rows.get(at).is_some_and(|(held, _)| held == key) { Ok(at) } else { Err(at) }
 }
 
 /// The child in which `key` belongs.
 fn child_of<S>(children: &[Child<S>], key: &StoredKey) -> usize {
-    children[1..].partition_point(|child| child.first <= *key)
+    children[1..].iter().take_while(|child| child.first <= *key).count()
 }
 
 /// Rows on their way into the tree, in order.
