@@ -1,4 +1,5 @@
-//! Blocking file calls on a few threads of low priority, for everything but the writes of the log.
+//! Blocking file calls on a few threads, for everything but the direct writes of the log. The threads have a low
+//! priority, unless the log waits for them.
 //!
 //! What may take long has threads of its own, so that nothing waits behind it: a flush, which keeps to a rate, must
 //! hold up neither a reader nor the log's next segment. What is written is synced piece by piece: tens of megabytes
@@ -93,6 +94,11 @@ impl Kind {
         }
     }
 
+    /// Whether the log may wait for such calls. A busy machine can keep a thread of low priority waiting for seconds.
+    fn serves_log(self) -> bool {
+        matches!(self, Self::File | Self::Create | Self::Write)
+    }
+
     fn threads(self) -> usize {
         match self {
             Self::File | Self::Create | Self::Write | Self::Remove | Self::Long => 1,
@@ -128,7 +134,7 @@ impl Background {
                 let (queue, done) = (Arc::clone(&queue), Arc::clone(&done));
                 let mailbox = Arc::clone(mailbox);
                 let thread = std::thread::Builder::new().name(format!("{name}-io{}", threads.len()));
-                threads.push(thread.spawn(move || serve(&disk, &queue, &done, &mailbox, nudge))?);
+                threads.push(thread.spawn(move || serve(kind, &disk, &queue, &done, &mailbox, nudge))?);
             }
         }
         Ok(Self { queues, done, threads, is_over, log_bytes })
@@ -186,6 +192,7 @@ impl Drop for AbortOnPanic {
 
 /// Carries out one call after another.
 fn serve(
+    kind: Kind,
     disk: &Disk,
     queue: &Mutex<Receiver<(OpId, DiskCall)>>,
     done: &SegQueue<Done>,
@@ -193,7 +200,9 @@ fn serve(
     nudge: Option<Duration>,
 ) {
     let _guard = AbortOnPanic;
-    if let Err(error) = sys::lower_priority() {
+    if !kind.serves_log()
+        && let Err(error) = sys::lower_priority()
+    {
         tracing::debug!(%error, "threads for file calls keep their priority");
     }
     loop {
