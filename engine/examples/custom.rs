@@ -119,7 +119,7 @@ impl Counters {
     }
 }
 
-/// A picture of the counters is a copy of them.
+/// A dump of the counters is a copy of them.
 impl Dump for Counters {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         self.write_to(out)

@@ -26,10 +26,10 @@ pub const HELD_NS_MAX: Nanos = 30_000_000_000;
 /// The states that a node holds.
 pub struct HeldViews {
     node: NodeId,
-    held: Mutex<Held>,
+    held: Mutex<ViewTable>,
 }
 
-struct Held {
+struct ViewTable {
     /// The states by number, which is also the order of their age. Each has the time at which it was taken.
     states: BTreeMap<u64, (Nanos, StateView)>,
     last: u64,
@@ -43,7 +43,7 @@ impl HeldViews {
     pub fn new(node: NodeId, seed: u64) -> Self {
         // The seed is the upper half of a number, and the lower half counts. No view has the number 0.
         let last = (seed << 32).max(1 << 32);
-        Self { node, held: Mutex::new(Held { states: BTreeMap::new(), last, gone: Vec::new() }) }
+        Self { node, held: Mutex::new(ViewTable { states: BTreeMap::new(), last, gone: Vec::new() }) }
     }
 
     /// The node that holds these states.
@@ -125,7 +125,7 @@ impl HeldViews {
     }
 }
 
-impl Held {
+impl ViewTable {
     fn expire(&mut self, now: Nanos) {
         while let Some(oldest) = self.states.first_entry()
             && now.saturating_sub(oldest.get().0) > HELD_NS_MAX

@@ -1,4 +1,4 @@
-//! What can be counted about the source code (STYLE): lengths of functions and files, where glommio and
+//! What can be counted about the source code: lengths of functions and files, where glommio and
 //! `unsafe` may be, and what must not be there.
 
 mod rooms;

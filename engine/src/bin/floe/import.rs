@@ -18,7 +18,7 @@ use form::{Asked, Form, Head, short};
 use indicatif::{ProgressBar, ProgressStyle};
 use lanes::Lanes;
 use load::{BadRows, Load};
-use note::{Found, Mark, Note};
+use note::{EarlierImport, Mark, Note};
 use records::Records;
 use resume::go_on;
 use serde_json::json;
@@ -196,9 +196,9 @@ fn resume(
     let Some(note) = load.note.as_ref().filter(|_| !args.restart) else { return Ok(true) };
     let name = args.file.display();
     let useless = match note.load()? {
-        Found::Nothing => return Ok(true),
-        Found::Useless(reason) => reason,
-        Found::Cut(mark) => match go_on(client, records, form, &mark, &mut load.bad)? {
+        EarlierImport::Nothing => return Ok(true),
+        EarlierImport::Useless(reason) => reason,
+        EarlierImport::Cut(mark) => match go_on(client, records, form, &mark, &mut load.bad)? {
             Ok(()) => {
                 load.mark = mark;
                 eprintln!(

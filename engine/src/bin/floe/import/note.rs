@@ -42,7 +42,7 @@ pub struct Note {
 
 /// What an earlier import has left.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum EarlierImport {
     Nothing,
     /// It was cut there.
     Cut(Mark),
@@ -71,11 +71,11 @@ impl Note {
 
     /// # Errors
     /// It is of an import with other settings, or can't be read.
-    pub fn load(&self) -> Result<Found, String> {
+    pub fn load(&self) -> Result<EarlierImport, String> {
         let name = self.path.display();
         let text = match std::fs::read(&self.path) {
             Ok(text) => text,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Nothing),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(EarlierImport::Nothing),
             Err(error) => return Err(format!("can't read {name}: {error}")),
         };
         let found: Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -85,12 +85,14 @@ impl Note {
             Some(Mark { end, rows: number("rows")?, bad: number("bad")? })
         })();
         Ok(match mark {
-            None => Found::Useless("its note doesn't say what it had read"),
+            None => EarlierImport::Useless("its note doesn't say what it had read"),
             Some(_) if found["request"] != self.request => {
                 return Err(format!("{name} is of an import with other settings: --restart begins anew"));
             }
-            Some(_) if found["cluster"] != self.cluster => Found::Useless("it went into another cluster"),
-            Some(mark) => Found::Cut(mark),
+            Some(_) if found["cluster"] != self.cluster => {
+                EarlierImport::Useless("it went into another cluster")
+            }
+            Some(mark) => EarlierImport::Cut(mark),
         })
     }
 
