@@ -13,6 +13,7 @@
 
 mod assembler;
 mod background;
+mod backlog;
 mod core_host;
 mod direct;
 pub mod glommio;

@@ -52,6 +52,8 @@ mod worker {
     }
 }
 
+#[path = "driver/bursts.rs"]
+mod bursts;
 #[path = "driver/calls.rs"]
 mod calls;
 #[path = "driver/panics.rs"]
@@ -60,6 +62,7 @@ mod panics;
 mod turns;
 
 use access::mailbox::{Control, Mailbox, Post, Slot};
+use bursts::a_burst_reaches_the_worker_in_parts_and_in_order;
 use bytes::Bytes;
 use calls::{Calls, disk_steps, done, write_call};
 use driver::{CoreSetup, Driver, spawn};
@@ -100,6 +103,7 @@ macro_rules! on_both_drivers {
 on_both_drivers! {
     what_is_written_is_read_back_through_create_write_and_rename
     a_file_system_in_memory_works_too
+    a_burst_reaches_the_worker_in_parts_and_in_order
     disk_and_network_make_progress_beside_a_worker_that_is_never_idle
     no_wake_up_from_a_foreign_thread_is_lost
     everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops

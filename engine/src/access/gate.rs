@@ -16,11 +16,13 @@ const MS: Nanos = 1_000_000;
 /// The room of a gate that refuses nobody.
 const OPEN: i64 = i64::MAX;
 /// How long a write is to take under overload, unless disk or network are slow.
-const DELAY_NS: Nanos = 15 * MS;
+const DELAY_NS: Nanos = 10 * MS;
 /// Where they are slow, it may take this many times as long as the fastest write did.
 const TIMES_FASTEST: u64 = 4;
 /// Requests that are always let in: fewer would make poor batches.
-const LIMIT_MIN: u64 = 256;
+const LIMIT_MIN: u64 = 768;
+/// The worker is given at most this many times the limit, overload or not. Further writes wait in the driver's backlog.
+const WORKER_TIMES_LIMIT: u64 = 5;
 /// The core's rate is measured over this time.
 const WINDOW_NS: Nanos = 100 * MS;
 /// The overload lasts while at least one write is refused for this many answers.
@@ -82,7 +84,7 @@ pub struct Gatekeeper {
 }
 
 impl Gatekeeper {
-    /// The core takes a request out of its mailbox.
+    /// The core takes a request in.
     pub fn on_request(&mut self, now: Nanos, is_write: bool) -> Arrival {
         self.arrived += u64::from(is_write);
         Arrival { at: now, writes: self.arrived }
@@ -101,8 +103,14 @@ impl Gatekeeper {
         self.open_at = now + CALM_NS;
     }
 
+    /// How many more writes the worker may be given. Of the `under_way` requests, `held` are in the backlog.
+    pub fn worker_room(&self, under_way: usize, held: usize) -> usize {
+        let in_worker = under_way.min((self.arrived - self.passed) as usize).saturating_sub(held);
+        ((WORKER_TIMES_LIMIT * self.limit.max(LIMIT_MIN)) as usize).saturating_sub(in_worker)
+    }
+
     /// Sets the gate after a turn. Returns how many writes it has refused since the last call.
-    pub fn adjust(&mut self, gate: &Gate, now: Nanos, in_mailbox: usize) -> u64 {
+    pub fn adjust(&mut self, gate: &Gate, now: Nanos, in_mailbox: usize, held: usize) -> u64 {
         let refused = if gate.refused.load(Relaxed) > 0 { gate.refused.swap(0, Relaxed) } else { 0 };
         self.refused += refused;
         let window = now - self.window_began;
@@ -114,8 +122,8 @@ impl Gatekeeper {
                 self.open_at = now + CALM_NS;
             }
             if self.written == 0 {
-                // All queued writes may be for a shard that is stuck.
-                self.passed = self.arrived;
+                // All writes in the worker may be for a shard that is stuck.
+                self.passed = self.arrived - held as u64;
             }
             (self.window_began, self.written, self.refused) = (now, 0, 0);
         }
@@ -173,7 +181,7 @@ mod tests {
                     self.keeper.on_written(self.now, since);
                     (done, slowest) = (done + 1, slowest.max(self.now - since.at));
                 }
-                refused += self.keeper.adjust(&self.gate, self.now, 0);
+                refused += self.keeper.adjust(&self.gate, self.now, 0, 0);
             }
             (done, refused, slowest)
         }

@@ -7,6 +7,7 @@
 
 use super::CoreSetup;
 use super::background::{Background, NameChange};
+use super::backlog::Backlog;
 use super::requests::Requests;
 use crate::access::desk::DeskLoan;
 use crate::access::gate::Gatekeeper;
@@ -46,6 +47,7 @@ pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
     gatekeeper: Gatekeeper,
+    backlog: Backlog,
     worker: Worker,
     /// Requests taken in one turn.
     posts_max: usize,
@@ -78,6 +80,7 @@ impl CoreHost {
         Self {
             requests: Requests::new(setup.requests_max),
             gatekeeper: Gatekeeper::default(),
+            backlog: Backlog::default(),
             worker,
             posts_max: CoreTuning::default().turn_requests_max,
             asked: VecDeque::new(),
@@ -120,7 +123,11 @@ impl CoreHost {
                     self.posts_max = tuning.turn_requests_max;
                     self.inputs.push(Input::Tune(tuning));
                 }
-                Control::Shutdown => self.inputs.push(Input::Shutdown),
+                Control::Shutdown => {
+                    // A stop finishes the writes that were taken in.
+                    self.backlog.release(usize::MAX, &mut self.inputs);
+                    self.inputs.push(Input::Shutdown);
+                }
             }
         }
         self.look_at_replicas();
@@ -128,6 +135,7 @@ impl CoreHost {
         if self.mailbox.is_full() {
             self.gatekeeper.on_bound_reached(now);
         }
+        self.backlog.release(self.worker_room(), &mut self.inputs);
         for _ in 0..self.posts_max {
             let Some(post) = self.mailbox.take_post() else { break };
             self.on_post(now, post);
@@ -154,15 +162,24 @@ impl CoreHost {
 
     fn on_post(&mut self, now: Nanos, post: Post) {
         let Post { request, deadline, park_until, slot } = post;
-        let arrival = self.gatekeeper.on_request(now, matches!(request, Request::Write { .. }));
-        match self.requests.insert(arrival, &request, Arc::clone(&slot)) {
-            Some(id) => self.inputs.push(Input::Request { id, deadline, park_until, request }),
-            None => {
-                self.gatekeeper.on_bound_reached(now);
-                self.metrics.busy.fetch_add(1, Ordering::Relaxed);
-                slot.answer(Answer::Refused(Refusal::Busy(BusyReason::Requests)));
-            }
+        let (is_write, bytes) = (matches!(request, Request::Write { .. }), request.size());
+        if self.requests.is_full() || is_write && self.backlog.is_full() {
+            self.gatekeeper.on_bound_reached(now);
+            self.metrics.busy.fetch_add(1, Ordering::Relaxed);
+            return slot.answer(Answer::Refused(Refusal::Busy(BusyReason::Requests)));
         }
+        let arrival = self.gatekeeper.on_request(now, is_write);
+        let id = self.requests.insert(arrival, &request, slot).expect("the table isn't full");
+        let input = Input::Request { id, deadline, park_until, request };
+        match is_write {
+            true => self.backlog.pass(input, bytes, &mut self.inputs),
+            false => self.inputs.push(input),
+        }
+    }
+
+    /// How many writes the worker may be given in the next turn.
+    fn worker_room(&self) -> usize {
+        self.gatekeeper.worker_room(self.requests.len(), self.backlog.len()).min(self.posts_max)
     }
 
     /// Starts a dialer for every peer with a higher id.
@@ -254,7 +271,7 @@ impl CoreHost {
                 _ => {}
             }
         }
-        let refused = self.gatekeeper.adjust(&self.mailbox.gate, now, self.mailbox.len());
+        let refused = self.gatekeeper.adjust(&self.mailbox.gate, now, self.mailbox.len(), self.backlog.len());
         self.metrics.busy.fetch_add(refused, Ordering::Relaxed);
     }
 
@@ -284,6 +301,7 @@ impl CoreHost {
         self.stopped
             || !self.asked.is_empty()
             || !self.mailbox.is_empty()
+            || self.backlog.len() > 0 && self.worker_room() > 0
             || self.background.has_done()
             || self.worker.has_work()
     }
@@ -297,5 +315,13 @@ impl CoreHost {
     pub(super) fn close(&mut self) {
         self.mailbox.close();
         self.dialers.clear();
+        let mut unbegun = Vec::new();
+        self.backlog.release(usize::MAX, &mut unbegun);
+        for write in unbegun {
+            if let Input::Request { id, .. } = write {
+                let reason = "the core has stopped".to_owned();
+                self.requests.answer(id, Answer::Refused(Refusal::Unavailable { reason }));
+            }
+        }
     }
 }

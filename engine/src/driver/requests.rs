@@ -71,9 +71,12 @@ impl Requests {
         waiting.slot.answer(answer);
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.len() >= self.waiting_max
+    }
+
     /// How many wait.
-    #[cfg(test)]
-    fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.places.len() - self.free.len()
     }
 }

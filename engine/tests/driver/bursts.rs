@@ -1,0 +1,52 @@
+//! How a core takes in more writes than its worker should have at a time.
+
+use super::*;
+use floe_shard::request::RequestId;
+use std::collections::VecDeque;
+
+const BURST: u64 = 9_000;
+
+/// Begins when it is told to, and then does a hundred writes per turn.
+struct Steady {
+    begins: Receiver<()>,
+    held: VecDeque<RequestId>,
+    tells_held: std::sync::mpsc::Sender<usize>,
+    version: u64,
+}
+
+impl Script for Steady {
+    fn start(&mut self, _: &mut Effects) {
+        self.begins.recv().unwrap();
+    }
+
+    fn step(&mut self, _: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
+        for input in inputs.drain(..) {
+            let Input::Request { id, .. } = input else { continue };
+            self.held.push_back(id);
+        }
+        self.tells_held.send(self.held.len()).unwrap();
+        for id in self.held.drain(..self.held.len().min(100)) {
+            self.version += 1;
+            effects.answers.push((id, Answer::Written { version: self.version }));
+        }
+        effects.events.extend((self.version == BURST).then_some(Event::Stopped));
+    }
+
+    fn has_work(&self) -> bool {
+        !self.held.is_empty()
+    }
+}
+
+pub fn a_burst_reaches_the_worker_in_parts_and_in_order(driver: Driver) {
+    let (dir, (begin, begins), (tells_held, held)) = (tempfile::tempdir().unwrap(), channel(), channel());
+    let script = Steady { begins, held: VecDeque::new(), tells_held, version: 0 };
+    let mut node = start(dir.path(), Options { requests_max: 10_000, ..Options::of(driver) }, script);
+    let slots: Vec<_> = (0..BURST).map(|_| node.post(write_request(b"w"))).collect();
+    begin.send(()).unwrap();
+    node.await_stopped();
+    for (version, slot) in (1..).zip(slots) {
+        assert_eq!(slot.wait(0), Answer::Written { version });
+    }
+    let most = held.try_iter().max().unwrap();
+    assert!(most < 5_000, "the worker had {most} writes at a time");
+}
