@@ -50,6 +50,7 @@ impl Disk {
 
     /// Starts all `calls`, waits a little for any call to end, and returns the results so far.
     pub fn turn(&mut self, calls: &mut DiskCalls) -> Outcome<Vec<(OpId, DiskResult)>> {
+        self.background.note_writes(calls);
         calls.drain(..).try_for_each(|(op, call)| self.start(op, call))?;
         self.files.try_again(&mut self.ring);
         let may_sleep = self.mailbox.sleep(&self.bell) && !self.background.has_done();

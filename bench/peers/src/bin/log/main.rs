@@ -10,6 +10,7 @@ mod work;
 mod driver {
     mod background;
     mod direct;
+    mod zeros;
     pub mod ring {
         #[path = "../../../../bench/peers/src/bin/log/disk.rs"]
         pub mod disk;
