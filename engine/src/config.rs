@@ -128,7 +128,7 @@ pub struct Config {
     pub timeout: Duration,
     /// Requests under way per core; further ones are refused as `Busy`. Default 65,536.
     pub requests_max: usize,
-    /// Remote clients at once; further ones are refused. Each takes two threads. Default 128.
+    /// Remote clients at once; further ones are refused. Each takes a file descriptor. Default 128.
     pub clients_max: usize,
     /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped, and Raft sends
     /// again. Default 64 MiB.
