@@ -14,13 +14,18 @@ const SHORT_FLUSH_NS: Nanos = 1_000_000_000;
 const LOOK_AROUND_NS: Nanos = 5_000_000_000;
 
 impl Running {
+    /// Whether the disk has no room for new segments. Only freed ones can be used next.
+    pub(crate) fn lacks_segments(&self) -> bool {
+        self.wal.is_tight() || self.config.disk.fill() == Fill::Full
+    }
+
     /// Tells the replicas which proposals to refuse. Cheap: once per turn.
     pub(crate) fn refuse_what_is_too_much(&mut self) {
         let disk = self.config.disk.fill();
         let memory_is_full = self.multi.pressure() == Pressure::Full;
         let log_is_long = self.wal.bytes_in_use() > self.config.wal.bytes_max.saturating_mul(4);
         let reasons = [
-            (self.wal.is_tight() || disk == Fill::Full, BusyReason::DiskFull),
+            (self.lacks_segments(), BusyReason::DiskFull),
             (memory_is_full, BusyReason::WriteBuffer),
             (log_is_long, BusyReason::LogSpace),
         ];
@@ -40,8 +45,7 @@ impl Running {
             self.renew_views();
         }
         let log_bytes_max = match () {
-            // The disk has no room for new segments: only freed ones can be used next.
-            () if self.wal.is_tight() => 0,
+            () if self.lacks_segments() => 0,
             () if is_short => 2 * self.config.wal.segment_bytes_max,
             () => self.log_bytes_max,
         };

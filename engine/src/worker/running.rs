@@ -5,7 +5,6 @@ use crate::codec::notice;
 use crate::metrics::{add, set};
 use crate::seam::disk::{DiskResult, OpId, OpOwner};
 use crate::seam::{CoreMessage, DisconnectReason, Effects, Event, Failure, Input, OutFrame};
-use crate::space::Fill;
 use crate::wal::{FrameSeq, Record, Wal};
 use crate::worker::WorkerConfig;
 use crate::worker::connections::{self, Connections};
@@ -212,11 +211,7 @@ impl Running {
             None => return,
             Some(Change::Stuck) => {
                 add(&self.config.metrics.wal_stuck, 1);
-                let why = if self.wal.is_tight() || self.config.disk.fill() == Fill::Full {
-                    "is full"
-                } else {
-                    "doesn't answer"
-                };
+                let why = if self.lacks_segments() { "is full" } else { "doesn't answer" };
                 tracing::error!(%core, "the log's disk {why}: this core stops leading until that ends");
             }
             Some(Change::Answers { after }) => {

@@ -56,6 +56,10 @@ impl Running {
     /// Begins to stop the core.
     pub(crate) fn stop(&mut self, now: Nanos) {
         if self.stopping.is_none() {
+            if self.lacks_segments() {
+                // The next start needs a segment of its own, however short this run was.
+                self.make_room(now);
+            }
             self.multi.retire(now);
             let (leads, next_until) = (self.multi.leaders(), now + self.patience_ns());
             let (requests_until, seal_at, sealed) = (None, None, false);
