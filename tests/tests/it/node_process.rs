@@ -75,6 +75,8 @@ fn a_node_whose_core_has_ended_ends_and_says_why() {
     let client = node.client();
     client.put_blocking("key", "value").unwrap();
     block_segments(&node.dir.path().join("data"));
+    // A put that comes after the end looks for another node until its deadline.
+    let client = client.with_timeout(Duration::from_secs(10));
     let failed = (0..1000).find(|_| client.put_blocking("key", vec![1; 10_000]).is_err());
     assert!(failed.is_some(), "10 MB find no room where there are no segments");
     let (_, status) = process.rest();
