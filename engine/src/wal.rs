@@ -57,7 +57,8 @@
 //! - A segment gets frames only once its header and its name are durable.
 //! - The first segment of a boot states where the earlier boots' log ended. Nothing is appended to an old tail.
 //! - Frames of one boot have contiguous sequences. The next boot starts K beyond the end. So no sequence is used twice,
-//!   not even that of a lost frame.
+//!   not even that of a lost frame. For this, segments state the highest K that can be set while the node runs. Each
+//!   frame states the K under which it was issued.
 //! - A segment is freed only when a durable frame says that it isn't needed (`oldest`).
 //! - After a failed write the stream issues and acknowledges nothing more.
 //!
