@@ -203,6 +203,9 @@ mod tests {
         let mut core = Core::new(MS);
         core.run(2_000, 10 * CAPACITY);
         core.queue.clear();
+        while core.gate.enter() {
+            core.keeper.on_request(core.now, true);
+        }
         core.run(300, CAPACITY);
         assert_eq!(core.run(100, CAPACITY).0, 100 * CAPACITY);
     }
