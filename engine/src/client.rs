@@ -269,7 +269,7 @@ impl Client {
     /// without it. To be sure, look at [`Engine::status`](crate::Engine::status) of its node first, as `floe admit`
     /// does.
     ///
-    /// Fails as [`WriteError::Busy`] with [`BusyReason::MemberChange`](crate::BusyReason::MemberChange) if an earlier
+    /// Fails as [`WriteError::Busy`] with [`BusyReason::MemberChange`] if an earlier
     /// change isn't finished.
     pub fn change_members(
         &self,
