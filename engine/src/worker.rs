@@ -198,6 +198,8 @@ impl Worker {
         match (&mut self.phase, input) {
             (Phase::Running(running), input) => running.take(now, input, effects),
             (_, Input::PeerUp { peer, cores }) => {
+                // A connection that states another core count is left over from the node's former process.
+                self.early_peers.retain(|other, stated| other.node != peer.node || *stated == cores);
                 self.early_peers.insert(peer, cores);
                 Ok(())
             }

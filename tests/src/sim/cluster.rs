@@ -362,7 +362,8 @@ impl Cluster {
 
     // ---- cores
 
-    pub(crate) fn input(&mut self, node: usize, incarnation: u64, core: u16, input: Input) {
+    /// Hands a core an input, if that process of its node still runs.
+    pub fn input(&mut self, node: usize, incarnation: u64, core: u16, input: Input) {
         let Some(process) = self.nodes[node].process_of(incarnation) else { return };
         let Some(state) = process.cores.get_mut(usize::from(core)) else { return };
         state.inbox.push(input);

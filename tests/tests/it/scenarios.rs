@@ -2,8 +2,9 @@
 //! writes on every shard, all operations answered, equal replicas, a linearizable history.
 
 use floe::WalSettings;
+use floe::seam::Input;
 use floe_raft::Nanos;
-use floe_shard::{Answer, PeerMessage, Rest, ShardConfig};
+use floe_shard::{Answer, CoreAddr, NodeId, PeerMessage, Rest, ShardConfig};
 use floe_tests::checker::Violation;
 use floe_tests::sim::clock::{MS, SEC};
 use floe_tests::sim::cluster::{Cluster, PROBES};
@@ -214,6 +215,27 @@ fn a_restart_with_another_core_count_keeps_everything() {
         heal_and_judge(cluster)?;
         assert!(cluster.found().rehomed > 0, "no replica moved to another core");
         Ok(())
+    });
+}
+
+#[test]
+fn a_starting_core_goes_by_the_core_count_of_each_peers_newest_process() {
+    on_seeds(3, |cluster| {
+        load(cluster, 100)?;
+        cluster.crash_node(0, Crash::Process, 10 * MS);
+        cluster.slow_disk(0, 1_000, SEC);
+        cluster.run_until(SEC, |cluster| cluster.node(0).process.is_some())?;
+        // Former processes of both peers had nine cores. Their last connections end only after this node's start.
+        let tell = |cluster: &mut Cluster, input: fn(CoreAddr) -> Input| {
+            for peer in [2, 3].map(|node| CoreAddr { node: NodeId(node), core: 8 }) {
+                cluster.input(0, cluster.node(0).incarnation, 0, input(peer));
+            }
+        };
+        tell(cluster, |peer| Input::PeerUp { peer, cores: 9 });
+        cluster.wait_until_started()?;
+        tell(cluster, |peer| Input::PeerDown { peer });
+        load(cluster, cluster.clients.counts.begun + 100)?;
+        heal_and_judge(cluster).map(|_| ())
     });
 }
 
