@@ -60,7 +60,7 @@ struct Running {
     /// Looks how full the disk is.
     disk_watch: Option<space::Watch>,
     /// Held until the cores are gone.
-    lock: Option<File>,
+    lock: Option<DirLock>,
 }
 
 impl Engine {
@@ -452,8 +452,19 @@ fn listen(config: &Config) -> Result<Option<TcpListener>, OpenError> {
     Ok(Some(listener))
 }
 
+/// A directory's locked file. To close it isn't enough: a child process that another thread is starting has a copy of
+/// every descriptor for a moment, and the lock lasts as long as any copy.
+struct DirLock(File);
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // After a failure the lock still ends with the last copy.
+        let _ = self.0.unlock();
+    }
+}
+
 /// Takes the directory's lock, which the system drops with the process.
-fn lock_dir(dir: &Path) -> Result<File, OpenError> {
+fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
     let fail = |source| OpenError::Dir { dir: dir.to_owned(), source };
     fs::create_dir_all(dir).map_err(fail)?;
     let path = dir.join("LOCK");
@@ -474,7 +485,7 @@ fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     match writeln!(file, "process {}", std::process::id()) {
         // The number only tells others who holds the lock, so a full disk doesn't matter here.
         Err(error) if error.kind() != ErrorKind::StorageFull => Err(fail(error)),
-        _ => Ok(file),
+        _ => Ok(DirLock(file)),
     }
 }
 
@@ -483,4 +494,19 @@ fn random() -> u64 {
     let mut hasher = std::collections::hash_map::RandomState::new().build_hasher();
     hasher.write_u64(clock::now());
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_free_again_although_a_child_process_has_a_copy_of_its_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = lock_dir(dir.path()).unwrap();
+        let _of_child = lock.0.try_clone().unwrap();
+        assert!(lock_dir(dir.path()).is_err());
+        drop(lock);
+        assert!(lock_dir(dir.path()).is_ok());
+    }
 }
