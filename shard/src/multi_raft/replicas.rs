@@ -188,6 +188,9 @@ impl MultiRaft {
     pub(crate) fn ask_members(&mut self) {
         for (slot, left) in std::mem::take(&mut self.unled) {
             let replica = &self.replicas[slot];
+            if replica.lifecycle == Lifecycle::Booting {
+                self.unled.insert(slot, left);
+            }
             if !replica.takes_part() || !replica.is_unled() {
                 continue;
             }
@@ -210,6 +213,12 @@ impl MultiRaft {
         to: ReplicaId,
         descriptor: Descriptor,
     ) {
+        if let Some(slot) = self.running(descriptor.shard)
+            && self.replicas[slot].raft.is_leader()
+        {
+            // The asker knows no leader. If it is a learner, no campaign of it will wake a quiet one.
+            self.wake_by(slot, from);
+        }
         match self.running(descriptor.shard) {
             Some(slot) if descriptor.epoch.membership < self.replicas[slot].descriptor.epoch.membership => {
                 self.tell_removed(slot, sender, from);

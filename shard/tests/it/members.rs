@@ -392,3 +392,17 @@ fn a_restarted_voter_reaches_whom_only_its_log_names() {
     fill(&mut cluster, leader, 5);
     assert_eq!(descriptor(&cluster, leader).membership().voters.len(), 2);
 }
+
+/// A voter would wake the leader by its campaign.
+#[test]
+fn a_learner_that_missed_how_its_group_went_quiet_finds_the_leader() {
+    let (mut cluster, leader) = four_nodes();
+    add_spare(&mut cluster);
+    cluster.run(3000);
+    // It takes no part until its state is written anew, and the leader is quiet again by then.
+    cluster.slow_disks.insert(SPARE, 100 * crate::cluster::MS);
+    cluster.restart(SPARE, true);
+    cluster.run(1000);
+    let status = cluster.nodes[SPARE].multi.status(S1).expect("it has a replica");
+    assert_eq!(status.leader_node, Some(addr(leader).node));
+}
