@@ -27,7 +27,7 @@ use crate::seam::disk::{
 use bytes::Bytes;
 use floe_raft::{Planted, is_planted};
 use floe_shard::ShardId;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 mod tail;
 
@@ -123,6 +123,8 @@ pub struct Recovery {
     frames: u64,
     bytes: u64,
     torn_bytes: u64,
+    /// Files with frames beyond the end of the log, as indices into `found`.
+    torn_files: BTreeSet<usize>,
 }
 
 impl Recovery {
@@ -147,6 +149,7 @@ impl Recovery {
             frames: 0,
             bytes: 0,
             torn_bytes: 0,
+            torn_files: BTreeSet::new(),
         };
         recovery.issue(DiskCall::List { dir }, calls);
         recovery
@@ -509,6 +512,8 @@ impl Recovery {
             let kind = match in_runs.contains(&at) {
                 true if self.is_used(&found.file) => &mut segments.used,
                 true if found.file.id > end.segment => &mut segments.discarded,
+                // Its first frame is lost. With another header over the rest, it would look damaged.
+                false if self.torn_files.contains(&at) => &mut segments.discarded,
                 _ => &mut segments.unused,
             };
             kind.push(found.file.clone());

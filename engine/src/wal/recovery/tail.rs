@@ -73,6 +73,7 @@ impl Recovery {
             let reason = "both header copies are damaged, but the segment holds frames";
             return Err(self.corruption(found, 0, header.seq, reason));
         }
+        self.torn_files.insert(found);
         if header.seq == bad.seq {
             return Ok(());
         }
