@@ -186,6 +186,16 @@ pub(crate) fn disk_bytes(dir: &Path) -> io::Result<(u64, u64)> {
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
 }
 
+/// Makes a file `len` bytes long, and takes room on the disk for them. New bytes read as zeros.
+pub(crate) fn reserve(file: &std::fs::File, len: u64) -> io::Result<()> {
+    let len = libc::off_t::try_from(len).map_err(io::Error::other)?;
+    // SAFETY: the call takes an open descriptor and numbers.
+    match unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, len) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

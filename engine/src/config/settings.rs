@@ -34,13 +34,14 @@ pub struct Settings {
 pub(crate) struct Compaction {
     pub step_bytes: u64,
     pub after_tables: u8,
+    pub table_bytes: u64,
     pub threads: usize,
 }
 
 impl Default for Compaction {
     fn default() -> Self {
         // Two threads are enough to reach the default rate.
-        Self { step_bytes: 512 << 10, after_tables: 4, threads: 2 }
+        Self { step_bytes: 512 << 10, after_tables: 4, table_bytes: 64 << 20, threads: 2 }
     }
 }
 

@@ -128,16 +128,19 @@ table! {
 
     /// Size of a log's first segment: a multiple of 4096. Each later one is twice as long, up to `segment_bytes_max`. A
     /// smaller one is ready sooner, but is full sooner.
-    "wal.segment_bytes_min": [config.wal.segment_bytes_min], Bytes, 64 * KIB..=ANY, AtStart;
+    "wal.segment_bytes_min": [config.wal.segment_bytes_min], Bytes, 64 * KIB..=ANY, LiveUpTo(1024 * MIB);
     /// Largest size of a segment: a multiple of 4096. Larger ones are made less often, but are freed later.
-    "wal.segment_bytes_max": [config.wal.segment_bytes_max], Bytes, 64 * KIB..=ANY, AtStart;
+    "wal.segment_bytes_max": [config.wal.segment_bytes_max], Bytes, 64 * KIB..=ANY, LiveUpTo(1024 * MIB);
     /// Synced writes under way at once. More shorten the wait on a disk that works in parallel. Fewer make larger
     /// batches, which cost less processor time.
     "wal.frames_in_flight": [config.wal.frames_in_flight], Count, 1..=FRAMES_MAX, Live;
+    /// A synced write below 64 KiB waits for the one before it, but only until that one has taken this long. A longer
+    /// gap makes larger batches. A shorter one makes use of a fast disk that works in parallel.
+    "wal.frame_gap": [core.frame_gap_ns], Time, 0..=10 * MS, Live;
     /// Largest size of one synced write. Larger ones need fewer syncs, but each takes longer.
     "wal.frame_bytes_max": [config.wal.frame_bytes_max], Bytes, 16 * KIB..=4 * MIB, Live;
     /// Segments kept ready. More take up longer bursts, but take more of the disk.
-    "wal.spares": [config.wal.spares], Count, 0..=ANY, AtStart;
+    "wal.spares": [config.wal.spares], Count, 0..=ANY, LiveUpTo(16);
     /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that hold back old
     /// segments are flushed. At four times this size, writes are refused as busy. The cores share it equally, but
     /// each may use at least four segments. A restart reads the whole log.
@@ -171,6 +174,8 @@ table! {
     /// A shard is compacted when this many flushed tables wait. With more, rows are written anew less often, but reads
     /// look into more tables.
     "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
+    /// Size of the tables that compaction writes. Larger ones make fewer files, but longer compactions.
+    "store.table_bytes": [compaction.table_bytes], Bytes, MIB..=64 * MIB, Live;
     /// Shards that are compacted at once, each by a thread. More keep up with more writes, but take more processors.
     "store.compactors": [compaction.threads], Count, 1..=64, AtStart;
 }

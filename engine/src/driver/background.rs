@@ -8,7 +8,7 @@
 //! Calls of one core run in any order. When the pool is dropped, what was handed in is still done: nothing
 //! touches the disk on behalf of a core whose thread has ended.
 
-use super::zeros;
+use super::zeros::{self, LogWrites};
 use crate::access::mailbox::Mailbox;
 use crate::open_files;
 use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
@@ -23,7 +23,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -55,8 +55,8 @@ pub(super) struct Background {
     threads: Vec<JoinHandle<()>>,
     /// The core has ended: nobody waits for a descriptor any more.
     is_over: Arc<AtomicBool>,
-    /// Bytes that the core's log has written. New segments are made at that pace.
-    log_bytes: Arc<AtomicU64>,
+    /// What the core's log writes. New segments are made at that pace.
+    log_writes: Arc<LogWrites>,
 }
 
 /// A kind of calls that has threads of its own.
@@ -120,7 +120,7 @@ impl Background {
     ) -> io::Result<Self> {
         let (done, is_over) = (Arc::new(SegQueue::new()), Arc::new(AtomicBool::new(false)));
         let (mut queues, mut threads) = (Vec::new(), Vec::new());
-        let log_bytes = Arc::<AtomicU64>::default();
+        let log_writes = Arc::<LogWrites>::default();
         for kind in Kind::ALL {
             let (jobs, queue) = channel();
             queues.push(jobs);
@@ -129,7 +129,7 @@ impl Background {
                 let disk = Disk {
                     root: root.to_owned(),
                     is_over: Arc::clone(&is_over),
-                    log_bytes: Arc::clone(&log_bytes),
+                    log_writes: Arc::clone(&log_writes),
                 };
                 let (queue, done) = (Arc::clone(&queue), Arc::clone(&done));
                 let mailbox = Arc::clone(mailbox);
@@ -137,14 +137,14 @@ impl Background {
                 threads.push(thread.spawn(move || serve(kind, &disk, &queue, &done, &mailbox, nudge))?);
             }
         }
-        Ok(Self { queues, done, threads, is_over, log_bytes })
+        Ok(Self { queues, done, threads, is_over, log_writes })
     }
 
     /// Notes what a turn writes to the log, whoever carries the calls out.
     pub(super) fn note_writes(&self, calls: &[(OpId, DiskCall)]) {
         for (_, call) in calls {
             if let DiskCall::Write { data, .. } = call {
-                self.log_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+                self.log_writes.note(data.len() as u64);
             }
         }
     }
@@ -271,7 +271,7 @@ fn sync_dir(dir: &Path) -> Result<(), DiskError> {
 
 struct Disk {
     root: PathBuf,
-    log_bytes: Arc<AtomicU64>,
+    log_writes: Arc<LogWrites>,
     is_over: Arc<AtomicBool>,
 }
 
@@ -305,7 +305,7 @@ impl Disk {
                 (listed.map(DiskDone::Listed), NameChange::None)
             }
             DiskCall::Create { path, len } => {
-                done(self.patiently(|| create(&self.path(&path), len, &self.log_bytes)))
+                done(self.patiently(|| create(&self.path(&path), len, &self.log_writes)))
             }
             DiskCall::Rename { from, to } => {
                 let (old, new) = (self.path(&from), self.path(&to));
@@ -369,10 +369,10 @@ fn make_parent(path: &Path) -> Result<(), DiskError> {
     path.parent().map_or(Ok(()), make_dirs)
 }
 
-fn create(path: &Path, len: u64, log_bytes: &AtomicU64) -> Result<(), DiskError> {
+fn create(path: &Path, len: u64, log_writes: &LogWrites) -> Result<(), DiskError> {
     make_parent(path)?;
     let created = File::create(path).and_then(|file| {
-        zeros::fill(path, len, log_bytes)?;
+        zeros::fill(path, len, log_writes)?;
         file.sync_data()
     });
     created.map_err(|error: io::Error| disk_error("creating", path, &error))
@@ -511,7 +511,7 @@ mod tests {
 
     #[test]
     fn a_write_without_room_is_tried_again_until_there_is_some_or_the_core_has_ended() {
-        let disk = Disk { root: "/dev".into(), is_over: Arc::default(), log_bytes: Arc::default() };
+        let disk = Disk { root: "/dev".into(), is_over: Arc::default(), log_writes: Arc::default() };
         let mut tries = 0;
         let written = disk.with_room(|| {
             tries += 1;

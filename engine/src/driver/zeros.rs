@@ -4,9 +4,13 @@
 //! only [`LEAD`] times as fast as the log is written. That is fast enough under any load: a segment is at most twice as
 //! long as the one before it, which is still empty when the filling begins. While the log writes nothing, the zeros go
 //! out without a pause. That includes a log that waits for this very segment.
+//!
+//! Zeros spare each of the log's syncs a change of the file's extents. For large writes that is less than it costs to
+//! write everything twice. So the segments of a log with large writes are only reserved.
 
 use super::direct;
 use crate::seam::disk::BLOCK;
+use crate::sys;
 use rkyv::util::AlignedVec;
 use std::fs::OpenOptions;
 use std::io;
@@ -25,6 +29,31 @@ const PIECE_MAX: u64 = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(1);
 /// A log that wrote nothing during this many pauses is in nobody's way.
 const IDLE_PAUSES: u32 = 8;
+
+/// Writes of this mean size count as large. Zeros gained 9 % with writes of 32 KiB, and lost 36 % with 1 MiB. (Measured
+/// with ext4 on virtio.)
+const LARGE_WRITE: u64 = 96 << 10;
+
+/// What a core's log writes. Only that core changes it.
+#[derive(Default)]
+pub(super) struct LogWrites {
+    bytes: AtomicU64,
+    /// The mean size of the last writes.
+    mean_bytes: AtomicU64,
+}
+
+impl LogWrites {
+    pub(super) fn note(&self, bytes: u64) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let mean = self.mean_bytes.load(Ordering::Relaxed);
+        // One huge write among small ones doesn't tip the mean.
+        self.mean_bytes.store((mean * 15 + bytes.min(4 * LARGE_WRITE)) / 16, Ordering::Relaxed);
+    }
+
+    fn are_large(&self) -> bool {
+        self.mean_bytes.load(Ordering::Relaxed) >= LARGE_WRITE
+    }
+}
 
 /// Decides when the next piece is due.
 struct Pace {
@@ -58,11 +87,11 @@ impl Pace {
     }
 }
 
-/// Writes `len` zeros into an existing file. `log_bytes` counts what the core's log writes.
+/// Makes an empty file read as `len` zeros, with room on the disk for all of them.
 ///
 /// The zeros go past the page cache where the file system can: they would be copied there for nothing, and the log's
 /// direct writes would have to drop them from it again. What goes through the cache is synced piece by piece.
-pub(super) fn fill(path: &Path, len: u64, log_bytes: &AtomicU64) -> io::Result<()> {
+pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
     let mut zeros = AlignedVec::<BLOCK>::new();
     zeros.resize(PIECE_MAX.min(len) as usize, 0);
     let mut options = OpenOptions::new();
@@ -71,9 +100,13 @@ pub(super) fn fill(path: &Path, len: u64, log_bytes: &AtomicU64) -> io::Result<(
         Err(error) if direct::is_refusal(&error) => (options.open(path)?, false),
         opened => (opened?, true),
     };
-    let (mut at, mut pace) = (0, Pace::new(log_bytes.load(Ordering::Relaxed)));
+    let (mut at, mut pace) = (0, Pace::new(log.bytes.load(Ordering::Relaxed)));
     while at < len {
-        let Some(due) = pace.next(log_bytes.load(Ordering::Relaxed)) else {
+        // If the file system can't reserve room, or has none, the writes below go on or say so.
+        if log.are_large() && sys::reserve(&file, len).is_ok() {
+            break;
+        }
+        let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed)) else {
             std::thread::sleep(PAUSE);
             continue;
         };
@@ -121,6 +154,19 @@ mod tests {
             let (log, ..) = fill_beside(per_pause);
             assert!((SEGMENT / 4..SEGMENT / 2).contains(&log), "{log} bytes at {per_pause} per pause");
         }
+    }
+
+    #[test]
+    fn a_log_with_large_writes_gets_zeros_and_room_as_well() {
+        use std::os::unix::fs::MetadataExt;
+        let (log, file) = (LogWrites::default(), tempfile::NamedTempFile::new().unwrap());
+        log.note(4 << 20);
+        assert!(!log.are_large(), "one write decides nothing");
+        (0..32).for_each(|_| log.note(128 << 10));
+        assert!(log.are_large());
+        fill(file.path(), 1 << 20, &log).unwrap();
+        assert!(std::fs::read(file.path()).unwrap() == vec![0; 1 << 20]);
+        assert!(file.as_file().metadata().unwrap().blocks() * 512 >= 1 << 20);
     }
 
     #[test]

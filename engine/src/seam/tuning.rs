@@ -19,6 +19,8 @@ pub struct CoreTuning {
     pub wal: WalSettings,
     /// The log is sealed after this time without a write.
     pub seal_after_ns: Nanos,
+    /// A small frame waits for the one before it, but only until that one has been in flight for this long.
+    pub frame_gap_ns: Nanos,
     /// Requests that the driver takes from the mailbox for one turn.
     pub turn_requests_max: usize,
 }
@@ -30,6 +32,7 @@ impl Default for CoreTuning {
             limits: BatchLimits::default(),
             wal: WalSettings::default(),
             seal_after_ns: 10_000_000,
+            frame_gap_ns: 1_000_000,
             turn_requests_max: 4096,
         }
     }

@@ -39,6 +39,7 @@ pub(super) struct Limiter {
     bytes_per_second: AtomicU64,
     step_bytes: AtomicU64,
     compact_after_tables: AtomicU8,
+    table_bytes: AtomicU64,
     /// Until this moment the rate is used up by what was taken.
     paid_until: Mutex<Instant>,
     memory: Arc<Budget>,
@@ -49,11 +50,12 @@ pub(super) struct Limiter {
 impl Limiter {
     pub(super) fn new(bytes_per_second: u64, memory: Arc<Budget>) -> Self {
         let (paid_until, merged) = (Mutex::new(Instant::now()), AtomicU64::new(0));
-        let Compaction { step_bytes, after_tables, .. } = Compaction::default();
+        let Compaction { step_bytes, after_tables, table_bytes, .. } = Compaction::default();
         Self {
             bytes_per_second: bytes_per_second.into(),
             step_bytes: step_bytes.into(),
             compact_after_tables: after_tables.into(),
+            table_bytes: table_bytes.into(),
             paid_until,
             memory,
             merged,
@@ -64,6 +66,12 @@ impl Limiter {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
         self.step_bytes.store(compaction.step_bytes, Ordering::Relaxed);
         self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
+        self.table_bytes.store(compaction.table_bytes, Ordering::Relaxed);
+    }
+
+    /// Size at which a merge ends a table and begins another one.
+    pub(super) fn table_bytes(&self) -> u64 {
+        self.table_bytes.load(Ordering::Relaxed)
     }
 
     /// How many tables of level 0 make a merge due.

@@ -52,8 +52,6 @@ const META_KEY: [u8; 2] = [0xFF, 1];
 const NEWEST: SeqNo = SeqNo::MAX >> 1;
 /// Runs of level 0 beyond which nothing is flushed until compaction has caught up. (From 255 on a tree can't be read.)
 pub(super) const LEVEL0_RUNS_MAX: usize = 30;
-/// Size at which a table is ended and another one begun.
-const TABLE_BYTES: u64 = 64 << 20;
 /// With fewer deletions than this a tree's tables are never written anew.
 const REWRITE_MIN: u64 = 100;
 /// The file in a tree's directory that names the newest version. Without it the library would begin with an empty tree,
@@ -203,7 +201,9 @@ impl Tree {
             return self.rewrite();
         }
         let Some(_beside_others) = self.merging.try_read() else { return Ok(Step::Blocked) };
-        let leveled = Leveled::default().with_l0_threshold(self.limiter.compact_after_tables());
+        let leveled = Leveled::default()
+            .with_l0_threshold(self.limiter.compact_after_tables())
+            .with_table_target_size(self.limiter.table_bytes());
         let step = self.merge(|| self.tree.compact(Arc::new(leveled.clone()), NEWEST))?;
         Ok(if is_rewrite_due && step == Step::Idle { Step::Blocked } else { step })
     }
@@ -211,7 +211,7 @@ impl Tree {
     /// Writes all tables anew, without what is deleted.
     fn rewrite(&self) -> Result<Step, String> {
         let before = self.tables();
-        let step = self.merge(|| self.tree.major_compact(TABLE_BYTES, NEWEST));
+        let step = self.merge(|| self.tree.major_compact(self.limiter.table_bytes(), NEWEST));
         self.rewrite_failed.store(step.is_err(), Ordering::Relaxed);
         let step = step?;
         let is_futile = self.tables().rows_put() > before.rows_put() / 4 * 3;

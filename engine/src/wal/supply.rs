@@ -11,6 +11,7 @@ use super::ops::{Ops, Purpose};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
 use super::{FrameSeq, StreamEnd, WalConfig};
 use crate::seam::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
+use crate::seam::tuning::WalSettings;
 use floe_raft::{Nanos, Planted, is_planted};
 use std::collections::VecDeque;
 
@@ -28,6 +29,8 @@ pub(super) struct Supply {
     first_id: u64,
     boot_start: StreamEnd,
     bytes_last: u64,
+    /// Files with lower ids were made under a larger `segment_bytes_max`.
+    shrunk_at: u64,
     /// Ascending ids, all above that of the segment in use.
     ready: VecDeque<SegmentFile>,
     pool: Vec<SegmentFile>,
@@ -79,6 +82,7 @@ impl Supply {
             first_id: next_id,
             boot_start,
             bytes_last: 0,
+            shrunk_at: 0,
             ready: VecDeque::new(),
             pool,
             step: Step::Idle,
@@ -90,6 +94,16 @@ impl Supply {
             bytes_removing: 0,
             trim_at: 0,
         }
+    }
+
+    /// Changes sizes and number of the segments to come.
+    pub fn tune(&mut self, settings: &WalSettings) {
+        if settings.segment_bytes_max < self.config.segment_bytes_max {
+            self.shrunk_at = self.next_id;
+        }
+        self.config.segment_bytes_min = settings.segment_bytes_min;
+        self.config.segment_bytes_max = settings.segment_bytes_max;
+        self.config.spares = settings.spares;
     }
 
     /// The next segment, if it is ready and a frame of `frame` bytes fits into it.
@@ -124,6 +138,7 @@ impl Supply {
 
     /// Begins to make the next segment and to remove surplus files, where that is due.
     pub fn pump(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
+        self.remove_outsized(ops, calls);
         if self.frame_waiting == 0 && matches!(self.step, Step::Creating(_)) {
             // A driver takes its time over a file that no frame waits for.
             self.step_at = now;
@@ -285,9 +300,25 @@ impl Supply {
         while self.pool.len() > keep && (self.full || self.at_rest || now >= self.trim_at) {
             self.trim_at = now + TRIM_NS;
             let file = self.pool.pop().expect("there are more than are kept");
-            self.bytes_removing += file.bytes;
-            ops.issue(Purpose::Remove(file.bytes), DiskCall::Remove { path: file.path }, calls);
+            self.remove(file, ops, calls);
         }
+    }
+
+    /// Removes freed files of a former, larger size, which would otherwise be reused for ever. On a disk that is nearly
+    /// full somebody else might take their room, so they stay.
+    fn remove_outsized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
+        let (shrunk_at, most) = (self.shrunk_at, self.config.segment_bytes_max);
+        while !(self.full || self.saves_room)
+            && let Some(at) = self.pool.iter().position(|file| file.id < shrunk_at && file.bytes > most)
+        {
+            let file = self.pool.swap_remove(at);
+            self.remove(file, ops, calls);
+        }
+    }
+
+    fn remove(&mut self, file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
+        self.bytes_removing += file.bytes;
+        ops.issue(Purpose::Remove(file.bytes), DiskCall::Remove { path: file.path }, calls);
     }
 
     /// A removal is done.

@@ -7,6 +7,9 @@
 //! Synced writes gain much from a few in flight, hence K = 4. With writes of 4, 64 and 256 KiB a disk made 7,800, 6,700
 //! and 5,500 commits per second with one write in flight, and 19,600, 14,100 and 8,000 with four. (Measured with 2
 //! virtual processors, ext4 on virtio, and O_DIRECT.)
+//!
+//! But each write costs processor time, whatever it holds. So a small frame keeps a gap to the one before it, as long
+//! as that one is in flight. A fast disk then has one small write in flight, and a slow disk or a heavy load has K.
 
 use super::bounds::Bounds;
 use super::frame::{FrameHeader, FrameRecipe, frame_bytes};
@@ -19,7 +22,7 @@ use super::stats::{WalFailure, WalStats};
 use super::supply::{Position, Supply};
 use super::{FrameSeq, Record, ShardState, StreamEnd, WalConfig, salt};
 use crate::seam::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
-use crate::seam::tuning::WalSettings;
+use crate::seam::tuning::CoreTuning;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,6 +30,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 mod append;
 
 const LATENCIES_MAX: usize = 65_536;
+/// A frame with fewer bytes than this keeps the gap.
+const SMALL_FRAME_BYTES: usize = 64 << 10;
 /// A log is at rest after this time without a new entry. It takes as little of the disk as it can then.
 const REST_NS: Nanos = 15_000_000_000;
 
@@ -65,6 +70,10 @@ pub struct Wal {
     config: WalConfig,
     /// The K that this boot's segments state. The next boot skips so many sequences.
     frames_in_flight_max: u32,
+    /// See [`CoreTuning::frame_gap_ns`].
+    gap_ns: Nanos,
+    /// When the gap ends that the open frame waits for.
+    gap_ends_at: Option<Nanos>,
     ops: Ops,
     supply: Supply,
     /// Segments that hold something, ascending; the one in use is the last.
@@ -124,6 +133,8 @@ impl Wal {
         let left = recovered.map(|found| found.segments.clone()).unwrap_or_default();
         let mut wal = Wal {
             frames_in_flight_max: config.frames_in_flight,
+            gap_ns: 0,
+            gap_ends_at: None,
             ops: Ops::default(),
             supply: Supply::new(config.clone(), next_id, end, left.unused),
             oldest: left.used.first().map_or(next_id, |file| file.id),
@@ -157,16 +168,20 @@ impl Wal {
         wal
     }
 
-    /// Changes the limits of the frames to come. Each frame states the K under which it was issued.
+    /// Changes the limits of the frames and segments to come. Each frame states the K under which it was issued.
     ///
     /// # Panics
     /// If K is 0, or above the K that the log was opened with.
-    pub fn tune(&mut self, settings: &WalSettings, seal_idle_ns: Nanos) {
+    pub fn tune(&mut self, tuning: &CoreTuning) {
+        let settings = &tuning.wal;
         let (wanted, most) = (settings.frames_in_flight, self.frames_in_flight_max);
         assert!((1..=most).contains(&wanted), "{wanted} frames in flight, but the segments state {most}");
         self.config.frames_in_flight = wanted;
         self.config.frame_bytes_max = settings.frame_bytes_max;
-        self.config.seal_idle_ns = seal_idle_ns;
+        self.config.segment_bytes_min = settings.segment_bytes_min;
+        self.config.seal_idle_ns = tuning.seal_after_ns;
+        self.gap_ns = tuning.frame_gap_ns;
+        self.supply.tune(settings);
     }
 
     /// Issues frames as far as K and the segments allow. Call it at the end of every turn.
@@ -178,11 +193,18 @@ impl Wal {
             self.written_at = now;
         }
         self.supply.set_at_rest(self.is_at_rest(now));
+        self.gap_ends_at = None;
         while let Some(frame) = self.waiting.front().or(self.open.as_ref()) {
             let bytes = frame_bytes(frame.body_bytes);
             let more = if is_planted(Planted::FrameBeyondLimit) { 2 } else { 0 };
             let allowed = frame.seq <= self.durable + u64::from(self.config.frames_in_flight) + more;
             if !allowed {
+                break;
+            }
+            let is_small = self.waiting.is_empty() && frame.body_bytes < SMALL_FRAME_BYTES;
+            let gap_ends_at = self.in_flight.back().map(|last| last.issued_at + self.gap_ns);
+            self.gap_ends_at = gap_ends_at.filter(|&at| is_small && now < at);
+            if self.gap_ends_at.is_some() {
                 break;
             }
             self.blocked = !self.make_room(bytes);
@@ -439,7 +461,7 @@ impl Wal {
         }
         let unsealed = !self.sealed && self.in_flight.is_empty() && !self.blocked;
         let seal = self.active_at.saturating_add(self.config.seal_idle_ns);
-        self.supply.deadline().min(if unsealed { seal } else { Nanos::MAX })
+        self.supply.deadline().min(if unsealed { seal } else { self.gap_ends_at.unwrap_or(Nanos::MAX) })
     }
 
     /// A clean shutdown: seals the stream as soon as all that was appended is durable. Go on with

@@ -39,7 +39,8 @@ impl Running {
         let stream = record.current().first + u32::from(config.me.core);
         let wal_config = wal_config(&config.wal, record, stream);
         let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
-        wal.tune(&config.wal, CoreTuning::default().seal_after_ns);
+        // What `config` lacks comes with the first `Input::Tune`.
+        wal.tune(&CoreTuning { wal: config.wal.clone(), frame_gap_ns: 0, ..CoreTuning::default() });
         let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
         let promise =
             DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);

@@ -56,7 +56,7 @@ impl Cluster {
 }
 
 fn draw(random: &mut Random, tuning: &mut CoreTuning) {
-    let CoreTuning { shard, limits, wal, seal_after_ns, turn_requests_max: _ } = tuning;
+    let CoreTuning { shard, limits, wal, seal_after_ns, frame_gap_ns, turn_requests_max: _ } = tuning;
     let raft = &mut shard.raft;
     let thirds = *random.pick(&[1, 3, 3, 6]);
     raft.election_timeout_min_ns = raft.election_timeout_min_ns * thirds / 3;
@@ -92,4 +92,8 @@ fn draw(random: &mut Random, tuning: &mut CoreTuning) {
     wal.frame_bytes_max = *random.pick(&[16 << 10, wal.frame_bytes_max]);
     wal.bytes_max *= *random.pick(&[1, 4]);
     *seal_after_ns = *random.pick(&[MS, 10 * MS, 100 * MS]);
+    *frame_gap_ns = *random.pick(&[0, MS, 10 * MS]);
+    wal.segment_bytes_max = *random.pick(&[wal.segment_bytes_min, wal.segment_bytes_max]);
+    wal.segment_bytes_min = *random.pick(&[64 << 10, wal.segment_bytes_max]);
+    wal.spares = *random.pick(&[1, 2, 3]);
 }

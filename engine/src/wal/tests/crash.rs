@@ -3,6 +3,7 @@
 use super::disk::{Disk, Pending, Rng, take};
 use super::model::{Model, append, entries, random_record, state};
 use crate::seam::disk::{DiskCall, DiskErrorKind};
+use crate::seam::tuning::CoreTuning;
 use crate::wal::{Record, Recovered, Recovery, RecoveryError, Wal, WalConfig};
 use bytes::Bytes;
 use floe_shard::ShardId;
@@ -364,6 +365,48 @@ fn frames_are_issued_up_to_k_and_acknowledged_in_order() {
     assert_eq!(node.wal.durable(), durable + 5);
     assert_eq!(node.wal.queued_bytes(), 0);
     assert_eq!(node.wal.stats().entries, 10);
+}
+
+#[test]
+fn a_small_frame_gathers_records_while_the_one_before_is_young() {
+    const GAP: u64 = 500_000;
+    let mut node =
+        Node::boot(Disk::default(), |epoch| WalConfig { segment_bytes_min: 192 << 10, ..config(epoch) });
+    node.append(Record::ShardReset(Box::new(state(1, 1))));
+    node.settle();
+    node.wal.tune(&CoreTuning { frame_gap_ns: GAP, ..CoreTuning::default() });
+    let write = |node: &mut Node, index, bytes| {
+        node.append(append(1, 1, entries(1, index, 1, &vec![1; bytes])));
+        node.submit();
+        node.wal.stats().frames_in_flight
+    };
+    assert_eq!(write(&mut node, 1, 1), 1, "an idle disk gets a frame at once");
+    assert_eq!(write(&mut node, 2, 1), 1);
+    node.now += GAP;
+    assert_eq!(node.wal.deadline(), node.now);
+    assert_eq!(write(&mut node, 3, 1), 2, "a slow disk gets several");
+    assert_eq!(node.wal.deadline(), u64::MAX);
+    assert_eq!(write(&mut node, 4, 64 << 10), 3, "a large frame doesn't wait");
+}
+
+/// A power cut loses the first frame of a segment and keeps the second. Another one hits the next start.
+#[test]
+fn a_segment_with_only_torn_frames_is_not_reused_before_the_log_goes_on() {
+    let mut node = Node::boot(Disk::default(), config);
+    node.append(Record::ShardReset(Box::new(state(1, 1))));
+    node.append(append(1, 1, entries(1, 1, 1, &[1; 20 << 10])));
+    node.settle();
+    for index in 2..=3 {
+        node.append(append(1, 1, entries(1, index, 1, &[1; 20 << 10])));
+        node.submit();
+    }
+    node.complete(node.pending.len() - 1);
+    for seed in 0..200 {
+        let mut next = Node::boot(node.disk.clone(), config);
+        (0..seed % 3).for_each(|_| next.complete(0));
+        next.disk.power_failure(next.pending, &mut Rng::new(seed));
+        node.check(&recover(&mut next.disk).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+    }
 }
 
 #[test]

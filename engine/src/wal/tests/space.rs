@@ -171,3 +171,18 @@ fn another_k_and_other_sizes_at_the_next_boot_change_nothing() {
         disk = node.disk;
     }
 }
+
+#[test]
+fn segments_follow_new_settings() {
+    let mut node = Node::boot(Disk::default(), config);
+    for bytes in [512 << 10, 64 << 10] {
+        let mut tuning = crate::seam::tuning::CoreTuning::default();
+        (tuning.wal.segment_bytes_min, tuning.wal.segment_bytes_max) = (bytes, bytes);
+        node.wal.tune(&tuning);
+        write_much(&mut node, 1500, 4 * bytes);
+        let newest = node.disk.paths().pop().expect("the log has files");
+        assert_eq!(node.disk.bytes(&newest).len() as u64, bytes);
+    }
+    assert!(node.wal.bytes_used() < 1 << 20, "the long files are gone");
+    node.check(&recover(&mut node.disk.clone()).expect("the log is sound"));
+}
