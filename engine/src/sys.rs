@@ -98,11 +98,12 @@ pub(crate) fn bound_segments(listener: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Starts to write those bytes of a file that only the page cache holds, and waits for writes that were started before.
-/// This makes nothing durable, because neither the file's metadata nor the disk's own cache is flushed.
-pub(crate) fn write_back(file: BorrowedFd<'_>) -> io::Result<()> {
+/// This makes nothing durable, because neither the file's metadata nor the disk's own cache is flushed. Bytes before
+/// `from` are left alone.
+pub(crate) fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
     let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: no pointers. A length of 0 means up to the end.
-    check(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) }).map(drop)
+    check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
 }
 
 /// A counter that wakes its reader once it isn't 0. Reading sets it back to 0.

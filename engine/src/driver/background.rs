@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,6 +31,8 @@ use std::time::Duration;
 
 /// Bytes that are written at a time.
 const PIECE: usize = 1 << 20;
+/// So much of a dump for a follower stays in the page cache. Mostly the dump is removed before the kernel writes that.
+const CACHED_BYTES: i64 = 64 << 20;
 
 /// Pause before a write of the log is tried again that found no room.
 pub(super) const FULL_PAUSE: Duration = Duration::from_millis(100);
@@ -94,9 +97,10 @@ impl Kind {
         }
     }
 
-    /// Whether the log may wait for such calls. A busy machine can keep a thread of low priority waiting for seconds.
+    /// Whether the log may wait for such calls: for a segment, or for the flush that frees one. A busy machine can keep
+    /// a thread of low priority waiting for seconds.
     fn serves_log(self) -> bool {
-        matches!(self, Self::File | Self::Create | Self::Write)
+        matches!(self, Self::File | Self::Create | Self::Write | Self::Save)
     }
 
     fn threads(self) -> usize {
@@ -325,9 +329,10 @@ impl Disk {
                 let path = self.path(&path);
                 done(self.patiently(|| self.with_room(|| write(&path, offset, &bytes))))
             }
-            DiskCall::Save { path, data, .. } => {
+            DiskCall::Save { path, data, is_long } => {
                 let path = self.path(&path);
-                let saved = self.patiently(|| create_empty(&path)).and_then(|file| save(&path, file, data));
+                let saved =
+                    self.patiently(|| create_empty(&path)).and_then(|file| save(&path, file, data, is_long));
                 (saved.map(DiskDone::Saved), NameChange::None)
             }
             DiskCall::Run { job, .. } => {
@@ -419,12 +424,12 @@ fn create_empty(path: &Path) -> Result<File, DiskError> {
     File::create(path).map_err(|error| disk_error("creating", path, &error))
 }
 
-fn save(path: &Path, file: File, data: Box<dyn Dump>) -> Result<u64, DiskError> {
+fn save(path: &Path, file: File, data: Box<dyn Dump>, is_passing: bool) -> Result<u64, DiskError> {
     let write = || {
-        let mut out = BufWriter::with_capacity(PIECE, Synced { file, unsynced: 0, len: 0 });
+        let mut out = BufWriter::with_capacity(PIECE, Synced { file, is_passing, unsynced: 0, len: 0 });
         data.write(&mut out)?;
         let Synced { file, len, .. } = out.into_inner()?;
-        file.sync_all().map(|()| len)
+        if is_passing { Ok(len) } else { file.sync_all().map(|()| len) }
     };
     write().map_err(|error: io::Error| disk_error("saving", path, &error))
 }
@@ -432,6 +437,8 @@ fn save(path: &Path, file: File, data: Box<dyn Dump>) -> Result<u64, DiskError> 
 /// A file that is synced after each piece except the last one.
 struct Synced {
     file: File,
+    /// The file needn't outlast the process. Its pieces only go to the disk so that they don't all go at once.
+    is_passing: bool,
     unsynced: usize,
     len: u64,
 }
@@ -439,7 +446,10 @@ struct Synced {
 impl Write for Synced {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsynced >= PIECE {
-            self.file.sync_data()?;
+            match self.is_passing {
+                true => sys::write_back(self.file.as_fd(), CACHED_BYTES)?,
+                false => self.file.sync_data()?,
+            }
             self.unsynced = 0;
         }
         let written = self.file.write(&bytes[..bytes.len().min(PIECE)])?;

@@ -119,7 +119,7 @@ pub enum DiskCall {
         path: DiskPath,
         /// The content, of any length.
         data: Box<dyn Dump>,
-        /// Whether the save takes long; then no other save waits for it.
+        /// The file is a whole dump for a follower. No other save waits for it, and it isn't made durable.
         is_long: bool,
     },
     /// Work of a state machine on its files. Answer: `Ran`.

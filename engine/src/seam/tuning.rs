@@ -60,7 +60,8 @@ pub struct WalSettings {
     pub queued_bytes_max: usize,
     /// A core stops leading, and sends no heartbeats, while its oldest write to the log takes longer than this. If the
     /// disk has answered later calls meanwhile, it is slow and not stuck: then the write may take ten times as long. At
-    /// least `heartbeat_interval`. Default: the upper election timeout.
+    /// least `heartbeat_interval`. A disk with more than 256 KiB to write gets up to a second more. Default: the upper
+    /// election timeout.
     ///
     /// The default is about as long as another node needs to take over. A shorter wait would move leaders for a stall
     /// that ends sooner than the move. A longer one would make callers wait more than twice as long as the best choice

@@ -176,7 +176,7 @@ impl Writing {
         let own = numbers(&self.tables)?.into_iter().filter(|&number| number >= self.lowest);
         for number in own {
             match File::open(self.tables.join(number.to_string()))
-                .and_then(|file| sys::write_back(file.as_fd()))
+                .and_then(|file| sys::write_back(file.as_fd(), 0))
             {
                 // This is another writer's table, which a merge has replaced meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}

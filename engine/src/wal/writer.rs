@@ -32,6 +32,10 @@ mod append;
 const LATENCIES_MAX: usize = 65_536;
 /// A frame with fewer bytes than this keeps the gap.
 const SMALL_FRAME_BYTES: usize = 64 << 10;
+/// A disk that has more bytes than this to write gets [`BYTE_NS`] for each further one before it counts as silent.
+const ALLOWANCE_FROM: usize = 256 << 10;
+const BYTE_NS: Nanos = 200;
+const ALLOWANCE_NS_MAX: Nanos = 1_000_000_000;
 /// A log is at rest after this time without a new entry. It takes as little of the disk as it can then.
 const REST_NS: Nanos = 15_000_000_000;
 
@@ -49,6 +53,8 @@ struct InFlight {
     seq: FrameSeq,
     done: bool,
     issued_at: Nanos,
+    /// How much longer the write may take because of the bytes that waited for the disk then.
+    allowance_ns: Nanos,
     body_bytes: usize,
     frame_bytes: u64,
     records: u64,
@@ -262,6 +268,8 @@ impl Wal {
             seq: frame.seq,
             done: false,
             issued_at: now,
+            allowance_ns: (self.queued_bytes.saturating_sub(ALLOWANCE_FROM) as Nanos * BYTE_NS)
+                .min(ALLOWANCE_NS_MAX),
             body_bytes: frame.body_bytes,
             frame_bytes,
             records: frame.items.len() as u64,
@@ -522,10 +530,10 @@ impl Wal {
     }
 
     /// When the oldest disk call was issued that records wait for. `None` if no record waits, or if records wait for
-    /// space on the disk ([`Wal::is_tight`]).
+    /// space on the disk ([`Wal::is_tight`]). Under a heavy load the time that its bytes may take is added.
     pub fn waiting_since(&self) -> Option<Nanos> {
         match self.in_flight.front() {
-            Some(frame) => Some(frame.issued_at),
+            Some(frame) => Some(frame.issued_at + frame.allowance_ns),
             None if self.blocked => self.supply.waiting_since(),
             None => None,
         }

@@ -6,6 +6,7 @@
 
 #![allow(unsafe_code)]
 
+use super::super::zeros::LARGE_WRITE;
 use super::connection::ConnectionId;
 use super::files::DiskWrite;
 use crate::access::desk::Door;
@@ -236,9 +237,12 @@ fn describe(work: &mut Work, takes_hints: bool) -> squeue::Entry {
         }
         Work::Write(write) => {
             let (offset, rest) = write.rest();
+            // A large write may go to a segment without zeros, where ext4 makes its submitter wait for the extents.
+            let is_large = rest.len() as u64 >= LARGE_WRITE;
             opcode::Write::new(Fd(write.file().as_raw_fd()), rest.as_ptr(), len(rest.len()))
                 .offset(offset)
                 .build()
+                .flags(if is_large { squeue::Flags::ASYNC } else { squeue::Flags::empty() })
         }
     }
 }

@@ -389,6 +389,19 @@ fn a_small_frame_gathers_records_while_the_one_before_is_young() {
     assert_eq!(write(&mut node, 4, 64 << 10), 3, "a large frame doesn't wait");
 }
 
+#[test]
+fn a_disk_with_much_to_write_gets_more_time() {
+    let large = |epoch| WalConfig { segment_bytes_min: 4 << 20, segment_bytes_max: 4 << 20, ..config(epoch) };
+    let mut node = Node::boot(Disk::default(), large);
+    node.append(Record::ShardReset(Box::new(state(1, 1))));
+    for (index, bytes, more_ms) in [(1, 100 << 10, 0), (2, 2 << 20, 367)] {
+        node.settle();
+        node.append(append(1, 1, entries(1, index, 1, &vec![1; bytes])));
+        node.submit();
+        assert_eq!(node.wal.waiting_since().map(|since| (since - node.now) / 1_000_000), Some(more_ms));
+    }
+}
+
 /// A power cut loses the first frame of a segment and keeps the second. Another one hits the next start.
 #[test]
 fn a_segment_with_only_torn_frames_is_not_reused_before_the_log_goes_on() {
