@@ -9,6 +9,7 @@
 //!   leaders can each have a change in force that the other doesn't know, and two majorities that share
 //!   nobody (Ongaro's note to raft-dev, 2015);
 //! - a change after which too few voters are known to be alive and caught up is refused, unless forced;
+//! - so is a promotion after which fewer voters are alive and caught up than before;
 //! - a committed joint configuration that asks for it is left by the leader itself (thesis §4.3);
 //! - a leader that doesn't vote any more goes on until the change is committed, without counting itself,
 //!   then hands over to the best of the voters, or steps down (paper §6, thesis §4.2.2).
@@ -170,6 +171,12 @@ impl Raft {
             || leader.asleep.iter().any(|known| known.id == peer && known.matched == 0)
     }
 
+    /// Whether this replica leads, and knows that `peer` is alive and has caught up.
+    pub fn is_ready(&self, peer: ReplicaId) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        leader.peers.iter().any(|known| known.id == peer && is_ready(known, &self.view()))
+    }
+
     /// The entries of the log after `after` that hold memberships, oldest first. Linear in the memberships.
     pub fn membership_entries(&self, after: Index) -> impl Iterator<Item = &Entry> {
         self.members.indices_after(after).flat_map(|index| self.log.slice(index, index, usize::MAX))
@@ -210,10 +217,32 @@ impl Leader {
         if !is_quorum(&may_be_ready) {
             return Err(Refused::LosesQuorum);
         }
-        if !is_quorum(&|peer| may_be_ready(peer) && peer.has_answered) {
+        if !is_quorum(&|peer| is_ready(peer, view)) {
             return Err(Refused::VotersUnheard);
         }
-        Ok(())
+        self.check_promotion(view, next)
+    }
+
+    /// A voter that is ready may only be replaced by one that is ready, too.
+    fn check_promotion(&self, view: &View<'_>, next: &Membership) -> Result<(), Refused> {
+        let before = &view.membership.voters;
+        let may_be_ready = |peer: &Progress| is_alive(peer, view) && has_caught_up(peer, view);
+        let was_ready = |id: &&ReplicaId| {
+            **id == view.id || self.peers.iter().any(|peer| peer.id == **id && may_be_ready(peer))
+        };
+        let coming =
+            || self.peers.iter().filter(|peer| next.voters.contains(&peer.id) && !before.contains(&peer.id));
+        let leaving = before.iter().filter(|id| !next.voters.contains(id)).filter(was_ready).count();
+        let needed = leaving.min(coming().count());
+        match () {
+            () if coming().filter(|peer| may_be_ready(peer)).count() < needed => {
+                Err(Refused::PromotesTooEarly)
+            }
+            () if coming().filter(|peer| is_ready(peer, view)).count() < needed => {
+                Err(Refused::VotersUnheard)
+            }
+            () => Ok(()),
+        }
     }
 
     /// The voter that is alive and holds most of the log; of equals, the one with the lowest id.
@@ -222,6 +251,10 @@ impl Leader {
         let alive = voters.filter(|peer| is_alive(peer, view) && has_caught_up(peer, view));
         alive.rev().max_by_key(|peer| peer.matched).map(|peer| peer.id)
     }
+}
+
+fn is_ready(peer: &Progress, view: &View<'_>) -> bool {
+    peer.has_answered && is_alive(peer, view) && has_caught_up(peer, view)
 }
 
 /// It was heard within an election timeout.

@@ -38,6 +38,8 @@ pub enum Refused {
     LosesQuorum,
     /// Too few of them have answered since this replica was woken, so it can't tell yet; try again in a moment.
     VotersUnheard,
+    /// A replica that isn't alive and caught up would vote in place of one that is.
+    PromotesTooEarly,
 }
 
 impl fmt::Display for Refused {
@@ -53,6 +55,9 @@ impl fmt::Display for Refused {
             Self::NothingCommittedYet => write!(f, "the leader has committed nothing in its term yet"),
             Self::Change(error) => write!(f, "{error}"),
             Self::LosesQuorum => write!(f, "too few of the voters to be are alive and caught up"),
+            Self::PromotesTooEarly => {
+                write!(f, "the new voter has not caught up, unlike the one that it replaces")
+            }
             Self::VotersUnheard => write!(f, "too few of the voters to be have answered yet"),
         }
     }

@@ -14,7 +14,7 @@ use crate::types::ReplicaId;
 use bytes::Bytes;
 
 /// Version byte of entries of kind [`crate::EntryKind::Membership`].
-pub(crate) const MEMBERSHIP_VERSION: u8 = 1;
+pub const MEMBERSHIP_VERSION: u8 = 1;
 
 impl Membership {
     /// The membership as bytes, with `context` after it. Linear in the members.

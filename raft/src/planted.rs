@@ -149,12 +149,22 @@ pub enum Planted {
     // --- nodes
     /// A node that runs on an older copy of its directory is taken back.
     OlderCopyTaken,
+    /// A move gives its learner the vote as soon as that is heard.
+    LearnerVotesUnfed,
+    /// A move is begun under any membership epoch.
+    MoveWithoutEpoch,
+    /// Later voters of the first shard found a meta shard, too.
+    MetaBornTwice,
+    /// A founder of the meta shard makes its replica anew after that was destroyed.
+    MetaTombstoneIgnored,
+    /// A store that asks to join once more gets another number.
+    JoinedTwice,
 }
 
 impl Planted {
     /// Those that the simulator hunts: all but [`Planted::StampOfFormerLife`], which needs a clock that begins anew
     /// where the one before ended, and has a test of its own.
-    pub const ALL: [Self; 64] = [
+    pub const ALL: [Self; 69] = [
         Self::VoteNotPersisted,
         Self::OldTermCommitCounted,
         Self::VoteForStaleLog,
@@ -219,6 +229,11 @@ impl Planted {
         Self::TombstoneIgnored,
         Self::FoundedBeside,
         Self::OlderCopyTaken,
+        Self::LearnerVotesUnfed,
+        Self::MoveWithoutEpoch,
+        Self::MetaBornTwice,
+        Self::MetaTombstoneIgnored,
+        Self::JoinedTwice,
     ];
 }
 

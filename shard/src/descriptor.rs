@@ -104,7 +104,8 @@ pub struct Descriptor {
     pub replicas: Arc<[ReplicaPlace]>,
     /// The id that the next replica gets.
     pub next_replica_id: u64,
-    /// Which features every member must know; raised by a command.
+    /// Which features every member must know; raised by a command. In shard 1 it is the membership epoch under
+    /// which the meta shard was born, and 0 before that.
     pub feature_level: u32,
 }
 
@@ -124,6 +125,11 @@ impl Descriptor {
         replica.get() < self.next_replica_id && self.node_of(replica).is_none()
     }
 
+    /// Whether the members are in a joint configuration.
+    pub fn is_joint(&self) -> bool {
+        self.replicas.iter().any(|place| !matches!(place.role, ReplicaRole::Voter | ReplicaRole::Learner))
+    }
+
     /// Raft's view of the members. A joint configuration is always one that its leader leaves by itself.
     pub fn membership(&self) -> Membership {
         use ReplicaRole::{Demoted, Incoming, Learner, Outgoing, Voter};
@@ -131,7 +137,7 @@ impl Descriptor {
             let of_role = self.replicas.iter().filter(|place| roles.contains(&place.role));
             of_role.map(|place| place.replica).collect::<Vec<_>>()
         };
-        let is_joint = !ids(&[Incoming, Outgoing, Demoted]).is_empty();
+        let is_joint = self.is_joint();
         Membership {
             voters: ids(&[Voter, Incoming]),
             voters_outgoing: if is_joint { ids(&[Voter, Outgoing, Demoted]) } else { Vec::new() },

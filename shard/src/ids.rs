@@ -81,6 +81,9 @@ const fn splitmix64(id: u64) -> u64 {
 }
 
 impl ShardId {
+    /// The shard that holds the cluster's nodes, moves and settings. It owns none of the users' keys.
+    pub const META: Self = Self(0);
+
     /// The core that owns this shard on a node with `cores` cores. Frozen: both ends of a connection
     /// and the recovery after a restart compute it.
     ///

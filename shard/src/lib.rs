@@ -90,7 +90,7 @@ pub use machine::{
     MemoryStore, Pressure, QueryResult, RowTree, Stage, StateMachine, StateView, StoredKey, View,
     check_command, is_within, only_deletes,
 };
-pub use multi_raft::{MultiRaft, Readable, ShardStatus, Stats};
+pub use multi_raft::{Glance, Move, MultiRaft, Readable, ShardStatus, Stats};
 pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,
 };

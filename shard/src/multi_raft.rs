@@ -5,6 +5,7 @@
 //!   wait for a disk.
 //! - *A turn:* `turn` steps each replica in the `ready_queue` once and collects what all of them want done.
 //! - *Replicas* come and go in `replicas`; `timers` has their deadlines, `callers` who waits for an answer.
+//! - *A cluster that changes:* leaders carry out `moves`; `meta_birth` founds the shard that plans them.
 //! - *Looking at them:* `status` for operators, `readable` for readers on other threads.
 //!
 //! The worker of a core owns one `MultiRaft`, and nobody else calls it. The rooms `group`, `leadership` and `dump`
@@ -16,6 +17,8 @@
 mod admission;
 mod callers;
 mod jobs;
+mod meta_birth;
+mod moves;
 mod next_output;
 mod readable;
 mod ready_queue;
@@ -26,6 +29,7 @@ mod submit;
 mod timers;
 mod turn;
 
+pub use moves::{Glance, Move};
 pub use readable::Readable;
 pub(crate) use ready_queue::ReadyQueue;
 pub use status::{ShardStatus, Stats};
@@ -107,6 +111,10 @@ pub struct MultiRaft {
     pub(crate) behind: BTreeMap<usize, Behind>,
     /// The log's disk doesn't answer: see [`MultiRaft::set_wedged`].
     pub(crate) wedged: bool,
+    /// See [`MultiRaft::note_meta_alive`].
+    is_meta_alive: bool,
+    /// See [`MultiRaft::take_destroyed`].
+    destroyed: BTreeSet<ShardId>,
     /// For how long replicas may promise leaders not to help elect anyone else. That much is durable.
     promise_allowed_ns: Nanos,
     /// For how long promises of an earlier boot may bind.
@@ -164,6 +172,8 @@ impl MultiRaft {
             next_output: NextOutput::default(),
             admission: Admission::default(),
             wedged: false,
+            is_meta_alive: false,
+            destroyed: BTreeSet::new(),
             promise_allowed_ns: 0,
             promise_owed_ns: 0,
             ready: Ready::default(),

@@ -11,6 +11,7 @@
 
 use super::file::DumpFile;
 use crate::group::Replica;
+use crate::ids::ShardId;
 use crate::machine::{DumpHead, Pressure};
 use crate::multi_raft::MultiRaft;
 use crate::output::{DumpSave, Output};
@@ -132,8 +133,8 @@ impl MultiRaft {
 
     /// How short memory runs for states that aren't in files yet. All machines of a node share it, so one is asked.
     pub fn pressure(&self) -> Pressure {
-        let first = self.slots.values().next();
-        first.map_or(Pressure::None, |&slot| self.replicas[slot].machine.pressure())
+        let first = self.slots.iter().find(|(shard, _)| **shard != ShardId::META);
+        first.map_or(Pressure::None, |(_, &slot)| self.replicas[slot].machine.pressure())
     }
 
     /// Flushes the machine that holds the most of that memory on this core. O(shards of this core).

@@ -75,8 +75,7 @@ impl MultiRaft {
     fn offer(&mut self, slot: usize, at: usize, (generation, mark, len): (u64, Mark, u64)) {
         let replica = &mut self.replicas[slot];
         let outgoing = &mut replica.work.outgoing[at];
-        outgoing.state =
-            OutgoingState::Offered { generation, mark, len, heard_at: self.now, is_accepted: false };
+        outgoing.state = OutgoingState::Offered { generation, mark, len, heard_at: self.now, pulled: 0 };
         let to = outgoing.to;
         if replica.route(to).is_none() {
             return self.end_outgoing_at(slot, at, Some(false));
@@ -88,7 +87,7 @@ impl MultiRaft {
     fn send_offer(&mut self, slot: usize, at: usize) {
         let replica = &self.replicas[slot];
         let Outgoing { to, ref state, .. } = replica.work.outgoing[at];
-        if let OutgoingState::Offered { generation, mark, len, is_accepted: false, .. } = *state
+        if let OutgoingState::Offered { generation, mark, len, pulled: 0, .. } = *state
             && let Some(addr) = replica.route(to)
         {
             let (shard, from, term) = (replica.shard, replica.id, replica.raft.term());
@@ -119,11 +118,11 @@ impl MultiRaft {
             }
             return;
         };
-        let OutgoingState::Offered { len: total, heard_at, is_accepted, .. } = &mut outgoing[at].state else {
+        let OutgoingState::Offered { len: total, heard_at, pulled, .. } = &mut outgoing[at].state else {
             return;
         };
         *heard_at = self.now;
-        *is_accepted |= len > 0;
+        *pulled = offset.saturating_add(len.into()).max(*pulled);
         let total = *total;
         if offset >= total {
             return self.end_outgoing_at(slot, at, Some(true));

@@ -48,8 +48,9 @@ pub(crate) struct Outgoing {
 pub(super) enum OutgoingState {
     /// There is no dump from which the log goes on: one is being made.
     AwaitsDump,
-    /// The follower is told of the dump, with each beat until it has pulled a chunk.
-    Offered { generation: u64, mark: Mark, len: u64, heard_at: Nanos, is_accepted: bool },
+    /// The follower is told of the dump, with each beat until it has pulled a chunk. It has asked for the
+    /// bytes up to `pulled`.
+    Offered { generation: u64, mark: Mark, len: u64, heard_at: Nanos, pulled: u64 },
 }
 
 impl Replica {
@@ -75,6 +76,12 @@ impl Outgoing {
             OutgoingState::Offered { mark, .. } => Some(mark.index),
             OutgoingState::AwaitsDump => None,
         }
+    }
+
+    /// How much of the dump was sent, if it goes to `follower`.
+    pub(crate) fn percent_sent_to(&self, follower: ReplicaId) -> Option<u8> {
+        let OutgoingState::Offered { len, pulled, .. } = self.state else { return None };
+        (self.to == follower).then(|| (pulled.min(len) * 100 / len.max(1)) as u8)
     }
 
     fn is_silent_since(&self, before: Nanos) -> bool {
@@ -194,11 +201,13 @@ impl MultiRaft {
             self.look_after_incoming(slot, before);
             self.check_hand_over(slot);
             self.check_change(slot);
+            self.check_move(slot);
             let replica = &self.replicas[slot];
             if !replica.work.outgoing.is_empty()
                 || replica.incoming.is_some()
                 || replica.work.handing_over.is_some()
                 || replica.work.asked_change.is_some()
+                || replica.work.moving.is_some()
             {
                 self.watched.insert(slot);
             }

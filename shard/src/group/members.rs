@@ -47,15 +47,18 @@ pub(crate) struct Farewell {
 
 /// A change that somebody asks for.
 pub(crate) struct AskedChange {
-    pub(crate) id: RequestId,
+    /// Who waits for the answer; `None` for a step of a move.
+    pub(crate) id: Option<RequestId>,
     pub(crate) changes: Vec<MemberChange>,
     pub(crate) force: bool,
+    /// Until then the change waits for its learner to catch up. Its asker may have seen that before the leader.
+    pub(crate) patient_until: Nanos,
 }
 
 /// What has become of a change that was asked for.
 pub(crate) enum Asked {
     Proposed,
-    /// The shard was quiet, so it isn't known yet which voters are alive.
+    /// It isn't known yet which of the voters to be are alive and have caught up.
     TooEarly,
 }
 
@@ -91,10 +94,11 @@ impl Replica {
         let context = encode_newcomers(&newcomers);
         match self.raft.propose_membership(now, &step, asked.force, &context) {
             Ok(mark) => {
-                self.work.proposals.push(mark, asked.id);
+                asked.id.into_iter().for_each(|id| self.work.proposals.push(mark, id));
                 Ok(Asked::Proposed)
             }
             Err(Refused::VotersUnheard) => Ok(Asked::TooEarly),
+            Err(Refused::PromotesTooEarly) if now < asked.patient_until => Ok(Asked::TooEarly),
             Err(why) => Err(self.refusal(why)),
         }
     }

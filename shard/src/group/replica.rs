@@ -8,7 +8,7 @@
 
 use super::interner::Interner;
 use super::work::Work;
-use crate::command::split_head;
+use crate::command::{COMMAND_VERSION, split_head};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::dump::{Dumping, Incoming, Install};
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -174,6 +174,29 @@ impl Replica {
 
     pub(crate) fn takes_part(&self) -> bool {
         self.lifecycle == Lifecycle::Running
+    }
+
+    /// Whether the replica has a state. A newcomer has none before its first dump, so others serve its node's readers.
+    pub(crate) fn is_fed(&self) -> bool {
+        self.applied.index > 0
+    }
+
+    /// Breaks down at an entry that a later release wrote: the other replicas may apply it in a way that is unknown
+    /// here. Returns whether it did.
+    pub(crate) fn maybe_stop_at(&mut self, entry: &Entry) -> bool {
+        let known = match entry.kind {
+            EntryKind::Command => COMMAND_VERSION,
+            EntryKind::Admin => ADMIN_VERSION,
+            EntryKind::Membership => floe_raft::MEMBERSHIP_VERSION,
+            EntryKind::Noop => 0,
+        };
+        if entry.version > known {
+            let Entry { mark, kind, version, .. } = entry;
+            self.break_down(format!(
+                "entry {mark} ({kind:?}) has version {version}, and this build knows {known}: upgrade this node"
+            ));
+        }
+        entry.version > known
     }
 
     /// Everything durable of the shard, as of now, to be written as one record.

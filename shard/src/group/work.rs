@@ -5,6 +5,7 @@ use super::proposals::Proposals;
 use super::reads::Reads;
 use super::replica::{HeldCommand, OnDurable};
 use crate::dump::Outgoing;
+use crate::multi_raft::Move;
 use crate::output::LogWrite;
 use crate::request::RequestId;
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
@@ -34,6 +35,8 @@ pub(crate) struct Work {
     pub(crate) handing_over: Option<(RequestId, ReplicaId)>,
     /// A change of members that waits for its voters to be heard.
     pub(crate) asked_change: Option<AskedChange>,
+    /// The move that this replica carries out as the leader.
+    pub(crate) moving: Option<Move>,
     /// Dumps on their way to followers.
     pub(crate) outgoing: Vec<Outgoing>,
     /// Removed replicas that are still to be told so by whoever leads.
@@ -62,6 +65,7 @@ impl Part for Work {
             turn_bytes: 0,
             handing_over: None,
             asked_change: None,
+            moving: None,
             outgoing: Vec::new(),
             farewells: Vec::new(),
         };
@@ -79,6 +83,7 @@ impl Part for Work {
             && self.turn_bytes == 0
             && self.handing_over.is_none()
             && self.asked_change.is_none()
+            && self.moving.is_none()
             && self.outgoing.is_empty()
             && self.farewells.is_empty()
     }

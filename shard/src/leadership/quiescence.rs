@@ -272,6 +272,7 @@ impl Replica {
             || self.install.is_some()
             || self.work.handing_over.is_some()
             || self.work.asked_change.is_some()
+            || self.work.moving.is_some()
     }
 
     /// Gives back memory that a quiet replica doesn't need.

@@ -13,7 +13,7 @@
 //! before no peer has come or gone for [`CALM_NS`]. Where no leader changes, nobody counts.
 
 use crate::group::Replica;
-use crate::ids::{CoreAddr, NodeId};
+use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::multi_raft::MultiRaft;
 use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
@@ -64,7 +64,7 @@ impl Leaderships {
         self.refused.clear();
     }
 
-    /// Another replica leads a shard, or none does.
+    /// A shard has another leader, or none, or other members.
     pub(crate) fn on_change(&mut self) {
         self.are_stirred = true;
     }
@@ -221,7 +221,7 @@ impl MultiRaft {
     fn count_leader(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         let (voters, leader) = (&replica.raft.membership().voters, replica.raft.leader());
-        if !replica.takes_part() || !voters.contains(&replica.id) {
+        if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
             return;
         }
         for (node, core) in replica.voters_elsewhere() {
@@ -240,7 +240,12 @@ impl MultiRaft {
 
     fn maybe_spread(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
-        if !replica.raft.is_leader() || !replica.takes_part() || self.leaderships.refused.contains(&slot) {
+        let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
+        if !replica.raft.is_leader()
+            || !replica.takes_part()
+            || stays
+            || self.leaderships.refused.contains(&slot)
+        {
             return;
         }
         let owed = |node: &NodeId| self.leaderships.owed.get(node).copied().unwrap_or(0);

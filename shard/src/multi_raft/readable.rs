@@ -28,9 +28,9 @@ impl Replica {
 }
 
 impl MultiRaft {
-    /// How the shard may be read without the core; `None` if no replica takes part here.
+    /// How the shard may be read without the core; `None` if no replica with a state takes part here.
     pub fn readable(&self, shard: ShardId) -> Option<Readable> {
-        let replica = &self.replicas[self.running(shard)?];
+        let replica = Some(&self.replicas[self.running(shard)?]).filter(|replica| replica.is_fed())?;
         let (lease, fresh_at) = (replica.raft.lease(), replica.raft.fresh_at());
         let (range_epoch, applied) = (replica.descriptor.epoch.range, replica.applied.index);
         Some(Readable { lease, fresh_at, range_epoch, applied })

@@ -124,11 +124,15 @@ impl MultiRaft {
 
     /// Proposes a change of the members. If it isn't known yet which voters are alive, the change waits until it is.
     pub(crate) fn ask_change(&mut self, slot: usize, asked: AskedChange) -> Result<(), Refusal> {
+        let awaits_meta = self.replicas[slot].raft.is_leader() && self.awaits_meta(slot);
         let replica = &mut self.replicas[slot];
         if replica.work.asked_change.is_some() {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
-        if let Asked::TooEarly = replica.change_members(self.now, &asked)? {
+        let is_too_early =
+            awaits_meta || matches!(replica.change_members(self.now, &asked)?, Asked::TooEarly);
+        // A move looks at the descriptor anew before each try.
+        if is_too_early && asked.id.is_some() {
             replica.work.asked_change = Some(asked);
             self.watched.insert(slot);
         }
@@ -137,8 +141,10 @@ impl MultiRaft {
 
     /// Once per beat: tries a change again that waits.
     pub(crate) fn check_change(&mut self, slot: usize) {
-        let Some(asked) = self.replicas[slot].work.asked_change.take() else { return };
-        let id = asked.id;
+        let Some(asked @ AskedChange { id: Some(id), .. }) = self.replicas[slot].work.asked_change.take()
+        else {
+            return;
+        };
         match self.ask_change(slot, asked) {
             Ok(()) => self.touch(slot),
             Err(refusal) => self.callers.answer(id, Answer::Refused(refusal), &mut self.next_output.answers),
@@ -223,17 +229,21 @@ impl MultiRaft {
             Some(slot) if descriptor.epoch.membership < self.replicas[slot].descriptor.epoch.membership => {
                 self.tell_removed(slot, sender, from);
             }
-            Some(slot) => {
-                let replica = &self.replicas[slot];
-                let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
-                // An order for another replica of this node counts, too: that one is to come in this one's place.
-                let is_removed = descriptor.has_removed(replica.id);
-                if is_newer && is_removed && replica.install.is_none() {
-                    self.leave(slot);
-                }
-            }
+            // An order for another replica of this node counts, too: that one is to come in this one's place.
+            Some(_) => self.maybe_leave(&descriptor),
             None if self.creatable(&descriptor) == Some(to) => self.next_output.creates.push(descriptor),
             None => {}
+        }
+    }
+
+    /// Destroys the shard's replica here, if this descriptor has removed it. Some replica must have applied the
+    /// descriptor.
+    pub fn maybe_leave(&mut self, descriptor: &Descriptor) {
+        let Some(slot) = self.running(descriptor.shard) else { return };
+        let replica = &self.replicas[slot];
+        let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
+        if is_newer && descriptor.has_removed(replica.id) && replica.install.is_none() {
+            self.leave(slot);
         }
     }
 
@@ -309,7 +319,7 @@ impl MultiRaft {
         answers.extend(replica.work.held.drain(..).map(|held| (held.id, refused())));
         answers.extend(replica.work.reads.drain().map(|read| (read.id, refused())));
         answers.extend(replica.work.handing_over.take().map(|(id, _)| (id, refused())));
-        answers.extend(replica.work.asked_change.take().map(|asked| (asked.id, refused())));
+        answers.extend(replica.work.asked_change.take().and_then(|asked| Some((asked.id?, refused()))));
         while let Some((id, _)) = replica.work.proposals.skip(u64::MAX) {
             answers.push((id, Answer::Unknown(UnknownReason::LeadershipLost)));
         }
@@ -320,12 +330,18 @@ impl MultiRaft {
         self.touch(slot);
     }
 
+    /// The shards whose replicas here were destroyed since the last call.
+    pub fn take_destroyed(&mut self) -> impl Iterator<Item = ShardId> + use<> {
+        std::mem::take(&mut self.destroyed).into_iter()
+    }
+
     /// The tombstone is durable.
     pub(crate) fn finish_leave(&mut self, slot: usize) {
         let replica = &mut self.replicas[slot];
         let (shard, lowest) = (replica.shard, replica.id.get() + 1);
         let generation = std::mem::take(&mut replica.base.generation);
         self.slots.remove(&shard);
+        self.destroyed.insert(shard);
         self.forbid(shard, lowest);
         if generation > 0 {
             self.push_remove(slot, generation);

@@ -19,7 +19,7 @@ pub struct Stats {
     pub applied: u64,
     /// Campaigns begun here: because an election timer ran out, or with a head start.
     pub campaigns: u64,
-    /// Elections won here.
+    /// Elections won here, without the meta shard's.
     pub elections: u64,
     /// Elections begun here because the leader handed over.
     pub hand_overs: u64,

@@ -32,6 +32,9 @@ impl MultiRaft {
         if self.replicas[slot].is_unled() {
             self.unled.entry(slot).or_insert(1);
         }
+        if !self.replicas[slot].is_fed() && matches!(request, Request::Read { .. }) {
+            return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
+        }
         match request {
             Request::Write { command, .. } => {
                 self.submit_write(slot, id, command).map_err(Answer::Refused)?;
@@ -48,7 +51,9 @@ impl MultiRaft {
             }
             Request::TransferLeadership { to, .. } => self.hand_over(slot, id, to)?,
             Request::ChangeMembers { changes, force, .. } => {
-                self.ask_change(slot, AskedChange { id, changes, force }).map_err(Answer::Refused)?;
+                let patient_until = self.now.saturating_add(self.config.raft.election_timeout_max_ns);
+                self.ask_change(slot, AskedChange { id: Some(id), changes, force, patient_until })
+                    .map_err(Answer::Refused)?;
             }
         }
         self.callers.opened();
@@ -100,7 +105,9 @@ impl MultiRaft {
             return Err(Refusal::Busy(reason));
         }
         replica.check_command(&command)?;
+        // A cluster whose disks run short must still be able to grow.
         if self.admission.only_deletes
+            && replica.shard != ShardId::META
             && !split_head(&command).is_some_and(|(_, payload)| replica.machine.only_deletes(payload))
         {
             return Err(Refusal::Busy(BusyReason::DiskFull));
@@ -229,9 +236,9 @@ impl Replica {
             Refused::ChangePending { .. } | Refused::NothingCommittedYet | Refused::VotersUnheard => {
                 Refusal::Busy(BusyReason::MemberChange)
             }
-            Refused::Change(ChangeError::AlreadyJoint { .. }) | Refused::LosesQuorum => {
-                Refusal::BadChange { reason: why.to_string() }
-            }
+            Refused::Change(ChangeError::AlreadyJoint { .. })
+            | Refused::LosesQuorum
+            | Refused::PromotesTooEarly => Refusal::BadChange { reason: why.to_string() },
             Refused::Change(_) => Refusal::BadCommand { reason: why.to_string() },
             why => Refusal::Unavailable { reason: why.to_string() },
         }

@@ -131,7 +131,7 @@ impl MultiRaft {
         self.leaderships.on_change();
         if leadership.is_self {
             self.leaders.insert(slot);
-            self.stats.elections += 1;
+            self.stats.elections += u64::from(self.replicas[slot].shard != ShardId::META);
         } else if self.leaders.remove(&slot) {
             self.end_outgoing(slot);
         }
@@ -209,6 +209,9 @@ impl MultiRaft {
             let Ok(Some(entry)) = entry else {
                 panic!("{}: {index} is gone from the log, and not applied: {entry:?}", replica.shard);
             };
+            if replica.maybe_stop_at(&entry) {
+                break;
+            }
             let applied = replica.apply(&entry);
             if matches!(applied, Applied::Pending) {
                 jobs.fetch(replica, next_output);
@@ -234,6 +237,7 @@ impl MultiRaft {
         replica.raft.applied(replica.applied.index);
         if replica.descriptor.epoch.membership != members_before {
             replica.refresh_routes(peers, interner);
+            self.leaderships.on_change();
         }
     }
 

@@ -13,6 +13,7 @@ mod leaderships;
 mod log_budget;
 mod members;
 mod memory;
+mod moves;
 mod quiescence;
 mod reads;
 mod staging;

@@ -6,21 +6,21 @@ use floe_raft::{Mark, ReplicaId};
 use floe_shard::*;
 
 /// The node that has no replica at first.
-const SPARE: usize = 3;
+pub const SPARE: usize = 3;
 
-fn four_nodes() -> (Cluster, usize) {
+pub fn four_nodes() -> (Cluster, usize) {
     let mut cluster = Cluster::with_spares(ShardConfig::default(), 1, 1);
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 20);
     (cluster, leader)
 }
 
-fn seat(node: usize, to: Seat) -> MemberChange {
+pub fn seat(node: usize, to: Seat) -> MemberChange {
     MemberChange { node: addr(node).node, to }
 }
 
 /// Asks whoever leads, again while an earlier change is under way.
-fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> Answer {
+pub fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> Answer {
     for _ in 0..100 {
         let leader = cluster.await_leader(S1);
         let request = Request::ChangeMembers { shard: S1, changes: changes.to_vec(), force: false };
@@ -34,11 +34,11 @@ fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> Answer {
     panic!("the change before never ends");
 }
 
-fn descriptor(cluster: &Cluster, node: usize) -> &Descriptor {
+pub fn descriptor(cluster: &Cluster, node: usize) -> &Descriptor {
     cluster.nodes[node].multi.descriptor(S1).expect("a replica is there")
 }
 
-fn has_replica(cluster: &Cluster, node: usize) -> bool {
+pub fn has_replica(cluster: &Cluster, node: usize) -> bool {
     cluster.nodes[node].multi.descriptor(S1).is_some()
 }
 

@@ -1,0 +1,96 @@
+//! Leaders carry out moves, and the first shard gives birth to the meta shard.
+
+use crate::cluster::{Cluster, addr, get, write};
+use crate::members::{SPARE, change, descriptor, four_nodes, has_replica, seat};
+use crate::{S1, others};
+use floe_shard::*;
+
+fn order(cluster: &Cluster, from: usize, to: usize) -> Move {
+    let epoch = descriptor(cluster, from).epoch.membership;
+    Move { shard: S1, epoch, from: Some(addr(from).node), to: Some(addr(to).node), is_given_up: false }
+}
+
+/// Gives all nodes the order for two seconds, while a caller writes. No write may be left without an outcome.
+fn carry_out(cluster: &mut Cluster, order: Move) {
+    for _ in 0..2000 {
+        cluster.nodes.iter_mut().for_each(|node| node.multi.order_move(cluster.now, order));
+        cluster.leader_of(S1).map(|leader| cluster.submit(leader, write(S1, b"k", b"v")));
+        cluster.turn();
+    }
+    let mut answers = cluster.nodes.iter().flat_map(|node| node.answers.values());
+    assert_eq!(answers.find(|answer| matches!(answer, Answer::Unknown(_))), None);
+}
+
+#[test]
+fn a_leader_moves_even_as_the_sole_voter_and_a_late_order_undoes_nothing() {
+    for voters in [3, 1] {
+        let (mut cluster, leader) = four_nodes();
+        for other in others(leader).into_iter().take(3 - voters) {
+            assert_eq!(change(&mut cluster, &[seat(other, Seat::Vacant)]), Answer::Done);
+        }
+        let there = order(&cluster, leader, SPARE);
+        carry_out(&mut cluster, there);
+        assert!(!has_replica(&cluster, leader) && there.is_over(descriptor(&cluster, SPARE)));
+        let back = order(&cluster, SPARE, leader);
+        carry_out(&mut cluster, back);
+        carry_out(&mut cluster, there);
+        assert!(!has_replica(&cluster, SPARE));
+        assert_eq!(descriptor(&cluster, leader).membership().voters.len(), voters);
+    }
+}
+
+#[test]
+fn a_newcomer_that_holds_nothing_neither_votes_nor_serves_reads() {
+    let (mut cluster, leader) = four_nodes();
+    let from = others(leader)[0];
+    cluster.nodes[SPARE].dumps_stuck = true;
+    let stuck = order(&cluster, from, SPARE);
+    carry_out(&mut cluster, stuck);
+    assert!(has_replica(&cluster, SPARE) && has_replica(&cluster, from));
+    let read = cluster.ask(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
+    assert_eq!(read, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
+    let by_hand = change(&mut cluster, &[seat(SPARE, Seat::Voter), seat(from, Seat::Vacant)]);
+    assert!(format!("{by_hand:?}").contains("has not caught up"), "{by_hand:?}");
+    carry_out(&mut cluster, Move { is_given_up: true, ..stuck });
+    assert!(!has_replica(&cluster, SPARE) && stuck.is_over(descriptor(&cluster, from)));
+}
+
+#[test]
+fn the_founders_of_the_meta_shard_stay_together_until_it_lives() {
+    let (mut cluster, leader) = four_nodes();
+    cluster.nodes[leader].multi.maybe_propose_meta(cluster.now);
+    let changes = vec![seat(SPARE, Seat::Learner)];
+    let asked = cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
+    cluster.run(500);
+    assert!((0..3).all(|node| cluster.nodes[node].multi.meta_founders().is_some()));
+    cluster.nodes[leader].multi.note_meta_alive();
+    cluster.run(500);
+    assert_eq!(cluster.nodes[leader].answers[&asked], Answer::Done);
+    cluster.nodes[leader].multi.maybe_propose_meta(cluster.now);
+    cluster.run(500);
+    assert!(cluster.nodes.iter().all(|node| node.multi.meta_founders().is_none()), "it is born once");
+}
+
+#[test]
+fn a_replica_stops_at_an_entry_of_a_later_release() {
+    let (mut cluster, leader) = four_nodes();
+    let follower = others(leader)[0];
+    cluster.run(50);
+    let entry = &mut cluster.nodes[follower].disk.get_mut(&S1).unwrap().entries[5];
+    entry.version += 1;
+    let index = entry.mark.index;
+    cluster.restart(follower, false);
+    cluster.run(500);
+    let status = cluster.nodes[follower].multi.status(S1).unwrap();
+    assert!(status.applied.index == index - 1 && status.fault.unwrap().contains("upgrade this node"));
+}
+
+#[test]
+fn an_order_wakes_a_leader_that_has_gone_quiet_amid_the_move() {
+    let (mut cluster, leader) = four_nodes();
+    let order = order(&cluster, others(leader)[0], SPARE);
+    assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
+    cluster.run(3000);
+    cluster.nodes[leader].multi.order_move(cluster.now, order);
+    cluster.run_until("the move ends", |cluster| order.is_over(descriptor(cluster, leader)));
+}
