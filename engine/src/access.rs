@@ -14,6 +14,7 @@ pub(crate) mod session;
 use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;
+use crate::meta::{Board, Standing};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
 use floe_shard::{NodeId, ShardId, ShardMap};
@@ -25,8 +26,9 @@ pub(crate) struct NodeAccess {
     pub map: ShardMap,
     pub cores: u16,
     pub cells: Arc<ReadCells>,
-    /// All nodes of the cluster.
-    pub nodes: Vec<NodeId>,
+    pub node: NodeId,
+    /// `None` if the node has no address, and so is alone.
+    pub board: Option<Arc<Board>>,
 }
 
 impl NodeAccess {
@@ -52,18 +54,24 @@ impl NodeAccess {
         &self.mailboxes[usize::from(shard.core(self.cores))]
     }
 
-    /// Refuses to seat a node that the cluster doesn't have. Such a node may still be taken out.
+    /// Refuses to seat a node that the cluster doesn't have, or that is draining. Such a node may still be taken out.
     fn check_nodes(&self, request: &Request) -> Result<(), Refusal> {
         let Request::ChangeMembers { changes, .. } = request else { return Ok(()) };
-        let is_stranger =
-            |change: &&MemberChange| change.to != Seat::Vacant && !self.nodes.contains(&change.node);
-        match changes.iter().find(is_stranger) {
-            None => Ok(()),
-            Some(MemberChange { node, .. }) => {
-                let all: Vec<String> = self.nodes.iter().map(NodeId::to_string).collect();
+        let board = self.board.as_ref();
+        let nodes = board.map_or_else(|| vec![self.node], |board| board.members().into_keys().collect());
+        for &MemberChange { node, .. } in changes.iter().filter(|change| change.to != Seat::Vacant) {
+            if !nodes.contains(&node) {
+                let all: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
                 let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
-                Err(Refusal::BadCommand { reason })
+                return Err(Refusal::BadCommand { reason });
+            }
+            if board
+                .and_then(|board| board.record_of(node))
+                .is_some_and(|it| it.standing == Standing::Draining)
+            {
+                return Err(Refusal::BadChange { reason: format!("{node} is draining") });
             }
         }
+        Ok(())
     }
 }

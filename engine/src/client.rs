@@ -10,6 +10,7 @@
 //! Every call has a deadline, which the core enforces. Dropping a future abandons the wait, not the command.
 
 mod call;
+mod cluster;
 pub mod remote;
 pub mod scan;
 
@@ -265,9 +266,8 @@ impl Client {
     /// destroyed.
     ///
     /// Unless `force` is set, a change is refused if the voters that are alive and have caught up would be no majority
-    /// after it. This doesn't promise that a promoted replica has caught up, because the other voters may be a majority
-    /// without it. To be sure, look at [`Engine::status`](crate::Engine::status) of its node first, as `floe admit`
-    /// does.
+    /// after it, or if a learner that hasn't caught up would replace a voter that has. [`Client::move_replica`] takes
+    /// all steps of such a replacement by itself.
     ///
     /// Fails as [`WriteError::Busy`] with [`BusyReason::MemberChange`] if an earlier
     /// change isn't finished.

@@ -78,7 +78,7 @@ impl Default for LsmSettings {
     }
 }
 
-/// Settings of a node. Start from [`Config::embedded`] or [`Config::member`] and change what you need;
+/// Settings of a node. Start from [`Config::embedded`], [`Config::joining`] or [`Config::member`].
 /// [`crate::Engine::open`] checks every bound and names the field that breaks one. [`Settings`] has further
 /// settings, of batching and compaction.
 #[derive(Clone, Debug)]
@@ -89,10 +89,12 @@ pub struct Config {
     pub node: NodeId,
     /// The data directory; created if it is missing. Only one process at a time can use it.
     pub dir: PathBuf,
-    /// All nodes of the cluster, this one included; empty for a single node without a port. The nodes must be the same
-    /// at every start; their addresses may change.
+    /// The nodes that found the cluster together, this one included; empty for a node that founds alone. The nodes must
+    /// be the same at every start; their addresses may change. Members with the number 0 are addresses to join at: see
+    /// [`Config::joining`].
     pub members: Vec<Member>,
-    /// Where to listen, `host:port`, if not at this node's address in `members`.
+    /// Where to listen, `host:port`, if not at this node's address in `members`. A node without `members` has a port
+    /// only if this is set; others can join it then.
     pub listen: Option<String>,
     /// Where the shards' state is kept; the same at each start of a node. Default [`Store::Lsm`].
     pub store: Store,
@@ -183,6 +185,46 @@ impl Config {
         Self { node, members, ..Self::embedded(dir) }
     }
 
+    /// A node that joins a running cluster. It listens at `listen`, and `addresses` are those of one or more of the
+    /// cluster's nodes. The cluster gives the node its `node`, `cluster` and `shards`.
+    ///
+    /// Later starts take the same configuration, and don't need `addresses` to answer. Any node of a cluster may be
+    /// started like this. A node that founded alone must be, once others have joined it.
+    pub fn joining(
+        dir: impl Into<PathBuf>,
+        listen: impl Into<String>,
+        addresses: &[impl AsRef<str>],
+    ) -> Self {
+        let mut config = Self { listen: Some(listen.into()), ..Self::embedded(dir) };
+        config.join_at(addresses);
+        config
+    }
+
+    /// Makes this the configuration of a node that joins at these addresses, in place of its `members`.
+    pub fn join_at(&mut self, addresses: &[impl AsRef<str>]) {
+        self.listen = self.listen_address().map(str::to_owned);
+        let seed = |address: &str| Member { node: NodeId(0), address: address.into() };
+        self.members = addresses.iter().map(|address| seed(address.as_ref())).collect();
+        if self.members.is_empty() {
+            // Without members the node would found a cluster. With this one it is refused.
+            self.members.push(seed(""));
+        }
+    }
+
+    /// The addresses to join at.
+    pub(crate) fn seeds(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().filter(|member| member.node.0 == 0).map(|member| &*member.address)
+    }
+
+    /// The members with numbers.
+    pub(crate) fn listed(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.node.0 > 0)
+    }
+
+    pub(crate) fn is_joining(&self) -> bool {
+        !self.members.is_empty() && self.listed().next().is_none()
+    }
+
     /// Checks every bound.
     ///
     /// # Errors
@@ -233,7 +275,19 @@ impl Config {
             "must be at least heartbeat_interval: otherwise leaders step down because of slow writes",
         )?;
         check("listen", self.listen.as_deref().is_none_or(has_port), "must be host:port")?;
-        self.validate_members()
+        if !self.is_joining() {
+            return self.validate_members();
+        }
+        check(
+            "listen",
+            self.listen.is_some(),
+            "a node that joins needs an address of its own, as host:port",
+        )?;
+        check(
+            "join",
+            self.seeds().all(has_port),
+            "must be one or more addresses of the cluster, as host:port",
+        )
     }
 
     fn validate_members(&self) -> Result<(), ConfigError> {
@@ -273,7 +327,7 @@ impl Config {
     /// Where this node listens, if it has a port: for other nodes and for clients.
     pub fn listen_address(&self) -> Option<&str> {
         let own = self.members.iter().find(|member| member.node == self.node);
-        own.map(|own| self.listen.as_ref().unwrap_or(&own.address).as_str())
+        self.listen.as_deref().or(own.map(|own| &*own.address))
     }
 
     /// The settings that the shards are made from.

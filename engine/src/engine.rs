@@ -1,30 +1,35 @@
 //! A node: opens its directory, runs its cores, hands out clients.
 
+mod entry;
+mod liaison;
+mod notes;
+mod parts;
+
+use self::liaison::Liaison;
+use self::parts::Parts;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
-use crate::access::read_cell::ReadCells;
 use crate::client::{Backend, Client};
 use crate::clock;
 use crate::codec::NodeStatus;
 use crate::codec::Notice;
 use crate::config::{Config, Driver, Settings, Store};
 use crate::driver::probe;
-use crate::driver::{CoreSetup, spawn};
+use crate::driver::spawn;
 use crate::error::OpenError;
 use crate::machine_kind::{self, Noted};
+use crate::meta::ClusterStatus;
 use crate::metrics::{CoreMetrics, Metrics};
 use crate::open_files;
-use crate::seam::boot_record::Founding;
-use crate::seam::tuning::CoreTuning;
 use crate::seam::{Event, Failure, StartReport};
-use crate::space::{self, DiskSpace, Needs};
+use crate::space::{self, Needs};
 use crate::store::{Janitor, LsmStore, Stores};
 use crate::transport::gateway::Gateway;
 use crate::transport::{Acceptor, HelloIdentity, Inquirer, PeerStores};
 use crate::tuning::Tuner;
-use crate::worker::{MachineFactory, Worker, WorkerConfig};
+use crate::worker::MachineFactory;
 use floe_raft::ConfigError;
-use floe_shard::{CoreAddr, Descriptor, MemoryStore, NodeId, ShardId, ShardMap, pre_split};
+use floe_shard::{MemoryStore, NodeId, ShardId, ShardMap};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -32,7 +37,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::TcpListener;
 use std::path::Path;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
@@ -53,10 +58,12 @@ pub struct Engine {
 }
 
 /// Parts that end when the node stops.
+#[derive(Default)]
 struct Running {
     threads: Vec<JoinHandle<()>>,
     acceptor: Option<Acceptor>,
     inquirer: Option<Inquirer>,
+    liaison: Option<Liaison>,
     /// Looks how full the disk is.
     disk_watch: Option<space::Watch>,
     /// Held until the cores are gone.
@@ -64,9 +71,9 @@ struct Running {
 }
 
 impl Engine {
-    /// Opens a node: alone with [`Config::embedded`], or as a member of a cluster with [`Config::member`]. Returns when
-    /// recovery is done. Leaders may still have to be elected, and requests wait for them up to their deadline. In a
-    /// new cluster they also wait until all of its `members` have run once: see [`Engine::notice`].
+    /// Opens a node: alone with [`Config::embedded`], or in a cluster with [`Config::joining`] or [`Config::member`].
+    /// Returns when recovery is done. Leaders may still have to be elected, and requests wait for them up to their
+    /// deadline. In a new cluster they also wait until all of its `members` have run once: see [`Engine::notice`].
     ///
     /// # Errors
     /// Says which setting, file or port is the reason, and what to do.
@@ -112,11 +119,12 @@ impl Engine {
             None => own_machines(&settings)?,
         };
         let stores = PeerStores::open(&config.dir).map_err(Failure::Boot)?;
-        let parts = Parts::new(&settings, machines, Arc::new(stores));
+        let kind = machines(ShardId(1)).kind_name();
+        let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
+        let entry = entry::enter(&mut settings, listener.as_ref(), kind)?;
+        let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
-        let kind = (parts.machines)(parts.descriptors[0].shard).kind_name();
-        let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
         let needs: Box<dyn Fn() -> Needs + Send> = match &janitor {
             Some(janitor) => Box::new(janitor.needs()),
             None => Box::new(Needs::default),
@@ -130,14 +138,13 @@ impl Engine {
             })
             .collect::<Result<_, _>>()?;
         drop(events);
-        let Parts { mailboxes, metrics, descriptors, identity, stores, cells, .. } = parts;
+        let Parts { mailboxes, metrics, descriptors, identity, stores, cells, entry, .. } = parts;
         let map = ShardMap::new(descriptors.to_vec());
-        let nodes = config.founding().members;
-        let shared =
-            Arc::new(NodeAccess { mailboxes: mailboxes.clone(), map, cores: config.cores, cells, nodes });
+        let (node, cores, board) = (config.node, config.cores, entry.board);
+        let shared = Arc::new(NodeAccess { mailboxes: mailboxes.clone(), map, cores, cells, node, board });
         let client = Client::new(Backend::Node(shared.clone()), config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
-        let running = Running { threads, acceptor: None, inquirer: None, disk_watch, lock };
+        let running = Running { threads, disk_watch, lock, ..Running::default() };
         let mut engine = Self {
             client,
             shared,
@@ -190,14 +197,20 @@ impl Engine {
             self.tuner.clone(),
         );
         *self.gateway.get_mut() = Some(gateway.clone());
-        if let Some(listener) = listener {
-            let known = config.founding().members.into_iter().filter(|&node| node != config.node).collect();
+        if let Some((listener, board)) = listener.zip(self.shared.board.as_ref()) {
+            // The boot record has the store's id by now. Mostly there is no such file.
+            let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
+            let known =
+                board.setup.founding.members.iter().copied().filter(|&node| node != config.node).collect();
+            let listed =
+                board.members().into_iter().filter(|(node, _)| board.setup.listed.contains_key(node));
             let mailboxes = self.mailboxes.clone();
-            let inquirer = Inquirer::start(own.clone(), peers(config), stores.clone());
+            let inquirer = Inquirer::start(own.clone(), listed.collect(), stores.clone());
             let running = self.running.get_mut();
             running.inquirer = Some(inquirer.map_err(OpenError::Spawn)?);
-            let acceptor = Acceptor::start(listener, own, known, mailboxes, Some(gateway), stores);
+            let acceptor = Acceptor::start(listener, own, known, mailboxes, Some(gateway.clone()), stores);
             running.acceptor = Some(acceptor.map_err(OpenError::Spawn)?);
+            running.liaison = Some(Liaison::start(config, board, gateway).map_err(OpenError::Spawn)?);
         }
         Ok(())
     }
@@ -228,6 +241,22 @@ impl Engine {
     /// The settings in force.
     pub fn settings(&self) -> Settings {
         self.tuner.settings()
+    }
+
+    /// This node's number. A node that joins gets it from the cluster.
+    pub fn node(&self) -> NodeId {
+        self.shared.node
+    }
+
+    /// The address at which others reach this node, if it has one.
+    pub fn address(&self) -> Option<&str> {
+        self.shared.board.as_ref().map(|board| &*board.setup.card.address)
+    }
+
+    /// How the cluster stood at this node's last report; `None` if the meta shard hasn't answered for five seconds.
+    /// Unlike [`Client::cluster`] it asks nobody.
+    pub fn cluster(&self) -> Option<ClusterStatus> {
+        self.shared.board.as_ref()?.status(clock::now())
     }
 
     /// What was found at start.
@@ -318,6 +347,7 @@ impl Engine {
             gateway.close();
         }
         drop(janitor);
+        running.liaison = None;
         running.lock = None;
     }
 
@@ -348,81 +378,6 @@ impl Driver {
     }
 }
 
-/// What the cores of a node share.
-struct Parts {
-    mailboxes: Vec<Arc<Mailbox>>,
-    metrics: Vec<Arc<CoreMetrics>>,
-    descriptors: Arc<Vec<Descriptor>>,
-    cells: Arc<ReadCells>,
-    identity: Arc<OnceLock<HelloIdentity>>,
-    stores: Arc<PeerStores>,
-    machines: MachineFactory,
-    new_store_uuid: u128,
-    disk: Arc<DiskSpace>,
-    tuning: CoreTuning,
-}
-
-impl Parts {
-    fn new(settings: &Settings, machines: MachineFactory, stores: Arc<PeerStores>) -> Self {
-        let config = &settings.config;
-        let Founding { members, shards, replication } = config.founding();
-        let descriptors = pre_split(&members, shards, replication as usize);
-        Self {
-            mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
-            metrics: (0..config.cores).map(|_| Arc::new(CoreMetrics::default())).collect(),
-            cells: ReadCells::new(config.node, random(), &descriptors),
-            descriptors: Arc::new(descriptors),
-            identity: Arc::new(OnceLock::new()),
-            stores,
-            machines,
-            disk: Arc::default(),
-            tuning: settings.core_tuning(),
-            new_store_uuid: u128::from(random()) << 64 | u128::from(random()),
-        }
-    }
-
-    fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {
-        WorkerConfig {
-            me,
-            cores: config.cores,
-            cluster: config.cluster,
-            new_store_uuid: self.new_store_uuid,
-            founding: config.founding(),
-            shard: self.tuning.shard.clone(),
-            wal: self.tuning.wal.clone(),
-            bootstrap: self.descriptors.clone(),
-            machines: self.machines.clone(),
-            requests_max: config.requests_max,
-            cells: self.cells.clone(),
-            metrics: self.metrics[usize::from(me.core)].clone(),
-            disk: self.disk.clone(),
-        }
-    }
-
-    fn core(&self, config: &Config, core: u16, events: Sender<(u16, Event)>) -> CoreSetup {
-        let (at, me, seed) = (usize::from(core), CoreAddr { node: config.node, core }, random());
-        let worker = self.worker(config, me);
-        CoreSetup {
-            worker: Box::new(move |effects, now| Worker::new(worker, seed, now, effects)),
-            me,
-            cores: config.cores,
-            data_dir: config.dir.clone(),
-            mailbox: self.mailboxes[at].clone(),
-            siblings: self.mailboxes.clone(),
-            peers: peers(config),
-            identity: self.identity.clone(),
-            stores: self.stores.clone(),
-            events,
-            metrics: self.metrics[at].clone(),
-            pin: config.pin_cores.then_some(at),
-            spin_before_park: (!config.spin_before_park.is_zero()).then_some(config.spin_before_park),
-            io_memory: None,
-            send_queue_bytes_max: config.send_queue_bytes_max,
-            requests_max: config.requests_max,
-        }
-    }
-}
-
 impl Drop for Engine {
     fn drop(&mut self) {
         self.stop();
@@ -438,11 +393,6 @@ fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>)
     let fail = |source| OpenError::Dir { dir: config.dir.clone(), source };
     let (stores, janitor) = Stores::open_with(&config.dir, lsm, settings.compaction.threads).map_err(fail)?;
     Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(janitor)))
-}
-
-fn peers(config: &Config) -> Vec<(NodeId, String)> {
-    let others = config.members.iter().filter(|member| member.node != config.node);
-    others.map(|member| (member.node, member.address.clone())).collect()
 }
 
 fn listen(config: &Config) -> Result<Option<TcpListener>, OpenError> {

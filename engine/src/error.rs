@@ -3,7 +3,7 @@
 
 use floe_raft::ConfigError;
 use floe_shard::CommandError;
-use floe_shard::request::{BusyReason, Refusal, UnknownReason};
+use floe_shard::request::{Answer, BusyReason, Refusal, UnknownReason};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -44,9 +44,43 @@ pub enum OpenError {
     /// A thread could not be started.
     #[error("can't start a core: {0}")]
     Spawn(std::io::Error),
+    /// The node has an empty directory, and no cluster has taken it in.
+    #[error("can't join the cluster: {0}")]
+    Join(String),
     /// A core could not recover. The text names the file and says what to do.
     #[error("{0}")]
     Start(#[from] crate::seam::Failure),
+}
+
+/// Why a call about the cluster has no result. Each such call may be made again.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClusterError {
+    /// Surely not done: the cluster refuses.
+    #[error("{0}")]
+    Refused(String),
+    /// Surely not done: the cluster can't change yet.
+    #[error("the cluster has no meta shard: {0}")]
+    NoMetaShard(String),
+    /// A change may have been made.
+    #[error("no answer: {0}")]
+    Unanswered(String),
+}
+
+impl ClusterError {
+    /// The error for an answer that has no reply in it.
+    pub(crate) fn instead_of(answer: Answer) -> Self {
+        match answer {
+            Answer::Refused(Refusal::NoSuchShard { .. }) | Answer::Value(_) => {
+                Self::NoMetaShard("a node runs an older release; upgrade all nodes".into())
+            }
+            Answer::Refused(Refusal::Unavailable { reason }) => Self::Unanswered(reason),
+            Answer::Refused(Refusal::Busy(reason)) => Self::Unanswered(reason.to_string()),
+            _ => Self::Unanswered(
+                "the meta shard has no leader in reach; it needs a majority of its nodes".into(),
+            ),
+        }
+    }
 }
 
 /// The outcome of a write that was decided.

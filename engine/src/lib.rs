@@ -17,9 +17,11 @@
 //! # }
 //! ```
 //!
-//! The same call opens a member of a cluster ([`Config::member`]). A [`Client`] works on any thread and any async
-//! runtime; every call has a form that is a plain future and one that blocks. Keys and values are `&x` of anything that
-//! holds bytes, or an owned `Vec<u8>`, `String` or [`Bytes`]: [`Data`].
+//! The same call opens a node that joins a cluster ([`Config::joining`]), or one of a list of founders
+//! ([`Config::member`]).
+//!
+//! A [`Client`] works on any thread and any async runtime; every call is a plain future, and can block instead. Keys
+//! and values are `&x` of anything that holds bytes, or an owned `Vec<u8>`, `String` or [`Bytes`]: [`Data`].
 //!
 //! # What is promised
 //! - An acknowledged write is durable on a majority of its shard's replicas, and survives any minority
@@ -59,6 +61,8 @@ pub mod engine;
 #[doc(hidden)]
 pub mod error;
 mod machine_kind;
+#[doc(hidden)]
+pub mod meta;
 pub mod metrics;
 pub mod offline;
 pub mod open_files;
@@ -85,7 +89,8 @@ pub use client::{Call, Client};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, Notice, ReplicaStatus};
 pub use config::{Config, Driver, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings};
 pub use engine::Engine;
-pub use error::{OpenError, ReadError, TransferError, WriteError, WriteOutcome};
+pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, WriteOutcome};
+pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy};
 pub use metrics::Metrics;
 pub use seam::StartReport;
 pub use tuning::{SettingSource, SettingStatus};

@@ -51,6 +51,8 @@ pub enum Fill {
 pub struct DiskSpace {
     fill: AtomicU8,
     free_bytes: AtomicU64,
+    /// 0 = the disk was never measured.
+    total_bytes: AtomicU64,
 }
 
 impl DiskSpace {
@@ -66,6 +68,15 @@ impl DiskSpace {
     /// Bytes that the disk had left then.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that replicas may take which move here. They leave a tenth of the disk free.
+    pub fn room_for_moves(&self) -> u64 {
+        match (self.fill(), self.total_bytes.load(Ordering::Relaxed)) {
+            (Fill::Roomy, 0) => u64::MAX,
+            (Fill::Roomy, total) => self.free_bytes().saturating_sub(total / 10),
+            _ => 0,
+        }
     }
 
     /// Notes how full the disk is.
@@ -158,6 +169,7 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     };
     let (before, fill) = (space.fill(), measured.fill(needs));
     space.set(fill, measured.free);
+    space.total_bytes.store(measured.total, Ordering::Relaxed);
     if (before == Fill::Roomy) != (fill == Fill::Roomy) {
         let free_mib = measured.free >> 20;
         match fill {

@@ -52,7 +52,7 @@ pub(crate) use dialer::connect;
 pub use dialer::{DialError, DialSetup, Dialer};
 pub use inquirer::Inquirer;
 pub use peer_stores::PeerStores;
-pub use roster::{Objection, Roster};
+pub use roster::{Objection, Roster, judge_by_registry};
 
 use crate::access::mailbox::PeerSocket;
 use crate::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};

@@ -11,6 +11,7 @@
 //! - A request that was taken in is answered exactly once, by its deadline at the latest.
 //! - After a failed write the core acknowledges nothing and sends nothing any more.
 
+mod agent;
 pub mod boot;
 mod connections;
 mod disk_watch;
@@ -24,11 +25,13 @@ pub mod routing;
 pub mod running;
 pub mod settle;
 pub mod start;
+mod stewardship;
 mod stopping;
 mod tuning;
 
 use crate::access::read_cell::ReadCells;
 use crate::config::WalSettings;
+use crate::meta::Board;
 use crate::metrics::{CoreMetrics, add};
 use crate::seam::boot_record::{BootRecord, Founding};
 use crate::seam::disk::{DiskPath, OpOwner};
@@ -42,7 +45,7 @@ use floe_raft::Nanos;
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Answer, Refusal};
 use floe_shard::state_machine::StateMachine;
-use floe_shard::{CoreAddr, MultiRaft, ShardConfig, ShardId, ShardStatus};
+use floe_shard::{CoreAddr, MemoryStore, MultiRaft, ShardConfig, ShardId, ShardStatus};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -79,6 +82,15 @@ pub struct WorkerConfig {
     pub metrics: Arc<CoreMetrics>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
+    /// What the node knows of its cluster; `None` for a node without an address, which needs no meta shard.
+    pub board: Option<Arc<Board>>,
+}
+
+impl WorkerConfig {
+    /// An empty state machine for a shard.
+    fn machine(&self, shard: ShardId) -> Box<dyn StateMachine> {
+        if shard == ShardId::META { Box::new(MemoryStore::new()) } else { (self.machines)(shard) }
+    }
 }
 
 enum Phase {
@@ -222,6 +234,7 @@ impl Worker {
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk).map_err(Failure::Boot)? {
                     let record = Arc::new(record);
+                    self.config.board.iter().for_each(|board| board.on_boot(&record));
                     for core in 1..self.config.cores {
                         effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
                     }

@@ -16,6 +16,7 @@
 //! trace      the hash that makes runs comparable
 //! hellos     what nodes note of each other      wipe       directories that are lost
 //! older_copy directories that are put back      leaks      files that nothing names
+//! elastic    nodes that join and leave, and replicas that move
 //! counter    a state machine of a user's own    tuning     settings that change while nodes run
 //! ```
 //!
@@ -31,6 +32,7 @@ mod counter;
 pub mod coverage;
 pub mod damage;
 pub mod disk;
+mod elastic;
 pub mod fault;
 mod hellos;
 mod idle;

@@ -67,6 +67,8 @@ pub enum Control {
     Status(Sender<Vec<ShardStatus>>),
     /// The node has booted and its identity is set: connect to the peers.
     Connect,
+    /// These are the cluster's nodes and their addresses from now on.
+    Peers(Vec<(floe_shard::NodeId, String)>),
     /// The node runs on an older copy of its directory: close the connections with peers.
     LeavePeers,
     /// The core has these settings from now on.

@@ -25,6 +25,18 @@ struct MemberSection {
 /// # Errors
 /// A sentence that names the file, the field, and what is wrong with it.
 pub fn read_settings(path: &Path) -> Result<Settings, String> {
+    read_file(path, true)
+}
+
+/// [`read_settings`] for a node that is told in another way to which cluster it belongs.
+///
+/// # Errors
+/// As [`read_settings`], but the file needs neither `members` nor `join`.
+pub fn read_partial(path: &Path) -> Result<Settings, String> {
+    read_file(path, false)
+}
+
+fn read_file(path: &Path, needs_members: bool) -> Result<Settings, String> {
     let name = path.display();
     let text = std::fs::read_to_string(path).map_err(|error| {
         let hint = match error.kind() {
@@ -39,7 +51,8 @@ pub fn read_settings(path: &Path) -> Result<Settings, String> {
             text.len()
         ));
     }
-    let settings = parse_settings(&text).map_err(|reason| format!("configuration {name}: {reason}"))?;
+    let settings =
+        parse_text(&text, needs_members).map_err(|reason| format!("configuration {name}: {reason}"))?;
     settings.validate().map_err(|error| format!("configuration {name}: {error}"))?;
     Ok(settings)
 }
@@ -50,11 +63,16 @@ pub fn read_settings(path: &Path) -> Result<Settings, String> {
 /// Says what is wrong with the text: it is no TOML, has an unknown field or a value of another kind, or names no
 /// members.
 pub fn parse_settings(text: &str) -> Result<Settings, String> {
+    parse_text(text, true)
+}
+
+fn parse_text(text: &str, needs_members: bool) -> Result<Settings, String> {
     let mut file: Table = toml::from_str(text).map_err(|error| error.to_string())?;
     let mut settings = Settings::default();
     if let Some(members) = file.remove("members") {
         settings.config.members = parse_members(members)?;
     }
+    let join = file.remove("join");
     for (name, value) in &file {
         match value {
             Value::Table(section) if Settings::list().iter().any(|setting| place(setting).0 == name) => {
@@ -65,9 +83,14 @@ pub fn parse_settings(text: &str) -> Result<Settings, String> {
             value => assign(&mut settings, name, value)?,
         }
     }
-    if settings.config.members.is_empty() {
+    if let Some(join) = join {
+        let addresses: Vec<String> =
+            join.try_into().map_err(|_| "join: must be a list, as [\"10.0.0.1:7401\"]")?;
+        settings.config.join_at(&addresses);
+    }
+    if settings.config.members.is_empty() && needs_members {
         return Err("`members` is missing: it lists every node of the cluster, this one too, as \
-                    [[members]] with `node` and `address`"
+                    [[members]] with `node` and `address`. Or let the node join a cluster, with `join = [\"HOST:PORT\"]`"
             .into());
     }
     Ok(settings)
@@ -97,7 +120,7 @@ fn assign(settings: &mut Settings, name: &str, value: &Value) -> Result<(), Stri
 
 /// Advice for a setting of the node that stands below the heading of another section.
 fn misplaced(key: &str) -> Option<String> {
-    Setting::named(key).ok()?;
+    (key == "join" || Setting::named(key).is_ok()).then_some(())?;
     Some(format!(
         "`{key}` is a setting of the node: move it above the first heading in brackets, such as [wal] or [[members]]"
     ))
@@ -115,6 +138,11 @@ pub fn explain_settings(settings: &Settings) -> String {
          # Durations: \"150ms\", \"10s\" (ns, us, ms, s). Sizes: a number of bytes, or \"64 MiB\" (KiB, MiB, GiB).\n\
          # `floe tune set` changes the settings that may change while running.\n\n",
     );
+    out += "# Addresses of a running cluster that this node joins. With them, the node needs no `members`.\n";
+    out += &match Vec::from_iter(settings.config.seeds().map(quoted)).join(", ") {
+        seeds if seeds.is_empty() => "# join = [\"10.0.0.1:7401\"]\n\n".into(),
+        seeds => format!("join = [{seeds}]\n\n"),
+    };
     let mut current = "";
     for setting in Settings::list() {
         let (section, key) = place(setting);
@@ -130,8 +158,8 @@ pub fn explain_settings(settings: &Settings) -> String {
             setting.unit() == Unit::Switch || setting.unit() != Unit::Text && value.parse::<i64>().is_ok();
         out += &format!("{key} = {}\n\n", if is_bare { value } else { quoted(&value) });
     }
-    out += "# Every node of the cluster, this one included; the same on all nodes.\n";
-    for Member { node, address } in &settings.config.members {
+    out += "# The nodes that found the cluster together, this one included; the same on all of them.\n";
+    for Member { node, address } in settings.config.listed() {
         out += &format!("[[members]]\nnode = {}\naddress = {}\n\n", node.0, quoted(address));
     }
     out

@@ -20,7 +20,8 @@ mod link;
 mod routes;
 mod tune;
 
-pub use link::{ConnectError, ask_map, ask_notice, ask_status, ask_to_forget_store};
+pub(crate) use link::ask_question;
+pub use link::{ConnectError, ask_cluster, ask_map, ask_notice, ask_status, ask_to_forget_store};
 pub use tune::{ask_settings, ask_to_tune};
 
 use self::carrier::Carrier;

@@ -334,8 +334,14 @@ mod tests {
         let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
         let mailbox = Arc::new(Mailbox::new(10));
         let (mailboxes, cells) = (vec![mailbox.clone()], ReadCells::new(NodeId(1), 1, &descriptors));
-        let nodes = vec![NodeId(1)];
-        let access = NodeAccess { mailboxes, map: ShardMap::new(descriptors), cores: 1, cells, nodes };
+        let access = NodeAccess {
+            mailboxes,
+            map: ShardMap::new(descriptors),
+            cores: 1,
+            cells,
+            node: NodeId(1),
+            board: None,
+        };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }
 

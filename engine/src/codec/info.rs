@@ -44,7 +44,7 @@ pub struct MapInfo {
     pub shards: Vec<Vec<u8>>,
     /// The leading node of each shard, in order of the shards' keys; 0 = unknown.
     pub leaders: Vec<u64>,
-    /// How many replicas each shard was founded with.
+    /// How many replicas each shard should have.
     pub replication: u32,
 }
 

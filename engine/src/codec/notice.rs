@@ -1,11 +1,11 @@
-//! A node's notice to its operator, and the question for it. The question travels as a read of shard 0, since no shard
-//! has that id.
+//! A node's notice to its operator, and the question for it. The question travels as a read of shard 0 under range
+//! epoch 0, which the meta shard never has.
 
 use bytes::Bytes;
 use floe_shard::ShardId;
 use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
 
-/// No shard has this id. A read of it asks the node about itself.
+/// A read of this shard under range epoch 0 asks the node about itself.
 pub(crate) const NODE: ShardId = ShardId(0);
 
 /// A notice to a node's operator: what the node waits for, or why it has no shards.

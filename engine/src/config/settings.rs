@@ -25,6 +25,8 @@ pub struct Settings {
     /// Where `config` has the same setting, `config` counts: see [`Settings::core_tuning`].
     pub(super) core: CoreTuning,
     pub(crate) compaction: Compaction,
+    pub(crate) advertise: Option<String>,
+    pub(super) labels: Option<String>,
     /// Takes the settings of tables while the store has none.
     unused_lsm: LsmSettings,
 }
@@ -72,6 +74,8 @@ impl From<Config> for Settings {
             config,
             core: CoreTuning::default(),
             compaction: Compaction::default(),
+            advertise: None,
+            labels: None,
             unused_lsm: LsmSettings::default(),
         }
     }
@@ -119,7 +123,33 @@ impl Settings {
         let mut used = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
         TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
         self.config.validate_relations()?;
+        self.validate_card()?;
         self.core_tuning().shard.validate().map_err(rename_field)
+    }
+
+    fn validate_card(&self) -> Result<(), ConfigError> {
+        let refuse = |field, reason: &str| Err(ConfigError { field, reason: reason.into() });
+        let is_label = |label: &str| {
+            label.len() <= 64
+                && label.split_once('=').is_some_and(|(name, value)| !name.is_empty() && !value.is_empty())
+        };
+        match () {
+            () if !self.advertise.as_deref().is_none_or(super::has_port) => {
+                refuse("advertise", "must be host:port")
+            }
+            () if self.labels().count() > 6 || !self.labels().all(is_label) => {
+                refuse("labels", "must be up to 6 pairs of up to 64 bytes, such as \"zone=a,rack=3\"")
+            }
+            () => Ok(()),
+        }
+    }
+
+    pub(crate) fn labels(&self) -> impl Iterator<Item = &str> {
+        self.labels
+            .iter()
+            .flat_map(|labels| labels.split(','))
+            .map(str::trim)
+            .filter(|label| !label.is_empty())
     }
 
     /// These settings with changes that a running node can take. A value that stays as it is counts as no change.
@@ -286,7 +316,7 @@ mod tests {
     fn other_value(setting: &Setting) -> String {
         let number = (setting.field)(&mut Settings::default()).number().unwrap_or(1);
         let numbers = [number + 1, number * 2, number / 2].map(|number| setting.unit.print(number));
-        let texts = ["true", "false", "glommio", "memory", "h:1", "1s"].map(String::from);
+        let texts = ["true", "false", "glommio", "memory", "h:1", "1s", "a=b"].map(String::from);
         let is_valid = |value: &String| {
             let mut settings = Settings::default();
             *value != setting.default_value()

@@ -34,12 +34,18 @@ macro_rules! table {
 table! {
     /// Names the cluster: nodes of different clusters refuse each other. A number, or up to 32 digits as "0x...".
     "cluster": [config.cluster], Count, 0..=ANY, Never;
-    /// This node's number: unique in the cluster, never used again for another data directory.
+    /// This node's number: unique in the cluster, never used again for another data directory. A node that joins gets
+    /// its `node`, `cluster` and `shards` from the cluster.
     "node": [config.node], Count, 1..=ANY, Never;
     /// The data directory; created if it is missing. A relative path counts from where the node is started.
     "dir": [config.dir], Text, 0..=ANY, AtStart;
     /// Where to listen, as "host:port"; "auto" = this node's address in `members`.
     "listen": [config.listen], Text, 0..=ANY, AtStart;
+    /// Where others reach a node that isn't in `members`, as "host:port"; "auto" = where it listens.
+    "advertise": [advertise], Text, 0..=ANY, AtStart;
+    /// What may fail together with this node, the widest first: "zone=a,rack=3"; "auto" = nothing. A shard's replicas
+    /// go to nodes that share as few labels as possible.
+    "labels": [labels], Text, 0..=ANY, AtStart;
     /// The driver of input and output: "ring" (a bare io_uring per core) or "glommio".
     "driver": [config.driver], Text, 0..=ANY, AtStart;
     /// Threads that own shards. More use more processors, but each makes smaller batches.

@@ -118,6 +118,12 @@ impl CoreHost {
                 Control::Serve(desk) => collected.clients = Some(desk),
                 Control::LeavePeers => collected.leaves_peers = true,
                 Control::Connect => self.start_dialers(),
+                Control::Peers(peers) => {
+                    let changed = self.peers.iter().filter(|known| !peers.contains(known));
+                    changed.for_each(|(peer, _)| drop(self.dialers.remove(peer)));
+                    self.peers = peers;
+                    self.start_dialers();
+                }
                 Control::Status(reply) => self.asked.push_back((reply, Vec::new())),
                 Control::Tune(tuning) => {
                     self.posts_max = tuning.turn_requests_max;
@@ -182,13 +188,16 @@ impl CoreHost {
         self.gatekeeper.worker_room(self.requests.len(), self.backlog.len()).min(self.posts_max)
     }
 
-    /// Starts a dialer for every peer with a higher id.
+    /// Starts a dialer for every peer with a higher id that has none.
     fn start_dialers(&mut self) {
         let Some(own) = self.identity.get() else {
             tracing::error!("told to connect before the node's identity was set");
             return;
         };
         for (peer, address) in self.peers.iter().filter(|(peer, _)| *peer > self.me.node) {
+            if self.dialers.contains_key(peer) {
+                continue;
+            }
             let dialer = Dialer::start(DialSetup {
                 peer: *peer,
                 address: address.clone(),

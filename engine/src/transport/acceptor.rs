@@ -216,7 +216,7 @@ impl AcceptorState {
                 format!("this node is {} itself: each needs an id of its own", own.node),
             );
         }
-        if !self.known.contains(&hello.node) {
+        if !self.known.contains(&hello.node) && !self.stores.is_registered(hello.node) {
             let mut all = [&self.known[..], &[own.node]].concat();
             all.sort_unstable();
             let all: Vec<_> = all.iter().map(NodeId::to_string).collect();

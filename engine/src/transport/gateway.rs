@@ -8,6 +8,7 @@
 //! A node has [`crate::Config::clients_max`] sessions, and a few spare ones for those who look after the cluster. These
 //! see how things stand and may change members, but get no rows.
 
+mod cluster;
 mod pool;
 mod requests;
 mod status;
@@ -19,7 +20,7 @@ use crate::access::mailbox::Control;
 use crate::access::session::Session;
 use crate::clock;
 use crate::codec::{self, Info, MapInfo, ReplicaStatus};
-use crate::config::{Config, Member};
+use crate::config::Config;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
 use crate::sys;
@@ -30,7 +31,7 @@ use floe_shard::NodeId;
 use floe_shard::peer::ALL_OTHERS;
 use floe_shard::request::{Answer, Refusal};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -55,11 +56,9 @@ pub struct Gateway {
     node: NodeId,
     boot_epoch: u64,
     started: Nanos,
-    members: Vec<Member>,
     /// The shards, encoded, and a number for them.
     shards: Vec<Vec<u8>>,
     version: u64,
-    replication: u32,
     stores: Arc<PeerStores>,
     shared: Arc<NodeAccess>,
     metrics: Vec<Arc<CoreMetrics>>,
@@ -78,6 +77,8 @@ struct Sessions {
     /// Those that may have rows.
     full: BTreeMap<u64, Arc<Session>>,
     spare: BTreeMap<u64, Arc<Session>>,
+    /// Those that have been sent the shards.
+    mapped: BTreeSet<u64>,
     /// The desks that were needed so far, by their cores; `None` = the front desk.
     desks: BTreeMap<Option<usize>, Arc<Door>>,
     opened: u64,
@@ -110,6 +111,7 @@ impl Visit {
 impl Drop for Visit {
     fn drop(&mut self) {
         let mut sessions = self.gateway.sessions.lock();
+        sessions.mapped.remove(&self.session.number);
         sessions.full.remove(&self.session.number);
         sessions.spare.remove(&self.session.number);
     }
@@ -133,8 +135,6 @@ impl Gateway {
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),
-            members: config.members.clone(),
-            replication: config.founding().replication,
             stores,
             shared,
             metrics,
@@ -250,13 +250,18 @@ impl Gateway {
         let leaders: BTreeMap<_, _> =
             self.metrics.iter().flat_map(|core| core.leaders.lock().clone()).collect();
         let leader = |shard| leaders.get(shard).copied().flatten().map_or(0, |node: NodeId| node.0);
+        let board = self.shared.board.as_ref();
+        let members = board.map(|board| board.members()).unwrap_or_default();
+        let replication = board.map_or(1, |board| {
+            board.registry().as_ref().map_or(&board.setup.policy, |it| &it.policy).replication
+        });
         MapInfo {
-            nodes: self.members.iter().map(|member| member.node.0).collect(),
-            addresses: self.members.iter().map(|member| member.address.clone()).collect(),
+            nodes: members.keys().map(|node| node.0).collect(),
+            addresses: members.into_values().collect(),
             version: self.version,
             shards: if known == self.version { Vec::new() } else { self.shards.clone() },
             leaders: self.shared.map.iter().map(|descriptor| leader(&descriptor.shard)).collect(),
-            replication: self.replication,
+            replication,
         }
     }
 
@@ -277,6 +282,7 @@ impl Gateway {
                 self.node.0, node.0, replica.shard
             ));
         }
+        self.free_number(node)?;
         self.stores.forget(node).map_err(|error| format!("node {} can't write: {error}", self.node.0))
     }
 }

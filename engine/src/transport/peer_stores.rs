@@ -11,8 +11,9 @@
 //! Invariant: a peer is connected only once its store and its start are noted durably. If the disk is full, the store
 //! is enough: nodes must find together then, or nothing could ever be deleted.
 
-use super::roster::{Objection, Roster, own_copy};
+use super::roster::{Objection, Roster, judge_by_registry, own_copy};
 use super::{Hello, RefusalCode};
+use crate::meta::Board;
 use floe_shard::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const FILE: &str = "peers.floe";
@@ -41,6 +43,8 @@ pub struct PeerStores {
     refusals: Mutex<BTreeMap<NodeId, String>>,
     /// Peers that this process was connected with.
     met: Mutex<BTreeSet<NodeId>>,
+    /// Has the node's copy of the registry.
+    board: Option<Arc<Board>>,
 }
 
 impl PeerStores {
@@ -65,7 +69,18 @@ impl PeerStores {
         // A new hasher differs from all before, also in other processes.
         let start = (RandomState::new().hash_one(dir) as u32).max(1);
         let is_closed = AtomicBool::new(false);
-        Ok(Self { dir: dir.to_owned(), roster, is_older_copy, is_closed, start, refusals, met })
+        Ok(Self { dir: dir.to_owned(), roster, is_older_copy, is_closed, start, refusals, met, board: None })
+    }
+
+    /// Lets the registry decide who may connect, too.
+    pub(crate) fn with_board(self, board: Option<Arc<Board>>) -> Self {
+        Self { board, ..self }
+    }
+
+    /// Whether the registry has a node. Numbers are given out in order, and the lower one connects. So the copy with
+    /// which this node has joined has every node that will ever connect to it.
+    pub(super) fn is_registered(&self, node: NodeId) -> bool {
+        self.board.as_ref().is_some_and(|board| board.record_of(node).is_some())
     }
 
     /// This node's hello to `peer`, with what the roster adds. Waits for the disk at the first one of a process.
@@ -91,7 +106,8 @@ impl PeerStores {
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
             self.give_up(text);
         }
-        verdict
+        let record = self.board.as_ref().and_then(|board| board.record_of(peer.node));
+        verdict.and_then(|()| record.map_or(Ok(()), |record| judge_by_registry(&record, peer)))
     }
 
     /// Notes a peer that is about to be connected. Waits for the disk if that is news.
@@ -101,6 +117,12 @@ impl PeerStores {
     pub fn note(&self, peer: &Hello) -> Result<(), Objection> {
         self.refusals.lock().remove(&peer.node);
         self.met.lock().insert(peer.node);
+        if let Some(board) = &self.board {
+            let older = &mut board.pins().older;
+            // Protocol version 3 has the meta shard.
+            older.remove(&peer.node);
+            older.extend((peer.protocol_max < 3).then_some(peer.node));
+        }
         let mut roster = self.roster.lock();
         let mut next = roster.clone();
         next.note(peer);

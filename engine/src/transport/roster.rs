@@ -32,6 +32,7 @@
 
 use super::{Hello, RefusalCode};
 use crate::codec::checksum;
+use crate::meta::{NodeRecord, Standing};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use floe_raft::{Planted, is_planted};
 use floe_shard::NodeId;
@@ -98,7 +99,7 @@ impl Roster {
     /// # Errors
     /// Why not.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
-        let (node, store, number) = (peer.node, peer.store_uuid, peer.node.0);
+        let (node, store) = (peer.node, peer.store_uuid);
         if self.is_older_copy {
             return Err(own_copy(own.node));
         }
@@ -110,11 +111,7 @@ impl Roster {
         }
         let Some(before) = self.peers.get(&node) else { return Ok(()) };
         if before.store != store {
-            let text = format!(
-                "{node} has another store than before, and forgot its votes. Restore the old one; if it is lost: `floe \
-                 evict {number}`, then `floe admit {number}`"
-            );
-            return Err((RefusalCode::OtherStore, text));
+            return Err(other_store(node));
         }
         if is_planted(Planted::OlderCopyTaken) {
             return Ok(());
@@ -205,6 +202,32 @@ impl Roster {
         let starts = (0..starts).map(|_| rest.get_u32_le()).collect();
         Ok(Self { peers, starts, is_older_copy: flags & FLAG_OLDER_COPY != 0 })
     }
+}
+
+/// Whether the registry lets a peer connect. It also knows peers that this node has never met.
+///
+/// # Errors
+/// Why not.
+pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Objection> {
+    let Hello { node, store_uuid, boot_epoch, .. } = *peer;
+    match () {
+        () if record.standing == Standing::Gone => Err((
+            RefusalCode::UnknownNode,
+            format!("{node} was drained. To join anew it needs an empty directory"),
+        )),
+        () if record.has_other_store(store_uuid) => Err(other_store(node)),
+        () if record.has_later_start(store_uuid, boot_epoch) => Err(older_copy(RefusalCode::OlderCopy, node)),
+        () => Ok(()),
+    }
+}
+
+fn other_store(node: NodeId) -> Objection {
+    let number = node.0;
+    let text = format!(
+        "{node} has another store than before, and forgot its votes. Restore the old one; if it is lost: `floe evict \
+         {number}`, then `floe admit {number}`"
+    );
+    (RefusalCode::OtherStore, text)
 }
 
 pub(super) fn own_copy(own: NodeId) -> Objection {

@@ -160,7 +160,11 @@ impl Boot {
         let sets = vec![StreamSet { first: 1, cores }];
         // The only node of a cluster has nobody to ask.
         let founds = founding.members.len() == 1 || is_planted(Planted::FoundedBeside);
-        let stage = if founds { Stage::Founded } else { Stage::New };
+        let stage = match () {
+            () if !founding.members.contains(&node) => Stage::Joined,
+            () if founds => Stage::Founded,
+            () => Stage::New,
+        };
         BootRecord { cluster, node, founding, stage, store_uuid, boot_epoch: 1, settled: false, sets }
     }
 
@@ -193,7 +197,8 @@ impl Boot {
         if record.founding != self.identity.founding && record.stage != Stage::New {
             return Err(format!(
                 "this directory was founded with {}, but the configuration says {}. Put the old values back: a \
-                 cluster's list of nodes and its shards don't change. Addresses may change. `floe evict` and \
+                 cluster's founders and its shards don't change. Addresses may change. Further nodes come with \
+                 `floe node --join`. `floe evict` and \
                  `floe admit` change which nodes have a shard's replicas",
                 record.founding, self.identity.founding
             ));

@@ -140,6 +140,12 @@ impl Connections {
         home.and_then(|peer| self.up.get(&peer)).is_some_and(|connection| connection.is_heard)
     }
 
+    /// The nodes that a connection leads to, ascending.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        let mut last = None;
+        self.up.keys().map(|peer| peer.node).filter(move |&node| last.replace(node) != Some(node))
+    }
+
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.cores_of(node).is_some()
     }

@@ -18,7 +18,7 @@
 //! Only nodes with the same `members`, `shards` and `replication` found a cluster together, or join one. So each answer
 //! also carries a checksum of these settings.
 //!
-//! The question travels as a read of shard 0 ([`NODE`]), an id that no shard has. The word is the value in the answer.
+//! The question travels as a read of shard 0 under range epoch 0. The word is the value in the answer.
 //! Older builds answer that there is no such shard. They found at their first start, so this answer means "founded".
 
 use crate::codec::checksum;
@@ -124,6 +124,7 @@ impl Founders {
         let back = format!("`floe evict {node}`, then `floe admit {node}`");
         match self.record.stage {
             Stage::Founded => None,
+            Stage::Joined if !self.record.founding.members.contains(&self.record.node) => None,
             Stage::Joined => {
                 let text = format!(
                     "node {node} came to an existing cluster with an empty directory, and founds nothing. To give \

@@ -63,7 +63,11 @@ impl Running {
             torn_bytes = report.torn_bytes, rehomed = report.rehomed, boot_epoch = report.boot_epoch,
             "recovered"
         );
-        config.metrics.leaders.lock().extend(multi.shards().map(|shard| (shard, None)));
+        config
+            .metrics
+            .leaders
+            .lock()
+            .extend(multi.shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
         effects.events.push(Event::Started(report));
         Ok(Self {
             config: config.clone(),
@@ -76,6 +80,8 @@ impl Running {
             connections: Connections::new(config.shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS),
             held: VecDeque::new(),
             founders: Founders::new(now, record.clone()),
+            agent: Default::default(),
+            steward: None,
             settled_at: None,
             settling: Settling::new(record.clone()),
             disk_watch: DiskWatch::new(patience(config)),
@@ -110,12 +116,13 @@ fn wal_config(settings: &WalSettings, record: &BootRecord, stream: u32) -> WalCo
 
 fn report(record: &BootRecord, found: &FoundAtStart) -> StartReport {
     let (frames, bytes, torn_bytes) = found.replayed;
+    let shards = || found.shards.iter().filter(|found| found.state.shard != ShardId::META);
     StartReport {
-        shards: found.shards.len(),
+        shards: shards().count(),
         frames,
         bytes,
         torn_bytes,
-        rehomed: found.shards.iter().filter(|found| found.moved).count(),
+        rehomed: shards().filter(|found| found.moved).count(),
         boot_epoch: record.boot_epoch,
         store_uuid: record.store_uuid,
     }
@@ -144,7 +151,7 @@ pub(crate) fn restore(
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
     let FoundShard { mut state, dump, moved } = found;
-    let mut machine = (config.machines)(state.shard);
+    let mut machine = config.machine(state.shard);
     if let Some(dump) = dump {
         let name = crate::worker::dumps::dump_name(state.shard, state.replica, state.generation);
         let damaged =

@@ -6,6 +6,7 @@
 use crate::metrics::add;
 use crate::seam::Effects;
 use crate::worker::WorkerConfig;
+use crate::worker::agent::OWN_REQUEST;
 use crate::worker::requests::{Origin, Pending, Place};
 use crate::worker::running::Running;
 use floe_raft::{Nanos, Planted, is_planted};
@@ -13,6 +14,9 @@ use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId, ViewId};
 use std::collections::BTreeMap;
+
+/// Questions to the steward that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
+const QUESTIONS_BEYOND: usize = 256;
 
 impl Running {
     /// A connection is gone. Writes that were forwarded to the peer have an unknown outcome; reads are tried again.
@@ -50,6 +54,7 @@ impl Running {
         request: Request,
         effects: &mut Effects,
     ) {
+        let beyond = if request.shard() == ShardId::META { QUESTIONS_BEYOND } else { 0 };
         let refusal = if self.stopping.as_ref().is_some_and(|stopping| !stopping.serves()) {
             Some(match origin {
                 Origin::Local(_) => Refusal::Unavailable { reason: "the node is shutting down".into() },
@@ -57,7 +62,7 @@ impl Running {
             })
         } else if deadline <= now {
             Some(Refusal::DeadlinePassed)
-        } else if self.requests.len() >= self.config.requests_max {
+        } else if self.requests.len().saturating_sub(beyond) >= self.config.requests_max {
             Some(Refusal::Busy(BusyReason::Requests))
         } else if self.wal.queued_bytes() > self.config.wal.queued_bytes_max && is_write(&request) {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))
@@ -78,6 +83,9 @@ impl Running {
         let Some(pending) = self.requests.get_mut(id) else { return };
         if let Some(view) = pending.request.view() {
             return self.go_on_in(now, id, view, effects);
+        }
+        if pending.request.shard() == ShardId::META {
+            return self.try_question(now, id, effects);
         }
         pending.place = Place::Submitted;
         if let Err(answer) = self.multi.submit(now, id, pending.request.clone()) {
@@ -131,7 +139,13 @@ impl Running {
         {
             note_member(&mut self.members_found, pending.request.shard(), from.node, &answer);
         }
+        let is_question = pending.request.shard() == ShardId::META;
         match answer {
+            Answer::Value(_) if is_question && from.is_none() => self.ask_steward(now, id, effects),
+            // That replica may have been removed long ago, and only the steward can tell it.
+            Answer::Refused(Refusal::NotLeader { leader: None }) if is_local && is_question => {
+                self.seek(now, id, ShardId::META, from);
+            }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
             Answer::Refused(Refusal::NotLeader { .. })
                 if is_local && pending.request.is_for_local_replica() =>
@@ -174,29 +188,30 @@ impl Running {
             remaining_ns: pending.deadline.saturating_sub(now),
             request: pending.request.clone(),
         };
-        add(&self.config.metrics.forwarded, 1);
+        add(&self.config.metrics.forwarded, u64::from(pending.request.shard() != ShardId::META));
         self.batches.entry(peer).or_default().messages.push(message);
     }
 
     /// Whether the cluster has such a shard.
     fn exists(&self, shard: ShardId) -> bool {
-        self.members_found.contains_key(&shard)
+        shard == ShardId::META
+            || self.members_found.contains_key(&shard)
             || self.config.bootstrap.iter().any(|descriptor| descriptor.shard == shard)
     }
 
     /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
     /// other nodes in turn. Members change, and nodes without a replica aren't told.
     fn seek(&mut self, now: Nanos, id: RequestId, shard: ShardId, from: Option<CoreAddr>) {
-        let me = self.config.me.node;
+        let board = self.config.board.as_ref().filter(|_| shard == ShardId::META);
+        let is_too_old = |node: &NodeId| board.is_some_and(|board| board.pins().older.contains(node));
         // A node that refuses this one is connected for a moment, too. A request that was sent there would have an
         // unknown outcome.
-        let in_reach = |node: &NodeId| *node != me && self.connections.hears_of(*node, shard);
+        let in_reach = |node: &NodeId| self.connections.hears_of(*node, shard) && !is_too_old(node);
         let Some(pending) = self.requests.get_mut(id) else { return };
         let next = match self.members_found.get(&shard).copied().filter(in_reach) {
             Some(node) => Some(node),
             None => {
-                let all = self.config.founding.members.iter().copied().filter(in_reach);
-                let all: Vec<_> = all.collect();
+                let all: Vec<_> = self.connections.nodes().filter(in_reach).collect();
                 let turn = pending.asked % all.len().max(1);
                 // After all nodes were asked in vain the request waits a little: a replica may just be moving from node
                 // to node.
@@ -231,7 +246,9 @@ impl Running {
 
     pub(crate) fn finish(&mut self, now: Nanos, id: RequestId, answer: Answer, effects: &mut Effects) {
         if let Some(pending) = self.requests.remove(id) {
-            self.latencies.push(now.saturating_sub(pending.since));
+            if pending.request.shard() != ShardId::META {
+                self.latencies.push(now.saturating_sub(pending.since));
+            }
             self.deliver(pending.origin, answer, effects);
         }
     }
@@ -241,6 +258,7 @@ impl Running {
             add(&self.config.metrics.busy, 1);
         }
         match origin {
+            Origin::Local(OWN_REQUEST) => self.agent.answer = Some(answer),
             Origin::Local(id) => effects.answers.push((id, answer)),
             Origin::Peer(peer, id) => {
                 self.batches.entry(peer).or_default().messages.push(PeerMessage::Answer { id, answer });

@@ -2,11 +2,13 @@
 
 use crate::codec;
 use crate::codec::notice;
+use crate::meta::{self, Steward};
 use crate::metrics::{add, set};
 use crate::seam::disk::{DiskResult, OpId, OpOwner};
 use crate::seam::{CoreMessage, DisconnectReason, Effects, Event, Failure, Input, OutFrame};
 use crate::wal::{FrameSeq, Record, Wal};
 use crate::worker::WorkerConfig;
+use crate::worker::agent::Agent;
 use crate::worker::connections::{self, Connections};
 use crate::worker::disk_watch::{Change, DiskWatch};
 use crate::worker::dumps::Dumps;
@@ -55,6 +57,9 @@ pub struct Running {
     pub(crate) connections: Connections,
     pub(crate) held: VecDeque<HeldBack>,
     pub(crate) founders: Founders,
+    pub(crate) agent: Agent,
+    /// Is there while this core leads the meta shard.
+    pub(crate) steward: Option<Steward>,
     /// The last frame with tombstones that the start has written; `FrameSeq::MAX` once this core has reported that its
     /// stream holds everything that was found.
     pub(crate) settled_at: Option<FrameSeq>,
@@ -114,7 +119,9 @@ impl Running {
         let mut kept = Vec::with_capacity(batch.messages.len());
         for message in batch.messages.drain(..) {
             match message {
-                PeerMessage::Request { id, request, .. } if request.shard() == notice::NODE => {
+                PeerMessage::Request { id, request, .. }
+                    if request.shard() == notice::NODE && !meta::is_question(&request) =>
+                {
                     self.say_word(from, id);
                 }
                 PeerMessage::Answer { id: founding::QUESTION, answer } => {
@@ -260,6 +267,9 @@ impl Running {
         }
         self.note_leaders(&output.leaders, effects);
         output.leaders.clear();
+        for shard in self.multi.take_destroyed() {
+            self.config.metrics.leaders.lock().remove(&shard);
+        }
         for save in output.dump_saves.drain(..) {
             self.dumps.save(save, &mut effects.disk);
         }
@@ -277,7 +287,7 @@ impl Running {
         }
         // A node creates no replica before its founding is decided. The leader that ordered one repeats the order.
         for descriptor in output.creates.drain(..).filter(|_| self.founders.is_decided()) {
-            let machine = (self.config.machines)(descriptor.shard);
+            let machine = self.config.machine(descriptor.shard);
             self.multi.create(now, descriptor, machine);
         }
         for RefusedMessage { peer, shard, from, why } in output.refused.drain(..) {
@@ -326,6 +336,7 @@ impl Running {
                 None => {}
             }
         }
+        self.look_after_cluster(now, effects);
         self.make_room(now);
         let gone = self.config.cells.views.take_gone(now);
         if !gone.is_empty() {
@@ -355,7 +366,11 @@ impl Running {
         if changed.is_empty() {
             return;
         }
-        self.config.metrics.leaders.lock().extend(changed.iter().copied());
+        self.config
+            .metrics
+            .leaders
+            .lock()
+            .extend(changed.iter().copied().filter(|(shard, _)| *shard != ShardId::META));
         for &(shard, leader) in changed {
             tracing::debug!(core = %self.config.me, %shard, ?leader, "leader");
             effects.events.push(Event::Leader { shard, leader });

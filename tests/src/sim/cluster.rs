@@ -14,6 +14,7 @@ use crate::sim::client::{Call, ClientId, Clients};
 use crate::sim::clock::{MS, Queue, US};
 use crate::sim::coverage::Coverage;
 use crate::sim::disk::{Crash, Disk};
+use crate::sim::elastic::{Elastic, JOINER};
 use crate::sim::fault::{Fault, Plot};
 use crate::sim::network::{Delivery, NetEvent, Network};
 use crate::sim::node::{Core, Node};
@@ -69,6 +70,8 @@ pub enum Event {
     NoCandidate,
     /// Some nodes get other settings, drawn from this seed.
     Tune(u64),
+    /// A newcomer asks for its number once more.
+    AskToJoin,
     /// A fault ends.
     Undo(Fault),
     /// A copy of a node's directory waits to be put back.
@@ -134,6 +137,7 @@ pub struct Cluster {
     /// Nodes whose disks may be damaged: never more than a shard can lose replicas.
     pub(crate) damaged: BTreeSet<usize>,
     pub(crate) wipes: Wipes,
+    pub(crate) elastic: Elastic,
     violation: Option<Violation>,
     /// Whether the last call of each of the harness's own clients was carried out.
     pub(crate) probes: BTreeMap<ClientId, bool>,
@@ -156,12 +160,18 @@ pub struct Found {
     pub installs: u64,
     /// Cores that failed because of their disk.
     pub failed_cores: u64,
-    /// Nodes that refused their damaged disks.
+    /// Nodes that are gone for good: they refused their damaged disks, or were lost or drained.
     pub condemned: u64,
     /// Reads that clients did without the core, under a lease.
     pub reads_here: u64,
     /// Changes of a running node's settings.
     pub tunings: u64,
+    /// Nodes that joined.
+    pub joins: u64,
+    /// Nodes that were drained.
+    pub drains: u64,
+    /// Moves that were ordered.
+    pub moves: u64,
 }
 
 /// Clients of one operation, that come many at once, have numbers from here on.
@@ -181,6 +191,9 @@ impl std::ops::AddAssign for Found {
         self.condemned += other.condemned;
         self.reads_here += other.reads_here;
         self.tunings += other.tunings;
+        self.joins += other.joins;
+        self.drains += other.drains;
+        self.moves += other.moves;
     }
 }
 
@@ -220,6 +233,7 @@ impl Cluster {
             candidates_spared_until: 0,
             damaged: BTreeSet::new(),
             wipes: Wipes::default(),
+            elastic: Elastic::default(),
             violation: None,
             probes: BTreeMap::new(),
             steps: 0,
@@ -313,6 +327,8 @@ impl Cluster {
             }
             Event::Input(node, incarnation, core, input) => self.input(node, incarnation, core, *input),
             Event::Client(client) => self.client_turn(client),
+            Event::AskToJoin => self.ask_to_join(),
+            Event::Answer(client @ JOINER.., answer) => self.on_reply(client, answer.as_ref()),
             Event::Answer(client, answer) => self.client_answer(client, answer),
             Event::ReadHere(node, incarnation, client, read) => {
                 self.read_here(node, incarnation, client, *read)

@@ -179,6 +179,7 @@ impl Cluster {
     /// Makes a fault of this kind happen now, at this node unless the kind has victims of its own.
     pub fn strike_at(&mut self, kind: FaultKind, node: usize) {
         let now = self.now();
+        let kind = if kind.takes_two_nodes() && self.nodes.len() == 1 { FaultKind::Join } else { kind };
         let node = self.victim(kind, node);
         if kind == FaultKind::Shutdown && !self.plan.stops_are_felt && !self.is_whole() {
             return;
@@ -229,6 +230,10 @@ impl Cluster {
             FaultKind::Members => self.change_seat(node, lasts),
             FaultKind::Rivals | FaultKind::Replaced | FaultKind::Outrun | FaultKind::Unsettled => {
                 self.begin_plot(kind, node, lasts);
+            }
+            FaultKind::Join | FaultKind::Drain | FaultKind::Move => self.strike_elastic(kind, node, lasts),
+            FaultKind::Absence | FaultKind::Loss | FaultKind::StewardCutOff => {
+                self.strike_elastic(kind, node, lasts)
             }
             FaultKind::Wipe => self.want_wipe(node, lasts),
             FaultKind::OlderCopy => self.copy_directory(node, lasts),

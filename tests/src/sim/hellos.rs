@@ -3,13 +3,16 @@
 
 use crate::checker::Violation;
 use crate::sim::cluster::{Cluster, index};
-use floe::transport::{Hello, HelloIdentity, Objection, RefusalCode, Roster};
+use floe::transport::{Hello, HelloIdentity, Objection, RefusalCode, Roster, judge_by_registry};
 use floe_shard::{CoreAddr, NodeId};
+use std::sync::Arc;
 
 /// What `peers.floe` and the boot record of a directory say that hellos need.
 #[derive(Clone, Debug, Default)]
-pub struct Registry {
+pub struct Papers {
     pub(crate) roster: Roster,
+    /// What `cluster.floe` says.
+    pub(crate) copy: Option<Arc<floe::meta::Registry>>,
     boots: u64,
     /// How many directories the node had before this one.
     directory: u64,
@@ -17,7 +20,16 @@ pub struct Registry {
     is_copy: bool,
 }
 
-impl Registry {
+/// The store of a node that had so many directories before.
+pub(crate) fn store_of(node: NodeId, directory: u64) -> u128 {
+    u128::from(directory) << 64 | u128::from(node.0)
+}
+
+impl Papers {
+    pub(crate) fn store(&self, node: NodeId) -> u128 {
+        store_of(node, self.directory)
+    }
+
     /// A process starts on the directory; no other one has its number.
     pub(crate) fn start(&mut self, number: u64) {
         self.boots += 1;
@@ -38,16 +50,37 @@ impl Registry {
 impl Cluster {
     /// What a node says to another one.
     pub(crate) fn hello(&self, from: usize, to: usize) -> Hello {
-        let (id, registry) = (self.nodes[from].id, &self.nodes[from].registry);
-        let store_uuid = u128::from(registry.directory) << 64 | u128::from(id.0);
-        let own =
-            HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: registry.boots, cores: 1 };
-        registry.roster.introduce(own.hello(0, 0), self.nodes[to].id)
+        let (id, papers) = (self.nodes[from].id, &self.nodes[from].papers);
+        let store_uuid = papers.store(id);
+        let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
+        papers.roster.introduce(own.hello(0, 0), self.nodes[to].id)
     }
 
     fn judge(&self, judge: usize, judged: usize) -> Result<(), Objection> {
-        let roster = &self.nodes[judge].registry.roster;
-        roster.judge(&self.hello(judge, judged), &self.hello(judged, judge))
+        let roster = &self.nodes[judge].papers.roster;
+        let peer = self.hello(judged, judge);
+        roster.judge(&self.hello(judge, judged), &peer)?;
+        let record = self.nodes[judge].board().and_then(|board| board.record_of(peer.node));
+        record.map_or(Ok(()), |record| judge_by_registry(&record, &peer))
+    }
+
+    /// Whether the node with the lower number knows that it is to connect. If not, the other one shows it its copy of
+    /// the registry.
+    fn dials(&self, ends: [usize; 2]) -> bool {
+        let [lower, higher] = [ends[0].min(ends[1]), ends[0].max(ends[1])].map(|end| &self.nodes[end]);
+        let Some((own, other)) = lower.board().zip(higher.board()) else { return true };
+        let knows = own.members().contains_key(&higher.id);
+        if !knows {
+            let (cards, copy) = other.show();
+            own.see(cards, copy);
+        }
+        knows
+    }
+
+    fn try_later(&mut self, pair: [CoreAddr; 2]) {
+        let now = self.now();
+        self.network.connect_later(now, pair);
+        self.pump_network();
     }
 
     /// Whether a node knows another one with another directory.
@@ -70,14 +103,16 @@ impl Cluster {
     /// that turns out to run on an older copy stays down.
     pub(crate) fn agree(&mut self, pair: [CoreAddr; 2]) -> bool {
         let ends = pair.map(|end| index(end.node));
+        if !self.dials(ends) {
+            self.try_later(pair);
+            return false;
+        }
         for [judge, judged] in [ends, [ends[1], ends[0]]] {
             let Err((code, why)) = self.judge(judge, judged) else { continue };
             let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
-            if code == RefusalCode::OtherStore {
-                let now = self.now();
-                self.network.connect_later(now, pair);
-                self.pump_network();
-            } else if self.nodes[copy].registry.is_copy {
+            if matches!(code, RefusalCode::OtherStore | RefusalCode::UnknownNode) {
+                self.try_later(pair);
+            } else if self.nodes[copy].papers.is_copy {
                 self.condemn(copy, why);
             } else {
                 self.break_promise(Violation::new("older copy", format!("it is none: {why}")));
@@ -85,8 +120,8 @@ impl Cluster {
             return false;
         }
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
-        self.nodes[ends[0]].registry.roster.note(&hellos[1]);
-        self.nodes[ends[1]].registry.roster.note(&hellos[0]);
+        self.nodes[ends[0]].papers.roster.note(&hellos[1]);
+        self.nodes[ends[1]].papers.roster.note(&hellos[0]);
         true
     }
 }

@@ -24,10 +24,14 @@ fn to(node: NodeId, to: Seat) -> MemberChange {
 impl Cluster {
     /// The newest descriptor of a shard that a running replica has applied; else the founders'.
     pub fn descriptor(&self, shard: ShardId) -> Descriptor {
-        let applied = self.multis().filter_map(|(_, multi)| multi.descriptor(shard));
-        let newest = applied.max_by_key(|descriptor| descriptor.epoch.membership);
+        let newest = self.newest_descriptor(shard);
         let founded = || self.shards.iter().find(|descriptor| descriptor.shard == shard);
         newest.or_else(founded).expect("only shards of the cluster are asked for").clone()
+    }
+
+    pub(crate) fn newest_descriptor(&self, shard: ShardId) -> Option<&Descriptor> {
+        let applied = self.multis().filter_map(|(_, multi)| multi.descriptor(shard));
+        applied.max_by_key(|descriptor| descriptor.epoch.membership)
     }
 
     /// Asks a node for other members of a shard, as a client does.

@@ -5,9 +5,11 @@ use crate::sim::client::ClientId;
 use crate::sim::clock::{NodeClock, SEC};
 use crate::sim::counter;
 use crate::sim::disk::{Disk, DiskCopy};
-use crate::sim::hellos::Registry;
-use crate::sim::plan::Plan;
+use crate::sim::elastic::REPORT_EVERY_NS;
+use crate::sim::hellos::Papers;
+use crate::sim::plan::{ELASTIC_REPLICATION, Meta, Plan};
 use floe::boot::Founding;
+use floe::meta::{Balance, Board, BoardSetup, Card, Policy};
 use floe::metrics::CoreMetrics;
 use floe::read_cell::ReadCells;
 use floe::seam::{Effects, Input};
@@ -44,6 +46,8 @@ pub struct Process {
     pub cores: Vec<Core>,
     /// What its clients read without them.
     pub cells: Arc<ReadCells>,
+    /// What it knows of its cluster.
+    pub board: Option<Arc<Board>>,
     /// How many have started.
     pub started: usize,
     /// How many have stopped.
@@ -79,9 +83,9 @@ pub struct Node {
     /// Boot epoch of each incarnation that started.
     pub boot_epoch: BTreeMap<u64, u64>,
     /// What its directory says of itself and of its peers.
-    pub registry: Registry,
+    pub papers: Papers,
     /// An older copy of its directory.
-    pub copy: Option<(DiskCopy, Registry)>,
+    pub copy: Option<(DiskCopy, Papers)>,
     random: Random,
 }
 
@@ -100,7 +104,7 @@ impl Node {
             is_condemned: false,
             installs_seen: 0,
             boot_epoch: BTreeMap::new(),
-            registry: Registry::default(),
+            papers: Papers::default(),
             copy: None,
             random,
         }
@@ -109,6 +113,33 @@ impl Node {
     /// The process, if it is still this one.
     pub fn process_of(&mut self, incarnation: u64) -> Option<&mut Process> {
         self.process.as_mut().filter(|_| self.incarnation == incarnation)
+    }
+
+    /// The board of the process, if that runs.
+    pub fn board(&self) -> Option<&Arc<Board>> {
+        self.process.as_ref()?.board.as_ref()
+    }
+
+    fn new_board(&self, plan: &Plan, founding: &Founding) -> Option<Arc<Board>> {
+        let mut policy = match plan.meta {
+            Meta::Absent => return None,
+            Meta::Idle => Policy::new(Balance::Off, founding.replication),
+            Meta::Elastic => Policy::new(Balance::Full, ELASTIC_REPLICATION as u32),
+        };
+        policy.dead_after = std::time::Duration::from_secs(1);
+        let zones = plan.seed % 4;
+        let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
+        let listed = founding.members.iter().filter(|_| founding.members.contains(&self.id));
+        let setup = BoardSetup {
+            cluster: 0xF10E,
+            founding: founding.clone(),
+            card: Card { node: self.id.0, labels, ..Card::default() },
+            listed: listed.map(|&node| (node, String::new())).collect(),
+            machine: String::new(),
+            policy,
+            interval_ns: REPORT_EVERY_NS,
+        };
+        Some(Board::new(setup, self.papers.copy.as_deref().cloned()))
     }
 
     /// Mostly as far off as it may be.
@@ -150,7 +181,7 @@ impl Process {
     /// A new process of a node; its cores' first effects wait to be carried out.
     pub fn start(node: &mut Node, now: Nanos, plan: &Plan, shards: &Arc<Vec<Descriptor>>) -> Self {
         node.incarnation += 1;
-        node.registry.start(node.incarnation);
+        node.papers.start(node.incarnation);
         node.installs_seen = 0;
         let drift = node.draw_drift(plan.drift_ppm_max);
         node.clock = NodeClock::new(now, node.random.between(1, 1_000) * SEC, drift);
@@ -165,6 +196,8 @@ impl Process {
         let cells = ReadCells::new(node.id, node.incarnation, shards);
         let members = (1..=plan.cores.len() as u64).map(NodeId).collect();
         let founding = Founding { members, shards: plan.shards, replication: plan.replication as u32 };
+        let board = node.new_board(plan, &founding);
+        let uuid = if board.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {
             counter::factory()
         } else {
@@ -185,6 +218,7 @@ impl Process {
                 cells: cells.clone(),
                 metrics: Arc::new(CoreMetrics::default()),
                 disk: node.disk_space.clone(),
+                board: board.clone(),
             };
             let mut effects = Effects::default();
             let seed = node.random.next_u64();
@@ -201,6 +235,14 @@ impl Process {
             }
         };
         let cores = (0..cores).map(start).collect();
-        Self { cores, cells, started: 0, stopped: 0, is_ending: false, disk_errors_before: node.disk.errors }
+        Self {
+            cores,
+            cells,
+            board,
+            started: 0,
+            stopped: 0,
+            is_ending: false,
+            disk_errors_before: node.disk.errors,
+        }
     }
 }

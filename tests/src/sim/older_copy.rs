@@ -9,6 +9,7 @@ use crate::sim::clock::MS;
 use crate::sim::cluster::{Cluster, Event};
 use crate::sim::disk::Crash;
 use crate::sim::node::Node;
+use crate::sim::plan::Meta;
 use floe_raft::Nanos;
 
 /// What is next for a node with a copy of its directory.
@@ -27,8 +28,8 @@ impl Cluster {
             return;
         }
         self.crash_node(node, Crash::Process, MS);
-        let Node { disk, registry, .. } = &self.nodes[node];
-        self.nodes[node].copy = Some((disk.copy(), registry.clone()));
+        let Node { disk, papers, .. } = &self.nodes[node];
+        self.nodes[node].copy = Some((disk.copy(), papers.clone()));
         self.queue.after(lasts.max(100 * MS), Event::OlderCopy(node, Step::Age));
     }
 
@@ -53,8 +54,11 @@ impl Cluster {
     }
 
     fn put_back(&mut self, node: usize, lasts: Nanos) {
-        let may_be_another = self.damaged.len() < self.plan.replication.saturating_sub(1) / 2;
-        let Some((disk, registry)) = self.nodes[node].copy.take() else { return };
+        let may_be_another = match self.plan.meta {
+            Meta::Elastic => self.may_lose_a_node() && self.is_on_every_record(node),
+            Meta::Absent | Meta::Idle => self.damaged.len() < self.plan.replication.saturating_sub(1) / 2,
+        };
+        let Some((disk, papers)) = self.nodes[node].copy.take() else { return };
         if !may_be_another && !self.damaged.contains(&node) {
             return;
         }
@@ -63,7 +67,7 @@ impl Cluster {
         let now = self.now();
         self.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
         self.nodes[node].disk.put_back(disk);
-        self.nodes[node].registry = registry.into_copy();
+        self.nodes[node].papers = papers.into_copy();
         self.nodes[node].boot_epoch.clear();
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         if let Some(leader) = self.leader(shard) {

@@ -89,10 +89,36 @@ pub enum FaultKind {
     Wipe,
     /// A node's directory is lost, and an older copy of it put back.
     OlderCopy,
+    /// One more node joins.
+    Join,
+    /// A node is drained, or its drain is cancelled.
+    Drain,
+    /// The operator moves a replica.
+    Move,
+    /// A node is away for so long that it counts as dead, and comes back.
+    Absence,
+    /// A node is gone for good, or its directory is.
+    Loss,
+    /// The meta shard's leader is cut off.
+    StewardCutOff,
+}
+
+/// Voters that each shard of a changing cluster should have.
+pub const ELASTIC_REPLICATION: usize = 3;
+
+/// What part the meta shard has in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Meta {
+    /// There is none.
+    Absent,
+    /// It is there, and moves only itself.
+    Idle,
+    /// It moves all replicas, and nodes come and go.
+    Elastic,
 }
 
 impl FaultKind {
-    /// Every kind.
+    /// Every kind that any cluster can have.
     pub const ALL: [Self; 33] = [
         Self::Kill,
         Self::PowerCut,
@@ -128,17 +154,25 @@ impl FaultKind {
         Self::Wipe,
         Self::OlderCopy,
     ];
+    /// The kinds that only a changing cluster has.
+    pub const ELASTIC: [Self; 6] =
+        [Self::Join, Self::Drain, Self::Move, Self::Absence, Self::Loss, Self::StewardCutOff];
 
     /// Whether it needs something that may not be there. It is counted where it is found.
     pub(crate) fn may_do_nothing(self) -> bool {
         let is_plot = matches!(self, Self::Rivals | Self::Replaced | Self::Outrun | Self::Unsettled);
         is_plot
+            || Self::ELASTIC.contains(&self)
             || matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::Members | Self::Wipe)
     }
 
     /// Whether what was acknowledged may be lost with it, and the node for good.
     pub(crate) fn damages(self) -> bool {
         matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::OlderCopy)
+    }
+
+    pub(crate) fn takes_two_nodes(self) -> bool {
+        matches!(self, Self::OneWay | Self::Partition | Self::Usurp)
     }
 }
 
@@ -179,6 +213,8 @@ pub struct Plan {
     pub retunes: bool,
     /// Whether nodes get other settings while they run.
     pub tunes_live: bool,
+    /// What part the meta shard has.
+    pub meta: Meta,
     /// Whether a clock that changes its rate is a leader's, which gets as slow as it may be, while all others get as
     /// fast; and so does, in every second case, that of a leader that is cut off.
     pub drifts_apart: bool,
@@ -260,7 +296,38 @@ impl Plan {
         plan.tunes_live = seed % 7 >= 5 && plan.stops_are_felt;
         plan.machine = Machine::of_seed(seed);
         plan.machine.suit(&mut plan);
+        match seed % 11 {
+            10 => plan.make_elastic(),
+            // The operator of `wipe.rs` frees no numbers in the registry.
+            9 if plan.faults.iter().all(|(kind, _)| *kind != FaultKind::Wipe) => plan.meta = Meta::Idle,
+            _ => {}
+        }
         plan
+    }
+
+    /// Lets the cluster change. That takes the place of changes of members by hand, and of other lasting damage.
+    pub fn make_elastic(&mut self) {
+        if std::mem::replace(&mut self.meta, Meta::Elastic) == Meta::Elastic {
+            return;
+        }
+        let mut random = Random::new(self.seed ^ 0xE1A5);
+        self.cores.resize(*random.pick(&[1, 3, 3, 4]), self.cores[0]);
+        self.replication = self.cores.len().min(ELASTIC_REPLICATION);
+        self.faults.retain(|(kind, _)| !kind.may_do_nothing() && !kind.damages());
+        self.faults.push((*random.pick(&[FaultKind::Kill, FaultKind::PowerCut]), 2));
+        self.faults.extend(
+            FaultKind::ELASTIC
+                .into_iter()
+                .zip([8, 6, 10, 2, 4, 3])
+                .map(|(kind, most)| (kind, random.between(1, most))),
+        );
+        // A move takes some reports, and nodes that lead for a while.
+        (self.fault_every_ns, self.fault_for_ns) =
+            (*random.pick(&[300 * MS, 600 * MS]), self.fault_for_ns.min(400 * MS));
+        let raft = &mut self.shard.raft;
+        raft.election_timeout_min_ns = raft.election_timeout_min_ns.min(270 * MS);
+        raft.election_timeout_max_ns = 300 * MS;
+        (self.stops_are_felt, self.load.think_ns) = (true, self.load.think_ns.max(20 * MS));
     }
 
     /// A small cluster without faults, for scenarios.
@@ -287,6 +354,7 @@ impl Plan {
             drift_ppm_max: 5_000,
             retunes: true,
             tunes_live: false,
+            meta: Meta::Absent,
             drifts_apart: false,
             machine: Machine::Memory,
             requests_max: 1_000,

@@ -101,9 +101,11 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     }
     cluster.traffic = Traffic::None;
     cluster.heal();
+    cluster.demand_rest()?;
     cluster.wait_until_started()?;
     *recovery_ns = cluster.demand_fresh_writes()?;
     cluster.demand_leaders_beside_restarts()?;
+    cluster.demand_rest()?;
     cluster.finish()
 }
 

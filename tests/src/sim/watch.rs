@@ -10,6 +10,7 @@ use crate::checker::votes::Ballot;
 use crate::sim::cluster::{Cluster, Event, index};
 use crate::sim::coverage::Role;
 use crate::sim::node::{Node, Process};
+use crate::sim::plan::Meta;
 use floe_raft::{Index, Raft};
 use floe_shard::{MultiRaft, ShardId};
 
@@ -37,7 +38,9 @@ impl Cluster {
         let elections = self.safety.elections;
         let looks_at_all =
             self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
-        if let Err(violation) = self.look_at_core(node, core, looks_at_all) {
+        if let Err(violation) =
+            self.follow_registry(node).and_then(|()| self.look_at_core(node, core, looks_at_all))
+        {
             self.break_promise(violation);
         }
         if self.safety.elections > elections {
@@ -121,8 +124,18 @@ impl Cluster {
                 };
                 self.recovery.observe(id, shard, &view)?;
             }
-            if let Some(descriptor) = multi.descriptor(shard) {
+            let Some(descriptor) = multi.descriptor(shard) else { continue };
+            if shard != ShardId::META {
                 self.ranges.observe(descriptor)?;
+            }
+            if shard == ShardId::META || self.plan.meta == Meta::Elastic {
+                self.elastic.moves.observe(descriptor, raft, state.0.index)?;
+            }
+        }
+        if self.plan.meta == Meta::Elastic && !self.damaged.contains(&node) {
+            let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
+            for shard in (0..=self.shards.len() as u64).map(ShardId).filter(is_own) {
+                self.elastic.moves.on_seen((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
             }
         }
         // All nodes run the same code: what one of them refuses as nonsense, another really said.

@@ -98,7 +98,7 @@ impl Cluster {
         self.nodes[node].disk.errors = full.errors;
         self.nodes[node].boot_epoch.clear();
         self.recovery.forget(id);
-        self.nodes[node].registry.lose();
+        self.nodes[node].papers.lose();
         let incarnation = self.nodes[node].incarnation;
         self.queue.after(down, Event::Restart(node, incarnation));
     }
@@ -153,7 +153,7 @@ impl Cluster {
         let mut all = true;
         for other in others {
             if consents(self, other) {
-                self.nodes[other].registry.roster.forget(id);
+                self.nodes[other].papers.roster.forget(id);
             } else {
                 all = false;
             }

@@ -1,7 +1,7 @@
 //! The commands that talk to a cluster, as their users type them.
 
 use crate::documents::named_in_table;
-use crate::processes::{Process, floe, http, temp_dir};
+use crate::processes::{Process, all_metrics, floe, http, temp_dir};
 use floe_tests::ports::free_ports;
 use serde_json::Value;
 use std::path::Path;
@@ -123,7 +123,7 @@ fn metrics_and_health_are_served_where_asked_for() {
         Process::start(floe().arg("node").arg("--config").arg(&file).args(["--metrics", &metrics]));
     node.await_line("serves on");
     (0..5).for_each(|row| drop(says(&address, &["put", &format!("key {row}"), "value"])));
-    let said = http(&metrics, "/metrics");
+    let said = all_metrics(&metrics);
     for line in [
         "# TYPE floe_requests_total counter",
         "# TYPE floe_requests_pending gauge",

@@ -40,6 +40,7 @@ impl Core {
     fn start(members: &[NodeId], holder: NodeId) -> Self {
         let shards = Arc::new(pre_split(&[holder], 1, 1));
         let config = WorkerConfig {
+            board: None,
             me: CoreAddr { node: ME, core: 0 },
             cores: 1,
             cluster: 5,

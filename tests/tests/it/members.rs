@@ -1,12 +1,13 @@
 //! Scenarios of members that come and go; each ends with the demands of every run.
 
 use crate::scenarios::{heal_and_judge, load, on_plans, on_seeds};
+use floe::meta::Change;
 use floe_shard::{MemberChange, NodeId, Seat, ShardId};
 use floe_tests::checker::Violation;
 use floe_tests::sim::clock::{MS, SEC};
 use floe_tests::sim::cluster::Cluster;
 use floe_tests::sim::disk::Crash;
-use floe_tests::sim::plan::Plan;
+use floe_tests::sim::plan::{Meta, Plan};
 
 /// Founded on the first three of four nodes.
 pub(crate) fn shard(cluster: &Cluster) -> ShardId {
@@ -81,4 +82,19 @@ fn founders_that_have_left_and_lost_their_directories_found_no_second_history() 
             },
         );
     }
+}
+
+/// The registry has no store of it, and it may have made no replica of the meta shard.
+#[test]
+fn a_founder_that_never_reported_is_drained() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { meta: Meta::Elastic, ..Plan::quiet(1, 3) });
+    cluster.run_until(5 * SEC, |cluster| cluster.leader(shard(cluster)).is_some())?;
+    cluster.crash_node(2, Crash::Process, 6 * SEC);
+    cluster.run_for(2 * SEC)?;
+    (0..8).for_each(|_| cluster.ask_for(Change::Drain(3)));
+    cluster.join();
+    cluster.run_for(5 * SEC)?;
+    cluster.demand_rest()?;
+    assert_eq!((cluster.found.joins, cluster.found.drains), (1, 1));
+    Ok(())
 }

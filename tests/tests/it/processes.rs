@@ -25,7 +25,7 @@ pub fn temp_dir() -> TempDir {
 }
 
 /// So many consecutive ports on which nobody listens, and that no other test gets; the first.
-fn consecutive_ports(count: usize) -> u16 {
+pub fn consecutive_ports(count: usize) -> u16 {
     let tries = std::iter::repeat_with(|| free_ports(count)).take(1000);
     tries.into_iter().find(|ports| ports.windows(2).all(|pair| pair[1] == pair[0] + 1)).unwrap()[0]
 }
@@ -140,6 +140,19 @@ pub fn http(address: &str, path: &str) -> String {
     let mut said = String::new();
     socket.read_to_string(&mut said).unwrap();
     said
+}
+
+/// A node's `/metrics`, once that has the figures of the cluster, too.
+pub fn all_metrics(address: &str) -> String {
+    let until = Instant::now() + GUARD;
+    loop {
+        let said = http(address, "/metrics");
+        if said.contains("\nfloe_meta_shard_heard 1") {
+            return said;
+        }
+        assert!(Instant::now() < until, "{said}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! What was released stays: directories of the first release open whole, and its commands, settings and metrics are
 //! there. (The API of the library: `engine/tests/released_api.rs`.)
 //!
-//! `tests/released/` was written by that release: the directories by `tests/examples/fixture.rs`, the lists by its
-//! command.
+//! `tests/released/` was written by that release, commit 9cf9372: the directories by `tests/examples/fixture.rs`, the
+//! lists by its command.
 
 use crate::processes::{Process, floe, temp_dir};
 use floe::{Config, Engine, Member, NodeId, ScanOptions, Store};
@@ -49,12 +49,36 @@ fn rows(engine: &Engine) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-#[test]
-fn directories_of_the_first_release_open_whole() {
+fn unpacked() -> tempfile::TempDir {
     let dir = temp_dir();
     let archive = released("directories.tar.gz");
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().unwrap();
     assert!(unpacked.success());
+    dir
+}
+
+#[test]
+fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
+    let dir = unpacked();
+    let mut engines = open_cluster(&dir.path().join("cluster"));
+    let newcomer = crate::elastic::join(dir.path(), "newcomer", &engines[0]);
+    let client = newcomer.client();
+    let cluster = crate::elastic::await_rest(&client, 4);
+    assert_eq!(
+        (cluster.policy.balance, cluster.nodes[3].replicas),
+        (floe::Balance::Off, 0),
+        "nothing moves unasked"
+    );
+    crate::elastic::drain(&client, engines.remove(0));
+    assert_eq!(newcomer.status().shards.len(), 4);
+    engines.remove(0).shutdown();
+    let expected = std::fs::read_to_string(dir.path().join("cluster/rows.tsv")).unwrap();
+    assert!(rows(&newcomer).iter().eq(expected.lines()));
+}
+
+#[test]
+fn directories_of_the_first_release_open_whole() {
+    let dir = unpacked();
     for kind in ["tables", "memory", "cluster"] {
         let dir = dir.path().join(kind);
         let expected = std::fs::read_to_string(dir.join("rows.tsv")).unwrap();

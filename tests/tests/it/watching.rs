@@ -1,6 +1,6 @@
 //! What watches a node: the names under which it serves its numbers, and the files in `docs/` that use them.
 
-use crate::processes::{Process, floe, http, temp_dir};
+use crate::processes::{Process, all_metrics, floe, temp_dir};
 use floe::Client;
 use floe_tests::ports::free_ports;
 use serde_json::Value;
@@ -37,7 +37,7 @@ fn served() -> String {
     for row in 0..5_u8 {
         client.put_blocking([row], "value").unwrap();
     }
-    let said = http(&metrics, "/metrics");
+    let said = all_metrics(&metrics);
     said.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 

@@ -1,9 +1,13 @@
 //! `floe local`: a cluster on one machine, to try things with. Each node is a process, so that it can be killed.
 
+mod resize;
+
+use crate::Failure;
 use crate::signals::{StopSignals, terminate};
 use clap::{Args, ValueEnum};
 use floe::config_file;
 use floe::{Config, LsmSettings, Member, NodeId, Store};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
@@ -19,9 +23,11 @@ use std::thread;
 ///
 /// A node that ends isn't restarted. Kill one, see what happens, and start it again with the command that is printed.
 #[derive(Args)]
-#[command(after_help = "Example:\n  floe local --nodes 3 --dir /tmp/ice")]
+#[command(
+    after_help = "Examples:\n  floe local --nodes 3 --dir /tmp/ice\n  floe local --dir /tmp/ice --add       # in another terminal\n  floe local --dir /tmp/ice --drain 1"
+)]
 pub struct LocalArgs {
-    /// How many nodes: 1 to 7.
+    /// How many nodes found the cluster: 1 to 7.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
     /// Directory for the data; created if it is missing.
@@ -40,7 +46,16 @@ pub struct LocalArgs {
     /// Where a new cluster keeps its state: `lsm` in tables on disk, `memory` in memory with a dump from time to time.
     #[arg(long, value_enum, default_value_t = StoreKind::Lsm)]
     store: StoreKind,
+    /// Run one more node, which joins the cluster that runs in DIR. From its next start on the cluster runs it, too.
+    #[arg(long, conflicts_with = "drain")]
+    add: bool,
+    /// Drain a node of the cluster that runs in DIR. The node isn't started again.
+    #[arg(long, value_name = "NODE")]
+    drain: Option<u64>,
 }
+
+/// Settings files, by their numbers.
+type Files = BTreeMap<u16, PathBuf>;
 
 #[derive(Clone, Copy, ValueEnum)]
 enum StoreKind {
@@ -55,18 +70,43 @@ enum Event {
 }
 
 /// Runs the cluster until all nodes have ended.
-pub fn run(args: &LocalArgs) -> Result<(), String> {
+pub fn run(args: &LocalArgs) -> Result<(), Failure> {
+    if let Some(node) = args.drain {
+        return resize::drain(&args.dir, node);
+    }
     let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
     fs::create_dir_all(&args.dir)
         .map_err(|error| format!("can't make {}: {error}; choose another --dir", args.dir.display()))?;
     let dir = fs::canonicalize(&args.dir).map_err(|error| format!("{}: {error}", args.dir.display()))?;
-    let files: Vec<_> = (1..=args.nodes).map(|node| config_of(args, &dir, node)).collect::<Result<_, _>>()?;
+    if args.add {
+        return Ok(run_nodes(&resize::add(&dir)?, signals)?);
+    }
+    (1..=args.nodes).try_for_each(|node| write_founder(args, &dir, node))?;
+    let files = files_in(&dir);
     let addresses = addresses(&files)?;
     check_ports(&addresses)?;
     crate::print(&greeting(&addresses))?;
+    Ok(run_nodes(&files, signals)?)
+}
+
+fn file_of(dir: &Path, number: u16) -> PathBuf {
+    dir.join(format!("node-{number}.toml"))
+}
+
+/// The files of all nodes that weren't drained.
+fn files_in(dir: &Path) -> Files {
+    let all = (1..).map(|number| (number, file_of(dir, number))).take_while(|(_, file)| file.exists());
+    all.filter(|(_, file)| !file.with_extension("drained").exists()).collect()
+}
+
+fn write(file: &Path, text: &str) -> Result<(), String> {
+    fs::write(file, text).map_err(|error| format!("can't write {}: {error}", file.display()))
+}
+
+fn run_nodes(files: &Files, signals: StopSignals) -> Result<(), String> {
     let (events, arrived) = channel();
     let mut nodes = Vec::new();
-    for (number, file) in (1..).zip(&files) {
+    for (&number, file) in files {
         match Node::start(number, file, &events) {
             Ok(node) => nodes.push(node),
             Err(reason) => {
@@ -81,12 +121,12 @@ pub fn run(args: &LocalArgs) -> Result<(), String> {
             let _ = events.send(Event::Asked(signal));
         }
     })?;
-    follow(&nodes, &files, &arrived)
+    follow(&nodes, files, &arrived)
 }
 
 /// Writes a node's settings file, unless it exists.
-fn config_of(args: &LocalArgs, dir: &Path, node: u16) -> Result<PathBuf, String> {
-    let file = dir.join(format!("node-{node}.toml"));
+fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> {
+    let file = file_of(dir, node);
     if file.exists() {
         let config = config_file::read_settings(&file)?.config;
         if config.members.len() != usize::from(args.nodes) {
@@ -97,7 +137,7 @@ fn config_of(args: &LocalArgs, dir: &Path, node: u16) -> Result<PathBuf, String>
                 config.members.len()
             ));
         }
-        return Ok(file);
+        return Ok(());
     }
     let member = |number: u16| Member {
         node: NodeId(u64::from(number)),
@@ -111,18 +151,16 @@ fn config_of(args: &LocalArgs, dir: &Path, node: u16) -> Result<PathBuf, String>
         StoreKind::Memory => Store::Memory,
     };
     config.validate().map_err(|error| error.to_string())?;
-    fs::write(&file, config_file::explain(&config))
-        .map_err(|error| format!("can't write {}: {error}", file.display()))?;
-    Ok(file)
+    write(&file, &config_file::explain(&config))
 }
 
 /// The address of each node.
-fn addresses(files: &[PathBuf]) -> Result<Vec<String>, String> {
-    let address = |(number, file): (usize, &PathBuf)| {
+fn addresses(files: &Files) -> Result<Vec<String>, String> {
+    let address = |(number, file): (&u16, &PathBuf)| {
         let config = config_file::read_settings(file)?.config;
         config.listen_address().map(str::to_owned).ok_or_else(|| format!("node {number} listens nowhere"))
     };
-    (1..).zip(files).map(address).collect()
+    files.iter().map(address).collect()
 }
 
 /// Fails if another process serves on one of the addresses. Otherwise the greeting would send its reader to that
@@ -204,7 +242,7 @@ fn end_of(child: &mut Child, log: &Path) -> String {
 }
 
 /// Says what happens until every node has ended.
-fn follow(nodes: &[Node], files: &[PathBuf], arrived: &Receiver<Event>) -> Result<(), String> {
+fn follow(nodes: &[Node], files: &Files, arrived: &Receiver<Event>) -> Result<(), String> {
     let (mut running, mut asked) = (nodes.len(), false);
     while running > 0 {
         match arrived.recv().map_err(|_| "all threads have ended")? {
@@ -218,7 +256,7 @@ fn follow(nodes: &[Node], files: &[PathBuf], arrived: &Receiver<Event>) -> Resul
             Event::Ended { node, status } => {
                 running -= 1;
                 if !asked {
-                    let file = files[usize::from(node) - 1].display();
+                    let file = files[&node].display();
                     let again = format!("it isn't restarted; start it again with: floe node --config {file}");
                     crate::print(&format!("node {node} has ended: {status}\n  {again}\n"))?;
                 }

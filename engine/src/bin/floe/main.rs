@@ -8,6 +8,7 @@ mod import;
 mod local;
 mod members;
 mod node;
+mod placement;
 mod scrape;
 mod signals;
 mod status;
@@ -46,8 +47,8 @@ impl From<&str> for Failure {
 ///
 /// Commands that talk to a cluster need `--endpoints`, or the environment variable FLOE_ENDPOINTS.
 ///
-/// To run a real cluster: `floe config > node.toml` writes the settings with their meaning. Change `node`, `dir` and
-/// `members`, then run `floe node --config node.toml` on each machine.
+/// To run a real cluster: `floe node --new` on the first machine, and `floe node --join` on each further one.
+/// `floe config` prints all settings with their meaning.
 ///
 /// Exit status: 0 = done; 1 = the answer is no (there is no such key, a node is down, a line is no row); 2 = the
 /// command failed.
@@ -69,6 +70,10 @@ enum Command {
     Scan(cluster::ScanArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
+    Drain(placement::DrainArgs),
+    Move(placement::MoveArgs),
+    Explain(placement::ExplainArgs),
+    Balance(placement::BalanceArgs),
     Evict(members::EvictArgs),
     Admit(members::AdmitArgs),
     /// Prints the default settings with their meaning, as a file for `floe node --config`.
@@ -108,6 +113,10 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Scan(args) => cluster::scan(args)?,
         Command::Import(args) => import::run(args)?,
         Command::Export(args) => export::run(args)?,
+        Command::Drain(args) => placement::drain(&args)?,
+        Command::Move(args) => placement::move_replica(&args)?,
+        Command::Explain(args) => placement::explain(&args)?,
+        Command::Balance(args) => placement::balance(&args)?,
         Command::Evict(args) => members::evict(&args)?,
         Command::Admit(args) => members::admit(&args)?,
         Command::Config => print(&floe::config_file::explain(&floe::config_file::defaults()))?,

@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::status::{Node, ask_nodes};
 use clap::Args;
 use floe::remote::ask_to_forget_store;
-use floe::{Client, MapInfo, MemberChange, NodeId, ReplicaStatus, Seat, ShardId, WriteError};
+use floe::{Client, ClusterError, MapInfo, MemberChange, NodeId, ReplicaStatus, Seat, ShardId, WriteError};
 use serde_json::{Value, json};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -29,8 +29,11 @@ const CAUGHT_UP_WITHIN: u64 = 1024;
 
 /// Takes a node out of all shards. The other nodes then accept it with an empty directory.
 ///
-/// Use it for a node that is to leave, or whose disk is lost. All other nodes must run. Each shard needs a majority of
-/// its replicas to agree; a node that is down doesn't count towards it.
+/// Use it for a node whose disk is lost, and whose number is to come back. For a node that is to leave there is
+/// `floe drain`.
+///
+/// All other nodes must run. Each shard needs a majority of its replicas to agree; a node that is down doesn't count
+/// towards it.
 ///
 /// If the evicted node runs, its data is destroyed. Afterwards each shard lacks a replica until `floe admit` gives it
 /// another one.
@@ -43,7 +46,7 @@ pub struct EvictArgs {
     members: MembersArgs,
 }
 
-/// Gives a node a replica of each shard that has fewer replicas than it was founded with.
+/// Gives a node a replica of each shard that has fewer replicas than it should.
 ///
 /// Each new replica begins as a learner, is fed from the shard's leader, and votes once it has caught up.
 #[derive(Args)]
@@ -75,7 +78,7 @@ impl MembersArgs {
     }
 }
 
-fn number(text: &str) -> Result<u64, String> {
+pub fn number(text: &str) -> Result<u64, String> {
     text.parse()
         .ok()
         .filter(|&node| node > 0)
@@ -88,6 +91,7 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
     let mut task = Task::begin(args)?;
     let is_founded = task.is_founded();
     if is_founded {
+        task.tell_cluster(|client| client.bar(NodeId(node)).wait())?;
         task.change_all(|_, shard, leader| match () {
             () if leader.voters == [node] => Next::Never(format!(
                 "node {node} has the only voting replica of shard {shard}: run `floe admit` for another node first"
@@ -131,6 +135,7 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
     if !task.is_founded() {
         return Err("the cluster isn't founded yet; `floe status` names the nodes that it waits for".into());
     }
+    task.tell_cluster(|client| client.readmit(NodeId(node)).wait())?;
     let changed = task.change_all(|task, shard, leader| {
         let replica = task.replica(node, shard).filter(|replica| replica.leader > 0);
         let is_fed = replica.is_some_and(|replica| replica.applied > 0);
@@ -261,6 +266,15 @@ impl<'a> Task<'a> {
             }
         }
         Ok(look)
+    }
+
+    /// Tells the meta shard what the command is up to, so that the balancer doesn't work against it. Without a meta
+    /// shard that answers there is no balancer either.
+    fn tell_cluster(&self, tell: impl FnOnce(&Client) -> Result<(), ClusterError>) -> Result<(), String> {
+        match tell(&self.client.with_timeout(ASK_LIMIT)) {
+            Err(ClusterError::Refused(why)) if self.nodes.len() > 1 => Err(why),
+            _ => Ok(()),
+        }
     }
 
     /// Whether the cluster may have shards. It has none if every other node answers, has no replica, and has heard of

@@ -3,7 +3,7 @@
 use crate::signals::StopSignals;
 use clap::Args;
 use floe::config_file;
-use floe::{Config, Engine, StartReport};
+use floe::{Config, Engine, Settings, StartReport};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,12 +26,27 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 /// If the log's disk fails, the node ends with exit status 2 and says why, so that a supervisor can start it again.
 #[derive(Args)]
 #[command(
-    after_help = "Example:\n  floe config > node.toml   # then set node, dir and members\n  floe node --config node.toml"
+    after_help = "Examples:\n  floe node --new --dir data --listen 10.0.0.1:7401 --set shards=48\n  floe node --join 10.0.0.1:7401 --dir data --listen 10.0.0.2:7401\n  floe config > node.toml   # then set node, dir and members\n  floe node --config node.toml"
 )]
 pub struct NodeArgs {
-    /// The node's configuration file; `floe config` prints one with the defaults.
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    /// The node's configuration file; `floe config` prints one with the defaults. Options count more than the file.
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["new", "join"])]
+    config: Option<PathBuf>,
+    /// Found a cluster alone. Once others have joined, start this node with --join, too.
+    #[arg(long, conflicts_with = "join")]
+    new: bool,
+    /// Join the cluster that has nodes at these addresses. Later starts don't need them to answer.
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
+    join: Vec<String>,
+    /// The data directory [default: floe-data]
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Where to listen [default: 127.0.0.1:7401]
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
+    /// Change a setting, such as `shards=48` or `labels=zone=a`. May be given several times.
+    #[arg(long, value_name = "NAME=VALUE")]
+    set: Vec<String>,
     /// Serve `/metrics` (for Prometheus) and `/health` over HTTP on this address.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
@@ -40,20 +55,49 @@ pub struct NodeArgs {
     until_stdin_ends: bool,
 }
 
+impl NodeArgs {
+    fn settings(&self) -> Result<Settings, String> {
+        let names_cluster = self.new || !self.join.is_empty();
+        let mut settings = match &self.config {
+            Some(file) if names_cluster => config_file::read_partial(file)?,
+            Some(file) => config_file::read_settings(file)?,
+            None => config_file::defaults().into(),
+        };
+        if self.new && !settings.config.members.iter().all(|member| member.node == settings.config.node) {
+            return Err("--new founds a cluster alone, but the configuration names other nodes".into());
+        }
+        let config = &mut settings.config;
+        config.dir = self.dir.as_ref().unwrap_or(&config.dir).clone();
+        config.listen = self.listen.clone().or(config.listen.take());
+        if self.new {
+            config.listen = Some(config.listen_address().ok_or("--new needs --listen HOST:PORT")?.into());
+            config.members.clear();
+        } else if names_cluster {
+            config.join_at(&self.join);
+        }
+        for change in &self.set {
+            let (name, value) =
+                change.split_once('=').ok_or_else(|| format!("--set {change}: write NAME=VALUE"))?;
+            settings.set(name.trim(), value.trim()).map_err(|error| format!("--set: {error}"))?;
+        }
+        Ok(settings)
+    }
+}
+
 /// Runs the node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), String> {
     let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
     let log = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
     tracing_subscriber::fmt().with_env_filter(log).with_writer(std::io::stderr).init();
-    let settings = config_file::read_settings(&args.config)?;
-    let config = settings.config.clone();
+    let settings = args.settings()?;
     if let Err(error) = floe::open_files::raise_limit() {
         tracing::warn!(%error, "can't raise the limit of open files");
     }
     let metrics = args.metrics.as_deref().map(crate::scrape::listen).transpose()?;
     let begun = Instant::now();
     let engine = Engine::open_tuned(settings).map_err(|error| error.to_string())?;
-    crate::print(&started(&config, engine.start_report(), begun.elapsed()))?;
+    let config = engine.settings().config;
+    crate::print(&started(&config, &engine, begun.elapsed()))?;
     let mut engine = Arc::new(engine);
     tell_notices(&engine)?;
     if let Some(listener) = metrics {
@@ -112,8 +156,8 @@ fn give_up_later(reason: &str) -> Result<(), String> {
     thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))
 }
 
-fn started(config: &Config, report: &StartReport, took: Duration) -> String {
-    let StartReport { shards, bytes, torn_bytes, boot_epoch, .. } = report;
+fn started(config: &Config, engine: &Engine, took: Duration) -> String {
+    let StartReport { shards, bytes, torn_bytes, boot_epoch, .. } = engine.start_report();
     let (node, dir) = (config.node.0, config.dir.display());
     let recovered = match boot_epoch {
         1 => "new directory".into(),
@@ -122,7 +166,11 @@ fn started(config: &Config, report: &StartReport, took: Duration) -> String {
             took.as_secs_f64()
         ),
     };
-    let listen = config.listen_address().unwrap_or("nowhere");
+    let listen = config
+        .listen_address()
+        .filter(|listen| !listen.ends_with(":0"))
+        .or(engine.address())
+        .unwrap_or("nowhere");
     format!(
         "node {node}: {recovered} ({dir})\nnode {node}: serves on {listen}, process {}\n",
         std::process::id()

@@ -1,10 +1,12 @@
 //! `floe status`: the state of a cluster's nodes and shards.
 
+pub mod overview;
+
 use crate::Failure;
 use crate::cluster::Cluster;
 use clap::Args;
-use floe::remote::{ask_map, ask_notice, ask_status};
-use floe::{MapInfo, NodeStatus, Notice, ReplicaStatus};
+use floe::remote::{ask_cluster, ask_map, ask_notice, ask_status};
+use floe::{Balance, ClusterStatus, MapInfo, NodeStatus, Notice, ReplicaStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -18,7 +20,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(3);
 /// Moves a terminal's cursor to the upper left corner and clears what is below.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Shows the nodes, and which of them leads which shard.
+/// Shows the nodes, which of them leads which shard, and what moves.
 ///
 /// Each node reports its own state. `lag` is how many entries a replica is behind the highest commit index that any of
 /// the shard's replicas knows.
@@ -84,6 +86,10 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
     let ask = |(id, address): (u64, String)| {
         thread::spawn(move || {
             let status = ask_status(&address, limit).map_err(|error| error.reason());
+            let status = status.and_then(|status| match status.node {
+                other if other != id => Err(format!("node {other} answers at its address")),
+                _ => Ok(status),
+            });
             let has_none = status.as_ref().is_ok_and(|status| status.shards.is_empty());
             let notice = if has_none { ask_notice(&address, limit).ok().flatten() } else { None };
             Node { id, address, status, notice }
@@ -116,6 +122,8 @@ struct Picture {
     shards: Vec<Shard>,
     /// How many replicas a shard should have.
     replication: usize,
+    /// What the meta shard says.
+    cluster: Result<ClusterStatus, String>,
 }
 
 impl Picture {
@@ -132,7 +140,14 @@ impl Picture {
             Ok::<_, String>(shard(id, &replicas.remove(&id).unwrap_or_default(), &nodes))
         };
         let shards = map.shards.iter().map(shard).collect::<Result<_, _>>()?;
-        Ok(Self { nodes, shards, replication: map.replication as usize })
+        // The node that leads most is the least likely to be cut off.
+        let leads = |node: &&Node| {
+            node.status.as_ref().ok().map(|it| it.shards.iter().filter(|it| it.is_leader).count())
+        };
+        let asked = nodes.iter().max_by_key(leads).ok_or("the cluster has no nodes")?;
+        let cluster = ask_cluster(&asked.address, args.cluster.limit().min(ASK_LIMIT))
+            .map_err(|error| error.to_string());
+        Ok(Self { nodes, shards, replication: map.replication as usize, cluster })
     }
 
     fn verdict(&self) -> Result<(), String> {
@@ -218,18 +233,7 @@ impl Picture {
         }
         let led = self.shards.iter().filter(|shard| shard.leader > 0).count();
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
-        let few =
-            self.shards.iter().filter(|shard| shard.leader > 0 && shard.voters.len() < self.replication);
-        match few.count() {
-            0 => {}
-            few => {
-                let should = self.replication;
-                let _ = writeln!(
-                    out,
-                    "{few} shards have fewer than {should} voters: `floe admit NODE` gives them another"
-                );
-            }
-        }
+        out += &self.overview();
         let spare = self.nodes.iter().filter(|node| !self.is_missed(node));
         for notice in spare.filter_map(|node| node.notice.as_ref()) {
             let _ = writeln!(out, "{}", notice.text);
@@ -253,6 +257,20 @@ impl Picture {
             let (id, term, commit) = (shard.id, shard.term, shard.commit);
             let replicas = replicas.collect::<Vec<_>>().join(", ");
             let _ = writeln!(out, "{id:>6} {leader:>6} {term:>6} {commit:>10}  {replicas}");
+        }
+        out
+    }
+
+    fn overview(&self) -> String {
+        let mut out =
+            self.cluster.as_ref().map_or_else(|reason| format!("meta shard: {reason}"), overview::text)
+                + "\n";
+        let should = self.replication;
+        let few = self.shards.iter().filter(|shard| shard.leader > 0 && shard.voters.len() < should).count();
+        if few > 0 && !self.cluster.as_ref().is_ok_and(|cluster| cluster.policy.balance > Balance::Off) {
+            out += &format!(
+                "{few} shards have fewer than {should} voters: `floe admit NODE` gives them another\n"
+            );
         }
         out
     }
@@ -293,7 +311,8 @@ impl Picture {
                 "replicas": replicas.collect::<Vec<_>>(),
             })
         });
-        json!({ "nodes": nodes.collect::<Vec<_>>(), "shards": shards.collect::<Vec<_>>() })
+        let cluster = self.cluster.as_ref().map_or_else(|reason| json!({ "reason": reason }), overview::json);
+        json!({ "nodes": nodes.collect::<Vec<_>>(), "shards": shards.collect::<Vec<_>>(), "cluster": cluster })
     }
 }
 
@@ -386,7 +405,8 @@ mod tests {
             replicas: Vec::new(),
         };
         let nodes = vec![node(1, Ok(NodeStatus::default())), node(2, down()), node(4, down())];
-        let mut picture = Picture { nodes, shards: vec![shard(0), shard(1)], replication: 1 };
+        let mut picture =
+            Picture { nodes, shards: vec![shard(0), shard(1)], replication: 1, cluster: Err(String::new()) };
         let said = picture.verdict().unwrap_err();
         assert!(said.contains("no answer from node 2, 4: is") && said.contains("that answers: 1."), "{said}");
         picture.nodes.truncate(1);

@@ -3,6 +3,8 @@
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::codec::notice::{self, Notice};
 use crate::codec::{self, Info, MapInfo, NodeStatus};
+use crate::error::ClusterError;
+use crate::meta::{ClusterStatus, Question, Reply};
 use crate::seam::OutFrame;
 use crate::sys;
 use crate::transport::{self, Hello, HelloKind, RefusalCode};
@@ -114,6 +116,28 @@ pub fn ask_to_forget_store(endpoint: &str, node: NodeId, limit: Duration) -> Res
 /// As [`ask_status`].
 pub fn ask_notice(endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
     ask_node(endpoint, notice::question(), limit).map(notice::decode_notice)
+}
+
+/// [`Client::cluster`](crate::Client::cluster) through one node, over a connection of its own. The node waits a second
+/// at most for the meta shard to have a leader.
+///
+/// # Errors
+/// The node can't be reached, or gets no answer from the meta shard.
+pub fn ask_cluster(endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
+    match ask_question(endpoint, &Question::Status, limit)? {
+        Reply::Status(status) => Ok(status),
+        _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
+    }
+}
+
+/// Asks a question about the cluster, over a connection of its own.
+pub(crate) fn ask_question(
+    endpoint: &str,
+    question: &Question,
+    limit: Duration,
+) -> Result<Reply, ClusterError> {
+    let answer = ask_node(endpoint, question.request(), limit);
+    crate::client::cluster::reply(answer.map_err(|error| ClusterError::Unanswered(error.reason()))?)
 }
 
 /// Sends one request about the node itself, over a connection of its own.

@@ -382,14 +382,15 @@ impl Table {
         self.members = info.nodes.into_iter().map(NodeId).zip(info.addresses).collect();
     }
 
-    /// Adds a link for each node that has none. That waits until each endpoint was tried, because an endpoint may be
-    /// one of these nodes.
+    /// Adds a link for each node that none reaches. That waits until each endpoint was tried, because an endpoint may
+    /// be one of these nodes.
     pub(super) fn add_found(&mut self) {
         if self.links.iter().any(|link| !link.is_up && link.failure.is_none()) {
             return;
         }
         for (node, address) in std::mem::take(&mut self.members) {
-            if !self.links.iter().any(|link| link.node == Some(node) || link.address == address) {
+            if !self.links.iter().any(|link| link.is_up && link.node == Some(node) || link.address == address)
+            {
                 self.add_link(address);
             }
         }

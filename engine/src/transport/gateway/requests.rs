@@ -9,6 +9,7 @@ use crate::access::session::{Session, Ticket};
 use crate::clock;
 use crate::codec::frames::Frame;
 use crate::codec::{Info, notice};
+use crate::meta;
 use floe_raft::Nanos;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Query, Refusal, Request};
@@ -46,7 +47,13 @@ impl Visit {
         let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
         pool.run(move || match gateway.reply_to(question) {
-            Some(reply) => session.reply(reply),
+            Some(reply) => {
+                session.reply(reply);
+                let mut sessions = gateway.sessions.lock();
+                if is_quick && sessions.full.contains_key(&session.number) {
+                    sessions.mapped.insert(session.number);
+                }
+            }
             None => {
                 tracing::warn!("connection closed: a client sent a message that only nodes send");
                 session.close();
@@ -76,14 +83,20 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
-        if request.shard() == notice::NODE {
+        let is_question = meta::is_question(&request);
+        if is_question {
+            self.gateway.intercept(&request).map_or(Ok(()), Err)?;
+        } else if request.shard() == notice::NODE {
             let notice = || notice::encode_notice(self.gateway.notice());
             return Err(self.gateway.tuner.answer(&request).unwrap_or_else(notice));
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
-        if matches!(request, Request::Read { .. } | Request::Write { .. }) && !self.may_have_rows() {
+        if matches!(request, Request::Read { .. } | Request::Write { .. })
+            && !is_question
+            && !self.may_have_rows()
+        {
             return Err(Answer::Refused(Refusal::Unavailable { reason: self.gateway.too_many() }));
         }
         let ticket = self.session.begin(id, request.size()).map_err(Answer::Refused)?;

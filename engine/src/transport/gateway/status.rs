@@ -8,7 +8,7 @@ use crate::codec::notice::Notice;
 use crate::codec::{CoreStatus, NodeStatus, ReplicaStatus};
 use crate::metrics::{self, CoreMetrics};
 use crate::open_files;
-use floe_shard::{ReplicaPlace, ReplicaRole, ShardStatus};
+use floe_shard::{ReplicaPlace, ReplicaRole, ShardId, ShardStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
@@ -22,7 +22,7 @@ impl Gateway {
     pub(crate) fn notice(&self) -> Option<Notice> {
         let said = |why| format!("node {} takes no part: {why}", self.node.0);
         let kept_out = self.stores.exclusion(self.node).map(|why| Notice { waits: true, text: said(why) });
-        kept_out.or_else(|| metrics::notice(&self.metrics))
+        kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
     }
 
     /// How the node stands. A core that doesn't answer in time counts as one that doesn't run.
@@ -37,7 +37,7 @@ impl Gateway {
         for ((core, replied), metrics) in (0..).zip(asked).zip(&self.metrics) {
             let replied = replied.recv_timeout(STATUS_LIMIT);
             cores.push(core_status(metrics, replied.is_ok()));
-            let statuses = replied.into_iter().flatten();
+            let statuses = replied.into_iter().flatten().filter(|status| status.shard != ShardId::META);
             shards.extend(statuses.map(|status| replica_status(core, status)));
         }
         shards.sort_by_key(|shard| shard.shard);

@@ -25,6 +25,9 @@ pub struct Change {
     /// Only these of the faults that are drawn strike, by their number from 0: `3,7..9`; `none` for none.
     #[arg(long, value_parser = parse_faults)]
     pub only_faults: Option<FaultNumbers>,
+    /// Let nodes join and leave, as every eleventh seed does by itself.
+    #[arg(long)]
+    pub elastic: bool,
     /// Plant this bug (feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -38,6 +41,9 @@ impl Change {
     /// The plan of a seed with these changes.
     pub fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
+        if self.elastic {
+            plan.make_elastic();
+        }
         plan.bug = self.bug;
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
@@ -53,7 +59,7 @@ impl Change {
 
     /// As it would be given on the command line.
     pub fn flags(&self) -> Vec<String> {
-        let Self { ops, clients, keys, shards, nodes, only_faults, bug } = self;
+        let Self { ops, clients, keys, shards, nodes, only_faults, elastic, bug } = self;
         let pairs = [
             ("--ops", ops.map(|value| value.to_string())),
             ("--clients", clients.map(|value| value.to_string())),
@@ -63,7 +69,8 @@ impl Change {
             ("--only-faults", only_faults.as_ref().map(show_faults)),
             ("--bug", bug.map(|bug| format!("{bug:?}"))),
         ];
-        pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten().collect()
+        let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
+        valued.chain(elastic.then(|| "--elastic".into())).collect()
     }
 }
 
@@ -119,6 +126,7 @@ mod tests {
             Change::default(),
             Change { ops: Some(7), clients: Some(1), only_faults: faults(&[]), ..Change::default() },
             Change {
+                elastic: true,
                 keys: Some(2),
                 shards: Some(1),
                 nodes: Some(3),

@@ -49,6 +49,7 @@ impl Case {
             nodes: Some(self.nodes),
             only_faults: Some(FaultNumbers(self.faults.iter().copied().collect())),
             bug: base.bug,
+            elastic: base.elastic,
         }
     }
 

@@ -11,6 +11,15 @@ use std::time::Instant;
 /// What fails when a run gets nowhere, or when the checker doesn't: none of the planted bugs is of that kind.
 const WEAK: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
 
+/// Bugs that only a changing cluster can show.
+const ELASTIC: [Bug; 5] = [
+    Bug::LearnerVotesUnfed,
+    Bug::MoveWithoutEpoch,
+    Bug::MetaBornTwice,
+    Bug::MetaTombstoneIgnored,
+    Bug::JoinedTwice,
+];
+
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
     if !cfg!(feature = "planted") {
@@ -21,13 +30,13 @@ pub fn run_planted(options: &Options) -> ExitCode {
     let mut missed = 0;
     for bug in Bug::ALL {
         let started = Instant::now();
-        let change = Change { bug: Some(bug), ..options.change.clone() };
+        let change = Change { bug: Some(bug), elastic: ELASTIC.contains(&bug), ..options.change.clone() };
         let plans = (0..options.planted_seeds).map(|seed| change.plan(seed)).collect();
         let mut all = (1..=options.planted_seeds).zip(run_all(options.jobs, plans));
         let found = all.find_map(|(runs, finished)| {
             let (property, _) = finished.failure().filter(|(property, _)| !WEAK.contains(&&**property))?;
             // A seed that fails anyway says nothing of the bug.
-            passes_without(&options.change, finished.seed).then_some((runs, finished.seed, property))
+            passes_without(&change, finished.seed).then_some((runs, finished.seed, property))
         });
         let seconds = started.elapsed().as_secs_f64();
         let name = format!("{bug:?}");

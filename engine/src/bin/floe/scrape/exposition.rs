@@ -5,7 +5,7 @@
 //! summaries, whose quantiles cover the whole life of the process.
 
 use floe::metrics::{TURN_BOUNDS_NS, TurnsCounted};
-use floe::{Engine, Metrics, NodeId};
+use floe::{ClusterStatus, Engine, Metrics, NodeId, NodeState};
 use hdrhistogram::Histogram;
 use std::fmt::{Display, Write as _};
 
@@ -58,7 +58,32 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
         latency_since_start(&mut out, old_name, &about, latencies);
     }
     turns(&mut out, &counted.turn_lengths);
+    let heard = engine.cluster();
+    let about = "1 if the meta shard's leader has answered this node within five seconds.";
+    single(&mut out, "meta_shard_heard", about, "gauge", u8::from(heard.is_some()));
+    heard.iter().for_each(|heard| cluster(&mut out, heard));
     out
+}
+
+/// Writes the figures of the whole cluster. Every node serves the same ones.
+fn cluster(out: &mut String, cluster: &ClusterStatus) {
+    describe(out, "cluster_nodes", "Nodes of the cluster, by state.", "gauge");
+    for &state in NodeState::ALL {
+        let count = cluster.nodes.iter().filter(|node| node.state == state).count();
+        let _ = writeln!(out, "floe_cluster_nodes{{state=\"{state}\"}} {count}");
+    }
+    let about = "Shards of the cluster with too few voters on nodes that are heard.";
+    single(out, "cluster_under_replicated_shards", about, "gauge", cluster.under_replicated);
+    single(out, "cluster_moves", "Moves of replicas under way in the cluster.", "gauge", cluster.moves.len());
+    let left: u64 =
+        cluster.moves.iter().map(|it| it.bytes / 100 * u64::from(100 - it.percent.min(100))).sum();
+    single(
+        out,
+        "cluster_moves_left_bytes",
+        "Bytes that the moves under way have yet to send.",
+        "gauge",
+        left,
+    );
 }
 
 fn single(out: &mut String, name: &str, about: &str, kind: &str, value: impl Display) {

@@ -1,0 +1,53 @@
+//! `floe local --add` and `--drain`: changes a local cluster that runs in another terminal.
+
+use super::{Files, addresses, check_ports, file_of, files_in, write};
+use crate::Failure;
+use floe::remote::connect_to_administer;
+use floe::{Balance, Client, config_file};
+use std::path::Path;
+
+fn connect(dir: &Path, files: &Files) -> Result<Client, String> {
+    let advice = format!("start the cluster first: floe local --dir {}", dir.display());
+    if files.is_empty() {
+        return Err(format!("{} has no cluster; {advice}", dir.display()));
+    }
+    connect_to_administer(&addresses(files)?).map_err(|error| format!("{error}; {advice}"))
+}
+
+/// Writes the settings of one more node, and returns them as the only ones to start.
+pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
+    let files = files_in(dir);
+    let (client, others) = (connect(dir, &files)?, addresses(&files)?);
+    let number = (1..).find(|&number| !file_of(dir, number).exists()).ok_or("no number is left")?;
+    let mut settings = config_file::read_settings(&file_of(dir, 1))?;
+    let first_port =
+        settings.config.listen_address().and_then(|address| address.rsplit(':').next()?.parse::<u16>().ok());
+    let port =
+        first_port.and_then(|port| port.checked_add(number - 1)).ok_or("node 1 has no port to count from")?;
+    let listen = format!("127.0.0.1:{port}");
+    check_ports(std::slice::from_ref(&listen))?;
+    let mut policy = client.cluster().wait()?.policy;
+    if std::mem::replace(&mut policy.balance, Balance::Full) != Balance::Full {
+        client.set_policy(policy).wait()?;
+        crate::print("the cluster's balance is full from now on, so that the new node gets its part\n")?;
+    }
+    if settings.config.members.len() == 1 {
+        // A node that founded alone starts like those that have joined it.
+        settings.config.join_at(&[&listen]);
+        write(&file_of(dir, 1), &config_file::explain_settings(&settings))?;
+    }
+    settings.config.join_at(&others);
+    (settings.config.dir, settings.config.listen) = (dir.join(format!("node-{number}")), Some(listen));
+    write(&file_of(dir, number), &config_file::explain_settings(&settings))?;
+    Ok([(number, file_of(dir, number))].into())
+}
+
+/// Drains a node, and notes that it isn't to be started again.
+pub(super) fn drain(dir: &Path, node: u64) -> Result<(), Failure> {
+    let files = files_in(dir);
+    let client = connect(dir, &files)?;
+    let address = client.cluster().wait()?.node(node).map(|node| node.address.clone());
+    crate::placement::drain_node(&client, node)?;
+    let own = files.values().zip(addresses(&files)?).find(|(_, listen)| Some(listen) == address.as_ref());
+    Ok(own.map_or(Ok(()), |(file, _)| write(&file.with_extension("drained"), ""))?)
+}

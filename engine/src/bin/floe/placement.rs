@@ -1,0 +1,246 @@
+//! `floe move`, `drain`, `explain` and `balance`: where replicas are. The cluster does the work, and a command only
+//! watches it. So the work goes on if the command is interrupted.
+
+use crate::Failure;
+use crate::cluster::Cluster;
+use crate::members::number;
+use crate::status::overview::{listed, move_json, policy_json, policy_text};
+use clap::{Args, ValueEnum};
+use floe::{Balance, Client, ClusterError, ClusterNode, NodeId, NodeState, ShardId};
+use indicatif::{BinaryBytes, HumanDuration};
+use serde_json::json;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const TELL_EVERY: Duration = Duration::from_secs(2);
+
+/// Moves a shard's replica to another node, and waits until that is done.
+///
+/// The new replica is fed, has caught up and votes before the old one goes. The move goes on after Ctrl-C.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe move --endpoints 127.0.0.1:7401 7 --from 1 --to 4")]
+pub struct MoveArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The shard, as `floe status --shards` shows it.
+    shard: u64,
+    /// The node that has the replica.
+    #[arg(long, value_parser = number, value_name = "NODE")]
+    from: u64,
+    /// The node that is to have it.
+    #[arg(long, value_parser = number, value_name = "NODE")]
+    to: u64,
+}
+
+/// Moves all replicas away from a node, and waits until the node may be switched off for good.
+///
+/// The node may be dead. If no other node can take a replica, the command says so and waits. The drain goes on after
+/// Ctrl-C; run the command again to watch it.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe drain --endpoints 127.0.0.1:7401 3")]
+pub struct DrainArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The node's number, as `floe status` shows it.
+    #[arg(value_parser = number)]
+    node: u64,
+    /// End a drain that isn't done: the node may have replicas again.
+    #[arg(long)]
+    cancel: bool,
+}
+
+/// Says where a shard is, why, and what happens to it next.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe explain --endpoints 127.0.0.1:7401 7")]
+pub struct ExplainArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The shard; 0 is the meta shard.
+    shard: u64,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Shows and changes what the cluster moves by itself. These settings hold for all nodes, and outlast restarts.
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  floe balance --endpoints 127.0.0.1:7401 --dry-run\n  floe balance --endpoints 127.0.0.1:7401 --mode full --dead-after 300"
+)]
+pub struct BalanceArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// What the cluster moves by itself.
+    #[arg(long, value_enum)]
+    mode: Option<Mode>,
+    /// Voters that each shard should have: 1 to 7.
+    #[arg(long)]
+    replication: Option<u32>,
+    /// A node's replicas are replaced once it has been silent for this long.
+    #[arg(long, value_name = "SECONDS")]
+    dead_after: Option<u64>,
+    /// Moves that a node feeds at a time, and moves that it receives: 1 to 64.
+    #[arg(long)]
+    moves_per_node: Option<u32>,
+    /// What a node sends for moves, and what it receives, on average.
+    #[arg(long, value_name = "MIB_PER_SECOND")]
+    move_rate: Option<u32>,
+    /// Only show the first moves that `--mode full` would begin now.
+    #[arg(long, conflicts_with_all = ["mode", "replication", "dead_after", "moves_per_node", "move_rate"])]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Mode {
+    /// Nothing.
+    Off,
+    /// Replace the replicas of dead nodes, and add those that shards lack.
+    RepairOnly,
+    /// Also spread replicas over zones and nodes.
+    Full,
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        Self::Trouble(error.to_string())
+    }
+}
+
+fn say(line: &str) -> Result<(), Failure> {
+    crate::show(format!("{line}\n").as_bytes())
+}
+
+/// Looks until `look` has a result. Meanwhile its text goes to standard error now and then, if that has changed.
+fn watch<T>(mut look: impl FnMut() -> Result<ControlFlow<T, String>, ClusterError>) -> Result<T, Failure> {
+    let (mut told, mut told_at) = (String::new(), Instant::now());
+    loop {
+        let text = match look() {
+            Ok(ControlFlow::Break(result)) => return Ok(result),
+            Ok(ControlFlow::Continue(text)) => text,
+            Err(error @ ClusterError::Unanswered(_)) => format!("waiting: {error}"),
+            Err(error) => return Err(error.into()),
+        };
+        if text != told && told_at.elapsed() >= TELL_EVERY {
+            eprintln!("{text}");
+            (told, told_at) = (text, Instant::now());
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
+    let (client, MoveArgs { shard, from, to, .. }) = (args.cluster.administer()?, args);
+    client.move_replica_blocking(ShardId(*shard), NodeId(*from), NodeId(*to))?;
+    let voters = watch(|| {
+        let found = client.explain(ShardId(*shard)).wait()?;
+        let ours = found.moving.filter(|moving| (moving.from, moving.to) == (Some(*from), Some(*to)));
+        Ok(ours.map_or(ControlFlow::Break(found.voters), |moving| ControlFlow::Continue(moving.to_string())))
+    })?;
+    let place = format!("its voters are on nodes {}", listed(&voters));
+    if voters.contains(from) || !voters.contains(to) {
+        return Err(
+            format!("shard {shard} has not moved: {place}. `floe explain {shard}` shows the nodes").into()
+        );
+    }
+    say(&format!("shard {shard} has moved from node {from} to node {to}; {place}"))
+}
+
+pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
+    let (client, node) = (args.cluster.administer()?, args.node);
+    if args.cancel {
+        client.readmit(NodeId(node)).wait()?;
+        return say(&format!("node {node} may have replicas again"));
+    }
+    drain_node(&client, node)
+}
+
+pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
+    client.drain(NodeId(node)).wait()?;
+    let (began, mut first) = (Instant::now(), None);
+    let is_gone = watch(|| {
+        let cluster = client.cluster().wait()?;
+        let Some(now) = cluster.node(node).filter(|now| now.state == NodeState::Draining) else {
+            return Ok(ControlFlow::Break(
+                cluster.node(node).is_some_and(|now| now.state == NodeState::Gone),
+            ));
+        };
+        let first = first.get_or_insert_with(|| now.clone());
+        let outlook = match estimate(first, now, began.elapsed()) {
+            _ if cluster.moves.is_empty() && !cluster.hindrance.is_empty() => {
+                format!("waiting: {}", cluster.hindrance)
+            }
+            Some(left) => format!("about {} to go", HumanDuration(left)),
+            None => cluster.moves.first().map_or_else(|| "moves begin".into(), ToString::to_string),
+        };
+        let (replicas, bytes) = (now.replicas, BinaryBytes(now.bytes));
+        Ok(ControlFlow::Continue(format!(
+            "node {node}: {replicas} of {} replicas are left ({bytes}); {outlook}",
+            first.replicas
+        )))
+    })?;
+    if !is_gone {
+        return Err(Failure::No(format!("the drain of node {node} was cancelled")));
+    }
+    say(&format!("node {node} is drained: it may be switched off for good"))
+}
+
+/// How long the rest takes at the speed so far. A replica takes some time however small it is.
+fn estimate(first: &ClusterNode, now: &ClusterNode, so_far: Duration) -> Option<Duration> {
+    let work = |node: &ClusterNode| (node.bytes + (node.replicas << 22)) as f64;
+    let done = work(first) - work(now);
+    Duration::try_from_secs_f64(so_far.as_secs_f64() * work(now) / done)
+        .ok()
+        .filter(|_| now.replicas < first.replicas)
+}
+
+pub fn explain(args: &ExplainArgs) -> Result<(), Failure> {
+    let (shard, found) = (args.shard, args.cluster.administer()?.explain(ShardId(args.shard)).wait()?);
+    if args.json {
+        let object = json!({
+            "shard": shard, "voters": found.voters, "leader": found.leader, "bytes": found.bytes,
+            "move": found.moving.as_ref().map(move_json), "verdict": found.verdict, "nodes": found.nodes,
+        });
+        return say(&object.to_string());
+    }
+    let leader = found.leader.map_or_else(|| "no leader reports".into(), |node| format!("node {node} leads"));
+    let (bytes, voters, nodes) = (BinaryBytes(found.bytes), listed(&found.voters), found.nodes.join("\n  "));
+    say(&format!(
+        "shard {shard} ({bytes}) has voters on nodes {voters}; {leader}\n{}\n  {nodes}",
+        found.verdict
+    ))
+}
+
+pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
+    let client = args.cluster.administer()?;
+    if args.dry_run {
+        let moves = client.next_moves().wait()?;
+        return match () {
+            () if args.json => {
+                say(&json!({ "moves": Vec::from_iter(moves.iter().map(move_json)) }).to_string())
+            }
+            () if moves.is_empty() => say("no move would begin now"),
+            () => moves.iter().try_for_each(|next| say(&format!("would begin: {next}"))),
+        };
+    }
+    let before = client.cluster().wait()?.policy;
+    let mut policy = before.clone();
+    policy.balance = match args.mode {
+        None => policy.balance,
+        Some(Mode::Off) => Balance::Off,
+        Some(Mode::RepairOnly) => Balance::RepairOnly,
+        Some(Mode::Full) => Balance::Full,
+    };
+    policy.replication = args.replication.unwrap_or(policy.replication);
+    policy.dead_after = args.dead_after.map_or(policy.dead_after, Duration::from_secs);
+    policy.moves_per_node = args.moves_per_node.unwrap_or(policy.moves_per_node);
+    policy.move_bytes_per_second =
+        args.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
+    if policy != before {
+        client.set_policy(policy.clone()).wait()?;
+    }
+    say(&if args.json { policy_json(&policy).to_string() } else { policy_text(&policy) })
+}

@@ -1,0 +1,77 @@
+//! What the meta shard says of the cluster, as text and as JSON.
+
+use floe::{ClusterStatus, MoveStatus, NodeState, Policy};
+use indicatif::BinaryBytes;
+use serde_json::{Value, json};
+
+pub fn listed(nodes: &[u64]) -> String {
+    let mut nodes = nodes.to_vec();
+    nodes.sort_unstable();
+    Vec::from_iter(nodes.iter().map(u64::to_string)).join(", ")
+}
+
+pub fn policy_text(policy: &Policy) -> String {
+    format!(
+        "balance {}; {} voters per shard; a node is dead after {} s; {} moves per node at a time, {}/s",
+        policy.balance,
+        policy.replication,
+        policy.dead_after.as_secs(),
+        policy.moves_per_node,
+        BinaryBytes(policy.move_bytes_per_second)
+    )
+}
+
+pub fn text(cluster: &ClusterStatus) -> String {
+    let ClusterStatus { meta_leader, shards, next_shard, under_replicated, .. } = cluster;
+    let voters = listed(&cluster.meta_voters);
+    let mut lines = vec![
+        format!(
+            "meta shard: on nodes {voters}, led by {meta_leader}; it lists {shards} shards, the next id is {next_shard}"
+        ),
+        policy_text(&cluster.policy),
+    ];
+    for &state in NodeState::ALL {
+        let nodes = cluster.nodes.iter().filter(|node| node.state == state).map(|node| match state {
+            NodeState::Gone => node.node.to_string(),
+            _ => format!(
+                "{} ({})",
+                node.node,
+                [&[BinaryBytes(node.bytes).to_string()], &node.labels[..]].concat().join(", ")
+            ),
+        });
+        let nodes = Vec::from_iter(nodes).join(", ");
+        lines.extend((!nodes.is_empty()).then(|| format!("nodes {state}: {nodes}")));
+    }
+    lines.extend((*under_replicated > 0).then(|| format!("{under_replicated} shards are under-replicated")));
+    lines.extend(cluster.moves.iter().map(ToString::to_string));
+    lines.extend((!cluster.hindrance.is_empty()).then(|| cluster.hindrance.clone()));
+    lines.join("\n")
+}
+
+pub fn policy_json(policy: &Policy) -> Value {
+    json!({
+        "balance": policy.balance.to_string(), "replication": policy.replication,
+        "dead_after_seconds": policy.dead_after.as_secs(), "moves_per_node": policy.moves_per_node,
+        "move_bytes_per_second": policy.move_bytes_per_second,
+    })
+}
+
+pub fn move_json(moving: &MoveStatus) -> Value {
+    let MoveStatus { shard, from, to, bytes, percent, reason, .. } = moving;
+    json!({ "shard": shard, "from": from, "to": to, "bytes": bytes, "percent": percent, "reason": reason })
+}
+
+pub fn json(cluster: &ClusterStatus) -> Value {
+    let nodes = cluster.nodes.iter().map(|node| {
+        json!({
+            "node": node.node, "address": node.address, "labels": node.labels, "state": node.state.to_string(),
+            "replicas": node.replicas, "leads": node.leads, "bytes": node.bytes,
+        })
+    });
+    json!({
+        "meta_leader": cluster.meta_leader, "meta_voters": cluster.meta_voters, "policy": policy_json(&cluster.policy),
+        "nodes": Vec::from_iter(nodes), "moves": Vec::from_iter(cluster.moves.iter().map(move_json)),
+        "shards": cluster.shards, "next_shard": cluster.next_shard, "under_replicated": cluster.under_replicated,
+        "hindrance": cluster.hindrance, "settled": cluster.is_settled,
+    })
+}

@@ -1,0 +1,115 @@
+//! Calls that look at the cluster and change it. The leader of the meta shard answers them.
+
+use super::{Backend, Call, Client};
+use crate::error::ClusterError;
+use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, Policy, Question, Reply};
+use floe_shard::request::Answer;
+use floe_shard::{NodeId, ShardId};
+
+impl Client {
+    /// How the cluster stands: its nodes, its moves and its settings. [`Call::wait`] waits for it on this thread.
+    pub fn cluster(&self) -> Call<ClusterStatus, ClusterError> {
+        self.ask(&Question::Status, |answer| match reply(answer)? {
+            Reply::Status(status) => Ok(status),
+            _ => Err(misfit()),
+        })
+    }
+
+    /// Where a shard is, and why.
+    pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
+        self.ask(&Question::Explain(shard.0), |answer| match reply(answer)? {
+            Reply::Explanation(explanation) => Ok(explanation),
+            _ => Err(misfit()),
+        })
+    }
+
+    /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
+    pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
+        self.ask(&Question::Plan, |answer| match reply(answer)? {
+            Reply::Plan(moves) => Ok(moves),
+            _ => Err(misfit()),
+        })
+    }
+
+    /// Replaces the settings of the cluster.
+    ///
+    /// ```no_run
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// let mut policy = client.cluster().wait()?.policy;
+    /// policy.balance = floe::Balance::RepairOnly;
+    /// client.set_policy(policy).wait()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn set_policy(&self, policy: Policy) -> Call<(), ClusterError> {
+        self.change(Change::Policy(policy))
+    }
+
+    /// Has a shard's replica move to another node. The new replica is fed, has caught up and votes before the old one
+    /// goes. Done once the cluster has noted the move, which then outlasts crashes. [`Client::explain`] shows how far
+    /// it is.
+    ///
+    /// # Errors
+    /// `from` has no voter of the shard, `to` can't take one, or another move of the shard is under way.
+    pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), ClusterError> {
+        let epoch = self.explain(shard).await?.epoch;
+        self.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).await
+    }
+
+    /// [`Client::move_replica`] on this thread.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn move_replica_blocking(
+        &self,
+        shard: ShardId,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<(), ClusterError> {
+        let epoch = self.explain(shard).wait()?.epoch;
+        self.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).wait()
+    }
+
+    /// Has all replicas move away from a node, which may be dead. Done once the cluster has noted that. The node may be
+    /// switched off for good when [`Client::cluster`] shows it as [`NodeState::Gone`](crate::NodeState).
+    pub fn drain(&self, node: NodeId) -> Call<(), ClusterError> {
+        self.change(Change::Drain(node.0))
+    }
+
+    /// Keeps the cluster from giving a node replicas, while the caller takes it out of its shards with
+    /// [`Client::change_members`]. Once it is in none, its number may come back with an empty directory.
+    pub fn bar(&self, node: NodeId) -> Call<(), ClusterError> {
+        self.change(Change::Evict(node.0))
+    }
+
+    /// Lets a node have replicas again that is barred, or still draining.
+    pub fn readmit(&self, node: NodeId) -> Call<(), ClusterError> {
+        self.change(Change::Admit(node.0))
+    }
+
+    fn change(&self, change: Change) -> Call<(), ClusterError> {
+        self.ask(&Question::Change(change), |answer| reply(answer).map(drop))
+    }
+
+    fn ask<T>(
+        &self,
+        question: &Question,
+        decide: fn(Answer) -> Result<T, ClusterError>,
+    ) -> Call<T, ClusterError> {
+        let started = match &self.backend {
+            Backend::Node(node) if node.board.is_none() => {
+                Err(ClusterError::NoMetaShard("this node has no address: set `listen`".into()))
+            }
+            _ => self.post(question.request()).map_err(|why| ClusterError::instead_of(Answer::Refused(why))),
+        };
+        Call::new(started, decide)
+    }
+}
+
+/// The reply in an answer.
+pub(super) fn reply(answer: Answer) -> Result<Reply, ClusterError> {
+    Reply::of(&answer).ok_or_else(|| ClusterError::instead_of(answer))?.map_err(ClusterError::Refused)
+}
+
+fn misfit() -> ClusterError {
+    ClusterError::Unanswered("the answer doesn't fit the question".into())
+}

@@ -1,0 +1,157 @@
+//! How a node finds its place in a cluster before its cores start: by its configuration, by its directory, or by asking
+//! to join.
+//!
+//! A node that joins notes a new store id in `join.floe`, and asks any member for a number. After a crash it asks again
+//! with the same id, and gets the same number. The file goes once the boot record has the id.
+
+use super::notes::{self, COPY, JOIN};
+use super::random;
+use crate::client::remote::ask_question;
+use crate::clock;
+use crate::config::{Config, Settings};
+use crate::error::{ClusterError, OpenError};
+use crate::meta::{Balance, Board, BoardSetup, Card, Change, Policy, Question, Registry, Reply};
+use crate::seam::Failure;
+use crate::seam::boot_record::{BootRecord, Founding};
+use floe_raft::ConfigError;
+use floe_shard::NodeId;
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+const REPORT_EVERY_NS: u64 = 1_000_000_000;
+const ASK_LIMIT: Duration = Duration::from_secs(3);
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// A node's place in its cluster.
+pub(super) struct Entry {
+    pub founding: Founding,
+    /// The id of the store if the directory is new.
+    pub new_store: u128,
+    /// `None` for a node without an address.
+    pub board: Option<Arc<Board>>,
+}
+
+/// Finds the node's place. A node that joins gets its `node`, `cluster` and `shards` here.
+pub(super) fn enter(
+    settings: &mut Settings,
+    listener: Option<&TcpListener>,
+    machine: &str,
+) -> Result<Entry, OpenError> {
+    let address = listener.map(|listener| address(settings, listener)).transpose()?;
+    let store = u128::from(random()) << 64 | u128::from(random());
+    let labels = settings.labels().map(str::to_owned).collect();
+    let mut card = Card { store, address: address.unwrap_or_default(), labels, ..Card::default() };
+    let config = &mut settings.config;
+    let mut copy: Option<Registry> = notes::read(&config.dir, COPY).map_err(Failure::Boot)?;
+    let founding = if config.is_joining() {
+        let founding;
+        (config.node, config.cluster, founding) = match boot_record(config)? {
+            Some(record) => (record.node, record.cluster, record.founding),
+            None => place_in(copy.insert(join(config, &mut card, machine)?), card.store)?,
+        };
+        config.shards = founding.shards;
+        founding
+    } else {
+        refuse_lone_founder(config, copy.as_ref())?;
+        config.founding()
+    };
+    let policy = match config.listed().count() {
+        0 => Policy::new(Balance::Full, config.replication as u32),
+        _ => Policy::new(Balance::Off, founding.replication),
+    };
+    let new_store = card.store;
+    let setup = BoardSetup {
+        cluster: config.cluster,
+        founding: founding.clone(),
+        card: Card { node: config.node.0, ..card },
+        listed: config.listed().map(|member| (member.node, member.address.clone())).collect(),
+        machine: machine.into(),
+        policy,
+        interval_ns: REPORT_EVERY_NS,
+    };
+    Ok(Entry { founding, new_store, board: listener.map(|_| Board::new(setup, copy)) })
+}
+
+/// Where others reach this node.
+fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenError> {
+    let config = &settings.config;
+    let listed = config.listed().find(|member| member.node == config.node).map(|member| &member.address);
+    if let Some(address) = listed.or(settings.advertise.as_ref()) {
+        return Ok(address.clone());
+    }
+    let listen = config.listen.clone().unwrap_or_default();
+    let bound =
+        listener.local_addr().map_err(|source| OpenError::Listen { address: listen.clone(), source })?;
+    if bound.ip().is_unspecified() {
+        let reason = format!("others can't reach this node at {listen}: name the address at which they can");
+        if config.is_joining() {
+            return Err(ConfigError { field: "advertise", reason }.into());
+        }
+        tracing::warn!("advertise: {reason}");
+    }
+    Ok(format!("{}:{}", listen.rsplit_once(':').map_or("", |(host, _)| host), bound.port()))
+}
+
+/// Such a configuration would found a second cluster on the day that the directory is lost.
+fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), Failure> {
+    let other = copy.and_then(|copy| copy.members().find(|other| other.card.node != config.node.0));
+    match other.filter(|_| config.members.len() <= 1) {
+        None => Ok(()),
+        Some(other) => Err(Failure::Boot(format!(
+            "other nodes have joined this one, so start it as they are started: with `--join {}`, or \
+             `Config::joining`. As it is configured, it would found a second cluster if it lost its directory",
+            other.card.address
+        ))),
+    }
+}
+
+/// `None` if the directory is new.
+fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
+    let record = match std::fs::read(config.dir.join("node.floe")) {
+        Err(error) if error.kind() == ErrorKind::NotFound && !config.dir.join("wal").exists() => {
+            return Ok(None);
+        }
+        read => read.map_err(|error| error.to_string()).and_then(|bytes| BootRecord::decode(&bytes)),
+    };
+    let advice = "Restore it, or empty the directory to join as a new node";
+    record.map(Some).map_err(|why| Failure::Boot(format!("node.floe can't be used: {why}. {advice}")))
+}
+
+/// Asks for a number until the configuration's `timeout` is over. Returns a registry that has the card's store.
+fn join(config: &Config, card: &mut Card, machine: &str) -> Result<Registry, OpenError> {
+    let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
+    match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
+        Some(noted) => card.store = noted,
+        None => notes::write(&config.dir, JOIN, &crate::meta::pack(&card.store)).map_err(unwritable)?,
+    }
+    let (question, began) = (Question::Change(Change::Join(card.clone(), machine.into())), clock::now());
+    loop {
+        let mut reasons = Vec::new();
+        for seed in config.seeds() {
+            match ask_question(seed, &question, ASK_LIMIT) {
+                Ok(Reply::Changed(registry)) => {
+                    notes::write(&config.dir, COPY, &crate::meta::pack(&registry)).map_err(unwritable)?;
+                    return Ok(registry);
+                }
+                Ok(_) => reasons.push(format!("{seed}: the answer doesn't fit the question")),
+                Err(ClusterError::Refused(why)) => return Err(OpenError::Join(why)),
+                Err(error) => reasons.push(format!("{seed}: {error}")),
+            }
+        }
+        if Duration::from_nanos(clock::now() - began) >= config.timeout {
+            return Err(OpenError::Join(format!(
+                "{}. Name a node that runs, and start again",
+                reasons.join("; ")
+            )));
+        }
+        std::thread::sleep(ASK_AGAIN_AFTER);
+    }
+}
+
+fn place_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {
+    let place =
+        || Some((NodeId(registry.owner_of(store)?.card.node), registry.cluster, registry.founding()?));
+    place().ok_or_else(|| OpenError::Join("the cluster's answer makes no sense".into()))
+}

@@ -1,0 +1,116 @@
+//! Keeps a node's connections and its directory in step with the registry.
+//!
+//! Of two nodes the one with the lower number connects. It may have been away while the other one joined, or got a new
+//! address. So a node swaps cards and copies of the registry with each member that it isn't connected to. That needs no
+//! meta shard, which may be waiting for these very connections.
+
+use super::notes::{self, COPY};
+use crate::client::remote::ask_question;
+use crate::config::Config;
+use crate::meta::{self, Board, NodeRecord, Question, Reply};
+use crate::transport::gateway::Gateway;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const SWAP_EVERY: Duration = Duration::from_secs(1);
+
+/// Its threads end when this is dropped.
+pub(super) struct Liaison {
+    until_dropped: Vec<Sender<()>>,
+    /// The thread that writes to the directory. Nobody waits for the other one, which may wait for a dead node.
+    follower: Option<JoinHandle<()>>,
+}
+
+impl Liaison {
+    pub fn start(config: &Config, board: &Arc<Board>, gateway: Arc<Gateway>) -> io::Result<Self> {
+        let thread = |job| thread::Builder::new().name(format!("floe-{}-{job}", config.node));
+        let ((swaps, swapping), (follows, following)) = (channel(), channel());
+        let (shared, seeds) = (board.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
+        thread("swap").spawn(move || {
+            for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
+                swap(&shared, &seeds, round);
+            }
+        })?;
+        let (board, dir) = (board.clone(), config.dir.clone());
+        let follower = thread("follow").spawn(move || follow(&board, &dir, &gateway, &following))?;
+        Ok(Self { until_dropped: vec![swaps, follows], follower: Some(follower) })
+    }
+}
+
+impl Drop for Liaison {
+    fn drop(&mut self) {
+        self.until_dropped.clear();
+        if self.follower.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the thread that follows the registry panicked");
+        }
+    }
+}
+
+fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
+    until_dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
+}
+
+fn follow(board: &Board, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
+    let mut told = None;
+    let mut saved = Saved { nodes: Vec::new(), has_failed: false };
+    loop {
+        let members = board.members();
+        if told.as_ref() != Some(&members) {
+            gateway.announce(&members);
+            told = Some(members);
+        }
+        let goes_on = goes_on(until_dropped, LOOK_EVERY);
+        saved.maybe_save(board, dir);
+        if !goes_on {
+            return;
+        }
+    }
+}
+
+/// What the copy on the disk says. It is there for the nodes; moves come with the first report after a start.
+struct Saved {
+    nodes: Vec<NodeRecord>,
+    has_failed: bool,
+}
+
+impl Saved {
+    fn maybe_save(&mut self, board: &Board, dir: &Path) {
+        let Some(registry) = board.registry().filter(|registry| registry.nodes != self.nodes) else { return };
+        match notes::write(dir, COPY, &meta::pack(&*registry)) {
+            Ok(()) => *self = Self { nodes: registry.nodes.clone(), has_failed: false },
+            Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
+            Err(error) => tracing::warn!(%error, "can't write {}; it is tried again", COPY.0),
+        }
+    }
+}
+
+fn swap(board: &Board, seeds: &[String], round: usize) {
+    let (setup, connected) = (&board.setup, board.pins().connected.clone());
+    // Nodes in `members` know each other.
+    let is_apart =
+        |node| !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.card.node;
+    let members = board.members();
+    let apart = members.iter().filter(|(node, _)| is_apart(**node));
+    let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
+    if !addresses.is_empty() || board.registry().is_none() {
+        // Others may know where those are now.
+        addresses.extend(
+            seeds
+                .iter()
+                .chain(members.values().nth(round % members.len().max(1)).filter(|_| !seeds.is_empty())),
+        );
+    }
+    for address in addresses {
+        let (cards, copy) = board.show();
+        if let Ok(Reply::Swap(cards, copy)) = ask_question(address, &Question::Swap(cards, copy), SWAP_EVERY)
+        {
+            board.see(cards, copy);
+        }
+    }
+}

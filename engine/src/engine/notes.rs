@@ -1,0 +1,41 @@
+//! Small files in which a node notes what it knows of its cluster. Each is replaced atomically.
+//!
+//! ```text
+//! | "floemet1" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
+//! ```
+
+use crate::codec::checksum;
+use crate::meta::{Registry, unpack};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+/// A file's name, and how to read what it holds.
+pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
+
+/// The node's copy of the registry.
+pub(super) const COPY: Note<Registry> = Note("cluster.floe", unpack);
+/// The store id with which the node asks to join.
+pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
+
+/// `None` if there is no such file.
+pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<T>, String> {
+    let bytes = match fs::read(dir.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| format!("{name} can't be read: {error}"))?,
+    };
+    let sound = bytes.split_last_chunk().filter(|(body, crc)| checksum(body).to_le_bytes() == **crc);
+    let noted = sound.and_then(|(body, _)| decode(body));
+    noted
+        .map(Some)
+        .ok_or_else(|| format!("{name} is damaged, or a later release wrote it. Remove it: it is made anew"))
+}
+
+pub(super) fn write<T>(dir: &Path, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let mut file = File::create(&new)?;
+    file.write_all(&[packed, &checksum(packed).to_le_bytes()].concat())?;
+    file.sync_all()?;
+    fs::rename(new, dir.join(name))?;
+    File::open(dir)?.sync_all()
+}

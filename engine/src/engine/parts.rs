@@ -1,0 +1,94 @@
+//! What the cores of a node share, and what each of them is started with.
+
+use super::entry::Entry;
+use super::random;
+use crate::access::mailbox::Mailbox;
+use crate::access::read_cell::ReadCells;
+use crate::config::{Config, Settings};
+use crate::driver::CoreSetup;
+use crate::metrics::CoreMetrics;
+use crate::seam::Event;
+use crate::seam::boot_record::Founding;
+use crate::seam::tuning::CoreTuning;
+use crate::space::DiskSpace;
+use crate::transport::{HelloIdentity, PeerStores};
+use crate::worker::{MachineFactory, Worker, WorkerConfig};
+use floe_shard::{CoreAddr, Descriptor, pre_split};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, OnceLock};
+
+/// What the cores of a node share.
+pub(super) struct Parts {
+    pub mailboxes: Vec<Arc<Mailbox>>,
+    pub metrics: Vec<Arc<CoreMetrics>>,
+    pub descriptors: Arc<Vec<Descriptor>>,
+    pub cells: Arc<ReadCells>,
+    pub identity: Arc<OnceLock<HelloIdentity>>,
+    pub stores: Arc<PeerStores>,
+    machines: MachineFactory,
+    pub entry: Entry,
+    pub disk: Arc<DiskSpace>,
+    tuning: CoreTuning,
+}
+
+impl Parts {
+    pub fn new(settings: &Settings, machines: MachineFactory, stores: PeerStores, entry: Entry) -> Self {
+        let config = &settings.config;
+        let Founding { members, shards, replication } = entry.founding.clone();
+        let descriptors = pre_split(&members, shards, replication as usize);
+        Self {
+            mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
+            metrics: (0..config.cores).map(|_| Arc::new(CoreMetrics::default())).collect(),
+            cells: ReadCells::new(config.node, random(), &descriptors),
+            descriptors: Arc::new(descriptors),
+            identity: Arc::new(OnceLock::new()),
+            stores: Arc::new(stores.with_board(entry.board.clone())),
+            machines,
+            disk: Arc::default(),
+            tuning: settings.core_tuning(),
+            entry,
+        }
+    }
+
+    fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {
+        WorkerConfig {
+            me,
+            cores: config.cores,
+            cluster: config.cluster,
+            new_store_uuid: self.entry.new_store,
+            founding: self.entry.founding.clone(),
+            shard: self.tuning.shard.clone(),
+            wal: self.tuning.wal.clone(),
+            bootstrap: self.descriptors.clone(),
+            machines: self.machines.clone(),
+            requests_max: config.requests_max,
+            cells: self.cells.clone(),
+            metrics: self.metrics[usize::from(me.core)].clone(),
+            disk: self.disk.clone(),
+            board: self.entry.board.clone(),
+        }
+    }
+
+    pub fn core(&self, config: &Config, core: u16, events: Sender<(u16, Event)>) -> CoreSetup {
+        let (at, me, seed) = (usize::from(core), CoreAddr { node: config.node, core }, random());
+        let worker = self.worker(config, me);
+        CoreSetup {
+            worker: Box::new(move |effects, now| Worker::new(worker, seed, now, effects)),
+            me,
+            cores: config.cores,
+            data_dir: config.dir.clone(),
+            mailbox: self.mailboxes[at].clone(),
+            siblings: self.mailboxes.clone(),
+            peers: self.entry.board.iter().flat_map(|board| board.members()).collect(),
+            identity: self.identity.clone(),
+            stores: self.stores.clone(),
+            events,
+            metrics: self.metrics[at].clone(),
+            pin: config.pin_cores.then_some(at),
+            spin_before_park: (!config.spin_before_park.is_zero()).then_some(config.spin_before_park),
+            io_memory: None,
+            send_queue_bytes_max: config.send_queue_bytes_max,
+            requests_max: config.requests_max,
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! A cluster that changes: which nodes it has, and where its replicas should be. Nothing here does I/O or reads a
+//! clock.
+//!
+//! ```text
+//!  every node                                        the node that leads the meta shard
+//!
+//!  cores -- what they lead -->  Board  -- Report -->  Steward: knows who is heard, and all descriptors
+//!        <-- moves ------------        <- Registry -    | planner: which moves come next
+//!                                 |                     v
+//!  transport, clients <-- nodes --+                   rows of the meta shard: registry, directory
+//! ```
+//!
+//! - `registry`: nodes, settings and moves; every node has a copy.
+//! - `directory`: the newest descriptor of each shard that a leader has reported.
+//! - `question`: what nodes and operators ask, and how that travels.
+//! - `steward`: answers questions, and changes the registry.
+//! - `planner`: finds moves that repair, drain and spread.
+//! - `status`: what operators see.
+//! - `board`: what the threads of one node share of all this.
+//!
+//! `worker/agent.rs` and `worker/stewardship.rs` drive it. No data depends on any of it: a move is made for one
+//! membership epoch of its shard, and the shard's leader decides each step by what it knows itself.
+
+mod board;
+mod directory;
+mod planner;
+mod question;
+mod registry;
+mod status;
+mod steward;
+#[cfg(test)]
+mod tests;
+
+pub use board::{Board, BoardSetup};
+pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
+pub use question::{Card, Change, Question, Reply, Report, ShardReport};
+pub(crate) use question::{is_question, pack, read_of, unpack};
+pub use registry::{Balance, NodeRecord, Policy, Registry, Standing};
+pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState};
+pub(crate) use steward::Steward;

@@ -1,0 +1,187 @@
+//! What the threads of one node share about their cluster. Cores look at the board regularly, so nobody is woken.
+
+use super::question::{Card, ShardReport};
+use super::registry::{NodeRecord, Policy, Registry, Standing};
+use super::status::ClusterStatus;
+use crate::seam::boot_record::{BootRecord, Founding};
+use floe_raft::Nanos;
+use floe_shard::{Descriptor, NodeId, ShardId};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What a node's configuration says.
+#[derive(Clone, Debug)]
+pub struct BoardSetup {
+    /// The cluster's number.
+    pub cluster: u128,
+    /// The settings that the first shards were made from.
+    pub founding: Founding,
+    /// This node. Its store and its boot epoch follow when it has booted.
+    pub card: Card,
+    /// The nodes in `members`, with their addresses.
+    pub listed: BTreeMap<NodeId, String>,
+    /// The kind of the shards' state machine.
+    pub machine: String,
+    /// The settings of the cluster, if this node becomes its first steward.
+    pub policy: Policy,
+    /// Time between two reports. While something moves it is a tenth of this.
+    pub interval_ns: Nanos,
+}
+
+/// See the head of this file.
+#[derive(Debug)]
+pub struct Board {
+    pub(crate) setup: BoardSetup,
+    pins: Mutex<Pins>,
+}
+
+/// What is pinned to the board.
+#[derive(Debug, Default)]
+pub(crate) struct Pins {
+    pub card: Card,
+    pub registry: Option<Arc<Registry>>,
+    /// What the steward said last, and when.
+    pub status: Option<(Nanos, ClusterStatus)>,
+    pub steward_term: u64,
+    /// From the first shard's core to the meta shard's: the descriptor to found that with.
+    pub founders: Option<Descriptor>,
+    /// From the cores: what the steward is yet to be told.
+    pub untold: BTreeMap<ShardId, ShardReport>,
+    /// From each core: when it last looked at its replicas, and how many it had.
+    pub cores: BTreeMap<u16, (Nanos, u64)>,
+    /// To the cores: descriptors that may have removed replicas of this node.
+    pub newer: BTreeMap<ShardId, Descriptor>,
+    /// The nodes that the meta shard's core is connected to.
+    pub connected: BTreeSet<NodeId>,
+    /// The nodes that run a release without a meta shard.
+    pub older: BTreeSet<NodeId>,
+    /// Cards that nodes have shown this one. They count until the registry knows of the same start.
+    shown: BTreeMap<u64, Card>,
+}
+
+impl Board {
+    /// A board with the copy of the registry that the node has kept.
+    pub fn new(setup: BoardSetup, copy: Option<Registry>) -> Arc<Self> {
+        let pins = Pins { card: setup.card.clone(), registry: copy.map(Arc::new), ..Pins::default() };
+        Arc::new(Self { setup, pins: Mutex::new(pins) })
+    }
+
+    pub(crate) fn pins(&self) -> MutexGuard<'_, Pins> {
+        self.pins.lock()
+    }
+
+    /// Completes the node's card.
+    pub(crate) fn on_boot(&self, record: &BootRecord) {
+        let card = &mut self.pins().card;
+        (card.store, card.boot_epoch) = (record.store_uuid, record.boot_epoch);
+    }
+
+    /// The node's copy of the registry.
+    pub fn registry(&self) -> Option<Arc<Registry>> {
+        self.pins().registry.clone()
+    }
+
+    /// What the steward has said of the cluster, unless it hasn't been heard for five intervals.
+    pub fn status(&self, now: Nanos) -> Option<ClusterStatus> {
+        let (at, status) = self.pins().status.clone()?;
+        (now < at + 5 * self.setup.interval_ns).then_some(status)
+    }
+
+    /// Time until the next report.
+    pub(crate) fn pause_ns(&self) -> Nanos {
+        let pins = self.pins();
+        let is_settled = pins.status.as_ref().is_none_or(|(_, status)| status.is_settled);
+        let is_calm = is_settled && pins.registry.as_ref().is_some_and(|registry| !registry.is_busy());
+        self.setup.interval_ns / if is_calm { 1 } else { 10 }
+    }
+
+    /// Takes a committed registry, if it is a newer one of this node's cluster.
+    pub fn offer(&self, offered: Registry) {
+        let mut pins = self.pins();
+        let is_wanted = match &pins.registry {
+            Some(known) => offered.origin == known.origin && offered.version > known.version,
+            None => {
+                let is_member = offered.owner_of(pins.card.store).is_some() || self.setup.listed.len() > 1;
+                is_member
+                    && offered.cluster == self.setup.cluster
+                    && offered.founding().as_ref() == Some(&self.setup.founding)
+            }
+        };
+        if is_wanted {
+            pins.registry = Some(Arc::new(offered));
+        }
+    }
+
+    /// What this node shows others, so that all find together without the meta shard.
+    pub fn show(&self) -> (Vec<Card>, Option<Registry>) {
+        let pins = self.pins();
+        (pins.shown.values().chain([&pins.card]).cloned().collect(), pins.registry.as_deref().cloned())
+    }
+
+    /// Takes what another node shows.
+    pub fn see(&self, cards: Vec<Card>, copy: Option<Registry>) {
+        copy.into_iter().for_each(|copy| self.offer(copy));
+        let Some(registry) = self.registry() else { return };
+        let shown = &mut self.pins().shown;
+        for card in cards {
+            let is_member = registry.node(card.node).is_some_and(|record| record.card.store == card.store);
+            let is_old = |known: &Card| known.store == card.store && known.boot_epoch >= card.boot_epoch;
+            if is_member && !shown.get(&card.node).is_some_and(is_old) {
+                shown.insert(card.node, card);
+            }
+        }
+    }
+
+    /// All nodes that aren't gone, with their addresses. An address in `members` counts more than any other.
+    pub fn members(&self) -> BTreeMap<NodeId, String> {
+        let (pins, mut members) = (self.pins(), self.setup.listed.clone());
+        members.entry(NodeId(pins.card.node)).or_insert_with(|| pins.card.address.clone());
+        for NodeRecord { card, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
+            let newest = pins
+                .shown
+                .get(&card.node)
+                .filter(|shown| shown.store == card.store && shown.boot_epoch > card.boot_epoch);
+            members.entry(NodeId(card.node)).or_insert_with(|| newest.unwrap_or(card).address.clone());
+            if *standing == Standing::Gone {
+                members.remove(&NodeId(card.node));
+            }
+        }
+        members
+    }
+
+    /// What the node's copy of the registry says of a node.
+    pub fn record_of(&self, node: NodeId) -> Option<NodeRecord> {
+        self.registry()?.node(node.0).cloned()
+    }
+
+    /// The registry that a cluster begins with, if this node is its first steward.
+    pub(crate) fn first_registry(&self) -> Registry {
+        let BoardSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
+        let own = self.pins().card.clone();
+        let record = |node: &NodeId| {
+            let address = listed.get(node).cloned().unwrap_or_default();
+            let card = if node.0 == own.node {
+                own.clone()
+            } else {
+                Card { node: node.0, address, ..Card::default() }
+            };
+            NodeRecord { card, standing: Standing::Active }
+        };
+        Registry {
+            version: 0,
+            origin: own.store,
+            cluster,
+            founding: (
+                founding.members.iter().map(|node| node.0).collect(),
+                founding.shards,
+                founding.replication,
+            ),
+            machine,
+            next_shard: u64::from(founding.shards) + 1,
+            policy,
+            nodes: founding.members.iter().map(record).collect(),
+            moves: Vec::new(),
+        }
+    }
+}

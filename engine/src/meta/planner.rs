@@ -1,0 +1,370 @@
+//! Finds the moves that come next. It mends in this order: replicas that are lost or lacking, replicas on draining
+//! nodes, surplus replicas, replicas that share a label, uneven load.
+//!
+//! A node's *load* is the size of its shards, plus a fixed part for each replica. So one number evens out both bytes
+//! and counts. Moves under way count as done. Nothing moves to and fro: a move for load never turns the gap between
+//! two nodes round, and the shard doesn't go back for [`REST_NS`].
+
+mod overview;
+
+use super::directory::{Directory, Listing};
+use super::registry::{Balance, MoveRecord, NodeRecord, Registry, Standing};
+use super::status::{NodeState, mebibytes};
+use floe_raft::Nanos;
+use std::collections::BTreeMap;
+
+/// For this long a shard doesn't return, for the sake of load, to the node that it has left.
+pub(super) const REST_NS: Nanos = 600_000_000_000;
+/// Two nodes are even if their loads differ by less than this part of the higher one.
+const EVEN_PART: u64 = 20;
+/// [`SMALL_PER_MOVE`] shards below this size count as one move.
+const SMALL_BYTES: u64 = 1 << 20;
+const SMALL_PER_MOVE: u32 = 8;
+
+/// What the steward knows of a node besides the registry.
+#[derive(Clone, Copy)]
+pub(super) struct Health {
+    /// `Up`, `Silent` or `Dead`.
+    pub state: NodeState,
+    pub room: u64,
+    /// The node is a voter of the meta shard, but never made its replica.
+    pub lacks_meta_replica: bool,
+    /// Whether the rate of moves lets the node send, and receive.
+    pub may_send: bool,
+    pub may_receive: bool,
+}
+
+/// A node as it will be once the moves are done.
+struct Host<'a> {
+    record: &'a NodeRecord,
+    health: Health,
+    load: u64,
+    /// Moves that the node feeds and receives, counted in small shards.
+    sending: u32,
+    receiving: u32,
+}
+
+/// Why a replica moves, the most urgent reason first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Concern {
+    Repair,
+    Drain,
+    Surplus,
+    Labels,
+    Load,
+}
+
+const CONCERNS: [Concern; 5] =
+    [Concern::Repair, Concern::Drain, Concern::Surplus, Concern::Labels, Concern::Load];
+
+/// The move that a shard needs, or why that can't be made; `None` = the shard needs none.
+type Need = Option<Result<MoveRecord, String>>;
+
+/// The outcome of planning.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Moves that may begin now.
+    pub moves: Vec<MoveRecord>,
+    /// Further moves wait for their turn.
+    pub has_more: bool,
+    pub hindrance: Option<String>,
+}
+
+pub(super) struct Planner<'a> {
+    registry: &'a Registry,
+    directory: &'a Directory,
+    /// When a shard has left a node, if that was less than [`REST_NS`] ago.
+    left: &'a BTreeMap<(u64, u64), Nanos>,
+    hosts: BTreeMap<u64, Host<'a>>,
+    /// What each replica adds to the load besides its bytes.
+    fixed_load: u64,
+    /// Whether a leader has told every shard's size.
+    knows_loads: bool,
+}
+
+impl<'a> Planner<'a> {
+    /// O(replicas).
+    pub fn new(
+        registry: &'a Registry,
+        directory: &'a Directory,
+        left: &'a BTreeMap<(u64, u64), Nanos>,
+        health: impl Fn(u64) -> Health,
+    ) -> Self {
+        let host = |record: &'a NodeRecord| {
+            (
+                record.card.node,
+                Host { record, health: health(record.card.node), load: 0, sending: 0, receiving: 0 },
+            )
+        };
+        let bytes: u64 = directory.of_users().map(|shard| shard.bytes).sum();
+        let fixed_load = SMALL_BYTES + bytes / registry.next_shard.max(1) / 4;
+        let hosts = registry.nodes.iter().map(host).collect();
+        let mut planner = Self { registry, directory, left, hosts, fixed_load, knows_loads: false };
+        planner.knows_loads = directory.is_complete(registry.next_shard)
+            && directory.all().all(|shard| planner.leader(shard).is_some());
+        for shard in directory.all() {
+            let weight = planner.weight(shard);
+            shard.nodes().for_each(|node| planner.change(Some(node), |host| host.load += weight));
+        }
+        registry.moves.iter().for_each(|record| planner.book(record));
+        planner
+    }
+
+    /// O(shards × nodes).
+    pub fn plan(mut self) -> Plan {
+        let (mut plan, registry) = (Plan::default(), self.registry);
+        let mut open: Vec<_> =
+            self.directory.all().filter(|shard| registry.move_of(shard.shard()).is_none()).collect();
+        for concern in CONCERNS {
+            open.retain(|shard| {
+                match self.need(shard, concern) {
+                    Some(Ok(record)) if self.is_due(shard, &record) => {
+                        self.book(&record);
+                        plan.moves.push(record);
+                    }
+                    Some(Ok(_)) => plan.has_more = true,
+                    other => {
+                        // A lesser concern may still be met.
+                        plan.hindrance = plan.hindrance.take().or(other.and_then(Result::err));
+                        return true;
+                    }
+                }
+                false
+            });
+            // Until repairs and drains have begun, it isn't known where their load goes.
+            if plan.has_more && concern != Concern::Repair {
+                break;
+            }
+        }
+        plan
+    }
+
+    fn change(&mut self, node: Option<u64>, change: impl FnOnce(&mut Host<'a>)) {
+        node.and_then(|node| self.hosts.get_mut(&node)).map(change);
+    }
+
+    /// Counts a move as done, and as under way.
+    fn book(&mut self, record: &MoveRecord) {
+        let Some(shard) = self.directory.get(record.shard).filter(|_| !record.is_given_up) else { return };
+        let weight = self.weight(shard);
+        self.change(record.from.filter(|&from| shard.is_on(from)), |host| host.load -= weight);
+        self.change(record.to.filter(|&to| !shard.is_on(to)), |host| host.load += weight);
+        self.change(record.to, |host| host.health.room = host.health.room.saturating_sub(shard.bytes));
+        // A move that is stuck keeps no other one waiting.
+        if self.leader(shard).is_some() && record.to.is_some_and(|to| self.is_up(to)) {
+            let size = if shard.bytes < SMALL_BYTES { 1 } else { SMALL_PER_MOVE };
+            self.change(shard.leader, |host| host.sending += size);
+            self.change(record.to, |host| host.receiving += size);
+        }
+    }
+
+    fn is_due(&self, shard: &Listing, record: &MoveRecord) -> bool {
+        let (Some(source), Some(to)) = (self.leader(shard), record.to) else { return true };
+        let (target, most) = (&self.hosts[&to], self.registry.policy.moves_per_node * SMALL_PER_MOVE);
+        let has_turn = source.sending < most && target.receiving < most;
+        shard.is_meta() || has_turn && source.health.may_send && target.health.may_receive
+    }
+
+    fn weight(&self, shard: &Listing) -> u64 {
+        if shard.is_meta() { 0 } else { shard.bytes + self.fixed_load }
+    }
+
+    fn is_up(&self, node: u64) -> bool {
+        self.hosts.get(&node).is_some_and(|host| host.health.state == NodeState::Up)
+    }
+
+    fn leader(&self, shard: &Listing) -> Option<&Host<'a>> {
+        self.hosts.get(&shard.leader.filter(|&node| self.is_up(node))?)
+    }
+
+    fn voters(&self, shard: &Listing) -> impl Iterator<Item = &Host<'a>> {
+        shard.voters().filter_map(|node| self.hosts.get(&node))
+    }
+
+    /// The cluster looks after its meta shard whatever the operator has chosen.
+    fn balance(&self, shard: &Listing) -> Balance {
+        if shard.is_meta() { Balance::Full } else { self.registry.policy.balance }
+    }
+
+    fn voters_wanted(&self, shard: &Listing) -> usize {
+        let lasts =
+            |host: &&Host| host.record.standing == Standing::Active && host.health.state != NodeState::Dead;
+        match () {
+            () if !shard.is_meta() => self.registry.policy.replication as usize,
+            () if self.hosts.values().filter(lasts).count() >= 5 => 5,
+            () => 3,
+        }
+    }
+
+    fn need(&self, shard: &Listing, concern: Concern) -> Need {
+        let may_spread =
+            || self.balance(shard) == Balance::Full && shard.voters().all(|node| self.is_up(node));
+        let need = match concern {
+            Concern::Repair if self.balance(shard) > Balance::Off => self.repair(shard),
+            Concern::Drain => self.drain(shard),
+            Concern::Surplus if may_spread() => self.trim(shard).map(Ok),
+            Concern::Labels if may_spread() => self.part(shard).map(Ok),
+            Concern::Load if may_spread() && self.knows_loads => self.spread(shard).map(Ok),
+            _ => None,
+        }?;
+        Some(match () {
+            () if self.leader(shard).is_none() => {
+                Err(format!("shard {} has no leader that reports", shard.shard()))
+            }
+            () if shard.descriptor.is_joint() => {
+                Err(format!("the members of shard {} are changing", shard.shard()))
+            }
+            () => need,
+        })
+    }
+
+    fn repair(&self, shard: &Listing) -> Need {
+        if let Some(host) = self.voters(shard).find(|host| shard.is_meta() && host.health.lacks_meta_replica)
+        {
+            return Some(Ok(record(shard, Some(host), None, "the node never made its replica".into())));
+        }
+        let dead = self.voters(shard).find(|host| host.health.state == NodeState::Dead);
+        if let Some(host) = dead {
+            return self.replace(shard, host, format!("node {} is dead", host.node()));
+        }
+        let (voters, wanted) = (shard.voters().count(), self.voters_wanted(shard));
+        if voters >= wanted {
+            return None;
+        }
+        let reason = format!("it has {voters} of {wanted} voters");
+        match self.target(shard, None) {
+            Some(to) => Some(Ok(record(shard, None, Some(to), reason))),
+            None => self.no_target(shard, &reason),
+        }
+    }
+
+    fn drain(&self, shard: &Listing) -> Need {
+        let is_leaving = |host: &&Host| match host.record.standing {
+            Standing::Active => false,
+            Standing::Evicting | Standing::Evicted => shard.is_meta(),
+            Standing::Draining | Standing::Gone => true,
+        };
+        let host = shard.nodes().filter_map(|node| self.hosts.get(&node)).find(is_leaving)?;
+        self.replace(shard, host, format!("node {} is {}", host.node(), host.state()))
+    }
+
+    fn replace(&self, shard: &Listing, from: &Host, reason: String) -> Need {
+        let others = || shard.voters().filter(|&node| node != from.node());
+        let is_learner = others().count() == shard.voters().count();
+        let is_spare =
+            is_learner || others().filter(|&node| self.is_up(node)).count() >= self.voters_wanted(shard);
+        let to = self.target(shard, Some(from)).filter(|_| !is_spare);
+        // The meta shard shrinks with its cluster, but it is the last to leave a node.
+        let is_last = || !self.directory.of_users().any(|other| other.is_on(from.node()));
+        if to.is_some() || is_spare || shard.is_meta() && others().count() > 0 && is_last() {
+            return Some(Ok(record(shard, Some(from), to, reason)));
+        }
+        self.no_target(shard, &reason)
+    }
+
+    fn no_target(&self, shard: &Listing, reason: &str) -> Need {
+        let free =
+            self.hosts.values().filter(|host| !shard.is_on(host.node()) && host.state() != NodeState::Gone);
+        let objections =
+            free.filter_map(|host| Some(format!("; node {} {}", host.node(), host.objection(shard)?)));
+        (!shard.is_meta()).then(|| {
+            Err(format!(
+                "no node can take a replica of shard {}, although {reason}{}. Add a node, or lower the replication \
+                 with `floe balance`",
+                shard.shard(),
+                objections.collect::<String>()
+            ))
+        })
+    }
+
+    fn trim(&self, shard: &Listing) -> Option<MoveRecord> {
+        let (voters, wanted) = (shard.voters().count(), self.voters_wanted(shard));
+        let all = self.voters(shard).filter(|_| voters > wanted);
+        let from = all.max_by_key(|host| (self.crowding(shard, Some(host), host), host.load))?;
+        Some(record(shard, Some(from), None, format!("it has {voters} voters and needs {wanted}")))
+    }
+
+    fn part(&self, shard: &Listing) -> Option<MoveRecord> {
+        let pairs = self.voters(shard).filter_map(|from| {
+            let before = Some(self.crowding(shard, Some(from), from)).filter(|&crowding| crowding > 0)?;
+            let to = self.target(shard, Some(from))?;
+            Some((before.saturating_sub(self.crowding(shard, Some(from), to)), from, to))
+        });
+        let (_, from, to) =
+            pairs.filter(|(gain, ..)| *gain > 0).max_by_key(|(gain, from, _)| (*gain, from.load))?;
+        let reason = format!("node {} shares a label with another of its voters", from.node());
+        Some(record(shard, Some(from), Some(to), reason))
+    }
+
+    fn spread(&self, shard: &Listing) -> Option<MoveRecord> {
+        let pairs = self.voters(shard).filter_map(|from| {
+            let is_better = |to: &&Host| {
+                let gap = from.load.saturating_sub(to.load);
+                gap >= (2 * self.weight(shard)).max(from.load / EVEN_PART)
+                    && to.objection(shard).is_none()
+                    && self.crowding(shard, Some(from), to) <= self.crowding(shard, Some(from), from)
+                    && !self.left.contains_key(&(shard.shard(), to.node()))
+            };
+            Some((from, self.hosts.values().filter(is_better).min_by_key(|to| to.load)?))
+        });
+        let (from, to) = pairs.filter(|_| !shard.is_meta()).max_by_key(|(from, to)| from.load - to.load)?;
+        let reason = format!("their loads were {} and {}", mebibytes(from.load), mebibytes(to.load));
+        Some(record(shard, Some(from), Some(to), reason))
+    }
+
+    /// The best node for a replica in place of that on `from`.
+    fn target(&self, shard: &Listing, from: Option<&Host>) -> Option<&Host<'a>> {
+        let able = self.hosts.values().filter(|host| host.objection(shard).is_none());
+        able.min_by_key(|host| (self.crowding(shard, from, host), host.load))
+    }
+
+    /// How much `host` has in common with the shard's voters other than `without`. A label outweighs all later ones.
+    fn crowding(&self, shard: &Listing, without: Option<&Host>, host: &Host) -> u64 {
+        let sharing = |label| {
+            let others = self.voters(shard).filter(|other| Some(other.node()) != without.map(Host::node));
+            others.filter(|other| other.record.card.labels.contains(label)).count().min(15) as u64
+        };
+        host.record
+            .card
+            .labels
+            .iter()
+            .zip((0..16).rev())
+            .map(|(label, rank)| sharing(label) << (4 * rank))
+            .sum()
+    }
+
+    /// Why a node can't get a replica of the shard, as the end of a sentence.
+    pub fn objection(&self, shard: &Listing, node: u64) -> Option<String> {
+        self.hosts.get(&node).map_or_else(|| Some("doesn't exist".into()), |host| host.objection(shard))
+    }
+}
+
+impl Host<'_> {
+    fn node(&self) -> u64 {
+        self.record.card.node
+    }
+
+    fn state(&self) -> NodeState {
+        match self.record.standing {
+            Standing::Active => self.health.state,
+            Standing::Evicting | Standing::Evicted => NodeState::Evicted,
+            Standing::Draining => NodeState::Draining,
+            Standing::Gone => NodeState::Gone,
+        }
+    }
+
+    fn objection(&self, shard: &Listing) -> Option<String> {
+        let has_room = shard.is_meta() || self.health.room > shard.bytes + shard.bytes * 3 / 10;
+        match self.state() {
+            _ if shard.is_on(self.node()) => Some("has a replica".into()),
+            NodeState::Up if has_room => None,
+            NodeState::Up => Some("lacks room for the shard, 30 % more, and a tenth of its disk".into()),
+            state => Some(format!("is {state}")),
+        }
+    }
+}
+
+fn record(shard: &Listing, from: Option<&Host>, to: Option<&Host>, reason: String) -> MoveRecord {
+    let (from, to, epoch) = (from.map(Host::node), to.map(Host::node), shard.descriptor.epoch.membership);
+    MoveRecord { shard: shard.shard(), epoch, from, to, is_given_up: false, reason }
+}

@@ -1,0 +1,196 @@
+//! The registry: one row of the meta shard. Its archived layout is a format on disk and on the wire.
+
+use super::question::Card;
+use crate::seam::boot_record::Founding;
+use floe_raft::Nanos;
+use floe_shard::{Move, NodeId, ShardId};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// What a cluster moves by itself. It carries out drains and moves by hand in any case.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Balance {
+    /// Nothing. A cluster that was founded from a list of members begins with this.
+    Off,
+    /// Replicas of dead nodes are replaced, and shards with too few replicas get more.
+    RepairOnly,
+    /// Besides, replicas spread over zones and nodes. A cluster that grew from one node begins with this.
+    Full,
+}
+
+impl fmt::Display for Balance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Off => "off",
+            Self::RepairOnly => "repair-only",
+            Self::Full => "full",
+        })
+    }
+}
+
+/// The settings of the whole cluster. They lie in the meta shard, and outlast restarts.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Policy {
+    /// What the cluster moves by itself.
+    pub balance: Balance,
+    /// Voters that each shard should have: 1 to 7. It begins as the founders' `replication`.
+    pub replication: u32,
+    /// A node counts as dead after this long a silence. At least 1 s; default ten minutes.
+    pub dead_after: Duration,
+    /// Moves that a node feeds at a time, and moves that it receives: 1 to 64. Eight shards below 1 MiB count as one.
+    /// Default 2.
+    pub moves_per_node: u32,
+    /// Bytes per second that a node sends for moves, and that it receives, as a mean over several moves. At least 1
+    /// MiB; default 64 MiB.
+    pub move_bytes_per_second: u64,
+}
+
+impl Policy {
+    /// The defaults.
+    pub fn new(balance: Balance, replication: u32) -> Self {
+        let dead_after = Duration::from_secs(600);
+        Self { balance, replication, dead_after, moves_per_node: 2, move_bytes_per_second: 64 << 20 }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let rules = [
+            ((1..=7).contains(&self.replication), "replication must be 1 to 7"),
+            (self.dead_after >= Duration::from_secs(1), "dead_after must be at least 1 s"),
+            ((1..=64).contains(&self.moves_per_node), "moves_per_node must be 1 to 64"),
+            (self.move_bytes_per_second >= 1 << 20, "move_bytes_per_second must be at least 1 MiB"),
+        ];
+        rules.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.into()))
+    }
+
+    pub(super) fn dead_after_ns(&self) -> Nanos {
+        Nanos::try_from(self.dead_after.as_nanos()).unwrap_or(Nanos::MAX)
+    }
+}
+
+/// What the operator wants of a node, and how far that is.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The node may get replicas.
+    Active,
+    /// The operator takes the node out of its shards.
+    Evicting,
+    /// The node is in no shard, so its number may come back with another store.
+    Evicted,
+    /// The node's replicas move away.
+    Draining,
+    /// The node was drained. Its number is never given again.
+    Gone,
+}
+
+/// One node in the registry.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct NodeRecord {
+    /// What the node said of itself last. A founder that hasn't reported yet has store 0.
+    pub card: Card,
+    /// What the operator wants of it.
+    pub standing: Standing,
+}
+
+impl NodeRecord {
+    /// Whether the node's number belongs to another store than this one.
+    pub fn has_other_store(&self, store: u128) -> bool {
+        ![0, store].contains(&self.card.store) && self.standing != Standing::Evicted
+    }
+
+    /// Whether this store has been started later than under this boot epoch.
+    pub fn has_later_start(&self, store: u128, boot_epoch: u64) -> bool {
+        self.card.store == store && self.card.boot_epoch > boot_epoch
+    }
+}
+
+/// A [`Move`] as it is stored.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(super) struct MoveRecord {
+    pub shard: u64,
+    pub epoch: u64,
+    pub from: Option<u64>,
+    pub to: Option<u64>,
+    pub is_given_up: bool,
+    pub reason: String,
+}
+
+impl MoveRecord {
+    pub fn order(&self) -> Move {
+        let Self { shard, epoch, from, to, is_given_up, .. } = *self;
+        Move { shard: ShardId(shard), epoch, from: from.map(NodeId), to: to.map(NodeId), is_given_up }
+    }
+}
+
+/// A cluster's nodes, settings and moves.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Registry {
+    /// Rises with each change.
+    pub version: u64,
+    /// The store of the first steward. It tells clusters apart that have the same number.
+    pub(crate) origin: u128,
+    pub(crate) cluster: u128,
+    /// The fields of [`Founding`], for nodes that join.
+    pub(super) founding: (Vec<u64>, u32, u32),
+    /// The kind of the shards' state machine.
+    pub(super) machine: String,
+    /// The lowest id that no shard has had.
+    pub(super) next_shard: u64,
+    /// The settings of the cluster.
+    pub policy: Policy,
+    /// All nodes that ever were members, by ascending number.
+    pub nodes: Vec<NodeRecord>,
+    /// The moves under way; a shard has one at most.
+    pub(super) moves: Vec<MoveRecord>,
+}
+
+impl Registry {
+    /// The node with this number.
+    pub fn node(&self, node: u64) -> Option<&NodeRecord> {
+        self.nodes.iter().find(|record| record.card.node == node)
+    }
+
+    pub(super) fn node_mut(&mut self, node: u64) -> Result<&mut NodeRecord, String> {
+        let found = self.nodes.iter_mut().find(|record| record.card.node == node);
+        found.ok_or_else(|| format!("there is no node {node}; `floe status` shows the cluster's nodes"))
+    }
+
+    /// The node that has this store.
+    pub fn owner_of(&self, store: u128) -> Option<&NodeRecord> {
+        self.nodes.iter().find(|record| record.card.store == store)
+    }
+
+    /// The nodes that aren't gone.
+    pub fn members(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.nodes.iter().filter(|record| record.standing != Standing::Gone)
+    }
+
+    /// The moves under way.
+    pub fn moves(&self) -> impl Iterator<Item = Move> {
+        self.moves.iter().map(MoveRecord::order)
+    }
+
+    pub(super) fn move_of(&self, shard: u64) -> Option<&MoveRecord> {
+        self.moves.iter().find(|record| record.shard == shard)
+    }
+
+    /// Whether somebody waits for the next change.
+    pub(super) fn is_busy(&self) -> bool {
+        let is_leaving =
+            |record: &NodeRecord| matches!(record.standing, Standing::Evicting | Standing::Draining);
+        !self.moves.is_empty() || self.nodes.iter().any(is_leaving)
+    }
+
+    /// The settings that the first shards were made from; `None` if no shards can be made from them.
+    pub(crate) fn founding(&self) -> Option<Founding> {
+        let (ref members, shards, replication) = self.founding;
+        let is_sound =
+            (1..=1 << 16).contains(&shards) && (1..=members.len()).contains(&(replication as usize));
+        is_sound.then(|| Founding {
+            members: members.iter().copied().map(NodeId).collect(),
+            shards,
+            replication,
+        })
+    }
+}

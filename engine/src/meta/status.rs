@@ -1,0 +1,141 @@
+//! What operators see of a cluster. The archived layouts are part of the protocol.
+
+use super::registry::Policy;
+use rkyv::{Archive, Deserialize, Serialize};
+use std::fmt;
+
+/// How a cluster stands, as the leader of its meta shard knows it. Figures are up to a second old.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// The node that leads the meta shard.
+    pub meta_leader: u64,
+    /// The nodes of the meta shard's voters.
+    pub meta_voters: Vec<u64>,
+    /// The settings of the cluster.
+    pub policy: Policy,
+    /// All nodes that ever were members.
+    pub nodes: Vec<ClusterNode>,
+    /// The moves under way.
+    pub moves: Vec<MoveStatus>,
+    /// Shards in the directory, without the meta shard.
+    pub shards: u64,
+    /// The lowest id that no shard has had.
+    pub next_shard: u64,
+    /// Shards with fewer voters on nodes that are heard than [`Policy::replication`].
+    pub under_replicated: u64,
+    /// Why a replica that should move doesn't; empty if none is held up.
+    pub hindrance: String,
+    /// Whether every shard has a leader, no move is under way, and none waits for its turn.
+    pub is_settled: bool,
+}
+
+impl ClusterStatus {
+    /// The node with this number.
+    pub fn node(&self, node: u64) -> Option<&ClusterNode> {
+        self.nodes.iter().find(|other| other.node == node)
+    }
+}
+
+/// One node of a cluster. Its figures leave the meta shard out.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterNode {
+    /// Its number.
+    pub node: u64,
+    /// Where others reach it.
+    pub address: String,
+    /// Such as `zone=a`.
+    pub labels: Vec<String>,
+    /// Its state.
+    pub state: NodeState,
+    /// Its replicas.
+    pub replicas: u64,
+    /// Shards that it leads.
+    pub leads: u64,
+    /// The size of the shards that it has replicas of, as their leaders measure it.
+    pub bytes: u64,
+}
+
+/// The state of a node.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NodeState {
+    /// The node reports.
+    Up,
+    /// The node hasn't reported for three seconds.
+    Silent,
+    /// The node hasn't reported for [`Policy::dead_after`], while two thirds of the nodes do. It may come back.
+    Dead,
+    /// The node was evicted, and gets no replicas until it is admitted.
+    Evicted,
+    /// The node's replicas move away.
+    Draining,
+    /// The node was drained, and may be switched off for good.
+    Gone,
+}
+
+impl NodeState {
+    /// All states.
+    pub const ALL: &[Self] = &[Self::Up, Self::Silent, Self::Dead, Self::Evicted, Self::Draining, Self::Gone];
+}
+
+impl fmt::Display for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// One move.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MoveStatus {
+    /// The shard; 0 is the meta shard.
+    pub shard: u64,
+    /// The node that loses its replica; `None` = the shard gets one more.
+    pub from: Option<u64>,
+    /// The node that gets a replica; `None` = the shard has one less afterwards.
+    pub to: Option<u64>,
+    /// The shard's size.
+    pub bytes: u64,
+    /// How much of the shard has been sent, in percent.
+    pub percent: u8,
+    /// Why the replica moves.
+    pub reason: String,
+}
+
+impl fmt::Display for MoveStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { shard, percent, reason, .. } = self;
+        match (self.from, self.to) {
+            (Some(from), Some(to)) => write!(f, "shard {shard} moves from node {from} to node {to}")?,
+            (None, Some(to)) => write!(f, "shard {shard} gets a replica on node {to}")?,
+            (from, None) => return write!(f, "shard {shard} leaves node {}: {reason}", from.unwrap_or(0)),
+        }
+        write!(f, " ({percent} % of {}): {reason}", mebibytes(self.bytes))
+    }
+}
+
+/// Where a shard is, and why.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Explanation {
+    /// The shard's membership epoch.
+    pub epoch: u64,
+    /// The nodes of its voters.
+    pub voters: Vec<u64>,
+    /// The node that leads it, if that is known.
+    pub leader: Option<u64>,
+    /// Its size.
+    pub bytes: u64,
+    /// Its move, if one is under way.
+    pub moving: Option<MoveStatus>,
+    /// What happens to the shard next, and why, in words.
+    pub verdict: String,
+    /// For each node, in words: its load, and whether it has a replica or could get one.
+    pub nodes: Vec<String>,
+}
+
+pub(super) fn mebibytes(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}

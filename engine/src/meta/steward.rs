@@ -1,0 +1,329 @@
+//! The steward: the meta shard's leader in one term. It hears reports, answers operators, and decides what changes.
+//!
+//! It works on a draft of the committed registry. Its core writes the draft if that differs. A write may be lost, so
+//! the steward takes nothing for done that it doesn't find in the committed registry.
+
+use super::directory::{Directory, Listing};
+use super::planner::{Health, Planner, REST_NS};
+use super::question::{Card, Change, Question, Reply, Report};
+use super::registry::{Balance, MoveRecord, NodeRecord, Registry, Standing};
+use super::status::{ClusterStatus, NodeState};
+use floe_raft::{Nanos, Planted, is_planted};
+use floe_shard::{Descriptor, WriteBatch};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Intervals without a report after which a node is silent.
+const SILENT_AFTER: Nanos = 3;
+/// Intervals for which a voter of the meta shard may say that it has no replica.
+const LACKING_AFTER: Nanos = 5;
+/// Nodes in a registry, those that are gone included. With [`CARD_BYTES_MAX`] this keeps it within one value.
+const NODES_MAX: usize = 4096;
+const CARD_BYTES_MAX: usize = 700;
+
+/// What the steward has noted of a node.
+#[derive(Clone, Copy, Default)]
+struct Notes {
+    heard_at: Option<Nanos>,
+    room: u64,
+    replicas: u64,
+    lacks_meta_since: Option<Nanos>,
+    /// Until then the node's moves so far use up its rate.
+    sends_until: Nanos,
+    receives_until: Nanos,
+}
+
+pub(crate) struct Steward {
+    me: u64,
+    pub(crate) term: u64,
+    interval_ns: Nanos,
+    began_at: Nanos,
+    /// Silence counts from here on: since then two thirds of the nodes have been heard.
+    listens_since: Nanos,
+    notes: BTreeMap<u64, Notes>,
+    directory: Directory,
+    /// When a shard has left a node.
+    left: BTreeMap<(u64, u64), Nanos>,
+    /// The shard and the epoch of each move whose bytes count against the rate.
+    charged: BTreeSet<(u64, u64)>,
+    /// The last survey, and its time.
+    surveyed: Option<(Nanos, ClusterStatus)>,
+}
+
+impl Steward {
+    /// `stored` are the rows of the directory. Nodes report at least every `interval_ns`.
+    pub fn new(
+        now: Nanos,
+        me: u64,
+        term: u64,
+        interval_ns: Nanos,
+        stored: impl Iterator<Item = Descriptor>,
+    ) -> Self {
+        let (notes, left, charged, surveyed) = Default::default();
+        let directory = Directory::new(stored);
+        Self {
+            me,
+            term,
+            interval_ns,
+            began_at: now,
+            listens_since: now,
+            notes,
+            directory,
+            left,
+            charged,
+            surveyed,
+        }
+    }
+
+    /// Answers a question, and makes the changes that follow from it in `draft`, a copy of the committed registry. The
+    /// reply to a [`Change`] counts only if the draft is unchanged.
+    pub fn answer(&mut self, now: Nanos, question: &Question, draft: &mut Registry) -> Result<Reply, String> {
+        Ok(match question {
+            Question::Report(report) => self.hear(now, report, draft)?,
+            Question::Change(change) => {
+                self.change(now, change, draft).map(|()| Reply::Changed(draft.clone()))?
+            }
+            Question::Status => Reply::Status(self.planner(now, draft).survey(self.me).0),
+            Question::Explain(shard) => {
+                Reply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
+            }
+            Question::Plan => {
+                let mut trial = draft.clone();
+                trial.policy.balance = Balance::Full;
+                let (plan, planner) = (self.planner(now, &trial).plan(), self.planner(now, draft));
+                Reply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
+            }
+            Question::Swap(..) => return Err("nodes swap their copies among themselves".into()),
+        })
+    }
+
+    /// Whether the steward has been in office long enough to judge: everybody who runs has reported.
+    pub fn is_informed(&self, now: Nanos, registry: &Registry) -> bool {
+        let has_all = || {
+            registry.members().all(|record| self.is_heard(now, record.card.node))
+                && self.directory.is_complete(registry.next_shard)
+                && self.directory.all().all(|shard| shard.leader.is_some())
+        };
+        now >= self.began_at + 2 * self.interval_ns || has_all()
+    }
+
+    /// Hands rows of the directory to `write`, which says whether they have entered the log.
+    pub fn store_directory(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
+        self.directory.store(write);
+    }
+
+    fn listing(&self, shard: u64) -> Result<&Listing, String> {
+        self.directory
+            .get(shard)
+            .ok_or_else(|| format!("no shard {shard} is known; `floe status --shards` lists them"))
+    }
+
+    fn notes(&self, node: u64) -> Notes {
+        self.notes.get(&node).copied().unwrap_or_default()
+    }
+
+    fn is_heard(&self, now: Nanos, node: u64) -> bool {
+        self.notes(node).heard_at.is_some_and(|at| now < at + SILENT_AFTER * self.interval_ns)
+    }
+
+    fn health(&self, now: Nanos, registry: &Registry, node: u64) -> Health {
+        let notes = self.notes(node);
+        let silence = now.saturating_sub(notes.heard_at.unwrap_or(0).max(self.listens_since));
+        let state = match () {
+            () if self.is_heard(now, node) => NodeState::Up,
+            () if silence >= registry.policy.dead_after_ns().max(SILENT_AFTER * self.interval_ns) => {
+                NodeState::Dead
+            }
+            () => NodeState::Silent,
+        };
+        let lacks = |since| notes.heard_at >= Some(since + LACKING_AFTER * self.interval_ns);
+        Health {
+            state,
+            room: notes.room,
+            lacks_meta_replica: notes.lacks_meta_since.is_some_and(lacks),
+            may_send: notes.sends_until <= now,
+            may_receive: notes.receives_until <= now,
+        }
+    }
+
+    fn planner<'a>(&'a self, now: Nanos, registry: &'a Registry) -> Planner<'a> {
+        Planner::new(registry, &self.directory, &self.left, |node| self.health(now, registry, node))
+    }
+
+    fn hear(&mut self, now: Nanos, report: &Report, draft: &mut Registry) -> Result<Reply, String> {
+        let registry = (draft.version > report.known).then(|| draft.clone());
+        let Card { node, store, boot_epoch, .. } = report.card;
+        let record = draft.node_mut(node)?;
+        if record.has_other_store(store) || record.has_later_start(store, boot_epoch) {
+            return Err(format!("node {node} has lost its directory, or runs on an older copy of it"));
+        }
+        record.card = checked(&report.card)?;
+        let newer = report.shards.iter().filter_map(|shard| self.directory.hear(node, shard)).collect();
+        let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
+        let notes = self.notes.entry(node).or_default();
+        (notes.heard_at, notes.room, notes.replicas) = (Some(now), report.room, report.replicas);
+        notes.lacks_meta_since =
+            notes.lacks_meta_since.or(Some(now)).filter(|_| votes && !report.has_meta_replica);
+        let pause = self.interval_ns / if draft.is_busy() { 20 } else { 2 };
+        let status = match &self.surveyed {
+            Some((at, status)) if now < at + pause => status.clone(),
+            _ => self.look_after(now, draft),
+        };
+        Ok(Reply::Heard { term: self.term, registry, status, newer })
+    }
+
+    /// Ends the moves that are over, lets empty nodes go, and begins the next moves.
+    fn look_after(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
+        let hosts: BTreeSet<u64> = self.directory.all().flat_map(Listing::nodes).collect();
+        let heard = draft.members().filter(|record| self.is_heard(now, record.card.node)).count();
+        // If many are silent at once, the network is likelier to be broken than they are.
+        if heard < 2 * hosts.iter().filter(|&&node| !self.is_heard(now, node)).count() {
+            self.listens_since = now;
+        }
+        self.charge_moves(now, draft);
+        self.end_moves(now, draft);
+        for record in draft.nodes.iter_mut().filter(|_| self.directory.is_complete(draft.next_shard)) {
+            let node = record.card.node;
+            let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
+            let has_tidied = !self.is_heard(now, node) || self.notes(node).replicas == 0;
+            record.standing = match record.standing {
+                Standing::Draining if is_empty && has_tidied => Standing::Gone,
+                Standing::Evicting if is_empty => Standing::Evicted,
+                // Somebody has given it a replica by hand, so its store counts again.
+                Standing::Evicted if !is_empty && self.notes(node).replicas > 0 => Standing::Active,
+                other => other,
+            };
+        }
+        let (status, moves) = self.planner(now, draft).survey(self.me);
+        if self.is_informed(now, draft) {
+            draft.moves.extend(moves);
+        }
+        self.surveyed = Some((now, status.clone()));
+        status
+    }
+
+    /// Counts the bytes of new moves against the rate of their nodes.
+    fn charge_moves(&mut self, now: Nanos, registry: &Registry) {
+        let before = std::mem::take(&mut self.charged);
+        for record in &registry.moves {
+            self.charged.insert((record.shard, record.epoch));
+            if !before.contains(&(record.shard, record.epoch))
+                && let (Some(shard), Some(to)) = (self.directory.get(record.shard), record.to)
+            {
+                let lasts = shard.bytes * 1000 / registry.policy.move_bytes_per_second * 1_000_000;
+                let until = &mut self.notes.entry(to).or_default().receives_until;
+                *until = now.max(*until) + lasts;
+                let until = &mut self.notes.entry(shard.leader.unwrap_or(0)).or_default().sends_until;
+                *until = now.max(*until) + lasts;
+            }
+        }
+    }
+
+    fn end_moves(&mut self, now: Nanos, draft: &mut Registry) {
+        self.left.retain(|_, at| now < *at + REST_NS);
+        for mut record in std::mem::take(&mut draft.moves) {
+            if self
+                .directory
+                .stored(record.shard)
+                .is_some_and(|shard| record.order().is_over(&shard.descriptor))
+            {
+                // A node that comes back from the dead is to get its part again.
+                let from = record.from.filter(|&from| self.is_heard(now, from));
+                self.left.extend(from.map(|from| ((record.shard, from), now)));
+                continue;
+            }
+            if let Some(to) = record.to {
+                let Health { state, room, .. } = self.health(now, draft, to);
+                let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
+                let is_leaving = draft.node(to).is_none_or(|target| target.standing != Standing::Active);
+                if state == NodeState::Dead || is_full || is_leaving {
+                    (record.is_given_up, record.reason) =
+                        (true, format!("given up, since node {to} can't take it"));
+                }
+            }
+            draft.moves.push(record);
+        }
+    }
+
+    fn change(&mut self, now: Nanos, change: &Change, draft: &mut Registry) -> Result<(), String> {
+        match *change {
+            Change::Join(ref card, ref machine) => self.join(now, card, machine, draft),
+            Change::Drain(node) => set_standing(draft, node, Standing::Draining),
+            Change::Evict(node) => set_standing(draft, node, Standing::Evicting),
+            Change::Admit(node) => set_standing(draft, node, Standing::Active),
+            Change::Policy(ref policy) => policy.validate().map(|()| draft.policy = policy.clone()),
+            Change::Move { shard, epoch, from, to } => {
+                let listing = self.listing(shard)?;
+                let votes = |node| listing.voters().any(|voter| voter == node);
+                let has_changed =
+                    listing.descriptor.epoch.membership != epoch || listing.descriptor.is_joint();
+                let refusal = match draft.move_of(shard) {
+                    Some(known) if (known.from, known.to) == (Some(from), Some(to)) => return Ok(()),
+                    Some(_) => Some("another move of it is under way".into()),
+                    None if has_changed && votes(to) && !listing.is_on(from) => return Ok(()),
+                    None if has_changed => Some("its members have just changed".into()),
+                    None if !votes(from) => Some(format!("node {from} has no voting replica of it")),
+                    None => {
+                        self.planner(now, draft).objection(listing, to).map(|why| format!("node {to} {why}"))
+                    }
+                };
+                refusal.map_or(Ok(()), |why| Err(format!("shard {shard} can't move: {why}")))?;
+                let (from, to, reason) = (Some(from), Some(to), "the operator asked for it".into());
+                draft.moves.push(MoveRecord { shard, epoch, from, to, is_given_up: false, reason });
+                Ok(())
+            }
+        }
+    }
+
+    fn join(&mut self, now: Nanos, card: &Card, machine: &str, draft: &mut Registry) -> Result<(), String> {
+        let is_forgotten = |owner: &NodeRecord| {
+            is_planted(Planted::JoinedTwice) && !self.notes.contains_key(&owner.card.node)
+        };
+        if draft.owner_of(card.store).is_some_and(|owner| !is_forgotten(owner)) {
+            return Ok(());
+        }
+        if machine != draft.machine {
+            let theirs = &draft.machine;
+            return Err(format!(
+                "the cluster's state machine is \"{theirs}\", and this node's is \"{machine}\""
+            ));
+        }
+        let node = draft.nodes.last().and_then(|last| last.card.node.checked_add(1));
+        let node = node.filter(|_| draft.nodes.len() < NODES_MAX).ok_or("the cluster has no number left")?;
+        draft.nodes.push(NodeRecord { card: Card { node, ..checked(card)? }, standing: Standing::Active });
+        // The newcomer is silent, and not dead, until it reports.
+        self.notes.entry(node).or_default().heard_at = now.checked_sub(SILENT_AFTER * self.interval_ns);
+        Ok(())
+    }
+}
+
+fn checked(card: &Card) -> Result<Card, String> {
+    let bytes = card.address.len() + card.labels.iter().map(|label| label.len() + 8).sum::<usize>();
+    if bytes <= CARD_BYTES_MAX {
+        Ok(card.clone())
+    } else {
+        Err("the node's address and labels are too long".into())
+    }
+}
+
+fn set_standing(draft: &mut Registry, node: u64, wanted: Standing) -> Result<(), String> {
+    let has_others =
+        draft.nodes.iter().any(|other| other.card.node != node && other.standing == Standing::Active);
+    let record = draft.node_mut(node)?;
+    match (record.standing, wanted) {
+        (Standing::Gone, Standing::Draining) | (Standing::Evicted, Standing::Evicting) => {}
+        (Standing::Gone, _) => {
+            return Err(format!(
+                "node {node} was drained and is gone; its machine can join with an empty directory"
+            ));
+        }
+        (_, Standing::Draining | Standing::Evicting) if !has_others => {
+            return Err(format!(
+                "node {node} is the last node that takes replicas: let another one join first"
+            ));
+        }
+        // The next store that reports under the number gets it.
+        (Standing::Evicted, _) => (record.standing, record.card.store) = (wanted, 0),
+        _ => record.standing = wanted,
+    }
+    Ok(())
+}

@@ -1,0 +1,220 @@
+//! The steward and its planner, with nodes that report each second and carry out each move at once.
+
+use super::*;
+use crate::seam::boot_record::Founding;
+use floe_shard::{Descriptor, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
+use std::collections::BTreeSet;
+
+const SECOND: u64 = 1_000_000_000;
+const MIB: u64 = 1 << 20;
+
+struct Play {
+    now: u64,
+    steward: Steward,
+    registry: Registry,
+    /// The meta shard first.
+    shards: Vec<Descriptor>,
+    bytes: fn(u64) -> u64,
+    silent: BTreeSet<u64>,
+    cramped: BTreeSet<u64>,
+    moves: u64,
+}
+
+impl Play {
+    /// One node with all shards; then nodes with these labels join.
+    fn new(shards: u32, labels: &[&str]) -> Self {
+        let founding = Founding { members: vec![NodeId(1)], shards, replication: 1 };
+        let mut shards = pre_split(&founding.members, shards, 1);
+        shards.insert(0, Descriptor { shard: ShardId::META, ..shards[0].clone() });
+        let (card, policy) = (Card { node: 1, store: 1, ..Card::default() }, Policy::new(Balance::Full, 3));
+        let (listed, machine, silent, cramped) = Default::default();
+        let setup = BoardSetup { cluster: 1, founding, card, listed, machine, policy, interval_ns: SECOND };
+        let (registry, steward) =
+            (Board::new(setup, None).first_registry(), Steward::new(0, 1, 1, SECOND, [].into_iter()));
+        let mut play =
+            Self { now: 0, steward, registry, shards, bytes: |_| 40 * MIB, silent, cramped, moves: 0 };
+        labels.iter().for_each(|labels| play.join(labels));
+        play
+    }
+
+    fn change(&mut self, change: Change) -> Result<Reply, String> {
+        self.steward.answer(self.now, &Question::Change(change), &mut self.registry)
+    }
+
+    fn join(&mut self, labels: &str) {
+        let (store, labels) =
+            (self.registry.nodes.len() as u128 + 1, labels.split_whitespace().map(Into::into).collect());
+        self.change(Change::Join(Card { store, labels, ..Card::default() }, String::new())).unwrap();
+    }
+
+    fn report(&mut self, card: Card) -> Result<Reply, String> {
+        let leader = |shard: &Descriptor| {
+            shard.replicas.iter().map(|it| it.node.0).find(|it| !self.silent.contains(it))
+        };
+        let shards =
+            self.shards.iter().filter(|shard| leader(shard) == Some(card.node)).map(|shard| ShardReport {
+                descriptor: shard.encode().to_vec(),
+                term: Some(self.now),
+                bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
+                percent: 0,
+            });
+        let (shards, room) =
+            (shards.collect(), if self.cramped.contains(&card.node) { 50 * MIB } else { u64::MAX });
+        let report = Report { card, known: 0, room, replicas: 0, has_meta_replica: true, shards };
+        self.steward.answer(self.now, &Question::Report(report), &mut self.registry)
+    }
+
+    fn run(&mut self, seconds: u64) -> ClusterStatus {
+        for _ in 0..seconds {
+            self.now += SECOND;
+            for order in self.registry.moves() {
+                let shard = &mut self.shards[order.shard.0 as usize];
+                if !order.is_over(shard) {
+                    let replica = floe_raft::ReplicaId::new(shard.next_replica_id).unwrap();
+                    let newcomer =
+                        order.to.map(|node| ReplicaPlace { replica, node, role: ReplicaRole::Voter });
+                    let staying =
+                        shard.replicas.iter().copied().filter(|place| Some(place.node) != order.from);
+                    shard.replicas = staying.chain(newcomer).collect();
+                    (shard.next_replica_id, shard.epoch.membership) = (replica.get() + 1, order.epoch + 3);
+                    self.moves += 1;
+                }
+            }
+            for record in self.registry.nodes.clone() {
+                if !self.silent.contains(&record.card.node) {
+                    self.report(record.card).unwrap();
+                    self.steward.store_directory(|_| true);
+                }
+            }
+        }
+        match self.steward.answer(self.now, &Question::Status, &mut self.registry) {
+            Ok(Reply::Status(status)) => status,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn replicas(status: &ClusterStatus) -> Vec<u64> {
+    status.nodes.iter().map(|node| node.replicas).collect()
+}
+
+#[test]
+fn shards_of_different_sizes_spread_evenly_and_then_stay() {
+    let mut play = Play::new(48, &[""; 4]);
+    play.bytes = |shard| (10 + shard * 37 % 60) * MIB;
+    let (status, moves) = (play.run(200), play.moves);
+    let bytes = || status.nodes.iter().map(|node| node.bytes);
+    assert!(status.is_settled && bytes().max().unwrap() * 10 < bytes().min().unwrap() * 11, "{status:?}");
+    assert_eq!((replicas(&status).iter().sum::<u64>(), status.meta_voters.len()), (144, 5));
+    assert!(moves < 130, "{moves} moves, where 119 are needed");
+    play.run(700);
+    assert_eq!(play.moves, moves);
+}
+
+#[test]
+fn moves_keep_to_the_rate() {
+    let mut play = Play::new(48, &[""; 2]);
+    play.registry.policy.move_bytes_per_second = 4 * MIB;
+    let sent: u64 = play.run(100).nodes[1..].iter().map(|node| node.bytes).sum();
+    assert!((320 * MIB..=480 * MIB).contains(&sent), "{}", sent / MIB);
+}
+
+#[test]
+fn a_zone_counts_more_than_load_and_a_node_without_room_gets_nothing() {
+    let mut play = Play::new(12, &["zone=a rack=1", "zone=a rack=2"]);
+    play.run(60);
+    play.cramped.insert(5);
+    ["zone=b rack=1", "zone=c"].into_iter().for_each(|labels| play.join(labels));
+    assert_eq!(replicas(&play.run(60)), [12, 0, 12, 12, 0]);
+}
+
+#[test]
+fn a_node_is_repaired_around_after_ten_minutes_and_gets_its_part_when_it_is_back() {
+    let mut play = Play::new(8, &[""; 3]);
+    play.run(60);
+    play.silent.insert(4);
+    let status = play.run(590);
+    assert_eq!((replicas(&status), status.under_replicated), (vec![6; 4], 6));
+    let status = play.run(30);
+    assert_eq!((replicas(&status), status.nodes[3].state), (vec![8, 8, 8, 0], NodeState::Dead));
+    play.silent.clear();
+    assert_eq!(replicas(&play.run(30)), [6; 4]);
+}
+
+#[test]
+fn nobody_is_dead_while_more_than_a_third_are_silent() {
+    let mut play = Play::new(5, &[""; 4]);
+    let before = replicas(&play.run(60));
+    play.silent.extend([4, 5]);
+    assert_eq!(replicas(&play.run(700)), before);
+}
+
+#[test]
+fn each_balance_moves_what_it_says() {
+    let mut play = Play::new(8, &[""; 3]);
+    for (balance, on_first, all) in
+        [(Balance::Off, 8, 8), (Balance::RepairOnly, 8, 24), (Balance::Full, 6, 24)]
+    {
+        play.change(Change::Policy(Policy::new(balance, 3))).unwrap();
+        let replicas = replicas(&play.run(60));
+        assert_eq!((replicas[0], replicas.iter().sum()), (on_first, all), "{balance}");
+    }
+    assert!(play.change(Change::Policy(Policy::new(Balance::Full, 0))).is_err());
+}
+
+#[test]
+fn a_drain_waits_for_a_node_that_can_take_over() {
+    let mut play = Play::new(4, &[""; 2]);
+    play.run(30);
+    play.change(Change::Drain(1)).unwrap();
+    let status = play.run(30);
+    assert!(status.hindrance.contains("Add a node") && status.meta_voters.len() == 3, "{status:?}");
+    play.join("");
+    let status = play.run(30);
+    assert_eq!((replicas(&status), status.nodes[0].state), (vec![0, 4, 4, 4], NodeState::Gone));
+    assert!(play.change(Change::Admit(1)).is_err());
+}
+
+#[test]
+fn a_number_belongs_to_one_store_until_it_is_in_no_shard() {
+    let mut play = Play::new(1, &[""; 3]);
+    let card = |store, boot_epoch| Card { node: 2, store, boot_epoch, ..Card::default() };
+    play.run(30);
+    play.report(card(2, 5)).unwrap();
+    assert!(play.report(card(2, 4)).is_err(), "an older copy");
+    play.change(Change::Evict(2)).unwrap();
+    play.run(30);
+    assert!(play.report(card(77, 1)).is_err());
+    let epoch = play.shards[1].epoch.membership;
+    assert!(
+        play.change(Change::Move { shard: 1, epoch: epoch - 1, from: 2, to: 4 }).is_err(),
+        "a late request"
+    );
+    play.change(Change::Move { shard: 1, epoch, from: 2, to: 4 }).unwrap();
+    play.run(30);
+    play.report(card(77, 1)).unwrap();
+}
+
+#[test]
+fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
+    let mut play = Play::new(2, &["zone=a", ""]);
+    let status = play.run(2);
+    assert!(play.registry.moves().count() > 0);
+    let heard = Reply::Heard { term: 1, registry: Some(play.registry.clone()), status, newer: vec![vec![1]] };
+    let shard =
+        ShardReport { descriptor: play.shards[1].encode().to_vec(), term: Some(1), bytes: 2, percent: 3 };
+    let card = play.registry.nodes[1].card.clone();
+    let report = Report { card, known: 4, room: 5, replicas: 6, has_meta_replica: true, shards: vec![shard] };
+    let questions =
+        [Question::Report(report), Question::Change(Change::Policy(play.registry.policy.clone()))];
+    let packed = [pack(&heard), pack(&questions[0]), pack(&questions[1])];
+    assert_eq!(crate::codec::checksum(&packed.concat()), 4_090_599_834, "a change needs a new magic");
+    for bytes in &packed[1..] {
+        for (at, byte) in (0..bytes.len()).flat_map(|at| [(at, 0), (at, 2), (at, 0xFF)]) {
+            let damaged = [&bytes[..at], &[byte], &bytes[at + 1..]].concat();
+            play.now += SECOND;
+            unpack(&damaged)
+                .map(|question| play.steward.answer(play.now, &question, &mut play.registry.clone()));
+        }
+    }
+}

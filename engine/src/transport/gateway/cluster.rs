@@ -1,0 +1,94 @@
+//! What a node says about its cluster by itself, and what it asks the steward on a client's behalf.
+
+use super::Gateway;
+use crate::access::mailbox::{Control, Slot, Wait};
+use crate::clock;
+use crate::codec::Info;
+use crate::codec::notice::Notice;
+use crate::meta::{Balance, Change, Question, Reply, Standing};
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, Refusal, Request};
+use floe_shard::{NodeId, ShardId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long the meta shard gets to let go of an evicted node: less than the client waits.
+const EVICT_LIMIT_NS: Nanos = 2_500_000_000;
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+impl Gateway {
+    /// Tells the cores and the remote clients that the cluster has other nodes. An idle client asks for nothing, and
+    /// might otherwise be left with nodes that are gone.
+    pub(crate) fn announce(&self, members: &BTreeMap<NodeId, String>) {
+        for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
+            mailbox.control(Control::Peers(members.clone().into_iter().collect()));
+        }
+        let (map, mapped) = (self.map(self.version), self.sessions.lock().mapped.clone());
+        for session in self.all_sessions().iter().filter(|session| mapped.contains(&session.number)) {
+            match session.begin_question() {
+                Ok(()) => session.reply(Info::Map(map.clone())),
+                Err(_) => session.close(),
+            }
+        }
+    }
+
+    /// Answers a client's question that isn't to reach the steward.
+    pub(super) fn intercept(&self, request: &Request) -> Option<Answer> {
+        let board = self.shared.board.as_ref()?;
+        match Question::of(request)? {
+            Question::Swap(cards, copy) => {
+                board.see(cards, copy);
+                let (cards, copy) = board.show();
+                Some(Reply::answer(&Ok(Reply::Swap(cards, copy))))
+            }
+            Question::Report(_) => Some(Reply::answer(&Err("only nodes report".into()))),
+            _ => {
+                let pins = board.pins();
+                let is_unborn = pins.registry.is_none() && !pins.older.is_disjoint(&pins.connected);
+                is_unborn.then_some(Answer::Refused(Refusal::NoSuchShard { shard: ShardId::META }))
+            }
+        }
+    }
+
+    /// Frees a node's number in the registry, if there is one. Waits until the node has left the meta shard, too.
+    pub(super) fn free_number(&self, node: NodeId) -> Result<(), String> {
+        let Some(board) = self.shared.board.as_ref().filter(|board| board.record_of(node).is_some()) else {
+            return Ok(());
+        };
+        let deadline = clock::now() + EVICT_LIMIT_NS;
+        loop {
+            let (request, slot) = (Question::Change(Change::Evict(node.0)).request(), Slot::new());
+            let posted = self.shared.post(request, deadline, deadline, slot.clone());
+            let answer = posted.map_or_else(Answer::Refused, |()| Wait { slot, deadline }.wait());
+            let Some(Reply::Changed(registry)) = Reply::of(&answer).transpose()? else {
+                return Err("the meta shard doesn't answer; it needs a majority of its nodes".into());
+            };
+            board.offer(registry);
+            if board.record_of(node).is_some_and(|record| record.standing == Standing::Evicted) {
+                return Ok(());
+            }
+            if clock::now() + 2 * ASK_AGAIN_AFTER.as_nanos() as Nanos >= deadline {
+                return Err(format!("node {} is still a member of some shard, or of the meta shard", node.0));
+            }
+            std::thread::sleep(ASK_AGAIN_AFTER);
+        }
+    }
+
+    /// Why the registry gives this node no replicas.
+    pub(super) fn cluster_notice(&self) -> Option<Notice> {
+        let (board, node) = (self.shared.board.as_ref()?, self.node.0);
+        let is_newcomer = !board.setup.founding.members.contains(&self.node)
+            && self.metrics.iter().all(|core| core.leaders.lock().is_empty());
+        let text = match (board.record_of(self.node)?.standing, board.registry()?.policy.balance) {
+            (Standing::Gone, _) => {
+                format!("node {node} was drained and is no member any more: stop it for good")
+            }
+            (Standing::Active, balance) if is_newcomer && balance < Balance::Full => format!(
+                "node {node} has joined, but the cluster's balance is {balance}. To give the node its part of the \
+                 shards: `floe balance --mode full`"
+            ),
+            _ => return None,
+        };
+        Some(Notice { waits: false, text })
+    }
+}

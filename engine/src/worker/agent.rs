@@ -1,0 +1,148 @@
+//! A core's part in a cluster that changes (`meta.rs`). Each core carries out the moves of the shards that it leads,
+//! and pins news of them to the node's board. The core that owns the meta shard's id takes the news to the steward.
+
+use crate::meta::{Board, Question, Reply, Report, ShardReport};
+use crate::seam::Effects;
+use crate::worker::requests::Origin;
+use crate::worker::running::Running;
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, RequestId};
+use floe_shard::{Descriptor, Epoch, ShardId};
+use std::collections::BTreeMap;
+
+/// The id of a core's own requests. No driver and no table of requests gives it out.
+pub(crate) const OWN_REQUEST: RequestId = RequestId(u64::MAX - 2);
+/// Shards in one report.
+const SHARDS_MAX: usize = 1024;
+
+/// What a core has told of its shards.
+#[derive(Default)]
+pub(crate) struct Agent {
+    looked_at: Option<Nanos>,
+    /// Epoch, term, size and progress of each shard that is led here, as the steward of `steward_term` is told them.
+    told: BTreeMap<ShardId, (Epoch, u64, u64, u8)>,
+    steward_term: u64,
+    report_at: Nanos,
+    /// The shards in the report that is under way.
+    reporting: Option<Vec<(ShardId, ShardReport)>>,
+    pub(crate) answer: Option<Answer>,
+}
+
+impl Running {
+    /// Does the core's part. Called regularly.
+    pub(crate) fn look_after_cluster(&mut self, now: Nanos, effects: &mut Effects) {
+        if self.config.board.is_none() {
+            // Nobody founds a meta shard here, so nothing has to wait for one.
+            self.multi.note_meta_alive();
+        }
+        let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
+        let Some(board) = self.config.board.clone().filter(|_| takes_part) else { return };
+        self.take_reply(now, &board);
+        self.follow_board(now, &board);
+        self.maybe_look_at_shards(now, &board);
+        if self.owns(ShardId::META) {
+            let founders = board.pins().founders.take();
+            founders.into_iter().for_each(|founders| self.multi.maybe_found_meta(now, founders));
+            self.steward.take_if(|_| !self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader()));
+            self.maybe_report(now, &board, effects);
+        }
+    }
+
+    fn owns(&self, shard: ShardId) -> bool {
+        shard.core(self.config.cores) == self.config.me.core
+    }
+
+    fn follow_board(&mut self, now: Nanos, board: &Board) {
+        let mut pins = board.pins();
+        pins.founders = pins.founders.take().or_else(|| self.multi.meta_founders());
+        let newer: Vec<_> = pins.newer.extract_if(.., |shard, _| self.owns(*shard)).collect();
+        let (registry, has_older) =
+            (pins.registry.clone(), pins.older.iter().any(|&node| self.connections.reaches(node)));
+        drop(pins);
+        newer.iter().for_each(|(_, descriptor)| self.multi.maybe_leave(descriptor));
+        match registry {
+            Some(registry) => {
+                self.multi.note_meta_alive();
+                registry.moves().for_each(|order| self.multi.order_move(now, order));
+            }
+            None if has_older => {}
+            None => self.multi.maybe_propose_meta(now),
+        }
+    }
+
+    /// O(shards of this core), so a core with many looks less often.
+    fn maybe_look_at_shards(&mut self, now: Nanos, board: &Board) {
+        let (agent, steward_term) = (&mut self.agent, board.pins().steward_term);
+        if std::mem::replace(&mut agent.steward_term, steward_term) != steward_term {
+            (agent.told, agent.looked_at) = Default::default();
+        }
+        let pause = board.pause_ns() * (1 + agent.told.len() as u64 / 1000);
+        if agent.looked_at.is_some_and(|at| now < at + pause.min(board.setup.interval_ns)) {
+            return;
+        }
+        agent.looked_at = Some(now);
+        let (mut news, mut replicas) = (Vec::new(), 0);
+        for glance in self.multi.glances() {
+            replicas += 1;
+            let (shard, bytes, percent) = (glance.descriptor.shard, glance.bytes, glance.percent);
+            let is_news = match glance.leads_in.map(|term| (glance.descriptor.epoch, term, bytes, percent)) {
+                Some(state) => agent.told.insert(shard, state) != Some(state),
+                None => agent.told.remove(&shard).is_some() || !glance.knows_leader,
+            };
+            if is_news {
+                let descriptor = glance.descriptor.encode().to_vec();
+                news.push((shard, ShardReport { descriptor, term: glance.leads_in, bytes, percent }));
+            }
+        }
+        let mut pins = board.pins();
+        pins.untold.extend(news);
+        pins.cores.insert(self.config.me.core, (now, replicas));
+    }
+
+    fn maybe_report(&mut self, now: Nanos, board: &Board, effects: &mut Effects) {
+        if now < self.agent.report_at || self.agent.reporting.is_some() {
+            return;
+        }
+        let (interval, mut pins) = (board.setup.interval_ns, board.pins());
+        pins.connected = self.connections.nodes().collect();
+        // A node with a core that has ended or hangs is to count as silent.
+        if pins.cores.values().filter(|(at, _)| now < at + 3 * interval).count()
+            < usize::from(self.config.cores)
+        {
+            return;
+        }
+        let most = if pins.steward_term > 0 { SHARDS_MAX } else { 0 };
+        let shards: Vec<_> = std::iter::from_fn(|| pins.untold.pop_first()).take(most).collect();
+        let report = Report {
+            card: pins.card.clone(),
+            known: pins.registry.as_ref().map_or(0, |registry| registry.version),
+            room: self.config.disk.room_for_moves(),
+            replicas: pins.cores.values().map(|(_, replicas)| replicas).sum(),
+            has_meta_replica: self.multi.raft(ShardId::META).is_some(),
+            shards: shards.iter().map(|(_, shard)| shard.clone()).collect(),
+        };
+        drop(pins);
+        self.agent.reporting = Some(shards);
+        let request = Question::Report(report).request();
+        self.admit(now, Origin::Local(OWN_REQUEST), now + interval, now + interval / 20, request, effects);
+    }
+
+    fn take_reply(&mut self, now: Nanos, board: &Board) {
+        let Some(answer) = self.agent.answer.take() else { return };
+        let (shards, mut pins) = (self.agent.reporting.take().unwrap_or_default(), board.pins());
+        let Some(Ok(Reply::Heard { term, registry, status, newer })) = Reply::of(&answer) else {
+            for (shard, report) in shards {
+                pins.untold.entry(shard).or_insert(report);
+            }
+            self.agent.report_at = now + board.setup.interval_ns / 5;
+            return;
+        };
+        let has_more = std::mem::replace(&mut pins.steward_term, term) != term || shards.len() == SHARDS_MAX;
+        pins.status = Some((now, status));
+        let newer = newer.iter().filter_map(|bytes| Descriptor::decode(bytes).ok());
+        pins.newer.extend(newer.map(|descriptor| (descriptor.shard, descriptor)));
+        drop(pins);
+        registry.into_iter().for_each(|registry| board.offer(registry));
+        self.agent.report_at = if has_more { now } else { now + board.pause_ns() };
+    }
+}

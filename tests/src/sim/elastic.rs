@@ -1,0 +1,214 @@
+//! A cluster that changes: nodes join, are drained, and are lost for good, replicas move, and the meta shard's leader
+//! is cut off. The operator asks the real steward. Other kinds of faults strike in between.
+//!
+//! Bounds, so that healing brings every shard back: a node is lost only while each shard has three voters without the
+//! nodes that were lost before. Nodes join one at a time, because their numbers are their places in the simulator.
+
+mod demands;
+
+use crate::checker::Violation;
+use crate::checker::moves::Moves;
+use crate::sim::client::{Call, ClientId};
+use crate::sim::clock::{MS, SEC};
+use crate::sim::cluster::{Cluster, Event, index};
+use crate::sim::disk::{Crash, Disk};
+use crate::sim::hellos::store_of;
+use crate::sim::node::Node;
+use crate::sim::plan::{FaultKind, Meta};
+use floe::meta::{Card, Change, Question, Registry, Reply, Standing};
+use floe_raft::Nanos;
+use floe_shard::{Answer, NodeId, ReplicaRole, ShardId};
+use std::sync::Arc;
+
+/// The client that asks for a newcomer's number, and the one that asks for everything else.
+pub(crate) const JOINER: ClientId = ClientId::MAX - 1;
+const OPERATOR: ClientId = ClientId::MAX;
+/// Time between two reports of a node.
+pub(crate) const REPORT_EVERY_NS: Nanos = 300 * MS;
+/// Nodes that run at a time.
+const NODES_MAX: usize = 6;
+
+/// What the simulator knows of a changing cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Elastic {
+    pub(crate) moves: Moves,
+    /// The newest registry that some node has had.
+    registry: Option<Arc<Registry>>,
+    is_joining: bool,
+}
+
+impl Cluster {
+    /// Lets a fault of a changing cluster strike.
+    pub(crate) fn strike_elastic(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
+        let (id, active) = (self.nodes[node].id.0, self.active_nodes());
+        match kind {
+            FaultKind::Join if self.nodes.iter().filter(|node| !node.is_condemned).count() < NODES_MAX => {
+                self.join()
+            }
+            FaultKind::Drain if active.len() > 2 && self.random.percent(80) => {
+                self.ask_for(Change::Drain(id))
+            }
+            FaultKind::Drain => self.ask_for(Change::Admit(id)),
+            FaultKind::Move if !active.is_empty() => {
+                let shard = ShardId(self.random.below(self.shards.len() as u64 + 1));
+                let Some(descriptor) = self.newest_descriptor(shard).cloned() else { return };
+                let (from, to) = (self.random.pick(&descriptor.replicas).node.0, *self.random.pick(&active));
+                self.ask_for(Change::Move { shard: shard.0, epoch: descriptor.epoch.membership, from, to });
+            }
+            FaultKind::Absence => self.crash_node(node, Crash::Power, 2 * SEC + lasts),
+            FaultKind::Loss if self.may_lose_a_node() && !self.nodes[node].is_condemned => {
+                self.lose(node, lasts)
+            }
+            FaultKind::StewardCutOff => {
+                let (steward, hears) = (self.leader(ShardId::META).unwrap_or(node), self.random.percent(30));
+                self.isolate(steward, hears, false, 2 * lasts);
+            }
+            _ => return,
+        }
+        self.count_fault(kind, node);
+    }
+
+    /// A node is gone for good; or it comes back with an empty directory, or with an older copy, and is refused.
+    fn lose(&mut self, node: usize, lasts: Nanos) {
+        match self.random.below(3) {
+            0 => self.copy_directory(node, lasts),
+            1 if node < self.plan.cores.len()
+                && self.plan.cores.len() > 1
+                && self.is_on_every_record(node) =>
+            {
+                self.damaged.insert(node);
+                self.wipe(node, lasts);
+            }
+            _ => self.condemn(node, "its machine is lost".into()),
+        }
+    }
+
+    /// Whether every node's copy of the registry knows the node's last start, also after a crash.
+    pub(crate) fn is_on_every_record(&self, node: usize) -> bool {
+        let (id, epoch) = (self.nodes[node].id, self.nodes[node].boot_epoch.values().max().copied());
+        let knows = |other: &Node| {
+            other.papers.copy.as_ref().and_then(|copy| copy.node(id.0)).map(|it| it.card.boot_epoch) == epoch
+        };
+        !self.elastic.is_joining && self.nodes.iter().filter(|other| !other.is_condemned).all(knows)
+    }
+
+    fn is_lost_node(&self, node: NodeId) -> bool {
+        self.nodes.get(index(node)).is_none_or(|node| node.is_condemned)
+            || self.damaged.contains(&index(node))
+    }
+
+    /// Whether every shard has three voters or more, and no replica on a node that is lost.
+    pub(crate) fn may_lose_a_node(&self) -> bool {
+        let bears = |shard: ShardId| {
+            self.newest_descriptor(shard).is_some_and(|descriptor| {
+                let has_it =
+                    |node| self.multis().any(|(of, multi)| of.id == node && multi.raft(shard).is_some());
+                self.safety.members(shard).is_none_or(|members| *members == descriptor.membership())
+                    && descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count()
+                        >= 3
+                    && descriptor
+                        .replicas
+                        .iter()
+                        .all(|place| !self.is_lost_node(place.node) && has_it(place.node))
+            })
+        };
+        (0..=self.shards.len() as u64).map(ShardId).all(bears)
+    }
+
+    /// The nodes that may get replicas.
+    fn active_nodes(&self) -> Vec<u64> {
+        let records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
+        let active =
+            records.filter(|record| record.standing == Standing::Active).map(|record| record.card.node);
+        active.filter(|&node| !self.is_lost_node(NodeId(node))).collect()
+    }
+
+    /// Asks for a change once, whatever comes of it.
+    pub fn ask_for(&mut self, change: Change) {
+        self.ask_steward(OPERATOR, change);
+    }
+
+    fn ask_steward(&mut self, client: ClientId, change: Change) {
+        let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
+        let (now, node) = (self.now(), *self.random.pick(&nodes));
+        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {change:?}", node + 1));
+        self.send_call(client, node, Call { request: Question::Change(change).request(), patience_ns: SEC });
+    }
+
+    /// Lets one more node join, unless one is at it.
+    pub fn join(&mut self) {
+        if !std::mem::replace(&mut self.elastic.is_joining, true) {
+            self.ask_to_join();
+        }
+    }
+
+    pub(crate) fn ask_to_join(&mut self) {
+        let card = Card { store: store_of(NodeId(self.nodes.len() as u64 + 1), 0), ..Card::default() };
+        self.ask_steward(JOINER, Change::Join(card, String::new()));
+    }
+
+    /// Takes the answer to a question. A newcomer may crash before it has noted its number, and then asks again.
+    pub(crate) fn on_reply(&mut self, client: ClientId, answer: Option<&Answer>) {
+        match answer.and_then(Reply::of) {
+            _ if client == OPERATOR => {}
+            Some(Ok(Reply::Changed(registry))) if self.random.percent(70) => {
+                let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);
+                let mut node = Node::new(
+                    id,
+                    cores,
+                    Disk::new(self.random.fork(), self.plan.disk.clone()),
+                    self.random.fork(),
+                );
+                node.papers.copy = Some(Arc::new(registry));
+                self.nodes.push(node);
+                self.start_node(index(id));
+                self.elastic.is_joining = false;
+                self.found.joins += 1;
+            }
+            _ => {
+                let after = self.random.between(MS, 400 * MS);
+                self.queue.after(after, Event::AskToJoin);
+            }
+        }
+    }
+
+    /// Does after a step what a node's own threads do: keeps its copy of the registry, a little late. A node that was
+    /// drained is switched off at once.
+    pub(crate) fn follow_registry(&mut self, node: usize) -> Result<(), Violation> {
+        let Some(registry) = self.nodes[node].board().and_then(|board| board.registry()) else {
+            return Ok(());
+        };
+        if self.steps.is_multiple_of(8) {
+            self.nodes[node].papers.copy = Some(registry.clone());
+        }
+        registry.moves().for_each(|order| self.elastic.moves.note(order));
+        if self.elastic.registry.as_ref().is_some_and(|known| known.version >= registry.version) {
+            return Ok(());
+        }
+        self.found.moves = self.elastic.moves.count();
+        for record in &registry.nodes {
+            let id = NodeId(record.card.node);
+            if record.card.store > 0 && registry.owner_of(record.card.store) != Some(record) {
+                return Err(Violation::new("one number per store", format!("{:?}", registry.nodes)));
+            }
+            if record.standing == Standing::Gone && self.plan.meta == Meta::Elastic && !self.is_lost_node(id)
+            {
+                self.switch_off(id)?;
+            }
+        }
+        self.elastic.registry = Some(registry);
+        Ok(())
+    }
+
+    fn switch_off(&mut self, node: NodeId) -> Result<(), Violation> {
+        if let Some(shard) = self.elastic.moves.shard_on(node) {
+            return Err(Violation::new(
+                "drained",
+                format!("{node} counts as gone, but {shard} has a replica there"),
+            ));
+        }
+        self.found.drains += 1;
+        self.condemn(index(node), "it is drained".into());
+        Ok(())
+    }
+}

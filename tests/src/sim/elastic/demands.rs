@@ -1,0 +1,77 @@
+//! After healing, a changing cluster comes to rest: moves and drains end, lost nodes are repaired around, each shard
+//! has its voters, and no other replica is left anywhere.
+
+use crate::checker::Violation;
+use crate::sim::clock::{MS, SEC};
+use crate::sim::cluster::Cluster;
+use crate::sim::plan::{ELASTIC_REPLICATION, Meta};
+use floe::meta::Standing;
+use floe_raft::Nanos;
+use floe_shard::{ReplicaRole, ShardId};
+
+const PATIENCE_NS: Nanos = 60 * SEC;
+const LOOK_EVERY_NS: Nanos = 100 * MS;
+/// Looks in a row that must find the cluster at rest, since reports take their time.
+const CALM_LOOKS: u32 = 8;
+
+impl Cluster {
+    /// Lets nodes join until there are enough, and waits until nothing is left to do.
+    ///
+    /// # Errors
+    /// What is left after a minute.
+    pub fn demand_rest(&mut self) -> Result<(), Violation> {
+        if self.plan.meta != Meta::Elastic {
+            return Ok(());
+        }
+        for node in self.damaged.clone() {
+            self.condemn(node, "its directory is lost".into());
+        }
+        let (end, mut calm) = (self.now() + PATIENCE_NS, 0);
+        while calm < CALM_LOOKS {
+            if self.elastic.registry.is_some() && self.active_nodes().len() < ELASTIC_REPLICATION {
+                self.join();
+            }
+            self.run_for(LOOK_EVERY_NS)?;
+            calm = match self.unrest() {
+                None => calm + 1,
+                Some(what) if self.now() >= end => {
+                    return Err(Violation::new("liveness", format!("{what}\n{:?}", self.elastic.registry)));
+                }
+                Some(_) => 0,
+            };
+        }
+        self.wait_until_started()
+    }
+
+    fn unrest(&self) -> Option<String> {
+        let active = self.active_nodes();
+        let misplaced = (0..=self.shards.len() as u64).map(ShardId).find(|&shard| {
+            let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { ELASTIC_REPLICATION };
+            let places =
+                self.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();
+            let found = self.multis().filter(|(_, multi)| multi.raft(shard).is_some()).count();
+            (places.len(), found) != (wanted, wanted)
+                || places
+                    .iter()
+                    .any(|place| place.role != ReplicaRole::Voter || !active.contains(&place.node.0))
+        });
+        let mut records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
+        let unsettled = self.nodes.iter().filter(|node| !node.is_condemned).find_map(|node| {
+            let status = node.board().and_then(|board| board.status(node.clock.local(self.now())));
+            status
+                .as_ref()
+                .is_none_or(|status| !status.is_settled)
+                .then(|| format!("{} hears {status:?}", node.id))
+        });
+        match misplaced {
+            Some(shard) => {
+                Some(format!("{shard} isn't where it should be:\n{}\n{unsettled:?}", self.describe(shard)))
+            }
+            None if self.elastic.is_joining => Some("a node can't join".into()),
+            None if records.any(|record| record.standing == Standing::Draining) => {
+                Some("a drain doesn't end".into())
+            }
+            None => unsettled,
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! A cluster of real nodes grows and shrinks, through the library.
+
+use crate::processes::{GUARD, temp_dir};
+use floe::{Balance, Client, ClusterError, ClusterStatus, Config, Engine, NodeId, NodeState, ShardId, Store};
+use floe_tests::ports::free_ports;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub fn address() -> String {
+    format!("127.0.0.1:{}", free_ports(1)[0])
+}
+
+fn small(mut config: Config) -> Config {
+    (config.wal.segment_bytes_min, config.wal.segment_bytes_max, config.timeout) =
+        (256 << 10, 256 << 10, GUARD);
+    config
+}
+
+fn founder(dir: &Path) -> Config {
+    small(Config { listen: Some(address()), shards: 4, cluster: 7, ..Config::embedded(dir.join("1")) })
+}
+
+fn joining(dir: &Path, name: &str, at: &str) -> Config {
+    small(Config { cores: 2, ..Config::joining(dir.join(name), address(), &[at]) })
+}
+
+/// Opens the node in `dir/name`, each time at another address.
+pub fn join(dir: &Path, name: &str, member: &Engine) -> Engine {
+    join_at(dir, name, member.address().unwrap())
+}
+
+pub fn join_at(dir: &Path, name: &str, at: &str) -> Engine {
+    Engine::open(joining(dir, name, at)).unwrap()
+}
+
+pub fn await_cluster(client: &Client, is_so: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
+    let until = Instant::now() + GUARD;
+    loop {
+        match client.cluster().wait() {
+            Ok(cluster) if is_so(&cluster) => return cluster,
+            other => assert!(Instant::now() < until, "{other:?}"),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Waits until so many nodes are up, and nothing is left to move.
+pub fn await_rest(client: &Client, up: usize) -> ClusterStatus {
+    await_cluster(client, |it| {
+        it.is_settled && it.nodes.iter().filter(|node| node.state == NodeState::Up).count() == up
+    })
+}
+
+pub fn drain(client: &Client, node: Engine) {
+    client.drain(node.node()).wait().unwrap();
+    await_cluster(client, |cluster| cluster.node(node.node().0).unwrap().state == NodeState::Gone);
+}
+
+/// Checks that every shard has the rows of the round before, and writes those of this one.
+pub fn next_round(client: &Client, round: u8) {
+    for key in (0..=u8::MAX).step_by(16) {
+        assert_eq!(client.get_blocking([key]).unwrap().map(|value| value[0]), round.checked_sub(1));
+        client.put_blocking([key], [round]).unwrap();
+    }
+}
+
+fn refusal(config: Config) -> String {
+    Engine::open(config).err().expect("it is refused").to_string()
+}
+
+#[test]
+fn a_cluster_grows_from_one_node_outlives_it_and_comes_back_at_other_addresses() {
+    let temp = temp_dir();
+    let dir = temp.path();
+    let first = Engine::open(founder(dir)).unwrap();
+    let remote = Client::connect(&[first.address().unwrap()]).unwrap().with_timeout(GUARD);
+    next_round(&remote, 0);
+    let others = ["2", "3", "4"].map(|name| join(dir, name, &first));
+    next_round(&others[2].client(), 1);
+    let cluster = await_rest(&first.client(), 4);
+    assert!(
+        cluster.under_replicated == 0 && cluster.nodes.iter().all(|node| node.replicas >= 2),
+        "{cluster:?}"
+    );
+    drain(&others[0].client(), first);
+    // It has been idle since the first node was alone.
+    next_round(&remote, 2);
+    drop(others);
+    assert!(refusal(founder(dir)).contains("start it as they are started"));
+    let second = Engine::open(joining(dir, "2", &address())).unwrap();
+    let others = ["3", "4"].map(|name| join(dir, name, &second));
+    assert_eq!((second.node(), others[1].node()), (NodeId(2), NodeId(4)));
+    next_round(&others[1].client(), 3);
+    assert_eq!(await_rest(&second.client(), 3).nodes[3].address, others[1].address().unwrap());
+}
+
+#[test]
+fn a_dead_node_is_repaired_around_and_finds_nodes_that_it_has_never_heard_of() {
+    let temp = temp_dir();
+    let dir = temp.path();
+    let first = Engine::open(founder(dir)).unwrap();
+    let away = joining(dir, "2", first.address().unwrap());
+    let (second, third) = (Engine::open(away.clone()).unwrap(), join(dir, "3", &first));
+    next_round(&first.client(), 0);
+    let mut policy = await_rest(&first.client(), 3).policy;
+    (policy.dead_after, policy.balance) = (Duration::from_secs(1), Balance::RepairOnly);
+    first.client().set_policy(policy).wait().unwrap();
+    drop(second);
+    let others = ["4", "5", "6"].map(|name| join(dir, name, &third));
+    let client = others[0].client();
+    await_cluster(&client, |it| it.nodes[1].state == NodeState::Dead && it.nodes[1].replicas == 0);
+    drain(&client, first);
+    drain(&client, third);
+    next_round(&client, 1);
+    let second = Engine::open(away).unwrap();
+    await_cluster(&client, |it| it.nodes[1].state == NodeState::Up && second.leaders().is_empty());
+    next_round(&second.client(), 2);
+    client.move_replica_blocking(ShardId(3), NodeId(5), NodeId(2)).unwrap();
+    await_rest(&client, 4);
+    assert_eq!(Vec::from_iter(second.leaders().into_keys()), [ShardId(3)]);
+}
+
+#[test]
+fn what_cannot_be_is_refused_with_its_reason() {
+    let temp = temp_dir();
+    let dir = temp.path();
+    let alone = Engine::open(small(Config::embedded(dir.join("alone")))).unwrap();
+    assert!(matches!(alone.client().cluster().wait(), Err(ClusterError::NoMetaShard(_))));
+    let first = Engine::open(founder(dir)).unwrap();
+    let (client, at) = (first.client(), first.address().unwrap());
+    let moved = |shard, from, to| client.move_replica_blocking(ShardId(shard), NodeId(from), NodeId(to));
+    for (result, reason) in [
+        (client.drain(NodeId(1)).wait(), "is the last node"),
+        (client.drain(NodeId(9)).wait(), "there is no node 9"),
+        (moved(9, 1, 2), "no shard 9"),
+        (moved(2, 2, 1), "node 2 has no voting replica"),
+        (moved(2, 1, 1), "node 1 has a replica"),
+        (moved(2, 1, 2), "node 2 doesn't exist"),
+    ] {
+        assert!(matches!(&result, Err(ClusterError::Refused(why)) if why.contains(reason)), "{result:?}");
+    }
+    assert!(refusal(Config { store: Store::Memory, ..joining(dir, "memory", at) }).contains("state machine"));
+    assert!(refusal(Config::joining(dir.join("2"), address(), &[""; 0])).contains("join: must be"));
+    let impatient = Config { timeout: Duration::from_millis(1), ..joining(dir, "2", &address()) };
+    assert!(refusal(impatient).contains("Name a node that runs"));
+    assert_eq!(join(dir, "2", &first).node(), NodeId(2), "no refused node has used up a number");
+    std::fs::write(dir.join("2/cluster.floe"), "rotten").unwrap();
+    assert!(refusal(joining(dir, "2", at)).contains("cluster.floe is damaged"));
+    std::fs::remove_file(dir.join("2/cluster.floe")).unwrap();
+    next_round(&join(dir, "2", &first).client(), 0);
+}

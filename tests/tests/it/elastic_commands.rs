@@ -1,0 +1,71 @@
+//! A cluster of processes grows and shrinks, by the commands of the guide.
+
+use crate::elastic::{address, await_cluster, await_rest, next_round};
+use crate::processes::{GUARD, Process, consecutive_ports, floe, http, temp_dir};
+use floe::Client;
+
+/// What a command prints. It must succeed.
+pub fn said(endpoint: &str, line: &str) -> String {
+    let output = floe().args(line.split(' ')).env("FLOE_ENDPOINTS", endpoint).output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn commands_move_replicas_and_say_where_they_are() {
+    let (dir, first, metrics) = (temp_dir(), address(), address());
+    let start = |line: String| {
+        let mut node = Process::start(floe().current_dir(dir.path()).args(line.split(' ')));
+        node.await_line("serves on");
+        node
+    };
+    let mut founder =
+        start(format!("node --new --dir 1 --listen {first} --set shards=4 --set replication=1"));
+    let client = Client::connect(&[&first]).unwrap().with_timeout(GUARD);
+    let says = |line: &str, part: &str| {
+        let text = said(&first, line);
+        assert!(text.contains(part), "{line}: {text}");
+    };
+    says("balance --mode off --dead-after 77", "balance off; 1 voters per shard; a node is dead after 77 s");
+    let mut second = start(format!(
+        "node --join {first} --dir 2 --listen {} --set labels=zone=b --metrics {metrics}",
+        address()
+    ));
+    second.await_line("floe balance --mode full");
+    await_rest(&client, 2);
+    says("balance --dry-run", "would begin: shard 1 moves from node 1 to node 2");
+    says("explain 3", "node 2 (up, zone=b, load 0.0 MiB) could take a replica");
+    next_round(&client, 0);
+    says("move 3 --from 1 --to 2", "its voters are on nodes 2");
+    says("status", "meta shard: on nodes 1, 2");
+    says("drain 1", "may be switched off for good");
+    founder.await_line("was drained");
+    founder.signal("TERM");
+    assert!(founder.rest().1.success());
+    next_round(&client, 1);
+    await_cluster(&client, |_| http(&metrics, "/metrics").contains("floe_cluster_nodes{state=\"gone\"} 1"));
+}
+
+#[test]
+fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drained() {
+    let (dir, port) = (temp_dir(), consecutive_ports(2));
+    let local = |more: &[&str]| {
+        let usual = ["local", "--nodes", "1", "--shards", "2", "--port", &port.to_string(), "--dir"];
+        Process::start(floe().args(usual).arg(dir.path()).args(more))
+    };
+    let [first, second] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
+    let mut founded = local(&[]);
+    founded.await_line("serves on");
+    said(&first, "put ice floe");
+    let mut added = local(&["--add"]);
+    added.await_line(&format!("node 2: serves on {second}"));
+    assert!(local(&["--drain", "1"]).rest().1.success());
+    for process in [founded, added] {
+        process.signal("TERM");
+        assert!(process.rest().1.success());
+    }
+    let mut again = local(&[]);
+    assert!(again.await_line("FLOE_ENDPOINTS").ends_with(&format!("={second}")));
+    again.await_line("serves on");
+    assert_eq!(said(&second, "get ice").trim(), "floe");
+}
