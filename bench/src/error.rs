@@ -49,6 +49,8 @@ pub enum BenchError {
     NothingInCommon,
     #[error("the nodes' settings are refused: {0}")]
     Settings(#[from] floe::ConfigError),
+    #[error("the cluster: {0}")]
+    Cluster(#[from] floe::ClusterError),
     #[error("the reopened cluster has other shards than before")]
     ShardsChanged,
     #[error("{missing} of {keys} keys couldn't be written before the reading phase: {reason}")]

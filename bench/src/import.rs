@@ -4,15 +4,14 @@
 //! The commands `floe node`, `floe import` and `floe export` are run as their users run them. After the import all
 //! nodes are killed at once, so that what is exported is what they recover; it is compared byte for byte.
 
-mod processes;
 mod rows;
 
 use crate::error::BenchError;
 use crate::home::Home;
-use crate::import::processes::{Floe, Nodes};
 use crate::import::rows::{Comparison, Rows};
 use crate::measure::usage;
 use crate::options::{ImportOptions, Store};
+use crate::processes::{Floe, Nodes};
 use crate::progress::Progress;
 use crate::report::{Head, whole, write_json};
 use serde::Serialize;

@@ -5,6 +5,7 @@
 //!
 //! - [`options`]: the command line;
 //! - [`load`]: a cluster in this process, its callers, and the verification of what they read;
+//! - [`processes`]: nodes as processes, for the benchmarks that kill them;
 //! - [`measure`]: readings of machine, disk, processor time and memory;
 //! - [`report`]: the forms in which figures are written;
 //! - [`allocator`]: the allocator and its options.
@@ -15,6 +16,7 @@
 mod allocator;
 mod cluster;
 mod compare;
+mod elastic;
 mod error;
 mod home;
 mod idle;
@@ -24,6 +26,7 @@ mod lsm;
 mod measure;
 mod options;
 mod overload;
+mod processes;
 mod progress;
 mod raft;
 mod report;
@@ -51,6 +54,7 @@ fn main() -> ExitCode {
         Benchmark::Raft(options) => raft::run(&options),
         Benchmark::Lsm(options) => lsm::run(&options),
         Benchmark::Import(options) => import::run(&options),
+        Benchmark::Elastic(options) => elastic::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
     };
     match measured {

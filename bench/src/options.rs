@@ -69,6 +69,8 @@ pub enum Benchmark {
     Lsm(LsmOptions),
     /// Three processes that are killed one after another while rows are imported; needs the command `floe`
     Import(ImportOptions),
+    /// A cluster of processes grows, shrinks and is repaired under load; needs the command `floe`
+    Elastic(crate::elastic::ElasticOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
     Idle(IdleOptions),
 }
@@ -282,7 +284,7 @@ fn new_file(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-fn not_negative(text: &str) -> Result<f64, String> {
+pub fn not_negative(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(number) if (0.0..=NUMBER_MAX * 1e3).contains(&number) => Ok(number),
         _ => Err("must be a number from 0".into()),

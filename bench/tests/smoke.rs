@@ -223,3 +223,18 @@ fn what_cannot_be_measured_is_refused_with_a_reason() {
     let (ok, text) = run(&["import", "--floe", "nowhere/floe"]);
     assert!(!ok && text.contains("cargo build --release -p floe"), "{text}");
 }
+
+#[test]
+fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
+    let (json, html) = (file("elastic.json"), file("elastic.html"));
+    let line = "elastic --megabytes 2 --move-megabytes 2 --shards 5 --rate 200 --quiet 0";
+    let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat());
+    assert!(ok, "{text}");
+    let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(json).unwrap()).unwrap();
+    for (step, nodes) in report["steps"].as_array().unwrap().iter().zip([5, 5, 3, 3]) {
+        let filled = step["bytes_per_node"].as_array().unwrap().iter().filter(|bytes| **bytes != 0);
+        assert_eq!(filled.count(), nodes, "{step}");
+    }
+    assert!(report["verified"].as_u64() > Some(4000), "{text}");
+    assert!(std::fs::read_to_string(html).unwrap().matches("drain to 3").count() > 2);
+}

@@ -44,6 +44,25 @@ pub fn throughput(timeline: &[Point]) -> String {
     })
 }
 
+/// A wide plot over time, with named moments. `label` writes a value.
+pub fn marked(points: &[(f64, f64)], marks: &[(f64, &str)], label: impl Fn(f64) -> String) -> String {
+    svg((3 * SIZE.0, SIZE.1), |builder| {
+        let top = 1.1 * axis(points.iter().map(|at| at.1)).end;
+        let mut chart = builder.build_cartesian_2d(axis(points.iter().map(|at| at.0)), 0.0..top)?;
+        let mut mesh = chart.configure_mesh();
+        mesh.max_light_lines(0)
+            .label_style(FONT)
+            .x_desc("seconds")
+            .y_label_formatter(&|it| label(*it))
+            .draw()?;
+        for &(at, name) in marks {
+            chart.draw_series(LineSeries::new([(at, 0.0), (at, top)], RED))?;
+            chart.draw_series([EmptyElement::at((at, top)) + Text::new(name.to_owned(), (4, 2), FONT)])?;
+        }
+        chart.draw_series(LineSeries::new(points.iter().copied(), INK.stroke_width(2))).map(drop)
+    })
+}
+
 /// Latency by percentile, of a histogram of nanoseconds. Both axes are logarithmic.
 pub fn percentiles(nanos: &Histogram<u64>) -> String {
     let quantile = |nines: f64| 1.0 - 0.1f64.powf(nines);

@@ -61,6 +61,47 @@ impl<'a> Nodes<'a> {
         Ok(nodes)
     }
 
+    /// Starts one node with these lines in its settings, as `floe node --new` does.
+    pub fn found(floe: &'a Floe, dir: &'a Path, settings: &str) -> Result<Self, BenchError> {
+        fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
+        let mut nodes = Self { floe, dir, addresses: Vec::new(), children: Vec::new() };
+        nodes.add(settings, &["--new"]).map(|()| nodes)
+    }
+
+    /// Starts one more node, as `floe node --join` does.
+    pub fn join(&mut self) -> Result<(), BenchError> {
+        self.add("", &["--join", &self.endpoints()])
+    }
+
+    fn add(&mut self, settings: &str, options: &[&str]) -> Result<(), BenchError> {
+        let (node, address) = (self.children.len() + 1, format!("127.0.0.1:{}", free_ports(1)?[0]));
+        let (file, data) = (self.file(node, "toml"), self.data(node));
+        fs::write(&file, format!("dir = {data:?}\nlisten = {address:?}\n{settings}\n"))
+            .map_err(BenchError::file(&file))?;
+        self.addresses.push(address);
+        self.children.push(Some(self.spawn(node, options)?));
+        self.await_ready(node)
+    }
+
+    fn spawn(&self, node: usize, options: &[&str]) -> Result<Child, BenchError> {
+        let path = self.file(node, "log");
+        let log = File::options().create(true).append(true).open(&path).map_err(BenchError::file(&path))?;
+        let mut command = Command::new(&self.floe.0);
+        command.args(["node", "--until-stdin-ends", "--config"]).arg(self.file(node, "toml")).args(options);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .map_err(BenchError::file(&self.floe.0))
+    }
+
+    /// Stops a node cleanly: waiting for it closes its standard input.
+    pub fn stop(&mut self, node: usize) -> Result<(), BenchError> {
+        let Some(mut child) = self.children[node - 1].take() else { return Ok(()) };
+        child.wait().map(drop).map_err(BenchError::file(&self.floe.0))
+    }
+
     fn file(&self, node: usize, ending: &str) -> PathBuf {
         self.dir.join(format!("node-{node}.{ending}"))
     }
@@ -93,13 +134,7 @@ impl<'a> Nodes<'a> {
     /// Starts these, side by side, and waits until all serve.
     pub fn restart(&mut self, nodes: impl Iterator<Item = usize> + Clone) -> Result<(), BenchError> {
         for node in nodes.clone() {
-            let path = self.file(node, "log");
-            let log =
-                File::options().create(true).append(true).open(&path).map_err(BenchError::file(&path))?;
-            let mut command = Command::new(&self.floe.0);
-            command.args(["node", "--until-stdin-ends", "--config"]).arg(self.file(node, "toml"));
-            let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn();
-            self.children[node - 1] = Some(child.map_err(BenchError::file(&self.floe.0))?);
+            self.children[node - 1] = Some(self.spawn(node, &[])?);
         }
         for node in nodes {
             self.await_ready(node)?;

@@ -1,0 +1,225 @@
+//! `floe-bench elastic`: a cluster of processes grows, shrinks and loses a node, while a remote client reads and writes
+//! at a fixed rate. Then one large shard moves, beside a raw copy of as many bytes (`elastic/transfer.rs`).
+//!
+//! Three replicas need three nodes. So a new node joins when one of the last three is killed, and the repair goes
+//! there.
+
+mod traffic;
+mod transfer;
+
+use self::traffic::{Second, Traffic};
+use self::transfer::Transfer;
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::load::tally::Tally;
+use crate::options::{Output, not_negative};
+use crate::processes::{Floe, Nodes};
+use crate::progress::Progress;
+use crate::report::page::Page;
+use crate::report::{Head, micros, plot, table_row, whole, write_json};
+use clap::{Args, value_parser};
+use floe::{Client, ClusterStatus, NodeState};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const TELL_EVERY: Duration = Duration::from_secs(10);
+/// A step is given up if nothing moves for this long.
+const PATIENCE: Duration = Duration::from_secs(120);
+const DEAD_AFTER: Duration = Duration::from_secs(5);
+
+/// What `elastic` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct ElasticOptions {
+    /// Megabytes that the first node holds, in values of 1,000 bytes
+    #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    megabytes: u32,
+    /// Shards
+    #[arg(long, default_value_t = 48, value_parser = value_parser!(u32).range(1..=65_536))]
+    shards: u32,
+    /// Operations per second, nine reads to one write
+    #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
+    rate: u32,
+    /// Seconds of load without a change, after the cluster has grown
+    #[arg(long, default_value = "15", value_parser = not_negative, value_name = "SECONDS")]
+    quiet: f64,
+    /// What a node may send and receive for moves [default: the cluster's]
+    #[arg(long, value_name = "MIB_PER_SECOND")]
+    move_rate: Option<u32>,
+    /// Megabytes of the shard that moves beside a raw copy
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    move_megabytes: u32,
+    /// The command `floe` [default: the one beside this program]
+    #[arg(long, value_name = "PATH")]
+    floe: Option<PathBuf>,
+    /// Write a page with throughput and p99 over time to this file
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    steps: Vec<Step>,
+    /// Values that were read: during the steps, and all keys afterwards.
+    verified: u64,
+    lost: u64,
+    wrong: u64,
+    transfer: Transfer,
+    timeline: Vec<Second>,
+}
+
+#[derive(Serialize)]
+struct Step {
+    name: &'static str,
+    began_seconds: f64,
+    seconds: f64,
+    ops_per_second: f64,
+    p99_us: f64,
+    errors: BTreeMap<&'static str, u64>,
+    /// Of the nodes that are up at the step's end.
+    bytes_per_node: Vec<u64>,
+}
+
+/// Runs it. False if a value is lost or wrong.
+pub fn run(options: &ElasticOptions) -> Result<bool, BenchError> {
+    let (floe, home) =
+        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let (steps, mut traffic) = resize(options, &floe, &home.path().join("cluster"))?;
+    let (transfer, moved) = transfer::measure(&floe, &home.path().join("transfer"), options.move_megabytes)?;
+    traffic.found.add(&moved);
+    traffic.found.say_samples();
+    let (Tally { verified, lost, wrong, .. }, timeline) = (traffic.found, traffic.timeline);
+    let report =
+        Report { head: Head::new("elastic", home.path()), steps, verified, lost, wrong, transfer, timeline };
+    let text = report.text();
+    print!("{text}");
+    write_json(&report, options.output.json.as_deref())?;
+    report.page().write(&report.head, &text, options.html.as_deref())?;
+    home.close(lost + wrong > 0);
+    Ok(lost + wrong == 0)
+}
+
+fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step>, Traffic), BenchError> {
+    let mut nodes = Nodes::found(floe, dir, &format!("shards = {}", options.shards))?;
+    let mut traffic = Traffic::fill(&nodes, options.megabytes)?;
+    // The load's own client: it knows the first node alone, and has to find the others.
+    let client = traffic.client();
+    let mut policy = client.cluster().wait()?.policy;
+    policy.dead_after = DEAD_AFTER;
+    policy.move_bytes_per_second =
+        options.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
+    client.set_policy(policy).wait()?;
+    let mut step = |name, up: usize, act: &mut dyn FnMut() -> Result<(), BenchError>| {
+        let began_seconds = traffic.seconds();
+        let (cluster, tally) =
+            traffic.during(options.rate, || act().and_then(|()| await_rest(&client, name, up)));
+        let (cluster, seconds) = (cluster?, traffic.seconds() - began_seconds);
+        let up = cluster.nodes.iter().filter(|node| node.state == NodeState::Up);
+        Ok::<_, BenchError>(Step {
+            name,
+            began_seconds,
+            seconds,
+            ops_per_second: tally.ops() as f64 / seconds,
+            p99_us: traffic::p99_us(&tally),
+            errors: tally.errors.iter().map(|(kind, count)| (kind.name(), *count)).collect(),
+            bytes_per_node: up.map(|node| node.bytes).collect(),
+        })
+    };
+    let drain = |nodes: &mut Nodes, node: usize| {
+        floe.run(&["drain", "--endpoints", &nodes.endpoints(), &node.to_string()])
+            .and_then(|_| nodes.stop(node))
+    };
+    let steps = vec![
+        step("grow to 5", 5, &mut || (0..4).try_for_each(|_| nodes.join()))?,
+        step("quiet", 5, &mut || {
+            thread::sleep(Duration::from_secs_f64(options.quiet));
+            Ok(())
+        })?,
+        step("drain to 3", 3, &mut || drain(&mut nodes, 1).and_then(|()| drain(&mut nodes, 2)))?,
+        step("kill, repair", 3, &mut || nodes.kill(3).and_then(|()| nodes.join()))?,
+    ];
+    traffic.verify();
+    Ok((steps, traffic))
+}
+
+/// Waits until so many nodes are up, the others hold nothing, and nothing is left to move.
+fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, BenchError> {
+    let (progress, mut moves, mut moved_at) = (Progress::new(name, 1), Vec::new(), Instant::now());
+    let mut told_at = moved_at;
+    loop {
+        thread::sleep(LOOK_EVERY);
+        let cluster = client.cluster().wait()?;
+        let count = |state| cluster.nodes.iter().filter(|node| node.state == state).count();
+        let replicas = format!(
+            "replicas per node: {:?}",
+            Vec::from_iter(cluster.nodes.iter().map(|node| node.replicas))
+        );
+        let is_whole =
+            count(NodeState::Up) == up && count(NodeState::Silent) == 0 && cluster.under_replicated == 0;
+        if cluster.is_settled && is_whole {
+            progress.finish(&replicas);
+            return Ok(cluster);
+        }
+        if told_at.elapsed() >= TELL_EVERY {
+            told_at = Instant::now();
+            progress.say(&replicas);
+        }
+        if moves != cluster.moves {
+            (moves, moved_at) = (cluster.moves, Instant::now());
+        } else if moved_at.elapsed() > PATIENCE {
+            return Err(BenchError::Command { said: format!("{name}: nothing moves: {cluster:?}") });
+        }
+    }
+}
+
+impl Step {
+    /// By how many percent the fullest node exceeds the emptiest.
+    fn spread(&self) -> f64 {
+        let (least, most) = (self.bytes_per_node.iter().min(), self.bytes_per_node.iter().max());
+        least.zip(most).map_or(0.0, |(&least, &most)| 100.0 * (most - least) as f64 / least.max(1) as f64)
+    }
+}
+
+impl Report {
+    fn text(&self) -> String {
+        let quiet = self.steps.iter().find(|step| step.name == "quiet").map_or(1.0, |step| step.p99_us);
+        let row = |name, cell: &dyn Fn(&Step) -> String| table_row(name, self.steps.iter().map(cell));
+        let Self { verified, lost, wrong, transfer, .. } = self;
+        [
+            row("", &|step| step.name.into()),
+            row("seconds", &|step| format!("{:.1}", step.seconds)),
+            row("ops/s", &|step| whole(step.ops_per_second)),
+            row("latency p99", &|step| micros(step.p99_us)),
+            row("times the quiet p99", &|step| format!("{:.1}", step.p99_us / quiet)),
+            row("failed requests", &|step| step.errors.values().sum::<u64>().to_string()),
+            row("  outcome unknown", &|step| step.errors.get("unknown").unwrap_or(&0).to_string()),
+            row("bytes per node differ by", &|step| format!("{:.1} %", step.spread())),
+            format!("\n{transfer}\n{verified} values right, {lost} lost, {wrong} wrong\n"),
+        ]
+        .concat()
+    }
+
+    fn page(&self) -> Page {
+        let marks = Vec::from_iter(self.steps.iter().map(|step| (step.began_seconds, step.name)));
+        let line = |value: fn(&Second) -> f64| {
+            Vec::from_iter(self.timeline.iter().map(|at| (at.seconds, value(at))))
+        };
+        let figures = [
+            ("Operations per second", plot::marked(&line(|at| at.ops_per_second), &marks, whole)),
+            (
+                "p99 of each second",
+                plot::marked(&line(|at| at.p99_us.max(1.0).log10()), &marks, |it| micros(10f64.powf(it))),
+            ),
+        ];
+        let mut page = Page::default();
+        page.add("Over time", &figures);
+        page
+    }
+}

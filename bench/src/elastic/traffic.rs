@@ -1,0 +1,138 @@
+//! The callers of `elastic`. They share one remote client, and are counted second by second.
+
+use crate::error::BenchError;
+use crate::load::caller::{Book, Caller};
+use crate::load::executor;
+use crate::load::shift::{Pacer, Shift, Site, Window};
+use crate::load::tally::Tally;
+use crate::options::Route;
+use crate::processes::Nodes;
+use crate::progress::Progress;
+use floe::Client;
+use serde::Serialize;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const PAYLOAD: usize = 1000;
+const CALLERS: usize = 256;
+/// The time that filling and verifying get: a minute, and this for each key.
+const PER_KEY: Duration = Duration::from_millis(1);
+
+/// One second of load.
+#[derive(Serialize)]
+pub struct Second {
+    /// Its end, counted from the first one's start.
+    pub seconds: f64,
+    pub ops_per_second: f64,
+    pub p99_us: f64,
+}
+
+pub struct Traffic {
+    site: Site,
+    callers: Vec<Caller>,
+    keys: u32,
+    pub timeline: Vec<Second>,
+    /// Everything that was counted since the keys were filled.
+    pub found: Tally,
+}
+
+pub fn p99_us(tally: &Tally) -> f64 {
+    tally.latencies().value_at_quantile(0.99) as f64 / 1e3
+}
+
+impl Traffic {
+    /// Connects to the first node, and writes all keys.
+    pub fn fill(nodes: &Nodes, megabytes: u32) -> Result<Self, BenchError> {
+        let client = Client::connect(&[nodes.endpoints()])
+            .map_err(|source| BenchError::Connect { number: 1, source })?;
+        let site = Site { clients: vec![client], leaders: Vec::new(), route: Route::Any, payload: PAYLOAD };
+        let keys = megabytes * 1000;
+        let callers = Book::new(keys, |_| 0).deal(CALLERS);
+        let mut traffic = Self { site, callers, keys, timeline: Vec::new(), found: Tally::default() };
+        let tally = traffic.visit_all("filling", async |caller, shift| caller.load(shift).await);
+        match traffic.callers.iter().flat_map(|caller| &caller.keys).filter(|key| key.current == 0).count()
+            as u64
+        {
+            0 => Ok(traffic),
+            missing => Err(BenchError::Load { missing, keys: keys.into(), reason: tally.samples.join("; ") }),
+        }
+    }
+
+    pub fn client(&self) -> Client {
+        self.site.clients[0].clone()
+    }
+
+    /// Seconds of load so far.
+    pub fn seconds(&self) -> f64 {
+        self.timeline.last().map_or(0.0, |last| last.seconds)
+    }
+
+    /// Reads every key.
+    pub fn verify(&mut self) {
+        let tally = self.visit_all("verifying", async |caller, shift| caller.verify(shift).await);
+        self.found.add(&tally);
+    }
+
+    fn visit_all(&mut self, name: &str, task: impl AsyncFn(&mut Caller, &Shift<'_>) + Send) -> Tally {
+        let (keys, steps, began) = (self.keys, AtomicU64::new(0), Instant::now());
+        let progress = Progress::new(name, keys.into());
+        thread::scope(|scope| {
+            let visits =
+                scope.spawn(|| self.shift(Duration::from_secs(60) + PER_KEY * keys, None, &steps, task));
+            while !visits.is_finished() {
+                progress.at(steps.load(Ordering::Relaxed), String::new);
+                thread::sleep(Duration::from_millis(50));
+            }
+            progress.finish(&format!("{keys} keys in {:.1} s", began.elapsed().as_secs_f64()));
+            visits.join().expect("callers don't panic")
+        })
+    }
+
+    /// Keeps `rate` operations per second going for as long as `step` takes.
+    pub fn during<T>(&mut self, rate: u32, step: impl FnOnce() -> T) -> (T, Tally) {
+        let (is_over, mut sum) = (AtomicBool::new(false), Tally::default());
+        let result = thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    sum.add(&self.second(rate));
+                }
+            });
+            let result = step();
+            is_over.store(true, Ordering::Relaxed);
+            result
+        });
+        self.found.add(&sum);
+        (result, sum)
+    }
+
+    /// Lasts longer than a second if its last operations do.
+    fn second(&mut self, rate: u32) -> Tally {
+        let (began, steps) = (Instant::now(), AtomicU64::new(0));
+        let work = async |caller: &mut Caller, shift: &Shift<'_>| caller.work(90, shift).await;
+        let tally = self.shift(Duration::from_secs(1), Some(rate), &steps, work);
+        thread::sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));
+        let took = began.elapsed().as_secs_f64();
+        let ops_per_second = steps.into_inner() as f64 / took;
+        self.timeline.push(Second { seconds: self.seconds() + took, ops_per_second, p99_us: p99_us(&tally) });
+        tally
+    }
+
+    fn shift(
+        &mut self,
+        length: Duration,
+        rate: Option<u32>,
+        steps: &AtomicU64,
+        task: impl AsyncFn(&mut Caller, &Shift<'_>),
+    ) -> Tally {
+        let start = Instant::now();
+        let window = Window { start, begin: start, end: start + length };
+        let shift =
+            Shift::new(&self.site, steps, window, rate.map(|rate| Pacer::new(&window, rate.into(), 0, 1)));
+        executor::run(self.callers.iter_mut().map(|caller| task(caller, &shift)), &shift.timers);
+        while let Some(due) = shift.pacer.as_ref().and_then(Pacer::take) {
+            shift.tally.borrow_mut().unserved(due.elapsed());
+        }
+        shift.tally.into_inner()
+    }
+}
