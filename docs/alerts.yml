@@ -21,3 +21,13 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} has begun elections in every one of five minutes: leaders aren't heard in time"
+      - alert: FloeUnderReplicated
+        expr: floe_cluster_under_replicated_shards > 0
+        for: 30m
+        annotations:
+          summary: "{{ $value }} shards have too few voters; `floe status` says what holds their repair up"
+      - alert: FloeMetaShardUnheard
+        expr: floe_meta_shard_heard == 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} gets no answer from the meta shard, which repairs and moves replicas"
