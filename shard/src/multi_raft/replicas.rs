@@ -242,7 +242,9 @@ impl MultiRaft {
         let Some(slot) = self.running(descriptor.shard) else { return };
         let replica = &self.replicas[slot];
         let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
-        if is_newer && descriptor.has_removed(replica.id) && replica.install.is_none() {
+        // A former leader first applies what its callers wait for. It will be told again.
+        let owes_answers = replica.work.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
+        if is_newer && descriptor.has_removed(replica.id) && !owes_answers && replica.install.is_none() {
             self.leave(slot);
         }
     }

@@ -94,3 +94,12 @@ fn an_order_wakes_a_leader_that_has_gone_quiet_amid_the_move() {
     cluster.nodes[leader].multi.order_move(cluster.now, order);
     cluster.run_until("the move ends", |cluster| order.is_over(descriptor(cluster, leader)));
 }
+
+#[test]
+fn a_leader_with_a_slow_disk_answers_its_callers_before_it_goes() {
+    let (mut cluster, leader) = four_nodes();
+    let order = order(&cluster, leader, SPARE);
+    cluster.slow_disks.insert(leader, 200 * crate::cluster::MS);
+    carry_out(&mut cluster, order);
+    assert!(!has_replica(&cluster, leader));
+}
