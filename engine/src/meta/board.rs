@@ -44,6 +44,8 @@ pub(crate) struct Pins {
     /// What the steward said last, and when.
     pub status: Option<(Nanos, ClusterStatus)>,
     pub steward_term: u64,
+    /// Somebody waits for the next reply of the steward.
+    pub wants_news: bool,
     /// From the first shard's core to the meta shard's: the descriptor to found that with.
     pub founders: Option<Descriptor>,
     /// From the cores: what the steward is yet to be told.

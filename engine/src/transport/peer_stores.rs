@@ -13,7 +13,7 @@
 
 use super::roster::{Objection, Roster, judge_by_registry, own_copy};
 use super::{Hello, RefusalCode};
-use crate::meta::Board;
+use crate::meta::{Board, NodeRecord};
 use floe_shard::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +23,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 const FILE: &str = "peers.floe";
 const FILE_NEW: &str = "peers.floe.new";
+/// How long a hello waits for a newer copy of the registry.
+const NEWS_LIMIT: Duration = Duration::from_millis(300);
 
 /// The stores of a node's peers.
 #[derive(Debug)]
@@ -77,10 +80,26 @@ impl PeerStores {
         Self { board, ..self }
     }
 
-    /// Whether the registry has a node. Numbers are given out in order, and the lower one connects. So the copy with
-    /// which this node has joined has every node that will ever connect to it.
+    /// Whether the registry has a node.
     pub(super) fn is_registered(&self, node: NodeId) -> bool {
-        self.board.as_ref().is_some_and(|board| board.record_of(node).is_some())
+        self.record_of(node, |record| record.is_some()).is_some()
+    }
+
+    /// What the registry says of a node. If that isn't welcome, the copy may be old: the steward is asked for a newer
+    /// one first, and gets a moment to answer.
+    fn record_of(
+        &self,
+        node: NodeId,
+        is_welcome: impl Fn(Option<&NodeRecord>) -> bool,
+    ) -> Option<NodeRecord> {
+        let board = self.board.as_ref().filter(|board| board.registry().is_some())?;
+        let heard_at = || board.pins().status.as_ref().map(|(at, _)| *at);
+        let (before, until) = (heard_at(), Instant::now() + NEWS_LIMIT);
+        while !is_welcome(board.record_of(node).as_ref()) && heard_at() == before && Instant::now() < until {
+            board.pins().wants_news = true;
+            std::thread::sleep(NEWS_LIMIT / 10);
+        }
+        board.record_of(node)
     }
 
     /// This node's hello to `peer`, with what the roster adds. Waits for the disk at the first one of a process.
@@ -106,8 +125,9 @@ impl PeerStores {
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
             self.give_up(text);
         }
-        let record = self.board.as_ref().and_then(|board| board.record_of(peer.node));
-        verdict.and_then(|()| record.map_or(Ok(()), |record| judge_by_registry(&record, peer)))
+        let judge =
+            |record: Option<&NodeRecord>| record.map_or(Ok(()), |record| judge_by_registry(record, peer));
+        verdict.and_then(|()| judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref()))
     }
 
     /// Notes a peer that is about to be connected. Waits for the disk if that is news.

@@ -100,7 +100,9 @@ impl Running {
     }
 
     fn maybe_report(&mut self, now: Nanos, board: &Board, effects: &mut Effects) {
-        if now < self.agent.report_at || self.agent.reporting.is_some() {
+        if self.agent.reporting.is_some()
+            || !std::mem::take(&mut board.pins().wants_news) && now < self.agent.report_at
+        {
             return;
         }
         let (interval, mut pins) = (board.setup.interval_ns, board.pins());
