@@ -4,7 +4,7 @@
 //! Three replicas need three nodes. So a new node joins when one of the last three is killed, and the repair goes
 //! there.
 
-mod traffic;
+pub mod traffic;
 mod transfer;
 
 use self::traffic::{Second, Traffic};

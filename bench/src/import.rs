@@ -37,6 +37,8 @@ struct Report {
     /// Processes on this machine; each shard has a replica on each.
     nodes: usize,
     shards: u32,
+    /// How many shards each node led when the import was over. Shards may have split.
+    leads: Vec<u64>,
     store: Store,
     rows: u32,
     /// Of the file.
@@ -90,6 +92,7 @@ fn measure(
     if options.kill_every > 0.0 && kills < NODES {
         return Err(BenchError::TooFewKills { kills, nodes: NODES });
     }
+    let leads = nodes.client()?.cluster().wait()?.nodes.iter().map(|node| node.leads).collect();
     (1..=NODES).try_for_each(|node| nodes.kill(node))?;
     let begun = Instant::now();
     nodes.restart(1..=NODES)?;
@@ -109,6 +112,7 @@ fn measure(
         head: Head::new("import", dir),
         nodes: NODES,
         shards: options.shards,
+        leads,
         store: options.store,
         rows: options.rows,
         bytes,
@@ -188,5 +192,6 @@ fn print(report: &Report) {
         report.node_memory_peak_bytes as f64 / 1e6,
         report.node_log_peak_bytes as f64 / 1e6
     );
+    println!("{} shards at first; at the end the nodes led {:?}", report.shards, report.leads);
     println!("{} rows right, {} lost, {} wrong", found.right, found.lost, found.wrong);
 }

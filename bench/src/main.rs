@@ -16,6 +16,7 @@
 mod allocator;
 mod cluster;
 mod compare;
+mod counters;
 mod elastic;
 mod error;
 mod home;
@@ -30,6 +31,7 @@ mod processes;
 mod progress;
 mod raft;
 mod report;
+mod split;
 mod tune;
 
 use clap::Parser;
@@ -55,6 +57,8 @@ fn main() -> ExitCode {
         Benchmark::Lsm(options) => lsm::run(&options),
         Benchmark::Import(options) => import::run(&options),
         Benchmark::Elastic(options) => elastic::run(&options),
+        Benchmark::Split(options) => split::run(&options),
+        Benchmark::Counters(options) => counters::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
     };
     match measured {

@@ -71,6 +71,10 @@ pub enum Benchmark {
     Import(ImportOptions),
     /// A cluster of processes grows, shrinks and is repaired under load; needs the command `floe`
     Elastic(crate::elastic::ElasticOptions),
+    /// How long callers wait while their shard splits
+    Split(crate::split::SplitOptions),
+    /// Counters that are added to exactly once while nodes are killed
+    Counters(crate::counters::CounterOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
     Idle(IdleOptions),
 }

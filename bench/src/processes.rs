@@ -1,5 +1,7 @@
 //! Nodes as processes of their own, so that they can be killed, and the command `floe` run beside them.
 
+use floe::Client;
+
 use crate::error::BenchError;
 use crate::load::members::free_ports;
 use crate::measure::usage;
@@ -9,6 +11,7 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 /// What a node says once it can be asked.
 const READY: &str = "serves on";
@@ -120,6 +123,17 @@ impl<'a> Nodes<'a> {
         text
     }
 
+    /// A remote client.
+    pub fn client(&self) -> Result<Client, BenchError> {
+        Client::connect(&self.addresses).map_err(|source| BenchError::Connect { number: 1, source })
+    }
+
+    /// A remote client, which has told the cluster to split no shard by itself.
+    pub fn client_of_fixed_shards(&self) -> Result<Client, BenchError> {
+        let client = self.client()?;
+        fix_shards(&client).map(|()| client)
+    }
+
     /// Where they listen.
     pub fn endpoints(&self) -> String {
         self.addresses.join(",")
@@ -173,6 +187,14 @@ impl Drop for Nodes<'_> {
             }
         }
     }
+}
+
+/// Has a cluster split no shard by itself.
+pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
+    let client = client.with_timeout(Duration::from_secs(60));
+    let mut policy = client.cluster().wait()?.policy;
+    (policy.split_bytes, policy.split_load) = (0, 0);
+    Ok(client.set_policy(policy).wait()?)
 }
 
 /// Of all files below a directory; those that go meanwhile count as nothing.

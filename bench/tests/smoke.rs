@@ -238,3 +238,14 @@ fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
     assert!(report["verified"].as_u64() > Some(4000), "{text}");
     assert!(std::fs::read_to_string(html).unwrap().matches("drain to 3").count() > 2);
 }
+
+#[test]
+fn shards_split_under_load_and_counters_stay_exact_under_kills() {
+    for (line, says) in [
+        ("split --splits 3 --megabytes 2 --rate 200", "3 splits; 0 failed"),
+        ("counters --kills 3 --kill-every 0.5 --workers 16", ": exact"),
+    ] {
+        let (ok, text) = run(&Vec::from_iter(line.split(' ')));
+        assert!(ok && text.contains(says), "{text}");
+    }
+}

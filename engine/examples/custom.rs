@@ -3,8 +3,8 @@
 //! A command is `amount (8 bytes, little-endian) | key`; a get answers with the counter as text. Everything that the
 //! machine does is a function of the commands applied so far: no clock, no randomness, no order of a hash map.
 
-use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
-use floe::{Bytes, Client, Config, Engine, KeyRange, Mark, Query, Row, Versioned};
+use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, Rows, StateMachine};
+use floe::{Bytes, Client, Config, Engine, KeyRange, Mark, Query, Row, ShardId, Versioned};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -104,6 +104,30 @@ impl StateMachine for Counters {
         self.write_to(&mut bytes).expect("memory takes what it is given");
         bytes.into_iter().fold(0xCBF2_9CE4_8422_2325, mix)
     }
+
+    // Without the next four methods the machine works as well, and its shards never split.
+    fn split(&self, _shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let mut part = self.clone();
+        part.shrink(range);
+        Some(Box::new(part))
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.0.retain(|key, _| range.contains(key));
+    }
+
+    fn rows(&self) -> Option<Rows> {
+        let keys = Vec::from_iter(self.0.keys().cloned());
+        Some(Box::new(move |see| {
+            keys.iter().for_each(|key| see(key, key.len() as u64 + 64));
+            Ok(())
+        }))
+    }
+
+    fn span(&self, payload: &[u8]) -> Option<KeyRange> {
+        let (_, key) = parse(payload)?;
+        Some(KeyRange { start: key.to_vec().into(), end: [key, &[0]].concat().into() })
+    }
 }
 
 impl Counters {
@@ -134,11 +158,13 @@ fn add(client: &Client, key: &str, amount: i64) -> Result<(), floe::WriteError> 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config::embedded("floe-data/custom");
     let engine = Engine::open_with(config, Arc::new(|_shard| Box::new(Counters::default())))?;
-    let client = engine.client();
+    // An addition that is sent again after a doubt counts once.
+    let client = engine.client().exactly_once();
     for visit in 1..=3 {
         add(&client, "visits", 1)?;
         add(&client, "weight", visit * 10)?;
     }
+    client.split_blocking("weight")?;
     for row in client.scan_blocking(floe::ScanOptions::default())? {
         println!("{}: {}", row.key.escape_ascii(), row.value.value.escape_ascii());
     }

@@ -1,13 +1,18 @@
 //! Where callers' threads and the cores of a node meet. Requests go in through mailboxes, and answers come back through
-//! slots. What a core has published is read without asking the core. Remote clients are served at desks.
+//! slots. What a core has published is read without asking the core. Remote clients are served at desks. An errand
+//! sends a request again when the atlas has a newer route for it, or when it counts once and its outcome is in doubt.
 //!
 //! Neither side knows the other: [`client`](crate::client) and the gateway are on the callers' side, a driver on the
 //! cores'.
 
+pub mod atlas;
 pub mod desk;
+pub(crate) mod dispatch;
+pub mod errand;
 pub mod gate;
 pub mod held_views;
 pub mod mailbox;
+pub mod once;
 pub mod read_cell;
 pub(crate) mod session;
 
@@ -17,18 +22,28 @@ use crate::clock;
 use crate::meta::{Board, Standing};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
-use floe_shard::{NodeId, ShardId, ShardMap};
+use floe_shard::{NodeId, ShardId};
 use std::sync::Arc;
 
 /// What callers' threads reach of a node.
 pub(crate) struct NodeAccess {
     pub mailboxes: Vec<Arc<Mailbox>>,
-    pub map: ShardMap,
+
     pub cores: u16,
     pub cells: Arc<ReadCells>,
     pub node: NodeId,
-    /// `None` if the node has no address, and so is alone.
+    /// `None` in tests of a client.
     pub board: Option<Arc<Board>>,
+}
+
+impl dispatch::Way for NodeAccess {
+    fn atlas(&self) -> &atlas::Atlas {
+        &self.cells.atlas
+    }
+
+    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        self.post(request, deadline, deadline, slot)
+    }
 }
 
 impl NodeAccess {

@@ -11,14 +11,21 @@
 
 mod call;
 mod cluster;
+mod counting;
+mod ranges;
 pub mod remote;
 pub mod scan;
 
 pub use self::call::Call;
+pub use self::counting::Receipt;
 use self::remote::{ConnectError, Remote};
 use self::scan::{Collected, Pages, ScanOptions};
 use crate::access::NodeAccess;
+use crate::access::atlas::Atlas;
+use crate::access::dispatch::{self, Way};
+use crate::access::errand::{Aim, Errand};
 use crate::access::mailbox::{Slot, Wait};
+use crate::access::once::Handle;
 use crate::clock;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
 use bytes::Bytes;
@@ -29,10 +36,10 @@ use floe_shard::request::{
     Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
 };
 use floe_shard::{
-    CommandError, KEY_BYTES_MAX, NodeId, ShardId, ShardMap, WriteBatch, encode, encode_delete, encode_put,
+    CommandError, KEY_BYTES_MAX, NodeId, ShardId, WriteBatch, encode, encode_delete, encode_put,
 };
 use std::future::Future;
-use std::ops::Deref;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,23 +52,6 @@ pub(crate) enum Backend {
     Remote(Arc<Remote>),
 }
 
-/// The shard map of a back end.
-pub(crate) enum Map<'a> {
-    Of(&'a ShardMap),
-    Learned(arc_swap::Guard<Arc<ShardMap>>),
-}
-
-impl Deref for Map<'_> {
-    type Target = ShardMap;
-
-    fn deref(&self) -> &ShardMap {
-        match self {
-            Self::Of(map) => map,
-            Self::Learned(map) => map,
-        }
-    }
-}
-
 /// Default deadline of a remote client's calls.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -71,13 +61,15 @@ pub struct Client {
     pub(crate) backend: Backend,
     timeout: Duration,
     consistency: Consistency,
+    /// Is there if writes count once.
+    once: Option<Arc<Handle>>,
 }
 
 pub(crate) type Started = Result<Wait, Refusal>;
 
 impl Client {
     pub(crate) fn new(backend: Backend, timeout: Duration) -> Self {
-        Self { backend, timeout, consistency: Consistency::Linearizable }
+        Self { backend, timeout, consistency: Consistency::Linearizable, once: None }
     }
 
     /// Connects to a cluster in other processes. `endpoints` are addresses (`host:port`) of one or more of its nodes;
@@ -144,6 +136,8 @@ impl Client {
 
     /// Applies a batch: all of it if all of its conditions hold, or nothing. All keys must belong to
     /// one shard.
+    ///
+    /// A split may part keys that were together: see [`WriteError::SpansShards`], and [`Client::pin`].
     pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
         Call::new(self.start_batch(batch), decide_write)
     }
@@ -295,14 +289,14 @@ impl Client {
         self.change_members(shard, changes, force).wait()
     }
 
-    /// The shard that owns a key.
+    /// The shard that owns a key, as far as this client knows. A split may change that at any time.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> ShardId {
         self.at_shard_of(key.as_ref(), |descriptor| descriptor.shard)
     }
 
     /// Refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline.
     fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
-        let exists = self.map().iter().any(|descriptor| descriptor.shard == shard);
+        let exists = self.atlas().map().iter().any(|descriptor| descriptor.shard == shard);
         if exists {
             Ok(())
         } else {
@@ -310,15 +304,15 @@ impl Client {
         }
     }
 
-    pub(crate) fn map(&self) -> Map<'_> {
+    pub(crate) fn atlas(&self) -> &Atlas {
         match &self.backend {
-            Backend::Node(shared) => Map::Of(&shared.map),
-            Backend::Remote(remote) => Map::Learned(remote.map()),
+            Backend::Node(shared) => shared.atlas(),
+            Backend::Remote(remote) => remote.atlas(),
         }
     }
 
     fn at_shard_of<T>(&self, key: &[u8], look: impl FnOnce(&Descriptor) -> T) -> T {
-        let map = self.map();
+        let map = self.atlas().map();
         look(map.locate(key).expect("the map covers every key, and empty keys lie in the first shard"))
     }
 
@@ -333,12 +327,12 @@ impl Client {
 
     fn start_put(&self, key: &[u8], value: &[u8]) -> Result<Wait, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, || encode_put(range_epoch, key, value))
+        self.start_write(shard, Aim::Inside, || encode_put(range_epoch, key, value))
     }
 
     fn start_delete(&self, key: &[u8]) -> Result<Wait, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, || encode_delete(range_epoch, key))
+        self.start_write(shard, Aim::Inside, || encode_delete(range_epoch, key))
     }
 
     fn start_batch(&self, batch: &WriteBatch) -> Result<Wait, WriteError> {
@@ -353,7 +347,7 @@ impl Client {
         if !boundary.is_empty() && batch.range_ends().any(|end| *end > boundary) {
             return Err(WriteError::SpansShards { boundary });
         }
-        self.start_write(descriptor.shard, || encode(batch, descriptor.epoch.range))
+        self.start_write(descriptor.shard, Aim::UpTo(boundary), || encode(batch, descriptor.epoch.range))
     }
 
     fn start_command(&self, key: &[u8], payload: &[u8]) -> Result<Wait, WriteError> {
@@ -362,12 +356,15 @@ impl Client {
             return Err(CommandError::BatchTooLarge(len).into());
         }
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, || Ok([&range_epoch.to_le_bytes()[..], payload].concat().into()))
+        self.start_write(shard, Aim::Key(Bytes::copy_from_slice(key)), || {
+            Ok([&range_epoch.to_le_bytes()[..], payload].concat().into())
+        })
     }
 
     fn start_write(
         &self,
         shard: ShardId,
+        aim: Aim,
         command: impl FnOnce() -> Result<Bytes, CommandError>,
     ) -> Result<Wait, WriteError> {
         if let Backend::Node(shared) = &self.backend
@@ -375,7 +372,12 @@ impl Client {
         {
             return Err(WriteError::from_refusal(Refusal::Busy(BusyReason::Requests)));
         }
-        self.post(Request::Write { shard, command: command()? }).map_err(WriteError::from_refusal)
+        let deadline = self.deadline();
+        let mut errand = Errand::new(Request::Write { shard, command: command()? }, aim, deadline);
+        if let Some(handle) = &self.once {
+            errand.count_once(handle.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
+        }
+        self.dispatch(errand, deadline).map_err(WriteError::from_refusal)
     }
 
     /// A get on this thread; `None` = ask the core.
@@ -395,7 +397,8 @@ impl Client {
         }
         let query = Query::Get { key: Bytes::copy_from_slice(key) };
         let (shard, range_epoch) = self.locate(key);
-        self.post(self.read(shard, range_epoch, query)).map_err(ReadError::from_refusal)
+        self.start_read(self.read(shard, range_epoch, query), self.deadline())
+            .map_err(ReadError::from_refusal)
     }
 
     /// A read request with this client's consistency.
@@ -403,15 +406,27 @@ impl Client {
         Request::Read { shard, range_epoch, query, consistency: self.consistency }
     }
 
-    fn post(&self, request: Request) -> Started {
-        self.post_by(request, self.deadline())
+    fn start_read(&self, request: Request, deadline: Nanos) -> Started {
+        self.dispatch(Errand::new(request, Aim::Inside, deadline), deadline)
     }
 
-    pub(crate) fn post_by(&self, request: Request, deadline: Nanos) -> Started {
-        let slot = Slot::new();
+    fn dispatch(&self, errand: Errand, deadline: Nanos) -> Started {
+        let wait = Wait { slot: Slot::new(), deadline };
+        let slot = wait.slot.clone();
+        let done = move |answer| slot.answer(answer);
         match &self.backend {
-            Backend::Node(shared) => shared.post(request, deadline, deadline, slot.clone())?,
-            Backend::Remote(remote) => remote.post(request, deadline, slot.clone())?,
+            Backend::Node(shared) => dispatch::start(shared, errand, done)?,
+            Backend::Remote(remote) => dispatch::start(remote, errand, done)?,
+        }
+        Ok(wait)
+    }
+
+    /// Sends a request that no key routes.
+    fn post(&self, request: Request) -> Started {
+        let (slot, deadline) = (Slot::new(), self.deadline());
+        match &self.backend {
+            Backend::Node(shared) => shared.send(request, deadline, slot.clone())?,
+            Backend::Remote(remote) => remote.send(request, deadline, slot.clone())?,
         }
         Ok(Wait { slot, deadline })
     }
@@ -419,7 +434,9 @@ impl Client {
 
 fn decide_write(answer: Answer) -> Result<WriteOutcome, WriteError> {
     match answer {
-        Answer::Written { version } => Ok(WriteOutcome::Written { version }),
+        Answer::Written { version } | Answer::Value(Some(Versioned { version, .. })) => {
+            Ok(WriteOutcome::Written { version })
+        }
         Answer::ConditionFailed { condition } => Ok(WriteOutcome::ConditionFailed { condition }),
         other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
     }

@@ -7,10 +7,24 @@
 //! A thread that sleeps until a time of this clock sleeps by another clock, and may wake a little early or late. So it
 //! looks here again when it wakes.
 
+use std::hash::{BuildHasher, Hasher};
+
 use crate::sys;
 use floe_raft::Nanos;
 
 /// Nanoseconds since some time before this process began; at least 1 s, so that 0 can mean "never".
 pub fn now() -> Nanos {
     1_000_000_000 + sys::raw_clock_ns()
+}
+
+/// Nanoseconds since 1970 by the wall clock, which may jump.
+pub(crate) fn wall() -> Nanos {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as Nanos)
+}
+
+/// Seeds for what needs to differ between processes; nothing below the driver draws its own.
+pub(crate) fn random() -> u64 {
+    let mut hasher = std::collections::hash_map::RandomState::new().build_hasher();
+    hasher.write_u64(now());
+    hasher.finish()
 }

@@ -55,8 +55,9 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 /// Payloads below this many bytes are copied into the frame's buffer; larger ones become parts of their own.
 pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
-/// pieces. From version 3 on, nodes have a meta shard.
-pub const PROTOCOL_VERSION: u16 = 3;
+/// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
+/// 2.
+pub const PROTOCOL_VERSION: u16 = 4;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 

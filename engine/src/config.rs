@@ -3,6 +3,7 @@
 //! [`Config`] has those that programs set as fields. Programs may build it by a literal, so it gets no further fields.
 //! [`Settings`] wraps it and reaches all settings by name, through the one `table`.
 
+mod boundaries;
 mod settings;
 mod table;
 mod value;
@@ -338,7 +339,7 @@ impl Config {
         }
         members.sort_unstable();
         let replication = self.replication.min(members.len()) as u32;
-        Founding { members, shards: self.shards, replication }
+        Founding { members, shards: self.shards, replication, boundaries: Vec::new() }
     }
 }
 

@@ -10,7 +10,7 @@ use self::parts::Parts;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
 use crate::client::{Backend, Client};
-use crate::clock;
+use crate::clock::{self, random};
 use crate::codec::NodeStatus;
 use crate::codec::Notice;
 use crate::config::{Config, Driver, Settings, Store};
@@ -29,11 +29,11 @@ use crate::transport::{Acceptor, HelloIdentity, Inquirer, PeerStores};
 use crate::tuning::Tuner;
 use crate::worker::MachineFactory;
 use floe_raft::ConfigError;
-use floe_shard::{MemoryStore, NodeId, ShardId, ShardMap};
+use floe_shard::{MemoryStore, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::hash::{BuildHasher, Hasher};
+
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::TcpListener;
 use std::path::Path;
@@ -119,9 +119,11 @@ impl Engine {
             None => own_machines(&settings)?,
         };
         let stores = PeerStores::open(&config.dir).map_err(Failure::Boot)?;
-        let kind = machines(ShardId(1)).kind_name();
+        let empty = machines(ShardId(1));
+        let kind = empty.kind_name();
         let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
-        let entry = entry::enter(&mut settings, listener.as_ref(), kind)?;
+        let entry = entry::enter(&mut settings, listener.as_ref(), &*empty)?;
+        drop(empty);
         let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
@@ -138,10 +140,10 @@ impl Engine {
             })
             .collect::<Result<_, _>>()?;
         drop(events);
-        let Parts { mailboxes, metrics, descriptors, identity, stores, cells, entry, .. } = parts;
-        let map = ShardMap::new(descriptors.to_vec());
-        let (node, cores, board) = (config.node, config.cores, entry.board);
-        let shared = Arc::new(NodeAccess { mailboxes: mailboxes.clone(), map, cores, cells, node, board });
+        let Parts { mailboxes, metrics, identity, stores, cells, entry, .. } = parts;
+
+        let (node, cores, board) = (config.node, config.cores, Some(entry.board));
+        let shared = Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, cells, node, board });
         let client = Client::new(Backend::Node(shared.clone()), config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
@@ -250,7 +252,11 @@ impl Engine {
 
     /// The address at which others reach this node, if it has one.
     pub fn address(&self) -> Option<&str> {
-        self.shared.board.as_ref().map(|board| &*board.setup.card.address)
+        self.shared
+            .board
+            .as_ref()
+            .map(|board| &*board.setup.card.address)
+            .filter(|address| !address.is_empty())
     }
 
     /// How the cluster stood at this node's last report; `None` if the meta shard hasn't answered for five seconds.
@@ -437,13 +443,6 @@ fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
         Err(error) if error.kind() != ErrorKind::StorageFull => Err(fail(error)),
         _ => Ok(DirLock(file)),
     }
-}
-
-/// Seeds for what needs to differ between processes; nothing below the driver draws its own.
-fn random() -> u64 {
-    let mut hasher = std::collections::hash_map::RandomState::new().build_hasher();
-    hasher.write_u64(clock::now());
-    hasher.finish()
 }
 
 #[cfg(test)]

@@ -117,8 +117,7 @@ pub enum WriteError {
     /// Surely not done: the deadline passed before anything was begun (no leader in reach, say).
     #[error("the deadline passed; the write was not begun")]
     TimedOut,
-    /// Surely not done: the shard's range has changed. Try again: a remote client then asks for the new ranges. A
-    /// client in the node's own process knows only the ranges with which the node was opened.
+    /// Surely not done: a command has a key outside of the shard that it was sent to. A split may have parted its keys.
     #[error("the shard's range has changed; try again")]
     Rerouted,
     /// Surely not done: the node can't serve.
@@ -144,6 +143,7 @@ impl WriteError {
             Refusal::Busy(reason) => Self::Busy(reason),
             Refusal::DeadlinePassed => Self::TimedOut,
             Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
+            Refusal::SpansShards { boundary } => Self::SpansShards { boundary },
             other if is_final(&other) => Self::Refused(explain(&other)),
             other => Self::Unavailable(explain(&other)),
         }
@@ -164,8 +164,7 @@ pub enum ReadError {
     /// deadline for each page.
     #[error("the deadline passed")]
     TimedOut,
-    /// The shard's range has changed. Try again: a remote client then asks for the new ranges. A client in the node's
-    /// own process knows only the ranges with which the node was opened.
+    /// The key lies outside of the shard that was asked. Clients follow splits by themselves, so a node is faulty.
     #[error("the shard's range has changed; try again")]
     Rerouted,
     /// The replica here may be older than the read allows. The value is its greatest possible age; `None` = not known.

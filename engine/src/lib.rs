@@ -28,7 +28,8 @@
 //!   of them failing in any way, and the power failing on all of them at once.
 //! - Reads see every write that was acknowledged before they began, unless [`Consistency::Stale`] is asked for by name;
 //!   [`Consistency::LinearizableLocal`] reads this node's own replica. A scan is one snapshot per shard.
-//! - An error says whether the write surely didn't happen ([`WriteError::is_surely_not_done`]) or may have.
+//! - An error says whether the write surely didn't happen ([`WriteError::is_surely_not_done`]) or may have. With
+//!   [`Client::exactly_once`] a write is sent again until that is known.
 //! - Every queue has a bound; at the bound a call is refused at once as `Busy`.
 //! - Corruption is reported by file, offset and shard, never served and never cut away in silence.
 //!
@@ -85,12 +86,12 @@ pub mod worker;
 pub use cli::config_file;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
-pub use client::{Call, Client};
+pub use client::{Call, Client, Receipt};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, Notice, ReplicaStatus};
 pub use config::{Config, Driver, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings};
 pub use engine::Engine;
 pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, WriteOutcome};
-pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy};
+pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin};
 pub use metrics::Metrics;
 pub use seam::StartReport;
 pub use tuning::{SettingSource, SettingStatus};
@@ -127,8 +128,8 @@ pub use floe_shard::request::{
 };
 pub use floe_shard::state_machine;
 pub use floe_shard::{
-    BATCH_BYTES_MAX, BadDescriptor, CommandError, Data, DumpHead, Epoch, KEY_BYTES_MAX, NodeId, ReplicaPlace,
-    ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch,
+    ADDITIONS_MAX, BATCH_BYTES_MAX, BadDescriptor, CommandError, Data, DumpHead, Epoch, KEY_BYTES_MAX,
+    NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch,
 };
 pub use hdrhistogram::Histogram;
 

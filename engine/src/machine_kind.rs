@@ -113,7 +113,7 @@ pub(crate) fn unreadable(body: &[u8], is: &str) -> Option<String> {
 }
 
 /// Whether the kind is one of Floe's own stores.
-fn is_built_in(kind: &str) -> bool {
+pub(crate) fn is_built_in(kind: &str) -> bool {
     [MEMORY_KIND, LSM_KIND].contains(&kind)
 }
 

@@ -15,6 +15,7 @@
 //! - `question`: what nodes and operators ask, and how that travels.
 //! - `steward`: answers questions, and changes the registry.
 //! - `planner`: finds moves that repair, drain and spread.
+//! - `splits`, `range_pin`: which shards split next, and rules for ranges.
 //! - `status`: what operators see.
 //! - `board`: what the threads of one node share of all this.
 //!
@@ -25,7 +26,9 @@ mod board;
 mod directory;
 mod planner;
 mod question;
+mod range_pin;
 mod registry;
+mod splits;
 mod status;
 mod steward;
 #[cfg(test)]
@@ -35,6 +38,7 @@ pub use board::{Board, BoardSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub use question::{Card, Change, Question, Reply, Report, ShardReport};
 pub(crate) use question::{is_question, pack, read_of, unpack};
+pub use range_pin::RangePin;
 pub use registry::{Balance, NodeRecord, Policy, Registry, Standing};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState};
 pub(crate) use steward::Steward;

@@ -14,7 +14,9 @@ use crate::seam::disk::{DiskCalls, DiskResult, OpId};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, Request, RequestId};
-use floe_shard::{CoreAddr, NodeId};
+use floe_shard::{CoreAddr, Half, NodeId, ShardId};
+use parking_lot::Mutex;
+use std::fmt;
 use std::sync::Arc;
 
 /// Something that happened to a core.
@@ -88,6 +90,33 @@ pub enum CoreMessage {
     Boot(Arc<crate::seam::boot_record::BootRecord>),
     /// To core 0: every shard that has its home on this core is durable in this core's own stream.
     Settled,
+    /// From the core of a shard that has split to that of its child.
+    Half(Parcel),
+    /// The way back: the split is finished on this node.
+    SplitFinished {
+        /// The shard that has split.
+        parent: ShardId,
+        /// The shard that was split off.
+        child: ShardId,
+    },
+}
+
+/// A [`Half`] in a message, which its receiver takes out.
+#[derive(Clone)]
+pub struct Parcel(pub(crate) Arc<Mutex<Option<Box<Half>>>>);
+
+impl PartialEq for Parcel {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Parcel {}
+
+impl fmt::Debug for Parcel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.lock().as_ref().map(|half| half.shard()).fmt(f)
+    }
 }
 
 /// What a core wants done. Buffers are drained and reused by the driver. The kinds are independent:
@@ -130,7 +159,7 @@ pub enum Event {
     /// A shard has a new leader as seen from here.
     Leader {
         /// The shard.
-        shard: floe_shard::ShardId,
+        shard: ShardId,
         /// The leading node, if known.
         leader: Option<NodeId>,
     },

@@ -238,6 +238,11 @@ impl HelloIdentity {
 }
 
 impl Hello {
+    /// Whether the sender knows splits, and the meta shard as it is since then.
+    pub(crate) fn knows_splits(&self) -> bool {
+        self.protocol_max >= 4
+    }
+
     /// The hello of a client; `cluster` 0 = whichever answers.
     pub fn of_client(cluster: u128) -> Self {
         Self {

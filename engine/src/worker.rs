@@ -24,6 +24,7 @@ mod room;
 pub mod routing;
 pub mod running;
 pub mod settle;
+mod splits;
 pub mod start;
 mod stewardship;
 mod stopping;
@@ -82,7 +83,7 @@ pub struct WorkerConfig {
     pub metrics: Arc<CoreMetrics>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
-    /// What the node knows of its cluster; `None` for a node without an address, which needs no meta shard.
+    /// What the node knows of its cluster; `None` in tests that need no meta shard.
     pub board: Option<Arc<Board>>,
 }
 
@@ -95,7 +96,7 @@ impl WorkerConfig {
 
 enum Phase {
     /// Core 0 reads and raises the boot record; the others wait for it.
-    Booting(Option<Boot>),
+    Booting(Option<Box<Boot>>),
     /// Reading the log and the dumps.
     Starting(Box<Start>, Arc<BootRecord>),
     Running(Box<Running>),
@@ -125,7 +126,7 @@ impl Worker {
                 cores: config.cores,
                 new_store_uuid: config.new_store_uuid,
             };
-            Boot::new(identity, &mut effects.disk)
+            Box::new(Boot::new(identity, &mut effects.disk))
         });
         let phase = Phase::Booting(boot);
         Self {

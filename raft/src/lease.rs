@@ -116,7 +116,8 @@ impl Leader {
     /// Until when nobody else can lead; `None` if this leader mustn't read by itself.
     fn lease_end(&self, view: &View<'_>, applied: Index) -> Option<Nanos> {
         let handed_over = self.has_told_successor && !planted::is(Planted::LeaseOutlivesTransfer);
-        let is_behind = applied < self.term_start.max(self.told);
+        let told = if planted::is(Planted::CommitToldEarly) { 0 } else { self.told };
+        let is_behind = applied < self.term_start.max(told);
         if !view.config.leases || handed_over || (is_behind && !planted::is(Planted::LeaseBeforeNoop)) {
             return None;
         }

@@ -159,12 +159,41 @@ pub enum Planted {
     MetaTombstoneIgnored,
     /// A store that asks to join once more gets another number.
     JoinedTwice,
+    /// A replica names a dump from after a split before the new shard has committed anything.
+    DumpBeforeSplitEnds,
+    /// A follower gets a dump from after a split before the new shard has committed anything.
+    DumpSkipsSplit,
+    /// A split that is replayed brings back a replica that was destroyed.
+    HalfIgnoresTombstone,
+    /// A split that is replayed takes the place of a living replica.
+    HalfReplacesReplica,
+    /// A shard that splits keeps its range epoch.
+    SplitKeepsEpoch,
+    /// The range epoch of a read is compared when it comes in, and not when it is answered.
+    EpochCheckedOnEntry,
+    /// Followers are told a commit that their leader has not applied, and the lease goes on.
+    CommitToldEarly,
+    /// The log of a shard that was split off begins as that of a founded one.
+    VersionsBeginAnew,
+    /// A shard that was split off doesn't get the results of writes that count once.
+    ResultsNotInherited,
+    /// Dumps lack the results of writes that count once.
+    ResultsNotDumped,
+    /// The horizon doesn't rise when a handle's results are dropped.
+    HorizonStays,
+    /// A write that counts once and has the wrong range epoch is noted as if it had a result.
+    RefusalNoted,
+    /// A write's second copy is refused, and that is taken for the outcome of both.
+    DoubtForgotten,
+    /// Both halves of a durable store take a memtable for flushed when one of them has written it. A test of the store
+    /// plants this one.
+    HalvesShareFlush,
 }
 
 impl Planted {
     /// Those that the simulator hunts: all but [`Planted::StampOfFormerLife`], which needs a clock that begins anew
     /// where the one before ended, and has a test of its own.
-    pub const ALL: [Self; 69] = [
+    pub const ALL: [Self; 82] = [
         Self::VoteNotPersisted,
         Self::OldTermCommitCounted,
         Self::VoteForStaleLog,
@@ -234,6 +263,19 @@ impl Planted {
         Self::MetaBornTwice,
         Self::MetaTombstoneIgnored,
         Self::JoinedTwice,
+        Self::DumpBeforeSplitEnds,
+        Self::DumpSkipsSplit,
+        Self::HalfIgnoresTombstone,
+        Self::HalfReplacesReplica,
+        Self::SplitKeepsEpoch,
+        Self::EpochCheckedOnEntry,
+        Self::CommitToldEarly,
+        Self::VersionsBeginAnew,
+        Self::ResultsNotInherited,
+        Self::ResultsNotDumped,
+        Self::HorizonStays,
+        Self::RefusalNoted,
+        Self::DoubtForgotten,
     ];
 }
 

@@ -376,7 +376,7 @@ impl Raft {
             term: self.term,
             now: self.now,
             commit: self.commit,
-            tellable: self.applying,
+            tellable: if planted::is(Planted::CommitToldEarly) { self.commit } else { self.applying },
             log: &self.log,
             config: &self.config,
             append_entries_max: self.append_entries_max,

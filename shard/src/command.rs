@@ -7,12 +7,18 @@
 //! The first eight bytes are in front of *every* state machine's payload; the rest is the state machine's. A batch is
 //! encoded once ([`encode`]), copying each key and value once. From then on every replica reads it in place, validated.
 //! `archive` has its layout, and `data` what may be a key or a value.
+//!
+//! Version 2 has a longer head for writes that count once (`head`), and additions (`batch`).
 
 mod archive;
+mod batch;
 mod data;
+mod head;
 
 pub use archive::{Command, CommandView, Condition, ConditionView, Effect, EffectView};
+pub use batch::{ADDITIONS_MAX, Batch, Sums, with_batch};
 pub use data::Data;
+pub use head::{CommandHead, Stamp};
 
 use bytes::Bytes;
 use rkyv::api::high::to_bytes_in;
@@ -20,7 +26,7 @@ use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
 use std::fmt;
 
-/// Version byte of entries of kind `Command`.
+/// Version byte of entries of kind `Command` that need nothing newer: see [`CommandHead::version_of`].
 pub const COMMAND_VERSION: u8 = 1;
 /// Bytes in front of a state machine's payload.
 pub const COMMAND_HEAD_BYTES: usize = 8;
@@ -53,6 +59,8 @@ pub enum CommandError {
     EmptyRange,
     /// The bytes are not an archived command.
     Malformed,
+    /// A batch with more than [`ADDITIONS_MAX`] additions; their number.
+    TooManyAdditions(usize),
 }
 
 impl fmt::Display for CommandError {
@@ -64,6 +72,9 @@ impl fmt::Display for CommandError {
             Self::BatchTooLarge(len) => write!(f, "a batch of {len} bytes; at most {BATCH_BYTES_MAX}"),
             Self::EmptyBatch => write!(f, "a batch without conditions and effects"),
             Self::EmptyRange => write!(f, "a range delete whose end is not above its start"),
+            Self::TooManyAdditions(count) => {
+                write!(f, "a batch with {count} additions; at most {ADDITIONS_MAX}")
+            }
             Self::Malformed => write!(f, "the bytes are not a command"),
         }
     }
@@ -85,6 +96,8 @@ impl std::error::Error for CommandError {}
 pub struct WriteBatch {
     conditions: Vec<OwnedCondition>,
     effects: Vec<OwnedEffect>,
+    /// Which effects are additions.
+    additions: Vec<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -111,6 +124,16 @@ impl WriteBatch {
     pub fn put<K, V>(&mut self, key: impl Data<K>, value: impl Data<V>) -> &mut Self {
         self.effects.push(OwnedEffect::Put(key.into_bytes(), value.into_bytes()));
         self
+    }
+
+    /// Adds to a counter: a key whose value is an `i64` in decimal, such as `-17`. A key that doesn't exist counts as
+    /// 0.
+    ///
+    /// If the value is anything else, or the sum overflows, the batch changes nothing. The addition then counts as a
+    /// condition that failed. Additions are numbered on behind the batch's conditions.
+    pub fn add<K>(&mut self, key: impl Data<K>, amount: i64) -> &mut Self {
+        self.additions.push(self.effects.len() as u32);
+        self.put(key, &amount.to_le_bytes())
     }
 
     /// Removes a key.
@@ -203,7 +226,12 @@ impl OwnedEffect {
 pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandError> {
     let conditions: Vec<_> = batch.conditions.iter().map(OwnedCondition::borrow).collect();
     let effects: Vec<_> = batch.effects.iter().map(OwnedEffect::borrow).collect();
-    encode_command(&Command { conditions: &conditions, effects: &effects }, range_epoch)
+    let command = Command { conditions: &conditions, effects: &effects };
+    match batch.additions.len() {
+        0 => encode_command(&command, range_epoch, &[]),
+        count if count > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(count)),
+        _ => encode_command(&command, range_epoch, &batch::list_of(&batch.additions)),
+    }
 }
 
 /// Encodes one put without a [`WriteBatch`].
@@ -212,7 +240,7 @@ pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandErro
 /// Names the limit that key or value break.
 pub fn encode_put(range_epoch: u64, key: &[u8], value: &[u8]) -> Result<Bytes, CommandError> {
     let effects = &[Effect::Put { key, value }];
-    encode_command(&Command { conditions: &[], effects }, range_epoch)
+    encode_command(&Command { conditions: &[], effects }, range_epoch, &[])
 }
 
 /// Encodes one delete without a [`WriteBatch`].
@@ -220,15 +248,17 @@ pub fn encode_put(range_epoch: u64, key: &[u8], value: &[u8]) -> Result<Bytes, C
 /// # Errors
 /// Names the limit that the key breaks.
 pub fn encode_delete(range_epoch: u64, key: &[u8]) -> Result<Bytes, CommandError> {
-    encode_command(&Command { conditions: &[], effects: &[Effect::Delete { key }] }, range_epoch)
+    encode_command(&Command { conditions: &[], effects: &[Effect::Delete { key }] }, range_epoch, &[])
 }
 
-fn encode_command(command: &Command<'_>, range_epoch: u64) -> Result<Bytes, CommandError> {
-    let len = checked_len(command)?;
+fn encode_command(command: &Command<'_>, range_epoch: u64, additions: &[u8]) -> Result<Bytes, CommandError> {
+    let len = checked_len(command)? + additions.len();
     let mut buffer = AlignedVec::<16>::with_capacity(len);
-    buffer.extend_from_slice(&range_epoch.to_le_bytes());
-    let buffer = to_bytes_in::<_, Failure>(command, buffer)
+    let head = CommandHead { range_epoch, wants_reply: !additions.is_empty(), stamp: None };
+    buffer.extend_from_slice(&head.word().to_le_bytes());
+    let mut buffer = to_bytes_in::<_, Failure>(command, buffer)
         .expect("writing into memory fails only on lengths above what was just checked");
+    buffer.extend_from_slice(additions);
     if buffer.len() > BATCH_BYTES_MAX {
         return Err(CommandError::BatchTooLarge(buffer.len()));
     }
@@ -287,8 +317,7 @@ fn check_bounds(start: &[u8], end: &[u8]) -> Result<usize, CommandError> {
 /// The range epoch and the state machine's payload of an entry of kind `Command`; `None` if it is too
 /// short to be one.
 pub fn split_head(command: &[u8]) -> Option<(u64, &[u8])> {
-    let (head, payload) = command.split_first_chunk::<COMMAND_HEAD_BYTES>()?;
-    Some((u64::from_le_bytes(*head), payload))
+    CommandHead::split(command).map(|(head, payload)| (head.range_epoch, payload))
 }
 
 /// Validates a payload (a command without its head) and gives a view of it. Reads it in place if

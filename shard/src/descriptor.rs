@@ -31,9 +31,27 @@ impl KeyRange {
         Self { start: Bytes::new(), end: Bytes::new() }
     }
 
+    /// All keys that begin with `start`.
+    pub fn prefix(start: Bytes) -> Self {
+        let mut end = start.to_vec();
+        while end.pop_if(|last| *last == 0xFF).is_some() {}
+        end.last_mut().into_iter().for_each(|last| *last += 1);
+        Self { start, end: end.into() }
+    }
+
     /// Whether `key` lies in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
+    }
+
+    /// Whether all of `other` lies in the range.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.start <= other.start && (self.end.is_empty() || !other.end.is_empty() && other.end <= self.end)
+    }
+
+    /// Whether a boundary at `key` would leave a part of the range on each side.
+    pub fn is_parted_by(&self, key: &[u8]) -> bool {
+        self.contains(key) && self.start != key
     }
 }
 

@@ -23,7 +23,7 @@ mod schedule;
 mod sender;
 mod transfer;
 
-pub use file::{DumpError, encode_dump, open_dump};
+pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub(crate) use schedule::{Dumping, RETRY_AFTER_NS};
 pub(crate) use transfer::{Incoming, Install, Offer, Outgoing};
 

@@ -22,5 +22,7 @@ pub use members::FOUNDED_AT;
 pub(crate) use members::{Asked, AskedChange, MEMBERSHIP_ASKS};
 pub(crate) use proposals::Fate;
 pub(crate) use reads::PendingRead;
-pub(crate) use replica::{ADMIN_VERSION, Applied, Base, HeldCommand, Lifecycle, OnDurable, Replica};
+pub(crate) use replica::{
+    ADMIN_VERSION, Applied, Base, HeldCommand, KEEPS_NO_RESULTS, Lifecycle, OnDurable, Replica,
+};
 pub(crate) use work::Fetching;

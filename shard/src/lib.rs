@@ -13,12 +13,13 @@
 //! | `group/` | one replica: its Raft group, what waits in it, its members |
 //! | `leadership/` | who leads which shard, and whether that node lives |
 //! | `dump/` | a shard's state in one file: when it is made, how it gets to a follower |
+//! | `split/` | a shard becomes two |
 //! | `machine/` | the state machine behind a replica, and the one in memory |
 //! | `descriptor/` | which shard owns which keys, and who its members are |
 //!
 //! The files beside these folders are the words that the crate and its callers share: `request` and `query`,
-//! `command`, `output`, `peer`, `ids`, `config`. They, `descriptor/` and `machine/` know nothing of the other rooms.
-//! Those four know each other, because a `MultiRaft` is made of their parts.
+//! `command`, `results`, `output`, `peer`, `ids`, `config`. They, `descriptor/` and `machine/` know nothing of the
+//! other rooms. Those five know each other, because a `MultiRaft` is made of their parts.
 //!
 //! # A turn
 //!
@@ -56,7 +57,7 @@
 //!
 //! # What is not implemented
 //!
-//! Splits and merges, and sessions.
+//! Merges.
 #![forbid(unsafe_code)]
 
 pub mod command;
@@ -73,21 +74,24 @@ pub mod output;
 pub mod peer;
 mod query;
 pub mod request;
+mod results;
+mod split;
 
 pub use command::{
-    BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, COMMAND_VERSION, Command, CommandError, CommandView, Condition,
-    ConditionView, Data, Effect, EffectView, KEY_BYTES_MAX, VALUE_BYTES_MAX, WriteBatch, check_limits,
-    encode, encode_delete, encode_put, split_head, with_command,
+    ADDITIONS_MAX, BATCH_BYTES_MAX, Batch, COMMAND_HEAD_BYTES, COMMAND_VERSION, Command, CommandError,
+    CommandHead, CommandView, Condition, ConditionView, Data, Effect, EffectView, KEY_BYTES_MAX, Stamp, Sums,
+    VALUE_BYTES_MAX, WriteBatch, check_limits, encode, encode_delete, encode_put, split_head, with_batch,
+    with_command,
 };
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
-pub use dump::{DumpError, encode_dump, open_dump};
+pub use dump::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use group::FOUNDED_AT;
 pub use ids::{CoreAddr, Epoch, NodeId, ShardId};
 pub use machine::state_machine;
 pub use machine::{
     BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,
-    MemoryStore, Pressure, QueryResult, RowTree, Stage, StateMachine, StateView, StoredKey, View,
+    MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
     check_command, is_within, only_deletes,
 };
 pub use multi_raft::{Glance, Move, MultiRaft, Readable, ShardStatus, Stats};
@@ -99,3 +103,5 @@ pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
+pub use results::Results;
+pub use split::{Half, Split, SplitEvent, SplitLimits};

@@ -24,7 +24,8 @@ pub use fetched::Fetched;
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
 pub use row_tree::RowTree;
 pub use state_machine::{
-    BadPayload, CommandResult, Dump, DumpHead, Job, JobDone, Pressure, QueryResult, Stage, StateMachine, View,
+    BadPayload, CommandResult, Dump, DumpHead, Job, JobDone, Pressure, QueryResult, Rows, Stage,
+    StateMachine, View,
 };
 pub use state_view::StateView;
 pub use stored_key::StoredKey;

@@ -8,8 +8,8 @@
 //! - *A cluster that changes:* leaders carry out `moves`; `meta_birth` founds the shard that plans them.
 //! - *Looking at them:* `status` for operators, `readable` for readers on other threads.
 //!
-//! The worker of a core owns one `MultiRaft`, and nobody else calls it. The rooms `group`, `leadership` and `dump`
-//! bring some of its fields, and the methods that go with them.
+//! The worker of a core owns one `MultiRaft`, and nobody else calls it. The rooms `group`, `leadership`, `dump` and
+//! `split` bring some of its fields, and the methods that go with them.
 //!
 //! Invariant: whatever may give a replica something to do also puts its slot into the ready queue and
 //! arms its timer ([`MultiRaft::touch`]); [`MultiRaft::collect`] looks at nothing else.
@@ -41,6 +41,7 @@ use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::{Behind, Elections, Leaderships, Peers, Quiet};
 use crate::output::PersistToken;
 use crate::request::{Answer, UnknownReason};
+use crate::split::Splits;
 use admission::Admission;
 use callers::Callers;
 use floe_raft::{Index, Nanos, Ready, ReplicaId, WriteId};
@@ -120,6 +121,8 @@ pub struct MultiRaft {
     /// For how long promises of an earlier boot may bind.
     promise_owed_ns: Nanos,
 
+    pub(crate) splits: Splits,
+
     // Dumps.
     pub(crate) dumps: Dumps,
     /// Slots that each beat looks after. Their replicas send or receive a dump, hand over their leadership, or have a
@@ -167,6 +170,7 @@ impl MultiRaft {
             beat_at: 0,
             beat_owed: false,
             watched: BTreeSet::new(),
+            splits: Splits::default(),
             dumps: Dumps::default(),
             jobs: Jobs::default(),
             next_output: NextOutput::default(),
@@ -329,6 +333,7 @@ impl MultiRaft {
                 OnDurable::Boot => {
                     self.replicas[slot].lifecycle = Lifecycle::Running;
                     self.booting -= 1;
+                    self.greet_siblings(slot);
                 }
                 OnDurable::Remove(generation) => self.remove_dump(slot, generation),
                 OnDurable::Leave => self.finish_leave(slot),
@@ -358,7 +363,7 @@ impl MultiRaft {
 
     pub(crate) fn set_slot_wedged(&mut self, slot: usize, wedged: bool) {
         let replica = &mut self.replicas[slot];
-        replica.raft.set_wedged(self.now, wedged);
+        replica.raft.set_wedged(self.now, wedged || replica.lacks_its_half());
         while wedged
             && !replica.raft.is_leader()
             && let Some((id, _)) = replica.work.proposals.skip(Index::MAX)

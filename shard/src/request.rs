@@ -3,6 +3,7 @@
 //!
 //! A new field of an answer also has to be written and read by the wire codec.
 
+use crate::command::CommandHead;
 use crate::descriptor::Descriptor;
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{QueryResult, StateView};
@@ -146,7 +147,12 @@ impl Request {
         match answer {
             Answer::Refused(_) | Answer::Unknown(_) => true,
             Answer::Written { .. } | Answer::ConditionFailed { .. } => matches!(self, Self::Write { .. }),
-            Answer::Value(_) => matches!(self, Self::Read { query: Query::Get { .. }, .. }),
+            Answer::Value(value) => match self {
+                Self::Write { command, .. } => {
+                    value.is_some() && CommandHead::split(command).is_some_and(|(head, _)| head.wants_reply)
+                }
+                _ => matches!(self, Self::Read { query: Query::Get { .. }, .. }),
+            },
             Answer::Rows { rows, rest } => match self {
                 Self::Read { query: Query::Scan { start, end, reverse, .. }, .. } => {
                     are_rows_of(rows, *rest != Rest::Nothing, start, end, *reverse)
@@ -241,7 +247,7 @@ pub enum Answer {
         /// Which condition, counted from 0.
         condition: u32,
     },
-    /// A get's value.
+    /// A get's value. Or the version and the reply of a command that was written and [wants one](CommandHead).
     Value(Option<Versioned>),
     /// A scan's rows.
     Rows {
@@ -314,6 +320,16 @@ pub enum Refusal {
     BadChange {
         /// What is wrong with it.
         reason: String,
+    },
+    /// The shard doesn't know any more whether an earlier copy of this write was executed.
+    Forgotten {
+        /// The shard knows that of all writes with a higher [number](crate::Stamp::number).
+        horizon: u64,
+    },
+    /// A split has parted the batch's keys. Only the process that has rerouted the batch says this.
+    SpansShards {
+        /// First key of the second shard.
+        boundary: Bytes,
     },
 }
 

@@ -192,7 +192,7 @@ fn a_boot_record() -> BootRecord {
         store_uuid: 3,
         boot_epoch: 4,
         settled: true,
-        founding: Founding { members: vec![NodeId(2)], shards: 4, replication: 1 },
+        founding: Founding { members: vec![NodeId(2)], shards: 4, replication: 1, boundaries: Vec::new() },
         stage: Stage::Founded,
         sets,
     }

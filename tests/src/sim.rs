@@ -17,6 +17,8 @@
 //! hellos     what nodes note of each other      wipe       directories that are lost
 //! older_copy directories that are put back      leaks      files that nothing names
 //! elastic    nodes that join and leave, and replicas that move
+//! splits     shards that split
+//! errands    calls that follow splits, and writes that count once
 //! counter    a state machine of a user's own    tuning     settings that change while nodes run
 //! ```
 //!
@@ -33,7 +35,9 @@ pub mod coverage;
 pub mod damage;
 pub mod disk;
 mod elastic;
+mod errands;
 pub mod fault;
+mod found;
 mod hellos;
 mod idle;
 mod leaks;
@@ -46,6 +50,7 @@ pub mod node;
 mod older_copy;
 pub mod plan;
 pub mod run;
+mod splits;
 mod theme;
 pub mod trace;
 mod tuning;

@@ -1,4 +1,4 @@
-//! The callers of `elastic`. They share one remote client, and are counted second by second.
+//! The callers of `elastic` and `split`. They share one remote client, and are counted second by second.
 
 use crate::error::BenchError;
 use crate::load::caller::{Book, Caller};
@@ -42,10 +42,9 @@ pub fn p99_us(tally: &Tally) -> f64 {
 }
 
 impl Traffic {
-    /// Connects to the first node, and writes all keys.
+    /// Connects, and writes all keys. No shard splits by itself from now on.
     pub fn fill(nodes: &Nodes, megabytes: u32) -> Result<Self, BenchError> {
-        let client = Client::connect(&[nodes.endpoints()])
-            .map_err(|source| BenchError::Connect { number: 1, source })?;
+        let client = nodes.client_of_fixed_shards()?;
         let site = Site { clients: vec![client], leaders: Vec::new(), route: Route::Any, payload: PAYLOAD };
         let keys = megabytes * 1000;
         let callers = Book::new(keys, |_| 0).deal(CALLERS);

@@ -7,6 +7,7 @@ use crate::load::phase::{Job, Outcome, Phase, Plan};
 use crate::load::shift::Site;
 use crate::load::tally::Tally;
 use crate::options::Setup;
+use crate::processes::fix_shards;
 use crate::progress::Progress;
 use crate::report::{Check, whole};
 use std::path::Path;
@@ -34,6 +35,8 @@ impl<'a> Testbed<'a> {
         let places = Places::choose(dir, options)?;
         let (members, _) = open_members(&places, options, "opening")?;
         let site = members.site(&places, options)?;
+        // The book of keys goes by the first shards.
+        fix_shards(&site.clients[0])?;
         let book = Book::new(options.keys, |key| members.shard_of(key));
         Ok(Self { options, places, members, site, book })
     }

@@ -18,6 +18,7 @@
 //! it. One that wasn't used since it was published is withdrawn with the next write. A reader that finds no view asks
 //! the core, and leaves a mark that a view is wanted.
 
+use crate::access::atlas::Atlas;
 use crate::access::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Term, is_planted};
@@ -25,8 +26,11 @@ use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, ViewId};
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// Ids of shards are given in order. Those from 2^24 on are always read through their cores.
+const SHELVES: usize = 24;
 
 /// Until when one shard may be read linearizably, in one term and range epoch.
 struct Grant {
@@ -83,18 +87,26 @@ struct Cell {
 
 /// The cells of a node's shards. Each is written by the shard's core alone.
 pub struct ReadCells {
-    /// In order of the shards.
-    cells: Vec<(ShardId, Cell)>,
+    /// Shelf n has the cells of the shards from 2^n on. It is made for the first of them, and never moves.
+    shelves: [OnceLock<Box<[Cell]>>; SHELVES],
+    /// Which shard has which keys.
+    pub atlas: Atlas,
     /// The states that scans under way go on in.
     pub views: HeldViews,
 }
 
 impl ReadCells {
-    /// Empty cells for these shards. Other shards are always read through their cores. `seed`: see [`HeldViews::new`].
+    /// Empty cells, in a cluster that was founded with these shards. `seed`: see [`HeldViews::new`].
     pub fn new(node: NodeId, seed: u64, shards: &[Descriptor]) -> Arc<Self> {
-        let mut cells: Vec<_> = shards.iter().map(|descriptor| (descriptor.shard, Cell::default())).collect();
-        cells.sort_unstable_by_key(|(shard, _)| *shard);
-        Arc::new(Self { cells, views: HeldViews::new(node, seed) })
+        let cells = Self {
+            shelves: Default::default(),
+            atlas: Atlas::new(shards),
+            views: HeldViews::new(node, seed),
+        };
+        for descriptor in shards {
+            cells.cell_or_new(descriptor.shard);
+        }
+        Arc::new(cells)
     }
 
     /// A key's value, read on this thread; `None` = ask the core. `clock` is called once, after the view was taken.
@@ -139,8 +151,14 @@ impl ReadCells {
     }
 
     fn cell(&self, shard: ShardId) -> Option<&Cell> {
-        let at = self.cells.binary_search_by_key(&shard, |(shard, _)| *shard).ok()?;
-        Some(&self.cells[at].1)
+        let shelf = shard.0.checked_ilog2()?;
+        self.shelves.get(shelf as usize)?.get()?.get(shard.0 as usize - (1 << shelf))
+    }
+
+    fn cell_or_new(&self, shard: ShardId) -> Option<&Cell> {
+        let shelf = shard.0.checked_ilog2()? as usize;
+        self.shelves.get(shelf)?.get_or_init(|| (0..1 << shelf).map(|_| Cell::default()).collect());
+        self.cell(shard)
     }
 
     /// [`ReadCells::load`] without counting a reference: readers on many threads would fight for the counter.
@@ -160,7 +178,7 @@ impl ReadCells {
     /// ([`MultiRaft::note_read`]): otherwise it would go quiet and lose its lease, and all its readers would have to
     /// ask the core.
     pub fn refresh(&self, shard: ShardId, multi: &MultiRaft) -> bool {
-        let Some(cell) = self.cell(shard) else { return false };
+        let Some(cell) = self.cell_or_new(shard) else { return false };
         let open = cell.open.load_full();
         let Some(now) = multi.readable(shard) else {
             cell.close(open);
@@ -361,7 +379,7 @@ mod tests {
         descriptors.reverse();
         let cells = ReadCells::new(NodeId(1), 1, &descriptors);
         assert!(descriptors.iter().all(|descriptor| cells.cell(descriptor.shard).is_some()));
-        assert!(cells.cell(ShardId(0)).is_none() && cells.cell(ShardId(10)).is_none());
+        assert!(cells.cell(ShardId(0)).is_none() && cells.cell(ShardId(16)).is_none());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Calls that look at the cluster and change it. The leader of the meta shard answers them.
 
-use super::{Backend, Call, Client};
+use super::{Call, Client};
 use crate::error::ClusterError;
 use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, Policy, Question, Reply};
 use floe_shard::request::Answer;
@@ -86,21 +86,17 @@ impl Client {
         self.change(Change::Admit(node.0))
     }
 
-    fn change(&self, change: Change) -> Call<(), ClusterError> {
+    pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
         self.ask(&Question::Change(change), |answer| reply(answer).map(drop))
     }
 
-    fn ask<T>(
+    pub(super) fn ask<T>(
         &self,
         question: &Question,
         decide: fn(Answer) -> Result<T, ClusterError>,
     ) -> Call<T, ClusterError> {
-        let started = match &self.backend {
-            Backend::Node(node) if node.board.is_none() => {
-                Err(ClusterError::NoMetaShard("this node has no address: set `listen`".into()))
-            }
-            _ => self.post(question.request()).map_err(|why| ClusterError::instead_of(Answer::Refused(why))),
-        };
+        let started =
+            self.post(question.request()).map_err(|why| ClusterError::instead_of(Answer::Refused(why)));
         Call::new(started, decide)
     }
 }
@@ -110,6 +106,6 @@ pub(super) fn reply(answer: Answer) -> Result<Reply, ClusterError> {
     Reply::of(&answer).ok_or_else(|| ClusterError::instead_of(answer))?.map_err(ClusterError::Refused)
 }
 
-fn misfit() -> ClusterError {
+pub(super) fn misfit() -> ClusterError {
     ClusterError::Unanswered("the answer doesn't fit the question".into())
 }

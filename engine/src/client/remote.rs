@@ -10,7 +10,7 @@
 //! What may be tried again, and what not:
 //! - A request that has not left, or that a node refused because it can't serve, is tried elsewhere until its deadline.
 //! - A read that has left and whose connection broke, or whose node stays silent, is tried elsewhere.
-//! - A write that has left is never sent twice: if its connection breaks, its outcome is unknown.
+//! - A write that has left is never sent twice from here: if its connection breaks, its outcome is unknown.
 //!
 //! Invariants: every request in the table is answered exactly once, soon after its deadline at the latest; an answer
 //! counts only if it comes from where the request was sent last; callers are woken without any lock held.
@@ -26,14 +26,16 @@ pub use tune::{ask_settings, ask_to_tune};
 
 use self::carrier::Carrier;
 use self::routes::{Pending, Place, Table};
+use crate::access::atlas::Atlas;
+use crate::access::dispatch::Way;
 use crate::access::mailbox::Slot;
 use crate::client::Client;
 use crate::clock;
 use crate::codec::MapInfo;
 use crate::sys::poll::Doorbell;
-use arc_swap::ArcSwap;
+
 use floe_raft::Nanos;
-use floe_shard::ShardMap;
+
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
@@ -57,7 +59,7 @@ struct Inner {
     bell: Doorbell,
     /// Wakes the thread that waits for the first map.
     changed: Condvar,
-    map: ArcSwap<ShardMap>,
+    atlas: Atlas,
     /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
     /// client.
     for_rows: bool,
@@ -85,7 +87,7 @@ impl Remote {
             table: Mutex::new(table),
             bell: Doorbell::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
-            map: ArcSwap::from_pointee(ShardMap::default()),
+            atlas: Atlas::default(),
             for_rows,
         });
         // From here on, an error drops `remote`, which ends the thread.
@@ -100,7 +102,7 @@ impl Remote {
     fn await_map(&self) -> Result<(), ConnectError> {
         let until = clock::now() + CONNECT_LIMIT.as_nanos() as Nanos;
         let mut table = self.0.table.lock();
-        while self.0.map.load().is_empty() {
+        while self.atlas().map().is_empty() {
             let left = until.saturating_sub(clock::now());
             if left == 0 || table.links.iter().all(|link| link.failure.is_some()) {
                 return Err(ConnectError::NoNode(table.failures()));
@@ -109,13 +111,15 @@ impl Remote {
         }
         Ok(())
     }
+}
 
-    pub(crate) fn map(&self) -> arc_swap::Guard<Arc<ShardMap>> {
-        self.0.map.load()
+impl Way for Remote {
+    fn atlas(&self) -> &Atlas {
+        &self.0.atlas
     }
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
-    pub(crate) fn post(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         let mut table = self.0.table.lock();
         if table.requests.len() >= REQUESTS_MAX {
             return Err(Refusal::Busy(BusyReason::Requests));
@@ -167,12 +171,13 @@ impl Inner {
     /// The map contradicts itself.
     fn on_map(&self, at: usize, info: MapInfo) -> Result<(), String> {
         let mut table = self.table.lock();
-        let told = routes::map_of(&info, table.version)?;
-        let map = told.map_or_else(|| self.map.load_full(), Arc::new);
-        if routes::is_news(&self.map.load(), &map) {
-            self.map.store(Arc::clone(&map));
-            table.version = info.version;
+        if let Some(map) = routes::map_of(&info, table.version)? {
+            (table.told, table.version) = (Arc::new(map), info.version);
+            self.atlas.merge(&table.told);
         }
+        // Leaders are listed in the order of the teller's map, and another node may have told a different one
+        // meanwhile.
+        let map = if info.version == table.version { table.told.clone() } else { Arc::default() };
         table.learn(at, info, &map);
         drop(table);
         self.changed.notify_all();

@@ -36,15 +36,8 @@ pub struct ScanOptions {
 impl ScanOptions {
     /// All keys that begin with `prefix`.
     pub fn prefix<P>(prefix: impl Data<P>) -> Self {
-        let start = prefix.into_bytes();
-        let mut end = start.to_vec();
-        while end.last() == Some(&0xFF) {
-            end.pop();
-        }
-        if let Some(last) = end.last_mut() {
-            *last += 1;
-        }
-        Self { start, end: end.into(), ..Self::default() }
+        let KeyRange { start, end } = KeyRange::prefix(prefix.into_bytes());
+        Self { start, end, ..Self::default() }
     }
 
     /// Keys from `start`, inclusive, to `end`, exclusive.
@@ -82,6 +75,8 @@ pub struct Pages {
     done: bool,
     /// Deadline of the whole scan; `None` = each page has its own.
     deadline: Option<Nanos>,
+    /// The deadline of a page that is asked for again, because its shard has split.
+    rerouted_until: Option<Nanos>,
     /// The shard that is read.
     current: Option<Descriptor>,
     /// The view that earlier pages of this shard were read from.
@@ -102,12 +97,24 @@ impl Pages {
         let done = !end.is_empty() && start >= end;
         let left = (limit > 0).then_some(limit);
         let client = client.clone();
-        Self { client, start, end, left, reverse, done, deadline, current: None, view: None }
+        Self {
+            client,
+            start,
+            end,
+            left,
+            reverse,
+            done,
+            deadline,
+            rerouted_until: None,
+            current: None,
+            view: None,
+        }
     }
 
     /// The next page; `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
         let until = clock::now() + LOOK_FOR_ROWS_NS;
+        self.rerouted_until = None;
         loop {
             let answer = match self.ask()? {
                 Ok(Page::Read(answer)) => {
@@ -126,6 +133,7 @@ impl Pages {
     /// [`Pages::next`] on this thread.
     pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
         let until = clock::now() + LOOK_FOR_ROWS_NS;
+        self.rerouted_until = None;
         loop {
             let answer = match self.ask()? {
                 Ok(Page::Read(answer)) => answer,
@@ -139,7 +147,14 @@ impl Pages {
     }
 
     /// Takes in an answer and returns its page. `None` = the page has only deleted rows, and there is time to read on.
+    /// Or its shard has split.
     fn take_by(&mut self, until: Nanos, answer: Answer) -> Option<Result<Vec<Row>, ReadError>> {
+        if self.view.is_none()
+            && matches!(answer, Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }))
+        {
+            self.rerouted_until.get_or_insert_with(|| self.client.deadline());
+            return None;
+        }
         let page = self.take(answer);
         let has_no_rows = self.view.is_some() && page.as_ref().is_ok_and(Vec::is_empty);
         (!has_no_rows || clock::now() >= until).then_some(page)
@@ -150,7 +165,7 @@ impl Pages {
         if self.done {
             return None;
         }
-        let deadline = self.deadline.unwrap_or_else(|| self.client.deadline());
+        let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
         if deadline <= clock::now() {
             return Some(Err(ReadError::TimedOut));
         }
@@ -164,7 +179,9 @@ impl Pages {
         self.current = Some(descriptor);
         Some(match self.read_here(&request) {
             Some(answer) => Ok(Page::Read(answer)),
-            None => self.client.post_by(request, deadline).map(Page::Asked).map_err(ReadError::from_refusal),
+            None => {
+                self.client.start_read(request, deadline).map(Page::Asked).map_err(ReadError::from_refusal)
+            }
         })
     }
 
@@ -189,7 +206,7 @@ impl Pages {
 
     fn next_shard(&self) -> Descriptor {
         let left = KeyRange { start: self.start.clone(), end: self.end.clone() };
-        let map = self.client.map();
+        let map = self.client.atlas().map();
         let mut shards = map.covering(&left);
         let next = if self.reverse { shards.last() } else { shards.next() };
         next.expect("the map covers every key").clone()
@@ -241,7 +258,7 @@ impl Drop for Pages {
         let request = self.request(descriptor, (nowhere.clone(), nowhere));
         if self.read_here(&request).is_none() {
             // Nobody waits for the answer. If the request can't be sent, the view expires by its age.
-            let _ = self.client.post_by(request, self.client.deadline());
+            let _ = self.client.post(request);
         }
     }
 }
@@ -321,7 +338,7 @@ mod tests {
     use crate::access::mailbox::{Mailbox, Post};
     use crate::access::read_cell::ReadCells;
     use floe_shard::request::Versioned;
-    use floe_shard::{NodeId, ShardId, ShardMap};
+    use floe_shard::{NodeId, ShardId};
     use std::pin::pin;
     use std::sync::Arc;
     use std::task::{Context, Waker};
@@ -334,14 +351,7 @@ mod tests {
         let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
         let mailbox = Arc::new(Mailbox::new(10));
         let (mailboxes, cells) = (vec![mailbox.clone()], ReadCells::new(NodeId(1), 1, &descriptors));
-        let access = NodeAccess {
-            mailboxes,
-            map: ShardMap::new(descriptors),
-            cores: 1,
-            cells,
-            node: NodeId(1),
-            board: None,
-        };
+        let access = NodeAccess { mailboxes, cores: 1, cells, node: NodeId(1), board: None };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }
 

@@ -385,6 +385,7 @@ impl<'a> Gather<'a> {
             Refusal::TooStale { age } => {
                 WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
             }
+            Refusal::Forgotten { horizon } => WireAnswer::Forgotten { horizon: *horizon },
             Refusal::ViewGone => WireAnswer::ViewGone,
             Refusal::BadChange { reason } => {
                 self.text(reason);

@@ -274,6 +274,10 @@ pub(super) enum WireAnswer {
         age_ns: u64,
     },
     ViewGone,
+    /// Only the answer to a command of version 2.
+    Forgotten {
+        horizon: u64,
+    },
 }
 
 /// Takes two payloads (start and end of the range) and `places` replicas.

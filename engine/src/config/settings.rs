@@ -27,6 +27,7 @@ pub struct Settings {
     pub(crate) compaction: Compaction,
     pub(crate) advertise: Option<String>,
     pub(super) labels: Option<String>,
+    pub(super) boundaries: Option<String>,
     /// Takes the settings of tables while the store has none.
     unused_lsm: LsmSettings,
 }
@@ -76,6 +77,7 @@ impl From<Config> for Settings {
             compaction: Compaction::default(),
             advertise: None,
             labels: None,
+            boundaries: None,
             unused_lsm: LsmSettings::default(),
         }
     }
@@ -124,6 +126,7 @@ impl Settings {
         TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
         self.config.validate_relations()?;
         self.validate_card()?;
+        self.boundaries()?;
         self.core_tuning().shard.validate().map_err(rename_field)
     }
 

@@ -52,6 +52,9 @@ table! {
     "cores": [config.cores], Count, 1..=1024, AtStart;
     /// Shards into which the key space is split evenly when the cluster first starts. The same on all nodes.
     "shards": [config.shards], Count, 1..=65_536, Never;
+    /// The keys at which the first shards begin, in place of `shards`: "orders/,users/" makes three shards. Write a
+    /// comma, a backslash or any other byte as \xNN. "auto" = none. The same on all nodes.
+    "boundaries": [boundaries], Text, 0..=ANY, Never;
     /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes.
     "replication": [config.replication], Count, 1..=7, Never;
     /// Pins each core's thread to a processor.

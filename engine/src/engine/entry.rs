@@ -14,13 +14,15 @@ use crate::meta::{Balance, Board, BoardSetup, Card, Change, Policy, Question, Re
 use crate::seam::Failure;
 use crate::seam::boot_record::{BootRecord, Founding};
 use floe_raft::ConfigError;
-use floe_shard::NodeId;
+use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
 const REPORT_EVERY_NS: u64 = 1_000_000_000;
+/// The default of [`Policy::split_load`] in a cluster that grows from one node.
+const SPLIT_LOAD: u32 = 10_000;
 const ASK_LIMIT: Duration = Duration::from_secs(3);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
@@ -29,16 +31,16 @@ pub(super) struct Entry {
     pub founding: Founding,
     /// The id of the store if the directory is new.
     pub new_store: u128,
-    /// `None` for a node without an address.
-    pub board: Option<Arc<Board>>,
+    pub board: Arc<Board>,
 }
 
 /// Finds the node's place. A node that joins gets its `node`, `cluster` and `shards` here.
 pub(super) fn enter(
     settings: &mut Settings,
     listener: Option<&TcpListener>,
-    machine: &str,
+    empty: &dyn StateMachine,
 ) -> Result<Entry, OpenError> {
+    let (machine, boundaries) = (empty.kind_name(), settings.boundaries()?);
     let address = listener.map(|listener| address(settings, listener)).transpose()?;
     let store = u128::from(random()) << 64 | u128::from(random());
     let labels = settings.labels().map(str::to_owned).collect();
@@ -55,11 +57,18 @@ pub(super) fn enter(
         founding
     } else {
         refuse_lone_founder(config, copy.as_ref())?;
-        config.founding()
+        if !boundaries.is_empty() {
+            config.shards = boundaries.len() as u32 + 1;
+        }
+        Founding { boundaries, ..config.founding() }
     };
     let policy = match config.listed().count() {
-        0 => Policy::new(Balance::Full, config.replication as u32),
-        _ => Policy::new(Balance::Off, founding.replication),
+        0 if listener.is_some() => {
+            Policy { split_load: SPLIT_LOAD, ..Policy::new(Balance::Full, config.replication as u32) }
+        }
+        // A node without an address has nowhere to spread to, and its program may rely on one shard.
+        0 => Policy { split_bytes: 0, ..Policy::new(Balance::Full, config.replication as u32) },
+        _ => Policy { balance_after_split: true, ..Policy::new(Balance::Off, founding.replication) },
     };
     let new_store = card.store;
     let setup = BoardSetup {
@@ -68,10 +77,11 @@ pub(super) fn enter(
         card: Card { node: config.node.0, ..card },
         listed: config.listed().map(|member| (member.node, member.address.clone())).collect(),
         machine: machine.into(),
+        can_split: empty.split(ShardId(1), &KeyRange::all()).is_some(),
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
-    Ok(Entry { founding, new_store, board: listener.map(|_| Board::new(setup, copy)) })
+    Ok(Entry { founding, new_store, board: Board::new(setup, copy) })
 }
 
 /// Where others reach this node.

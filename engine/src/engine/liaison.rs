@@ -5,7 +5,9 @@
 //! meta shard, which may be waiting for these very connections.
 
 use super::notes::{self, COPY};
+use crate::access::dispatch::Way;
 use crate::client::remote::ask_question;
+use crate::clock;
 use crate::config::Config;
 use crate::meta::{self, Board, NodeRecord, Question, Reply};
 use crate::transport::gateway::Gateway;
@@ -18,6 +20,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// While shards split, remote clients are sent the map no more often.
+const ANNOUNCE_EVERY_NS: u64 = 1_000_000_000;
 const SWAP_EVERY: Duration = Duration::from_secs(1);
 
 /// Its threads end when this is dropped.
@@ -57,11 +61,13 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
 }
 
 fn follow(board: &Board, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
-    let mut told = None;
+    let (mut told, mut learned, mut told_at) = (None, 0, 0);
     let mut saved = Saved { nodes: Vec::new(), has_failed: false };
     loop {
         let members = board.members();
-        if told.as_ref() != Some(&members) {
+        let has_split = gateway.atlas().learned() > learned && clock::now() >= told_at + ANNOUNCE_EVERY_NS;
+        if told.as_ref() != Some(&members) || has_split {
+            (learned, told_at) = (gateway.atlas().learned(), clock::now());
             gateway.announce(&members);
             told = Some(members);
         }

@@ -1,7 +1,7 @@
 //! Small files in which a node notes what it knows of its cluster. Each is replaced atomically.
 //!
 //! ```text
-//! | "floemet1" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
+//! | "floemet2" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
 //! ```
 
 use crate::codec::checksum;
@@ -14,7 +14,7 @@ use std::path::Path;
 pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
 
 /// The node's copy of the registry.
-pub(super) const COPY: Note<Registry> = Note("cluster.floe", unpack);
+pub(super) const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
 /// The store id with which the node asks to join.
 pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
 

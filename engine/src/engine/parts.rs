@@ -8,12 +8,12 @@ use crate::config::{Config, Settings};
 use crate::driver::CoreSetup;
 use crate::metrics::CoreMetrics;
 use crate::seam::Event;
-use crate::seam::boot_record::Founding;
+
 use crate::seam::tuning::CoreTuning;
 use crate::space::DiskSpace;
 use crate::transport::{HelloIdentity, PeerStores};
 use crate::worker::{MachineFactory, Worker, WorkerConfig};
-use floe_shard::{CoreAddr, Descriptor, pre_split};
+use floe_shard::{CoreAddr, Descriptor};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 pub(super) struct Parts {
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub metrics: Vec<Arc<CoreMetrics>>,
-    pub descriptors: Arc<Vec<Descriptor>>,
+    descriptors: Arc<Vec<Descriptor>>,
     pub cells: Arc<ReadCells>,
     pub identity: Arc<OnceLock<HelloIdentity>>,
     pub stores: Arc<PeerStores>,
@@ -34,15 +34,14 @@ pub(super) struct Parts {
 impl Parts {
     pub fn new(settings: &Settings, machines: MachineFactory, stores: PeerStores, entry: Entry) -> Self {
         let config = &settings.config;
-        let Founding { members, shards, replication } = entry.founding.clone();
-        let descriptors = pre_split(&members, shards, replication as usize);
+        let descriptors = entry.founding.descriptors();
         Self {
             mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
             metrics: (0..config.cores).map(|_| Arc::new(CoreMetrics::default())).collect(),
             cells: ReadCells::new(config.node, random(), &descriptors),
             descriptors: Arc::new(descriptors),
             identity: Arc::new(OnceLock::new()),
-            stores: Arc::new(stores.with_board(entry.board.clone())),
+            stores: Arc::new(stores.with_board(Some(entry.board.clone()))),
             machines,
             disk: Arc::default(),
             tuning: settings.core_tuning(),
@@ -65,7 +64,7 @@ impl Parts {
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),
-            board: self.entry.board.clone(),
+            board: Some(self.entry.board.clone()),
         }
     }
 
@@ -79,7 +78,7 @@ impl Parts {
             data_dir: config.dir.clone(),
             mailbox: self.mailboxes[at].clone(),
             siblings: self.mailboxes.clone(),
-            peers: self.entry.board.iter().flat_map(|board| board.members()).collect(),
+            peers: self.entry.board.members().into_iter().collect(),
             identity: self.identity.clone(),
             stores: self.stores.clone(),
             events,

@@ -3,7 +3,8 @@
 use super::question::{Card, ShardReport};
 use super::registry::{NodeRecord, Policy, Registry, Standing};
 use super::status::ClusterStatus;
-use crate::seam::boot_record::{BootRecord, Founding};
+use crate::seam::boot_record::{BootRecord, Founding, Stage};
+use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::{Descriptor, NodeId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
@@ -23,6 +24,8 @@ pub struct BoardSetup {
     pub listed: BTreeMap<NodeId, String>,
     /// The kind of the shards' state machine.
     pub machine: String,
+    /// Whether that machine can split.
+    pub can_split: bool,
     /// The settings of the cluster, if this node becomes its first steward.
     pub policy: Policy,
     /// Time between two reports. While something moves it is a tenth of this.
@@ -56,8 +59,14 @@ pub(crate) struct Pins {
     pub newer: BTreeMap<ShardId, Descriptor>,
     /// The nodes that the meta shard's core is connected to.
     pub connected: BTreeSet<NodeId>,
-    /// The nodes that run a release without a meta shard.
+    /// The nodes that run a release without splits.
     pub older: BTreeSet<NodeId>,
+    /// The nodes that have connected with a release that has them.
+    current: BTreeSet<NodeId>,
+    /// The node's shards were founded before this start.
+    was_settled: bool,
+    /// Shards whose voters here don't exist: each one's first key, and since when no replica here is known to have it.
+    pub missed: BTreeMap<ShardId, (Bytes, Nanos)>,
     /// Cards that nodes have shown this one. They count until the registry knows of the same start.
     shown: BTreeMap<u64, Card>,
 }
@@ -75,8 +84,33 @@ impl Board {
 
     /// Completes the node's card.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
+        self.pins().was_settled = record.settled || record.stage == Stage::Joined;
         let card = &mut self.pins().card;
         (card.store, card.boot_epoch) = (record.store_uuid, record.boot_epoch);
+    }
+
+    /// A peer has connected.
+    pub fn on_hello(&self, node: NodeId, is_current: bool) {
+        let Pins { older, current, .. } = &mut *self.pins();
+        let (is, is_not) = if is_current { (current, older) } else { (older, current) };
+        is.insert(node);
+        is_not.remove(&node);
+    }
+
+    /// The members that aren't known to apply commands of version 2, and whether each is known not to.
+    pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
+        let (members, pins) = (self.members(), self.pins());
+        let noted = |is_so: &dyn Fn(&Registry) -> bool| pins.registry.as_deref().is_some_and(is_so);
+        let is_out = |node: &NodeId| {
+            noted(&|it| it.node(node.0).is_some_and(|record| record.standing == Standing::Evicted))
+        };
+        let is_current =
+            |node: &NodeId| pins.current.contains(node) || noted(&|it| it.can_split.contains_key(&node.0));
+        let others = members.into_keys().filter(|node| node.0 != pins.card.node && !is_out(node));
+        others
+            .map(|node| (node, pins.older.contains(&node)))
+            .filter(|(node, is_older)| *is_older || !is_current(node))
+            .collect()
     }
 
     /// The node's copy of the registry.
@@ -170,8 +204,8 @@ impl Board {
             };
             NodeRecord { card, standing: Standing::Active }
         };
+        let policy = if self.pins().was_settled { policy.taken_over() } else { policy };
         Registry {
-            version: 0,
             origin: own.store,
             cluster,
             founding: (
@@ -181,9 +215,11 @@ impl Board {
             ),
             machine,
             next_shard: u64::from(founding.shards) + 1,
-            policy,
             nodes: founding.members.iter().map(record).collect(),
-            moves: Vec::new(),
+            boundaries: founding.boundaries,
+            // A founder may be lost before its first report.
+            can_split: self.pins().current.iter().map(|node| (node.0, self.setup.can_split)).collect(),
+            ..Registry::empty(policy)
         }
     }
 }

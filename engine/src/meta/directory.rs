@@ -4,7 +4,7 @@
 //! Leaders and sizes change too often for a log: the next steward is told them anew.
 
 use super::question::ShardReport;
-use floe_shard::{Descriptor, NodeId, ReplicaRole, ShardId, WriteBatch};
+use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaRole, ShardId, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const DIRECTORY_START: &[u8] = b"shard/";
@@ -22,11 +22,13 @@ pub(super) struct Listing {
     term: u64,
     pub bytes: u64,
     pub percent: u8,
+    /// Where its leader wants it to split.
+    pub split_at: Option<Vec<u8>>,
 }
 
 impl Listing {
     fn new(descriptor: Descriptor) -> Self {
-        Self { descriptor, leader: None, term: 0, bytes: 0, percent: 0 }
+        Self { descriptor, leader: None, term: 0, bytes: 0, percent: 0, split_at: None }
     }
 
     pub fn shard(&self) -> u64 {
@@ -74,13 +76,17 @@ impl Directory {
         let is_news = self.get(shard).is_none_or(|known| known.descriptor.epoch < epoch);
         let listing = self.shards.entry(shard).or_insert_with(|| Listing::new(told.clone()));
         if is_news {
-            listing.descriptor = told;
+            (listing.descriptor, listing.split_at) = (told, None);
             self.unstored.extend((!listing.is_meta()).then_some(shard));
         }
         match report.term {
             Some(term) if term >= listing.term => {
                 (listing.leader, listing.term) = (Some(node), term);
                 (listing.bytes, listing.percent) = (report.bytes.min(BYTES_MAX), report.percent.min(100));
+                listing.split_at = report
+                    .split_at
+                    .clone()
+                    .filter(|key| key.len() <= KEY_BYTES_MAX && epoch == listing.descriptor.epoch);
             }
             Some(_) => {}
             None => listing.leader = listing.leader.filter(|&leader| leader != node),
@@ -118,6 +124,11 @@ impl Directory {
     /// All shards but the meta shard.
     pub fn of_users(&self) -> impl Iterator<Item = &Listing> {
         self.shards.range(1..).map(|(_, listing)| listing)
+    }
+
+    /// The keys at which shards begin.
+    pub fn boundaries(&self) -> BTreeSet<&[u8]> {
+        self.of_users().map(|shard| &shard.descriptor.range.start[..]).collect()
     }
 
     /// Whether every shard with an id below `next_shard` is known, the meta shard from its leader.

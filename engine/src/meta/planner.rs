@@ -1,5 +1,5 @@
 //! Finds the moves that come next. It mends in this order: replicas that are lost or lacking, replicas on draining
-//! nodes, surplus replicas, replicas that share a label, uneven load.
+//! nodes or outside of their pins, surplus replicas, replicas that share a label, uneven load.
 //!
 //! A node's *load* is the size of its shards, plus a fixed part for each replica. So one number evens out both bytes
 //! and counts. Moves under way count as done. Nothing moves to and fro: a move for load never turns the gap between
@@ -8,6 +8,7 @@
 mod overview;
 
 use super::directory::{Directory, Listing};
+use super::range_pin::RangePin;
 use super::registry::{Balance, MoveRecord, NodeRecord, Registry, Standing};
 use super::status::{NodeState, mebibytes};
 use floe_raft::Nanos;
@@ -114,7 +115,7 @@ impl<'a> Planner<'a> {
     pub fn plan(mut self) -> Plan {
         let (mut plan, registry) = (Plan::default(), self.registry);
         let mut open: Vec<_> =
-            self.directory.all().filter(|shard| registry.move_of(shard.shard()).is_none()).collect();
+            self.directory.all().filter(|shard| !registry.has_order(shard.shard())).collect();
         for concern in CONCERNS {
             open.retain(|shard| {
                 match self.need(shard, concern) {
@@ -181,16 +182,35 @@ impl<'a> Planner<'a> {
         shard.voters().filter_map(|node| self.hosts.get(&node))
     }
 
-    /// The cluster looks after its meta shard whatever the operator has chosen.
+    fn pin(&self, shard: &Listing) -> Option<&'a RangePin> {
+        let (pins, range) = (&self.registry.pins, &shard.descriptor.range);
+        pins[..pins.partition_point(|pin| pin.start <= range.start)]
+            .last()
+            .filter(|pin| pin.covers(range) && !shard.is_meta())
+    }
+
+    /// A label that the shard's pin asks for, and that the node lacks.
+    fn lacking_label(&self, shard: &Listing, host: &Host) -> Option<&'a String> {
+        self.pin(shard)?.labels.iter().find(|label| !host.record.card.labels.contains(label))
+    }
+
+    /// The cluster looks after its meta shard and after pins whatever the operator has chosen.
     fn balance(&self, shard: &Listing) -> Balance {
-        if shard.is_meta() { Balance::Full } else { self.registry.policy.balance }
+        if shard.is_meta() || self.pin(shard).is_some_and(RangePin::places) {
+            Balance::Full
+        } else {
+            self.registry.policy.balance
+        }
     }
 
     fn voters_wanted(&self, shard: &Listing) -> usize {
         let lasts =
             |host: &&Host| host.record.standing == Standing::Active && host.health.state != NodeState::Dead;
         match () {
-            () if !shard.is_meta() => self.registry.policy.replication as usize,
+            () if !shard.is_meta() => {
+                self.pin(shard).and_then(|pin| pin.replication).unwrap_or(self.registry.policy.replication)
+                    as usize
+            }
             () if self.hosts.values().filter(lasts).count() >= 5 => 5,
             () => 3,
         }
@@ -201,7 +221,7 @@ impl<'a> Planner<'a> {
             || self.balance(shard) == Balance::Full && shard.voters().all(|node| self.is_up(node));
         let need = match concern {
             Concern::Repair if self.balance(shard) > Balance::Off => self.repair(shard),
-            Concern::Drain => self.drain(shard),
+            Concern::Drain => self.drain(shard).or_else(|| self.bring_into_pin(shard)),
             Concern::Surplus if may_spread() => self.trim(shard).map(Ok),
             Concern::Labels if may_spread() => self.part(shard).map(Ok),
             Concern::Load if may_spread() && self.knows_loads => self.spread(shard).map(Ok),
@@ -248,6 +268,12 @@ impl<'a> Planner<'a> {
         self.replace(shard, host, format!("node {} is {}", host.node(), host.state()))
     }
 
+    fn bring_into_pin(&self, shard: &Listing) -> Need {
+        let (host, label) =
+            self.voters(shard).find_map(|host| Some((host, self.lacking_label(shard, host)?)))?;
+        self.replace(shard, host, format!("its pin asks for {label}, which node {} lacks", host.node()))
+    }
+
     fn replace(&self, shard: &Listing, from: &Host, reason: String) -> Need {
         let others = || shard.voters().filter(|&node| node != from.node());
         let is_learner = others().count() == shard.voters().count();
@@ -265,8 +291,9 @@ impl<'a> Planner<'a> {
     fn no_target(&self, shard: &Listing, reason: &str) -> Need {
         let free =
             self.hosts.values().filter(|host| !shard.is_on(host.node()) && host.state() != NodeState::Gone);
-        let objections =
-            free.filter_map(|host| Some(format!("; node {} {}", host.node(), host.objection(shard)?)));
+        let objections = free.filter_map(|host| {
+            Some(format!("; node {} {}", host.node(), self.objection(shard, host.node())?))
+        });
         (!shard.is_meta()).then(|| {
             Err(format!(
                 "no node can take a replica of shard {}, although {reason}{}. Add a node, or lower the replication \
@@ -301,7 +328,7 @@ impl<'a> Planner<'a> {
             let is_better = |to: &&Host| {
                 let gap = from.load.saturating_sub(to.load);
                 gap >= (2 * self.weight(shard)).max(from.load / EVEN_PART)
-                    && to.objection(shard).is_none()
+                    && self.objection(shard, to.node()).is_none()
                     && self.crowding(shard, Some(from), to) <= self.crowding(shard, Some(from), from)
                     && !self.left.contains_key(&(shard.shard(), to.node()))
             };
@@ -314,7 +341,7 @@ impl<'a> Planner<'a> {
 
     /// The best node for a replica in place of that on `from`.
     fn target(&self, shard: &Listing, from: Option<&Host>) -> Option<&Host<'a>> {
-        let able = self.hosts.values().filter(|host| host.objection(shard).is_none());
+        let able = self.hosts.values().filter(|host| self.objection(shard, host.node()).is_none());
         able.min_by_key(|host| (self.crowding(shard, from, host), host.load))
     }
 
@@ -335,7 +362,9 @@ impl<'a> Planner<'a> {
 
     /// Why a node can't get a replica of the shard, as the end of a sentence.
     pub fn objection(&self, shard: &Listing, node: u64) -> Option<String> {
-        self.hosts.get(&node).map_or_else(|| Some("doesn't exist".into()), |host| host.objection(shard))
+        let Some(host) = self.hosts.get(&node) else { return Some("doesn't exist".into()) };
+        host.objection(shard)
+            .or_else(|| self.lacking_label(shard, host).map(|label| format!("lacks the label {label}")))
     }
 }
 

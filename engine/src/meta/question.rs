@@ -4,10 +4,11 @@
 //! so a question means the same however often it is asked.
 //!
 //! ```text
-//! key of the read:      | "floemet1" | rkyv archive of `Question`                |
-//! value of the answer:  | "floemet1" | rkyv archive of `Result<Reply, String>`   |
+//! key of the read:      | "floemet2" | rkyv archive of `Question`                |
+//! value of the answer:  | "floemet2" | rkyv archive of `Result<Reply, String>`   |
 //! ```
 
+use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus};
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-const MAGIC: &[u8] = b"floemet1";
+const MAGIC: &[u8] = b"floemet2";
 /// The range epoch of the meta shard. A read of shard 0 under epoch 0 asks a node about itself.
 const RANGE_EPOCH: u64 = 1;
 
@@ -49,6 +50,8 @@ pub struct Report {
     pub(crate) room: u64,
     pub(crate) replicas: u64,
     pub(crate) has_meta_replica: bool,
+    /// Whether its state machine can.
+    pub(crate) can_split: bool,
     /// Shards that it leads and that have changed, and those of which it knows no leader.
     pub(crate) shards: Vec<ShardReport>,
 }
@@ -63,6 +66,8 @@ pub struct ShardReport {
     pub(crate) bytes: u64,
     /// How far the newcomer of a move has been fed.
     pub(crate) percent: u8,
+    /// Where the shard should split, by size or by load.
+    pub(crate) split_at: Option<Vec<u8>>,
 }
 
 /// What nodes and operators ask.
@@ -80,6 +85,10 @@ pub enum Question {
     Plan,
     /// A node shows the cards that it has and its copy of the registry to another one, which answers with its own.
     Swap(Vec<Card>, Option<Registry>),
+    /// Shards are to begin at these keys. The reply comes when they do.
+    Split(Vec<Vec<u8>>),
+    /// A node asks another one what that has learned of splits, after the first so many descriptors.
+    Ranges(u64),
 }
 
 /// A change of the registry.
@@ -106,6 +115,10 @@ pub enum Change {
     },
     /// The cluster has these settings from now on.
     Policy(Policy),
+    /// A range has these rules from now on.
+    Pin(RangePin),
+    /// The range that begins at this key has no rules any more.
+    Unpin(Vec<u8>),
 }
 
 /// The reply to a [`Question`] that isn't refused.
@@ -118,7 +131,7 @@ pub enum Reply {
         /// The registry, if it is newer than the node's copy.
         registry: Option<Registry>,
         /// How the cluster stood a moment ago.
-        status: ClusterStatus,
+        status: Box<ClusterStatus>,
         /// Encoded descriptors that are newer than those in the report.
         newer: Vec<Vec<u8>>,
     },
@@ -130,6 +143,10 @@ pub enum Reply {
     Explanation(Explanation),
     /// To [`Question::Plan`].
     Plan(Vec<MoveStatus>),
+    /// To [`Question::Split`] and [`Question::Ranges`]: where to go on asking, and encoded descriptors.
+    Ranges(u64, Vec<Vec<u8>>),
+    /// The steward is to be asked again in a moment. This never leaves its core.
+    NotYet,
     /// To [`Question::Swap`].
     Swap(Vec<Card>, Option<Registry>),
 }
@@ -180,13 +197,30 @@ pub(crate) fn pack(
     [MAGIC, &rkyv::to_bytes::<Panic>(value).always_ok()].concat().into()
 }
 
-pub(crate) fn unpack<T>(bytes: &[u8]) -> Option<T>
-where
+/// What can be read from an archive that may be anything.
+pub(crate) trait Packed:
+    Sized
+    + Archive<
+        Archived: for<'a> CheckBytes<HighValidator<'a, Failure>>
+                      + Deserialize<Self, HighDeserializer<Failure>>,
+    >
+{
+}
+
+impl<
     T: Archive<
         Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
     >,
+> Packed for T
 {
+}
+
+pub(crate) fn unpack<T: Packed>(bytes: &[u8]) -> Option<T> {
+    unpack_behind(MAGIC, bytes)
+}
+
+pub(super) fn unpack_behind<T: Packed>(magic: &[u8], bytes: &[u8]) -> Option<T> {
     let mut archive = AlignedVec::<16>::new();
-    archive.extend_from_slice(bytes.strip_prefix(MAGIC)?);
+    archive.extend_from_slice(bytes.strip_prefix(magic)?);
     rkyv::from_bytes::<T, Failure>(&archive).ok()
 }

@@ -1,10 +1,14 @@
 //! The registry: one row of the meta shard. Its archived layout is a format on disk and on the wire.
 
-use super::question::Card;
+mod first;
+
+use super::question::{Card, unpack, unpack_behind};
+use super::range_pin::RangePin;
 use crate::seam::boot_record::Founding;
 use floe_raft::Nanos;
-use floe_shard::{Move, NodeId, ShardId};
+use floe_shard::{Move, NodeId, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -45,13 +49,37 @@ pub struct Policy {
     /// Bytes per second that a node sends for moves, and that it receives, as a mean over several moves. At least 1
     /// MiB; default 64 MiB.
     pub move_bytes_per_second: u64,
+    /// A shard splits at this size, or at an eighth of it if its machine keeps everything in memory. 0 = never, else at
+    /// least 1 MiB. Default 512 MiB; 0 in a cluster that an earlier release has founded, or a node without an address.
+    pub split_bytes: u64,
+    /// A shard splits if its leader gets so many requests per second for ten seconds, and some key parts them evenly.
+    /// Reads under a lease don't count. 0 = never, else at least 20. Default 10,000 in a new cluster that grows from
+    /// one node, and 0 in others.
+    pub split_load: u32,
+    /// `balance` becomes [`Balance::Full`] when a shard first splits by itself. A new cluster that is founded from a
+    /// list of members begins so. It is cleared unless `balance` is off.
+    pub balance_after_split: bool,
 }
 
 impl Policy {
     /// The defaults.
     pub fn new(balance: Balance, replication: u32) -> Self {
         let dead_after = Duration::from_secs(600);
-        Self { balance, replication, dead_after, moves_per_node: 2, move_bytes_per_second: 64 << 20 }
+        Self {
+            balance,
+            replication,
+            dead_after,
+            moves_per_node: 2,
+            move_bytes_per_second: 64 << 20,
+            split_bytes: 512 << 20,
+            split_load: 0,
+            balance_after_split: false,
+        }
+    }
+
+    /// Programs of an earlier release may rely on keys that stay in one shard.
+    pub(super) fn taken_over(self) -> Self {
+        Self { split_bytes: 0, split_load: 0, balance_after_split: false, ..self }
     }
 
     pub(super) fn validate(&self) -> Result<(), String> {
@@ -60,6 +88,8 @@ impl Policy {
             (self.dead_after >= Duration::from_secs(1), "dead_after must be at least 1 s"),
             ((1..=64).contains(&self.moves_per_node), "moves_per_node must be 1 to 64"),
             (self.move_bytes_per_second >= 1 << 20, "move_bytes_per_second must be at least 1 MiB"),
+            (!(1..1 << 20).contains(&self.split_bytes), "split_bytes must be 0, or at least 1 MiB"),
+            (!(1..20).contains(&self.split_load), "split_load must be 0, or at least 20"),
         ];
         rules.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.into()))
     }
@@ -123,7 +153,16 @@ impl MoveRecord {
     }
 }
 
-/// A cluster's nodes, settings and moves.
+/// A [`Split`] as it is stored.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(super) struct SplitRecord {
+    pub shard: u64,
+    pub range_epoch: u64,
+    pub child: u64,
+    pub key: Vec<u8>,
+}
+
+/// A cluster's nodes, settings, moves and splits.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     /// Rises with each change.
@@ -133,6 +172,7 @@ pub struct Registry {
     pub(crate) cluster: u128,
     /// The fields of [`Founding`], for nodes that join.
     pub(super) founding: (Vec<u64>, u32, u32),
+    pub(super) boundaries: Vec<Vec<u8>>,
     /// The kind of the shards' state machine.
     pub(super) machine: String,
     /// The lowest id that no shard has had.
@@ -143,9 +183,43 @@ pub struct Registry {
     pub nodes: Vec<NodeRecord>,
     /// The moves under way; a shard has one at most.
     pub(super) moves: Vec<MoveRecord>,
+    /// The splits under way.
+    pub(super) splits: Vec<SplitRecord>,
+    /// Boundaries that operators want, and that don't exist yet.
+    pub(super) cuts: BTreeSet<Vec<u8>>,
+    /// Rules for ranges that don't overlap, in order of their keys.
+    pub(super) pins: Vec<RangePin>,
+    /// The nodes that have run a release with splits, and whether their state machines can split.
+    pub(super) can_split: BTreeMap<u64, bool>,
 }
 
 impl Registry {
+    /// A registry of nothing.
+    pub(super) fn empty(policy: Policy) -> Self {
+        let (founding, boundaries, machine, nodes, moves, splits, cuts, pins, can_split) = Default::default();
+        Self {
+            version: 0,
+            origin: 0,
+            cluster: 0,
+            founding,
+            boundaries,
+            machine,
+            next_shard: 1,
+            policy,
+            nodes,
+            moves,
+            splits,
+            cuts,
+            pins,
+            can_split,
+        }
+    }
+
+    /// Reads a registry that this build or an earlier one has stored.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        unpack(bytes).or_else(|| unpack_behind::<first::FirstRegistry>(b"floemet1", bytes).map(Self::from))
+    }
+
     /// The node with this number.
     pub fn node(&self, node: u64) -> Option<&NodeRecord> {
         self.nodes.iter().find(|record| record.card.node == node)
@@ -171,6 +245,22 @@ impl Registry {
         self.moves.iter().map(MoveRecord::order)
     }
 
+    /// The splits under way.
+    pub fn splits(&self) -> impl Iterator<Item = Split> {
+        self.splits.iter().map(|&SplitRecord { shard, range_epoch, child, ref key }| Split {
+            shard: ShardId(shard),
+            range_epoch,
+            child: ShardId(child),
+            key: key.clone().into(),
+        })
+    }
+
+    /// Whether the shard is to move, or has a part in a split.
+    pub(super) fn has_order(&self, shard: u64) -> bool {
+        self.move_of(shard).is_some()
+            || self.splits.iter().any(|order| [order.shard, order.child].contains(&shard))
+    }
+
     pub(super) fn move_of(&self, shard: u64) -> Option<&MoveRecord> {
         self.moves.iter().find(|record| record.shard == shard)
     }
@@ -179,7 +269,7 @@ impl Registry {
     pub(super) fn is_busy(&self) -> bool {
         let is_leaving =
             |record: &NodeRecord| matches!(record.standing, Standing::Evicting | Standing::Draining);
-        !self.moves.is_empty() || self.nodes.iter().any(is_leaving)
+        !self.moves.is_empty() || self.splits_pending() > 0 || self.nodes.iter().any(is_leaving)
     }
 
     /// The settings that the first shards were made from; `None` if no shards can be made from them.
@@ -191,6 +281,7 @@ impl Registry {
             members: members.iter().copied().map(NodeId).collect(),
             shards,
             replication,
+            boundaries: self.boundaries.clone(),
         })
     }
 }

@@ -1,5 +1,6 @@
 //! What operators see of a cluster. The archived layouts are part of the protocol.
 
+use super::range_pin::RangePin;
 use super::registry::Policy;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -18,6 +19,10 @@ pub struct ClusterStatus {
     pub nodes: Vec<ClusterNode>,
     /// The moves under way.
     pub moves: Vec<MoveStatus>,
+    /// Boundaries that were asked for, or are being made.
+    pub splits_pending: u64,
+    /// The rules for ranges.
+    pub pins: Vec<RangePin>,
     /// Shards in the directory, without the meta shard.
     pub shards: u64,
     /// The lowest id that no shard has had.
@@ -26,7 +31,7 @@ pub struct ClusterStatus {
     pub under_replicated: u64,
     /// Why a replica that should move doesn't; empty if none is held up.
     pub hindrance: String,
-    /// Whether every shard has a leader, no move is under way, and none waits for its turn.
+    /// Whether every shard has a leader, no move or split is under way, and none waits for its turn.
     pub is_settled: bool,
 }
 
@@ -120,6 +125,12 @@ impl fmt::Display for MoveStatus {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Explanation {
+    /// The shard's first key.
+    pub start: Vec<u8>,
+    /// The first key after the shard; empty = it is the last one.
+    pub end: Vec<u8>,
+    /// The pin that the shard lies within.
+    pub pin: Option<RangePin>,
     /// The shard's membership epoch.
     pub epoch: u64,
     /// The nodes of its voters.

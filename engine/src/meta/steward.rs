@@ -6,7 +6,7 @@
 use super::directory::{Directory, Listing};
 use super::planner::{Health, Planner, REST_NS};
 use super::question::{Card, Change, Question, Reply, Report};
-use super::registry::{Balance, MoveRecord, NodeRecord, Registry, Standing};
+use super::registry::{Balance, MoveRecord, NodeRecord, Policy, Registry, Standing};
 use super::status::{ClusterStatus, NodeState};
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::{Descriptor, WriteBatch};
@@ -92,15 +92,17 @@ impl Steward {
                 let (plan, planner) = (self.planner(now, &trial).plan(), self.planner(now, draft));
                 Reply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
             }
-            Question::Swap(..) => return Err("nodes swap their copies among themselves".into()),
+            Question::Split(keys) => draft.cut(keys, &self.directory)?,
+            Question::Swap(..) | Question::Ranges(_) => return Err("nodes ask that among themselves".into()),
         })
     }
 
     /// Whether the steward has been in office long enough to judge: everybody who runs has reported.
     pub fn is_informed(&self, now: Nanos, registry: &Registry) -> bool {
         let has_all = || {
-            registry.members().all(|record| self.is_heard(now, record.card.node))
-                && self.directory.is_complete(registry.next_shard)
+            registry.members().all(|record| {
+                self.is_heard(now, record.card.node) && registry.can_split.contains_key(&record.card.node)
+            }) && self.directory.is_complete(registry.next_shard)
                 && self.directory.all().all(|shard| shard.leader.is_some())
         };
         now >= self.began_at + 2 * self.interval_ns || has_all()
@@ -157,6 +159,7 @@ impl Steward {
             return Err(format!("node {node} has lost its directory, or runs on an older copy of it"));
         }
         record.card = checked(&report.card)?;
+        draft.can_split.insert(node, report.can_split);
         let newer = report.shards.iter().filter_map(|shard| self.directory.hear(node, shard)).collect();
         let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
         let notes = self.notes.entry(node).or_default();
@@ -168,7 +171,7 @@ impl Steward {
             Some((at, status)) if now < at + pause => status.clone(),
             _ => self.look_after(now, draft),
         };
-        Ok(Reply::Heard { term: self.term, registry, status, newer })
+        Ok(Reply::Heard { term: self.term, registry, status: status.into(), newer })
     }
 
     /// Ends the moves that are over, lets empty nodes go, and begins the next moves.
@@ -181,6 +184,7 @@ impl Steward {
         }
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
+        draft.plan_splits(&self.directory);
         for record in draft.nodes.iter_mut().filter(|_| self.directory.is_complete(draft.next_shard)) {
             let node = record.card.node;
             let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
@@ -250,7 +254,15 @@ impl Steward {
             Change::Drain(node) => set_standing(draft, node, Standing::Draining),
             Change::Evict(node) => set_standing(draft, node, Standing::Evicting),
             Change::Admit(node) => set_standing(draft, node, Standing::Active),
-            Change::Policy(ref policy) => policy.validate().map(|()| draft.policy = policy.clone()),
+            Change::Policy(ref policy) => {
+                let balance_after_split = policy.balance_after_split && policy.balance == Balance::Off;
+                policy.validate().map(|()| draft.policy = Policy { balance_after_split, ..policy.clone() })
+            }
+            Change::Pin(ref pin) => draft.pin(pin, &self.directory),
+            Change::Unpin(ref start) => {
+                draft.pins.retain(|pin| pin.start != *start);
+                Ok(())
+            }
             Change::Move { shard, epoch, from, to } => {
                 let listing = self.listing(shard)?;
                 let votes = |node| listing.voters().any(|voter| voter == node);
@@ -260,6 +272,7 @@ impl Steward {
                     Some(known) if (known.from, known.to) == (Some(from), Some(to)) => return Ok(()),
                     Some(_) => Some("another move of it is under way".into()),
                     None if has_changed && votes(to) && !listing.is_on(from) => return Ok(()),
+                    None if draft.has_order(shard) => Some("it is being split".into()),
                     None if has_changed => Some("its members have just changed".into()),
                     None if !votes(from) => Some(format!("node {from} has no voting replica of it")),
                     None => {
@@ -290,6 +303,8 @@ impl Steward {
         let node = draft.nodes.last().and_then(|last| last.card.node.checked_add(1));
         let node = node.filter(|_| draft.nodes.len() < NODES_MAX).ok_or("the cluster has no number left")?;
         draft.nodes.push(NodeRecord { card: Card { node, ..checked(card)? }, standing: Standing::Active });
+        // Its report follows; until then its machine counts as one like the others.
+        draft.can_split.insert(node, true);
         // The newcomer is silent, and not dead, until it reports.
         self.notes.entry(node).or_default().heard_at = now.checked_sub(SILENT_AFTER * self.interval_ns);
         Ok(())

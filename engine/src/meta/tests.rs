@@ -18,21 +18,41 @@ struct Play {
     silent: BTreeSet<u64>,
     cramped: BTreeSet<u64>,
     moves: u64,
+    /// Where leaders want to split.
+    wish: Option<Vec<u8>>,
 }
 
 impl Play {
     /// One node with all shards; then nodes with these labels join.
     fn new(shards: u32, labels: &[&str]) -> Self {
-        let founding = Founding { members: vec![NodeId(1)], shards, replication: 1 };
+        let founding = Founding { members: vec![NodeId(1)], shards, replication: 1, boundaries: Vec::new() };
         let mut shards = pre_split(&founding.members, shards, 1);
         shards.insert(0, Descriptor { shard: ShardId::META, ..shards[0].clone() });
         let (card, policy) = (Card { node: 1, store: 1, ..Card::default() }, Policy::new(Balance::Full, 3));
         let (listed, machine, silent, cramped) = Default::default();
-        let setup = BoardSetup { cluster: 1, founding, card, listed, machine, policy, interval_ns: SECOND };
+        let setup = BoardSetup {
+            cluster: 1,
+            founding,
+            card,
+            listed,
+            machine,
+            can_split: true,
+            policy,
+            interval_ns: SECOND,
+        };
         let (registry, steward) =
             (Board::new(setup, None).first_registry(), Steward::new(0, 1, 1, SECOND, [].into_iter()));
-        let mut play =
-            Self { now: 0, steward, registry, shards, bytes: |_| 40 * MIB, silent, cramped, moves: 0 };
+        let mut play = Self {
+            now: 0,
+            steward,
+            registry,
+            shards,
+            bytes: |_| 40 * MIB,
+            silent,
+            cramped,
+            moves: 0,
+            wish: None,
+        };
         labels.iter().for_each(|labels| play.join(labels));
         play
     }
@@ -57,16 +77,25 @@ impl Play {
                 term: Some(self.now),
                 bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
                 percent: 0,
+                split_at: self.wish.clone(),
             });
         let (shards, room) =
             (shards.collect(), if self.cramped.contains(&card.node) { 50 * MIB } else { u64::MAX });
-        let report = Report { card, known: 0, room, replicas: 0, has_meta_replica: true, shards };
+        let report =
+            Report { card, known: 0, room, replicas: 0, has_meta_replica: true, can_split: true, shards };
         self.steward.answer(self.now, &Question::Report(report), &mut self.registry)
     }
 
     fn run(&mut self, seconds: u64) -> ClusterStatus {
         for _ in 0..seconds {
             self.now += SECOND;
+            for order in self.registry.splits() {
+                if let Some([parent, child]) = order.halves(&self.shards[order.shard.0 as usize]) {
+                    assert_eq!(child.shard.0, self.shards.len() as u64, "each id is given once");
+                    self.shards[order.shard.0 as usize] = parent;
+                    self.shards.push(child);
+                }
+            }
             for order in self.registry.moves() {
                 let shard = &mut self.shards[order.shard.0 as usize];
                 if !order.is_over(shard) {
@@ -200,15 +229,37 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
     let mut play = Play::new(2, &["zone=a", ""]);
     let status = play.run(2);
     assert!(play.registry.moves().count() > 0);
-    let heard = Reply::Heard { term: 1, registry: Some(play.registry.clone()), status, newer: vec![vec![1]] };
-    let shard =
-        ShardReport { descriptor: play.shards[1].encode().to_vec(), term: Some(1), bytes: 2, percent: 3 };
+    let heard = Reply::Heard {
+        term: 1,
+        registry: Some(play.registry.clone()),
+        status: status.into(),
+        newer: vec![vec![1]],
+    };
+    let shard = ShardReport {
+        descriptor: play.shards[1].encode().to_vec(),
+        term: Some(1),
+        bytes: 2,
+        percent: 3,
+        split_at: Some(vec![4]),
+    };
     let card = play.registry.nodes[1].card.clone();
-    let report = Report { card, known: 4, room: 5, replicas: 6, has_meta_replica: true, shards: vec![shard] };
-    let questions =
-        [Question::Report(report), Question::Change(Change::Policy(play.registry.policy.clone()))];
-    let packed = [pack(&heard), pack(&questions[0]), pack(&questions[1])];
-    assert_eq!(crate::codec::checksum(&packed.concat()), 4_090_599_834, "a change needs a new magic");
+    let report = Report {
+        card,
+        known: 4,
+        room: 5,
+        replicas: 6,
+        has_meta_replica: true,
+        can_split: true,
+        shards: vec![shard],
+    };
+    let questions = [
+        Question::Report(report),
+        Question::Change(Change::Policy(play.registry.policy.clone())),
+        Question::Split(vec![vec![7]]),
+        Question::Change(Change::Pin(RangePin::prefix("a").label("b=c"))),
+    ];
+    let packed = Vec::from_iter([pack(&heard)].into_iter().chain(questions.iter().map(pack)));
+    assert_eq!(crate::codec::checksum(&packed.concat()), 2_346_280_726, "a change needs a new magic");
     for bytes in &packed[1..] {
         for (at, byte) in (0..bytes.len()).flat_map(|at| [(at, 0), (at, 2), (at, 0xFF)]) {
             let damaged = [&bytes[..at], &[byte], &bytes[at + 1..]].concat();
@@ -217,4 +268,36 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
                 .map(|question| play.steward.answer(play.now, &question, &mut play.registry.clone()));
         }
     }
+}
+
+#[test]
+fn a_pin_gets_its_boundaries_its_voters_and_its_labels_and_holds_splits_off() {
+    let mut play = Play::new(1, &["", "", "disk=ssd", "disk=ssd"]);
+    play.run(30);
+    play.change(Change::Policy(Policy::new(Balance::Off, 3))).unwrap();
+    play.change(Change::Pin(RangePin::prefix("m").no_split().replication(2).label("disk=ssd"))).unwrap();
+    play.wish = Some(b"mm".to_vec());
+    assert_eq!(play.run(60).shards, 3);
+    for shard in &play.shards[1..] {
+        let nodes = BTreeSet::from_iter(shard.replicas.iter().map(|place| place.node.0));
+        assert!(
+            if shard.range.start == "m" { nodes == [4, 5].into() } else { nodes.len() == 3 },
+            "{shard:?}"
+        );
+    }
+    assert!(play.change(Change::Pin(RangePin::range("a", "mm"))).unwrap_err().contains("overlaps"));
+    play.change(Change::Unpin(b"m".to_vec())).unwrap();
+    assert_eq!(play.run(5).shards, 4);
+}
+
+#[test]
+fn a_new_cluster_from_a_list_spreads_once_a_shard_splits_by_itself() {
+    let mut play = Play::new(1, &[""; 3]);
+    play.registry.policy = Policy { balance_after_split: true, ..Policy::new(Balance::Off, 1) };
+    play.run(5);
+    let by_hand = Question::Split(vec![b"b".to_vec(), b"c".to_vec()]);
+    assert_eq!(play.steward.answer(play.now, &by_hand, &mut play.registry), Ok(Reply::NotYet));
+    assert_eq!(replicas(&play.run(30)), [3, 0, 0, 0]);
+    play.wish = Some(b"d".to_vec());
+    assert_eq!(replicas(&play.run(30)), [1; 4]);
 }

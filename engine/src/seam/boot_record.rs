@@ -13,6 +13,8 @@
 //! | per member: node 8  ...                                             | CRC-32C of all before  4  |
 //! +---------------------------------------------------------------------+---------------------------+
 //! ```
+//! Only a cluster that was founded with `boundaries` has version 3. They follow the members, each behind a u32 length.
+//!
 //!
 //! Flag bit 0 means *settled once*: every bootstrap shard is in the log. From then on a missing stream is a lost disk,
 //! never a new node. Bits 1 and 2 are the [`Stage`]. Older builds write 0 there, and found the cluster at their first
@@ -20,11 +22,12 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc_fast::{CrcAlgorithm, checksum};
-use floe_shard::NodeId;
+use floe_shard::{Descriptor, NodeId, pre_split};
 use std::fmt;
 
 const MAGIC: &[u8; 8] = b"FLOENODE";
 const VERSION: u32 = 2;
+const VERSION_WITH_BOUNDARIES: u32 = 3;
 const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
 
@@ -67,13 +70,36 @@ pub struct Founding {
     pub shards: u32,
     /// Replicas of each shard.
     pub replication: u32,
+    /// The first keys of all shards but the first, ascending. Without any, the key space is cut evenly.
+    pub boundaries: Vec<Vec<u8>>,
+}
+
+impl Founding {
+    /// The first shards.
+    pub(crate) fn descriptors(&self) -> Vec<Descriptor> {
+        let mut shards = pre_split(&self.members, self.shards, self.replication as usize);
+        for (at, key) in (1..shards.len()).zip(&self.boundaries) {
+            shards[at].range.start = key.clone().into();
+            shards[at - 1].range.end = key.clone().into();
+        }
+        shards
+    }
+
+    /// The boundaries as the record holds them.
+    pub(crate) fn boundary_bytes(&self) -> impl Iterator<Item = u8> {
+        self.boundaries
+            .iter()
+            .flat_map(|key| (key.len() as u32).to_le_bytes().into_iter().chain(key.iter().copied()))
+    }
 }
 
 impl fmt::Display for Founding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { members, shards, replication } = self;
+        let Self { members, shards, replication, boundaries } = self;
         let members: Vec<String> = members.iter().map(NodeId::to_string).collect();
-        write!(f, "members {}, {shards} shards, {replication} replicas of each", members.join(" "))
+        write!(f, "members {}, {shards} shards, {replication} replicas of each", members.join(" "))?;
+        let keys = Vec::from_iter(boundaries.iter().map(|key| key.escape_ascii().to_string()));
+        if keys.is_empty() { Ok(()) } else { write!(f, ", boundaries \"{}\"", keys.join(",")) }
     }
 }
 
@@ -143,14 +169,14 @@ impl BootRecord {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         out.put_slice(MAGIC);
-        out.put_u32_le(VERSION);
+        out.put_u32_le(if self.founding.boundaries.is_empty() { VERSION } else { VERSION_WITH_BOUNDARIES });
         out.put_u32_le(if self.settled { FLAG_SETTLED } else { 0 } | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
         out.put_u128_le(self.store_uuid);
         out.put_u64_le(self.boot_epoch);
         out.put_u32_le(u32::try_from(self.sets.len()).expect("sets are dropped at each settling"));
-        let Founding { members, shards, replication } = &self.founding;
+        let Founding { members, shards, replication, .. } = &self.founding;
         out.put_u32_le(u32::try_from(members.len()).expect("each member is in the configuration"));
         out.put_u32_le(*shards);
         out.put_u32_le(*replication);
@@ -160,6 +186,7 @@ impl BootRecord {
             out.put_u16_le(0);
         }
         members.iter().for_each(|member| out.put_u64_le(member.0));
+        out.extend(self.founding.boundary_bytes());
         out.put_u32_le(crc(&out));
         out.freeze()
     }
@@ -179,8 +206,10 @@ impl BootRecord {
         }
         let mut rest = &body[8..];
         let version = rest.get_u32_le();
-        if version != VERSION {
-            return Err(format!("its format version is {version}; this build knows {VERSION}"));
+        if ![VERSION, VERSION_WITH_BOUNDARIES].contains(&version) {
+            return Err(format!(
+                "its format version is {version}; this build knows {VERSION} and {VERSION_WITH_BOUNDARIES}"
+            ));
         }
         let flags = rest.get_u32_le();
         let (settled, stage) = (flags & FLAG_SETTLED != 0, Stage::of_flags(flags));
@@ -188,7 +217,8 @@ impl BootRecord {
         let (store_uuid, boot_epoch) = (rest.get_u128_le(), rest.get_u64_le());
         let (count, members) = (rest.get_u32_le() as usize, rest.get_u32_le() as usize);
         let (shards, replication) = (rest.get_u32_le(), rest.get_u32_le());
-        if count == 0 || rest.len() != (count + members) * 8 {
+        let left = rest.len().checked_sub((count + members) * 8);
+        if count == 0 || left.is_none_or(|left| (left == 0) != (version == VERSION)) {
             return Err(format!(
                 "it claims {count} stream sets and {members} members in {} bytes",
                 rest.len()
@@ -200,7 +230,12 @@ impl BootRecord {
             rest.advance(2);
         }
         let members = (0..members).map(|_| NodeId(rest.get_u64_le())).collect();
-        let founding = Founding { members, shards, replication };
+        let mut boundaries = Vec::new();
+        while !rest.is_empty() {
+            let key = rest.try_get_u32_le().ok().and_then(|len| rest.split_off(..len as usize));
+            boundaries.push(key.ok_or("it ends within a boundary")?.to_vec());
+        }
+        let founding = Founding { members, shards, replication, boundaries };
         Ok(Self { cluster, node, founding, stage, store_uuid, boot_epoch, settled, sets })
     }
 }
@@ -222,7 +257,12 @@ pub(crate) mod tests {
         BootRecord {
             cluster: 7,
             node: NodeId(3),
-            founding: Founding { members: [3, 4, 7].map(NodeId).to_vec(), shards: 8, replication: 2 },
+            founding: Founding {
+                members: [3, 4, 7].map(NodeId).to_vec(),
+                shards: 8,
+                replication: 2,
+                boundaries: Vec::new(),
+            },
             stage: Stage::Joined,
             store_uuid: 9,
             boot_epoch: 4,

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
-use super::tree::{CURRENT, TABLES, current_for};
+use super::tree::{CURRENT, Kept, TABLES, current_for};
 
 /// How often a merge that can't be refused any more tries to have its turn, and the pause between.
 const TRIES: u32 = 100;
@@ -31,6 +31,8 @@ pub(super) struct Changes {
     dir: PathBuf,
     state: Mutex<State>,
     turn_ended: Condvar,
+    /// What merges keep; `None` = everything.
+    pub(super) kept: Mutex<Option<Kept>>,
 }
 
 /// lsm-tree requires this trait. Nothing panics while the state is locked, so a panic never leaves it half changed.
@@ -52,7 +54,7 @@ impl Changes {
     /// For the tree in `dir`.
     pub(super) fn new(dir: &Path) -> Arc<Self> {
         let state = Mutex::new(State { has_leftovers: true, ..State::default() });
-        Arc::new(Self { dir: dir.into(), state, turn_ended: Condvar::new() })
+        Arc::new(Self { dir: dir.into(), state, turn_ended: Condvar::new(), kept: Mutex::default() })
     }
 
     /// The tree was opened with this list.

@@ -10,7 +10,7 @@
 //! These bytes have no checksum of their own: the dump's file has one.
 
 use super::view::LsmView;
-use floe_shard::{Dump, KEY_BYTES_MAX, VALUE_BYTES_MAX, Versioned};
+use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX, Versioned};
 use std::io::{self, Write};
 
 /// The first bytes of a dump.
@@ -150,15 +150,16 @@ fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, String> {
     Ok(Some((&row[..key_len], version, &row[key_len..])))
 }
 
-/// All rows of a view.
+/// All rows of a view within a range.
 pub(super) struct WholeDump {
     view: LsmView,
+    range: KeyRange,
     hash: u64,
 }
 
 impl WholeDump {
-    pub(super) fn new(view: LsmView, hash: u64) -> Self {
-        Self { view, hash }
+    pub(super) fn new(view: LsmView, range: KeyRange, hash: u64) -> Self {
+        Self { view, range, hash }
     }
 }
 
@@ -166,10 +167,12 @@ impl Dump for WholeDump {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&head(ROWS, self.hash, 0))?;
         let mut written = Ok(());
-        let read = self.view.visit((b"", None), false, u64::MAX, &mut |key, found| {
-            written = write_row(out, &key, &found);
-            written.is_ok()
-        });
+        let KeyRange { start, end } = &self.range;
+        let read =
+            self.view.visit((start, (!end.is_empty()).then_some(end)), false, u64::MAX, &mut |key, found| {
+                written = write_row(out, &key, &found);
+                written.is_ok()
+            });
         written.and(read.map(drop).map_err(io::Error::other))
     }
 }
@@ -191,7 +194,7 @@ mod tests {
     fn whole(rows: Vec<(StoredKey, super::super::memtable::Entry)>) -> Box<WholeDump> {
         let mut active = Memtable::default();
         active.set_all(rows);
-        Box::new(WholeDump::new(LsmView { active, ..LsmView::default() }, 77))
+        Box::new(WholeDump::new(LsmView { active, ..LsmView::default() }, KeyRange::all(), 77))
     }
 
     fn sample() -> Vec<u8> {

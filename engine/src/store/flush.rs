@@ -11,7 +11,7 @@ use super::memtable::{Memtable, Sealed};
 use super::stores::{Home, Stores};
 use super::tree::{Rows, Tables};
 use bytes::Bytes;
-use floe_shard::{Dump, DumpHead, StoredKey, encode_dump};
+use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -22,6 +22,9 @@ pub(super) struct TreeFlush {
     /// From new to old.
     pub(super) sealed: Vec<Arc<Sealed>>,
     pub(super) head: DumpHead,
+    pub(super) results: Bytes,
+    /// The tree of the shard that this one was split from.
+    pub(super) origin: Option<Arc<Home>>,
     /// Trees that nothing names any more.
     pub(super) retired: Vec<Arc<Home>>,
     pub(super) body: Bytes,
@@ -29,10 +32,14 @@ pub(super) struct TreeFlush {
 
 impl TreeFlush {
     fn ingest(&self) -> Result<(), String> {
-        let tree = self.home.tree_or_new(&self.stores)?;
+        let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
         let tables = tree.tables();
         let memtable = Sealed::merged(&self.sealed);
-        tree.ingest(|rows| write(&memtable, &tables, rows), Some(&encode_dump(&self.head, &self.body)))
+        let (descriptor, meta) =
+            (&self.head.descriptor, encode_dump_with(&self.head, &self.results, &self.body));
+        tree.ingest(|rows| write(&memtable, &descriptor.range, &tables, rows), Some(&meta))?;
+        tree.keep_to(descriptor);
+        Ok(())
     }
 }
 
@@ -51,8 +58,8 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
     Bytes::copy_from_slice(&dump_format::of_tree(hash, home.number()))
 }
 
-/// Writes a memtable's rows, and tombstones for what its ranges cover in the tables, in ascending order.
-fn write(memtable: &Memtable, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
+/// Writes a memtable's rows within `range`, and tombstones for what its ranges cover in the tables, in ascending order.
+fn write(memtable: &Memtable, range: &KeyRange, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
     let covered = memtable.ranges().iter().flat_map(|(low, high)| {
         let (low, high) = (low.to_bytes(), high.as_ref().map(StoredKey::to_bytes));
         let keys = tables.rows(&low, high.as_deref(), false);
@@ -76,7 +83,8 @@ fn write(memtable: &Memtable, tables: &Tables, rows: &mut Rows<'_>) -> Result<()
         Ok::<_, String>(())
     };
     let (mut result, mut bytes) = (Ok(()), Vec::new());
-    memtable.rows().visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
+    let end = (!range.end.is_empty()).then(|| StoredKey::new(&range.end));
+    memtable.rows().visit(&StoredKey::new(&range.start), end.as_ref(), false, &mut |key, entry| {
         bytes.clear();
         key.write_to(|part| bytes.extend_from_slice(part));
         result = delete_below(Some(&bytes), rows).and_then(|()| match entry {

@@ -16,7 +16,7 @@
 
 use super::changes::Changes;
 use super::memtable::Budget;
-use super::tree::TABLES;
+use super::tree::{Kept, TABLES};
 use crate::config::Compaction;
 use crate::space::{Measured, Needs};
 use crate::sys;
@@ -219,7 +219,7 @@ impl Factory for Throttle {
         self.changes.give_turn_back();
         let writing = Writing::begin(&self.limiter, Reason::Compaction, &self.dir)
             .and_then(|writing| writing.check_room().map(|()| writing));
-        Box::new(Brake { writing, changes: self.changes.clone() })
+        Box::new(Brake { writing, kept: self.changes.kept.lock().clone(), changes: self.changes.clone() })
     }
 }
 
@@ -227,11 +227,16 @@ impl Factory for Throttle {
 struct Brake {
     /// If this is an error, the merge gets it with its first row.
     writing: io::Result<Writing>,
+    kept: Option<Kept>,
     changes: Arc<Changes>,
 }
 
 impl CompactionFilter for Brake {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        if self.kept.as_ref().is_some_and(|kept| kept.spares(item.key(), item.key())) {
+            // An older value of the key may come to light, but nobody reads outside of the range.
+            return Ok(Verdict::Destroy);
+        }
         let bytes = (item.key().len() + item.value()?.len()) as u64;
         match &mut self.writing {
             Ok(writing) => writing.wrote(bytes)?,

@@ -1,8 +1,9 @@
 //! The durable state machine: memtables above one tree of tables per shard.
 //!
 //! A command changes the memtable alone. A flush seals it (`flush.rs`); once it lies in published tables it is let go.
-//! Reads take a view (`view.rs`). A condition on a key that no memtable knows makes the command `Pending`: a background
-//! thread reads that key, and the command is applied again with what was found ([`Fetched`]).
+//! Reads take a view (`view.rs`). A condition on a key that no memtable knows, and that no filter in memory rules out,
+//! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
+//! found ([`Fetched`]).
 //!
 //! State hash: a chain over every command that was applied and what came of it, kept in flushes and dumps. So it is
 //! equal on replicas that applied the same commands with the same results; unlike the memory store's it doesn't look at
@@ -11,7 +12,7 @@
 use super::dump_format::{self, WholeDump};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
-use super::memtable::{Active, Charge, Sealed, value};
+use super::memtable::{Active, Charge, Memtable, Sealed, value};
 use super::staging::{StagedTree, Staging};
 use super::stores::{Home, Stores};
 #[cfg(test)]
@@ -20,11 +21,11 @@ use super::view::{LsmView, clip};
 use crate::clock;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
-use floe_raft::Mark;
+use floe_raft::{Mark, Planted, is_planted};
 use floe_shard::{
-    BadPayload, CommandResult, CommandView, Dump, DumpHead, EffectView, Fetched, Job, JobDone, KeyRange,
-    Pressure, Query, QueryResult, ShardId, Stage, StateMachine, StoredKey, View, check_command, is_within,
-    only_deletes, open_dump, with_command,
+    BadPayload, Batch, CommandResult, CommandView, Dump, DumpHead, EffectView, Fetched, Job, JobDone,
+    KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoredKey, Sums, View,
+    check_command, is_within, only_deletes, open_dump_with, with_batch,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -49,14 +50,20 @@ pub struct LsmStore {
     /// Memtables on their way into the tables, from new to old.
     sealed: Vec<Arc<Sealed>>,
     home: Arc<Home>,
+    /// The tree of the shard that this one was split from, until the first flush has copied it.
+    origin: Option<Arc<Home>>,
+    /// Memtables and tables may hold rows outside of it, which count for nothing.
+    range: KeyRange,
     /// Former trees that the last durable dump may still name. They are removed once a dump of another tree is
     /// installed, or with the next flush.
     retired: Vec<Arc<Home>>,
     /// A dump from a leader, not installed yet.
     staged: Option<Arc<StagedTree>>,
     hash: u64,
-    /// The head of the state that a restore found in the tree.
-    found: Option<DumpHead>,
+    /// The head and the results of the state that a restore found in the tree.
+    found: Option<(DumpHead, Bytes)>,
+    /// What the last batch has added up.
+    sums: Sums,
     fetched: Fetched,
 }
 
@@ -75,6 +82,9 @@ impl LsmStore {
             staged: None,
             hash: 0,
             found: None,
+            origin: None,
+            range: KeyRange::all(),
+            sums: Sums::default(),
             fetched: Fetched::default(),
         }
     }
@@ -85,7 +95,7 @@ impl LsmStore {
         LsmView {
             active: self.active.lock().sorted().clone(),
             sealed: self.sealed.clone(),
-            tables: self.home.tables(),
+            tables: self.home.tables().or_else(|| self.origin.as_ref()?.tables()),
             home: Arc::downgrade(&self.home),
             at,
             gaps,
@@ -99,34 +109,42 @@ impl LsmStore {
         }
     }
 
-    fn apply_command(&mut self, at: Mark, command: &CommandView, range: &KeyRange) -> CommandResult {
-        if !is_within(command, range) {
+    fn apply_command(&mut self, at: Mark, batch: &Batch<'_>, range: &KeyRange) -> CommandResult {
+        if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
         let Self { active, sealed, home, fetched, .. } = self;
-        let judged = fetched.judge(command, |key| {
+        let judged = fetched.judge(batch, |key| {
             let sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(key));
             let known = active.lock().sorted().get(key).or_else(sealed).cloned();
-            known.or_else(|| home.tables().is_none().then_some(None))
+            known.or_else(|| {
+                home.tables().is_none_or(|tables| tables.surely_lack(&key.to_bytes())).then_some(None)
+            })
         });
-        if judged == CommandResult::Written {
-            self.apply_effects(at, command, range);
-        }
-        judged
+        self.sums = match judged {
+            Ok(sums) => sums,
+            Err(result) => return result,
+        };
+        self.apply_effects(at, batch.command, range);
+        CommandResult::Written
     }
 
     fn apply_effects(&mut self, at: Mark, command: &CommandView, range: &KeyRange) {
         self.deletions.begin(at.index);
-        let row = |effect: &EffectView| match effect {
-            EffectView::Put { key, value: bytes } => Some((StoredKey::new(key), value(at.index, bytes))),
+        let row = |(effect, place): (&EffectView, usize)| match effect {
+            EffectView::Put { key, value: bytes } => {
+                Some((StoredKey::new(key), value(at.index, self.sums.value(place, bytes))))
+            }
             EffectView::Delete { key } => Some((StoredKey::new(key), None)),
             EffectView::DeleteRange { .. } => None,
         };
-        let active = self.active.get_mut();
+        let (active, mut places) = (self.active.get_mut(), 0..);
         for effects in
             command.effects.split_inclusive(|effect| matches!(effect, EffectView::DeleteRange { .. }))
         {
-            active.set_all(effects.iter().filter_map(row), |rows| self.deletions.on_rows(rows));
+            active.set_all(effects.iter().zip(&mut places).filter_map(row), |rows| {
+                self.deletions.on_rows(rows)
+            });
             if let Some(EffectView::DeleteRange { start, end }) = effects.last()
                 && let Some((low, high)) = clip(start, end, range)
             {
@@ -145,31 +163,30 @@ impl LsmStore {
 
     /// Takes the tree that a dump names, staged or on the disk.
     fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
-        let staged = self.staged.take_if(|staged| staged.home().number() == number);
-        (self.home, self.found, self.hash) = match staged {
-            Some(staged) => (staged.keep(), None, hash),
-            None => {
-                let (home, head, hash) = self.open_tree(number).map_err(BadPayload::Malformed)?;
-                (home, Some(head), hash)
-            }
+        let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
+            return self.open_tree(number).map_err(BadPayload::Malformed);
         };
+        (self.home, self.hash) = (staged.keep(), hash);
         Ok(())
     }
 
-    /// The state that a tree holds, and where it stands.
-    fn open_tree(&self, number: u64) -> Result<(Arc<Home>, DumpHead, u64), String> {
+    /// Takes the state that a tree holds.
+    fn open_tree(&mut self, number: u64) -> Result<(), String> {
         let home = self.stores.open_home(number)?;
         let tables = home.tables().expect("it is open");
-        if tables.are_mostly_deleted() {
-            self.stores.compact(&home);
-        }
         let meta = tables.meta()?;
         let meta = meta.ok_or_else(|| format!("tree {number} holds no flush"))?;
-        let (head, body) =
-            open_dump(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
+        let (head, results, body) =
+            open_dump_with(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
         let named = dump_format::tree_of(&body).filter(|_| head.shard == self.shard);
         let (hash, _) = named.ok_or_else(|| format!("tree {number} is not one of shard {}", self.shard))?;
-        Ok((home, head, hash))
+        home.tree_or_new(&self.stores)?.keep_to(&head.descriptor);
+        if tables.are_mostly_deleted() || head.descriptor.epoch.range > 1 {
+            self.stores.compact(&home);
+        }
+        (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
+        self.found = Some((head, results.encode()));
+        Ok(())
     }
 
     fn retire_home(&mut self) {
@@ -232,7 +249,7 @@ impl StateMachine for LsmStore {
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
         let begun = at.index.is_multiple_of(APPLIED_PER_MEASURED).then(clock::now);
         self.release_flushed();
-        let applied = with_command(payload, |command| self.apply_command(at, command, range));
+        let applied = with_batch(payload, |batch| self.apply_command(at, batch, range));
         let result = applied.unwrap_or(CommandResult::Malformed);
         if result != CommandResult::Pending {
             self.hash = chain(self.hash, at, payload, result);
@@ -271,16 +288,20 @@ impl StateMachine for LsmStore {
     }
 
     fn dump(&self) -> Box<dyn Dump> {
-        Box::new(WholeDump::new(self.snapshot(), self.hash))
+        Box::new(WholeDump::new(self.snapshot(), self.range.clone(), self.hash))
     }
 
     fn has_files(&self) -> bool {
         true
     }
 
+    fn flush(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.flush_with(head, Bytes::new())
+    }
+
     /// `None` while too many tables wait for compaction. Nothing is sealed then, so the next attempt also takes what
     /// has come by then.
-    fn flush(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+    fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         if self.home.tables().is_some_and(|tables| tables.are_piled_up()) {
             self.stores.compact(&self.home);
@@ -296,12 +317,15 @@ impl StateMachine for LsmStore {
             home: self.home.clone(),
             sealed: self.sealed.clone(),
             head: head.clone(),
+            results,
+            origin: self.origin.clone(),
             retired: std::mem::take(&mut self.retired),
             body: body(self.hash, &self.home),
         }))
     }
 
     fn flush_ended(&mut self) {
+        self.origin.take_if(|_| self.home.tables().is_some());
         self.release_flushed();
     }
 
@@ -340,6 +364,7 @@ impl StateMachine for LsmStore {
         self.retire_home();
         (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
         self.charge.set(0);
+        self.range = KeyRange::all();
         let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
         let (hash, number) = dump_format::tree_of(dump).ok_or_else(no_name)?;
         self.take_tree(number, hash)
@@ -350,7 +375,11 @@ impl StateMachine for LsmStore {
     }
 
     fn newer(&self) -> Option<DumpHead> {
-        self.found.clone()
+        self.found.as_ref().map(|(head, _)| head.clone())
+    }
+
+    fn newer_results(&self) -> Option<Bytes> {
+        Some(self.found.as_ref().map_or_else(Bytes::new, |(_, results)| results.clone()))
     }
 
     fn destroy(&mut self) {
@@ -361,11 +390,40 @@ impl StateMachine for LsmStore {
 
     fn size_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.bytes()).sum();
-        self.active.lock().bytes() + sealed + self.home.tables().map_or(0, |tables| tables.bytes())
+        self.active.lock().bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
     }
 
     fn state_hash(&self) -> u64 {
         self.hash
+    }
+
+    /// The memtables are shared, and each half notes for itself which ones it has flushed.
+    fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
+        let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
+        let older = older.map(|sealed| {
+            if is_planted(Planted::HalvesShareFlush) { sealed.clone() } else { own(&sealed.memtable) }
+        });
+        let sealed = [own(self.active.lock().sorted())].into_iter().chain(older).collect();
+        let (origin, range) = (Some(self.home.clone()), range.clone());
+        Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.range = range.clone();
+    }
+
+    fn rows(&self) -> Option<Rows> {
+        let view = self.snapshot();
+        Some(Box::new(move |see| view.sample(see)))
+    }
+
+    fn span(&self, payload: &[u8]) -> Option<KeyRange> {
+        with_batch(payload, |batch| batch.span()).ok()
+    }
+
+    fn reply(&self) -> Bytes {
+        self.sums.reply()
     }
 }
 

@@ -378,13 +378,21 @@ impl Home {
     /// The tree, made now if it wasn't before. Two threads never call this at a time, because a shard has one flush at
     /// a time.
     pub(super) fn tree_or_new(&self, stores: &Stores) -> Result<&Tree, String> {
+        self.tree_or_copy(stores, None)
+    }
+
+    /// [`Home::tree_or_new`], where a new tree begins with the tables of `origin`.
+    pub(super) fn tree_or_copy(&self, stores: &Stores, origin: Option<&Self>) -> Result<&Tree, String> {
         if self.tree.get().is_none() {
             let path = stores.path(self.number);
             // An attempt that failed half-way has left this directory. Nothing names it yet.
             if path.exists() {
                 fs::remove_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
             }
-            let tree = Tree::create(&path, &stores.shared)?;
+            let tree = match origin.and_then(|origin| origin.tree.get()) {
+                Some(origin) => origin.copy(&path, &stores.shared)?,
+                None => Tree::create(&path, &stores.shared)?,
+            };
             assert!(self.tree.set(tree).is_ok(), "tree {}: two flushes at a time", self.number);
         }
         Ok(self.tree.get().expect("made above"))

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 mod failures;
 mod file_calls;
+mod splits;
 mod staging;
 
 fn stores(dir: &Path) -> (Arc<Stores>, Janitor) {
@@ -134,6 +135,8 @@ impl Asker {
                     batch.delete_range(one.min(other), end)
                 }
                 1..5 => batch.delete(self.key()),
+                5..7 => batch.add(format!("{}+", self.key()), self.below(9) as i64 - 4),
+                7 => batch.add(self.key(), 1),
                 _ => batch.put(self.key(), format!("v{}", self.below(4))),
             };
         }
@@ -179,20 +182,19 @@ fn model_run(seed: u64) {
             result = store.apply(Mark::new(1, index), &command, &KeyRange::all());
         }
         assert_eq!(result, expected, "seed {seed}, command {index}");
+        assert!(
+            result != CommandResult::Written || store.reply() == model.reply(),
+            "seed {seed}, command {index}"
+        );
         log.push(command);
         if random.below(10) == 0 {
-            let query = random.query();
-            assert_eq!(
-                read(&store, &query),
-                model.read(&query, &KeyRange::all()),
-                "seed {seed}, {index}: {query:?}"
-            );
-            let query = Query::Get { key: random.key().into() };
-            assert_eq!(
-                read(&store, &query),
-                model.read(&query, &KeyRange::all()),
-                "seed {seed}, {index}: {query:?}"
-            );
+            for query in [random.query(), Query::Get { key: random.key().into() }] {
+                assert_eq!(
+                    read(&store, &query),
+                    model.read(&query, &KeyRange::all()),
+                    "seed {seed}, {index}: {query:?}"
+                );
+            }
         }
         if random.below(60) == 0 {
             dump = store.flush(&head(index)).map(|flush| (index, saved(flush))).or(dump);

@@ -1,4 +1,4 @@
-//! One shard's tables on disk, kept by lsm-tree. Only this file, `changes.rs` and `limiter.rs` use that library.
+//! One shard's tables on disk, kept by lsm-tree. Only this module, `changes.rs` and `limiter.rs` use that library.
 //!
 //! The library *writes*: tables by ingestion, new ones by compaction, each with seven syncs or so, on background
 //! threads only. It isn't asked to *read*: its `get` takes a lock that it holds across those syncs. Instead the tables
@@ -14,6 +14,11 @@
 //!
 //! Invariant: published tables hold every ingestion that has returned: they are read from the tree and stored under
 //! one lock.
+
+mod halves;
+mod outline;
+
+pub(super) use halves::Kept;
 
 use super::changes::Changes;
 use super::limiter::{Limiter, Reason, Throttle, Writing};
@@ -33,8 +38,10 @@ use lsm_tree::{
     AbstractTree, AnyIngestion, AnyTree, Cache, Config, DescriptorTable, InternalValue, SeqNo,
     SequenceNumberCounter, Slice, Table,
 };
+use outline::Outline;
 use parking_lot::{Mutex, RwLock};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
 use std::ops::Bound;
@@ -116,6 +123,8 @@ pub(super) struct Tree {
     futile: AtomicU64,
     /// The last step was a rewrite of all tables, and failed: something smaller is next.
     rewrite_failed: AtomicBool,
+    /// All tables were written anew under the range that the shard has now.
+    is_trimmed: AtomicBool,
 }
 
 /// What came of a step of compaction.
@@ -156,14 +165,25 @@ impl Tree {
         // The library counts from 0 again; a new table must be newer than every old one.
         next.fetch_max(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
         changes.opened(tree.current_version().id());
-        let tables = Arc::new(Tables::of(&tree, dir));
+        let tables = Arc::new(Tables::of(&tree, dir, None, None));
         let published = Mutex::new(vec![Arc::downgrade(&tables)]);
         let tables = Arc::new(ArcSwap::new(tables));
         shared.trees.lock().push(Arc::downgrade(&tables));
         let (dir, limiter) = (dir.into(), shared.limiter.clone());
         let (merging, futile) = (RwLock::default(), AtomicU64::new(0));
         let rewrite_failed = AtomicBool::new(false);
-        Ok(Self { tree, dir, tables, published, changes, limiter, merging, futile, rewrite_failed })
+        Ok(Self {
+            tree,
+            dir,
+            tables,
+            published,
+            changes,
+            limiter,
+            merging,
+            futile,
+            rewrite_failed,
+            is_trimmed: AtomicBool::new(false),
+        })
     }
 
     /// The newest published tables.
@@ -194,6 +214,9 @@ impl Tree {
 
     /// One step of compaction.
     pub(super) fn compact(&self) -> Result<Step, String> {
+        if let Some(step) = self.maybe_drop_foreign() {
+            return step;
+        }
         let is_rewrite_due = self.is_rewrite_due();
         let has_failed = self.rewrite_failed.swap(false, Ordering::Relaxed);
         if is_rewrite_due && !has_failed && self.has_room_to_rewrite()? {
@@ -214,6 +237,7 @@ impl Tree {
         let step = self.merge(|| self.tree.major_compact(self.limiter.table_bytes(), NEWEST));
         self.rewrite_failed.store(step.is_err(), Ordering::Relaxed);
         let step = step?;
+        self.is_trimmed.store(before.kept == *self.changes.kept.lock(), Ordering::Relaxed);
         let is_futile = self.tables().rows_put() > before.rows_put() / 4 * 3;
         self.futile.store(if is_futile { before.deleted } else { 0 }, Ordering::Relaxed);
         Ok(step)
@@ -239,6 +263,7 @@ impl Tree {
     pub(super) fn is_rewrite_due(&self) -> bool {
         let tables = self.tables();
         tables.deleted >= tables.rewrite_from(self.futile.load(Ordering::Relaxed))
+            || tables.are_largely_foreign() && !self.is_trimmed.load(Ordering::Relaxed)
     }
 
     /// Writes into the tree, publishes what came of it, and clears up after a failure.
@@ -256,7 +281,8 @@ impl Tree {
 
     fn publish(&self) {
         let mut published = self.published.lock();
-        let tables = Arc::new(Tables::of(&self.tree, &self.dir));
+        let kept = self.changes.kept.lock().clone();
+        let tables = Arc::new(Tables::of(&self.tree, &self.dir, kept, Some(&self.tables())));
         published.retain(|tables| tables.strong_count() > 0);
         published.push(Arc::downgrade(&tables));
         self.tables.store(tables);
@@ -298,6 +324,11 @@ impl Rows<'_> {
 pub(super) struct Tables {
     runs: Vec<Vec<Table>>,
     level0_runs: usize,
+    /// By the tables' numbers. One that couldn't be read is missing until the next change.
+    outlines: BTreeMap<u64, Arc<Outline>>,
+    kept: Option<Kept>,
+    /// The tree's number in the cache.
+    tree_id: u64,
     dir: PathBuf,
     bytes: u64,
     /// Keys of all tables, of which `deleted` say "deleted". A key counts once per table that has it.
@@ -311,7 +342,7 @@ pub(super) type TableValue = Slice;
 pub(super) type TableRow = Result<(StoredKey, Option<TableValue>), String>;
 
 impl Tables {
-    fn of(tree: &AnyTree, dir: &Path) -> Self {
+    fn of(tree: &AnyTree, dir: &Path, kept: Option<Kept>, before: Option<&Self>) -> Self {
         let version = tree.current_version();
         let runs: Vec<Vec<Table>> =
             version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
@@ -319,7 +350,17 @@ impl Tables {
         let bytes = sum(|table| table.metadata.file_size);
         let (keys, deleted) = (sum(|table| table.metadata.item_count), sum(Table::tombstone_count));
         let level0_runs = version.iter_levels().next().map_or(0, |level| level.iter().count());
-        Self { runs, level0_runs, dir: dir.into(), bytes, keys, deleted }
+        let outline = |table: &Table| {
+            let known = before
+                .filter(|before| before.kept == kept)
+                .and_then(|before| before.outlines.get(&table.id()));
+            Some((
+                table.id(),
+                known.cloned().or_else(|| Outline::of(table, kept.as_ref()).ok().map(Arc::new))?,
+            ))
+        };
+        let outlines = runs.iter().flatten().filter_map(outline).collect();
+        Self { runs, level0_runs, outlines, kept, tree_id: tree.id(), dir: dir.into(), bytes, keys, deleted }
     }
 
     /// Whether flushes must wait for compaction.
@@ -394,12 +435,17 @@ impl Tables {
         self.find(&stored(key))?.map(|value| self.versioned(&value)).transpose()
     }
 
+    /// The tables within whose keys a stored key lies, from new to old.
+    fn around(&self, key: &[u8]) -> impl Iterator<Item = &Table> {
+        self.runs.iter().filter_map(move |run| {
+            let at = run.partition_point(|table| &**table.metadata.key_range.max() < key);
+            run.get(at).filter(|table| &**table.metadata.key_range.min() <= key)
+        })
+    }
+
     fn find(&self, key: &[u8]) -> Result<Option<Slice>, String> {
         let hash = Builder::get_hash(key);
-        for run in &self.runs {
-            let at = run.partition_point(|table| &**table.metadata.key_range.max() < key);
-            let table = run.get(at).filter(|table| &**table.metadata.key_range.min() <= key);
-            let Some(table) = table else { continue };
+        for table in self.around(key) {
             let found = table.get(key, NEWEST, hash).map_err(|error| failure(&table.path, &error))?;
             if let Some(found) = found {
                 return Ok((!found.is_tombstone()).then_some(found.value));

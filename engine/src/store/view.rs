@@ -56,6 +56,17 @@ impl LsmView {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
+    /// Shows keys with the bytes that they take on disk, or will: see [`floe_shard::Rows`].
+    pub(super) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
+        for memtable in self.memtables() {
+            memtable.rows().visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
+                entry.iter().for_each(|row| see(&key.to_bytes(), (key.len() + row.value.len()) as u64));
+                true
+            });
+        }
+        self.tables.as_ref().map_or(Ok(()), |tables| tables.sample(see))
+    }
+
     /// The memtables' entry for a key; `None` = they have none, and the tables must be asked.
     pub(super) fn get_in_memory(&self, key: &StoredKey) -> Option<&Entry> {
         let said = self.memtables().find_map(|memtable| memtable.get(key));

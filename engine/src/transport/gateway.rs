@@ -19,17 +19,18 @@ use crate::access::desk::Door;
 use crate::access::mailbox::Control;
 use crate::access::session::Session;
 use crate::clock;
-use crate::codec::{self, Info, MapInfo, ReplicaStatus};
+use crate::codec::{Info, MapInfo, ReplicaStatus};
 use crate::config::Config;
+use crate::machine_kind;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
 use crate::sys;
 use crate::transport::{Hello, HelloIdentity, PeerStores};
 use crate::tuning::Tuner;
 use floe_raft::Nanos;
-use floe_shard::NodeId;
 use floe_shard::peer::ALL_OTHERS;
 use floe_shard::request::{Answer, Refusal};
+use floe_shard::{NodeId, ShardMap};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -56,13 +57,12 @@ pub struct Gateway {
     node: NodeId,
     boot_epoch: u64,
     started: Nanos,
-    /// The shards, encoded, and a number for them.
-    shards: Vec<Vec<u8>>,
-    version: u64,
     stores: Arc<PeerStores>,
     shared: Arc<NodeAccess>,
     metrics: Vec<Arc<CoreMetrics>>,
     tuner: Arc<Tuner>,
+    /// Whether commands are batches, whose keys can be read here.
+    takes_batches: bool,
     sessions_max: usize,
     sessions: Mutex<Sessions>,
     /// Threads that read rows for clients.
@@ -91,6 +91,7 @@ struct Visit {
     gateway: Arc<Gateway>,
     session: Arc<Session>,
     is_spare: bool,
+    knows_splits: bool,
 }
 
 impl Visit {
@@ -126,12 +127,11 @@ impl Gateway {
         metrics: Vec<Arc<CoreMetrics>>,
         tuner: Arc<Tuner>,
     ) -> Arc<Self> {
-        let shards: Vec<_> = shared.map.iter().map(|descriptor| descriptor.encode().to_vec()).collect();
-        let version =
-            shards.iter().fold(0, |sum: u64, shard| sum.rotate_left(1) ^ u64::from(codec::checksum(shard)));
         Arc::new(Self {
-            version: version.max(1),
-            shards,
+            takes_batches: shared
+                .board
+                .as_ref()
+                .is_some_and(|board| machine_kind::is_built_in(&board.setup.machine)),
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),
@@ -190,7 +190,12 @@ impl Gateway {
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
-        let mut visit = Visit { gateway: Arc::clone(self), session: Arc::clone(&session), is_spare };
+        let mut visit = Visit {
+            gateway: Arc::clone(self),
+            session: Arc::clone(&session),
+            is_spare,
+            knows_splits: hello.knows_splits(),
+        };
         door.enter(session, Box::new(move |frame| visit.on_frame(frame))).map_err(io)
     }
 
@@ -255,12 +260,18 @@ impl Gateway {
         let replication = board.map_or(1, |board| {
             board.registry().as_ref().map_or(&board.setup.policy, |it| &it.policy).replication
         });
+        let map = self.shared.cells.atlas.map();
+        let version = version_of(&map);
         MapInfo {
             nodes: members.keys().map(|node| node.0).collect(),
             addresses: members.into_values().collect(),
-            version: self.version,
-            shards: if known == self.version { Vec::new() } else { self.shards.clone() },
-            leaders: self.shared.map.iter().map(|descriptor| leader(&descriptor.shard)).collect(),
+            version,
+            shards: map
+                .iter()
+                .filter(|_| known != version)
+                .map(|descriptor| descriptor.encode().to_vec())
+                .collect(),
+            leaders: map.iter().map(|descriptor| leader(&descriptor.shard)).collect(),
             replication,
         }
     }
@@ -285,4 +296,12 @@ impl Gateway {
         self.free_number(node)?;
         self.stores.forget(node).map_err(|error| format!("node {} can't write: {error}", self.node.0))
     }
+}
+
+/// A number that is equal on nodes whose maps have the same ranges, and never 0.
+fn version_of(map: &ShardMap) -> u64 {
+    let numbers = map.iter().flat_map(|descriptor| [descriptor.shard.0, descriptor.epoch.range]);
+    numbers
+        .fold(0, |sum: u64, number| (sum.rotate_left(29) ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15))
+        .max(1)
 }

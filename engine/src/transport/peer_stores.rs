@@ -138,10 +138,7 @@ impl PeerStores {
         self.refusals.lock().remove(&peer.node);
         self.met.lock().insert(peer.node);
         if let Some(board) = &self.board {
-            let older = &mut board.pins().older;
-            // Protocol version 3 has the meta shard.
-            older.remove(&peer.node);
-            older.extend((peer.protocol_max < 3).then_some(peer.node));
+            board.on_hello(peer.node, peer.knows_splits());
         }
         let mut roster = self.roster.lock();
         let mut next = roster.clone();

@@ -1,31 +1,40 @@
-//! A core's part in a cluster that changes (`meta.rs`). Each core carries out the moves of the shards that it leads,
-//! and pins news of them to the node's board. The core that owns the meta shard's id takes the news to the steward.
+//! A core's part in a cluster that changes (`meta.rs`). Each core carries out the moves and splits of the shards that
+//! it leads, and pins news of them to the node's board. The core that owns the meta shard's id takes the news to the
+//! steward.
 
 use crate::meta::{Board, Question, Reply, Report, ShardReport};
 use crate::seam::Effects;
+use crate::space::Fill;
 use crate::worker::requests::Origin;
 use crate::worker::running::Running;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, RequestId};
-use floe_shard::{Descriptor, Epoch, ShardId};
+use floe_shard::{Descriptor, Epoch, NodeId, ShardId, SplitLimits};
 use std::collections::BTreeMap;
 
 /// The id of a core's own requests. No driver and no table of requests gives it out.
 pub(crate) const OWN_REQUEST: RequestId = RequestId(u64::MAX - 2);
 /// Shards in one report.
 const SHARDS_MAX: usize = 1024;
+/// Intervals between reports over which a shard's load is measured.
+const LOAD_WINDOW: u64 = 10;
 
 /// What a core has told of its shards.
 #[derive(Default)]
 pub(crate) struct Agent {
     looked_at: Option<Nanos>,
-    /// Epoch, term, size and progress of each shard that is led here, as the steward of `steward_term` is told them.
-    told: BTreeMap<ShardId, (Epoch, u64, u64, u8)>,
+    /// Epoch, term, size, progress and wish to split of each shard that is led here, as the steward of `steward_term`
+    /// is told them.
+    told: BTreeMap<ShardId, (Epoch, u64, u64, u8, bool)>,
     steward_term: u64,
     report_at: Nanos,
     /// The shards in the report that is under way.
     reporting: Option<Vec<(ShardId, ShardReport)>>,
     pub(crate) answer: Option<Answer>,
+    /// How many descriptors each peer has told since it was connected.
+    pub(crate) ranges_heard: BTreeMap<NodeId, u64>,
+    /// All nodes are known to apply commands of version 2.
+    pub(crate) all_are_current: bool,
 }
 
 impl Running {
@@ -45,6 +54,7 @@ impl Running {
             founders.into_iter().for_each(|founders| self.multi.maybe_found_meta(now, founders));
             self.steward.take_if(|_| !self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader()));
             self.maybe_report(now, &board, effects);
+            self.maybe_ask_for_ranges(&board);
         }
     }
 
@@ -64,6 +74,7 @@ impl Running {
             Some(registry) => {
                 self.multi.note_meta_alive();
                 registry.moves().for_each(|order| self.multi.order_move(now, order));
+                registry.splits().for_each(|order| self.multi.order_split(now, order));
             }
             None if has_older => {}
             None => self.multi.maybe_propose_meta(now),
@@ -81,25 +92,45 @@ impl Running {
             return;
         }
         agent.looked_at = Some(now);
+        if let Some(policy) =
+            board.registry().as_ref().map(|registry| &registry.policy).filter(|_| board.setup.can_split)
+        {
+            let window_ns = LOAD_WINDOW * board.setup.interval_ns;
+            let requests = u64::from(policy.split_load) * (window_ns / 1_000_000) / 1000;
+            self.multi.look_for_splits(now, SplitLimits { bytes: policy.split_bytes, requests, window_ns });
+        }
         let (mut news, mut replicas) = (Vec::new(), 0);
         for glance in self.multi.glances() {
             replicas += 1;
             let (shard, bytes, percent) = (glance.descriptor.shard, glance.bytes, glance.percent);
-            let is_news = match glance.leads_in.map(|term| (glance.descriptor.epoch, term, bytes, percent)) {
+            // A split needs room before it frees any.
+            let split_at =
+                glance.split_at.filter(|_| self.config.disk.fill() == Fill::Roomy).map(<[u8]>::to_vec);
+            let is_news = match glance
+                .leads_in
+                .map(|term| (glance.descriptor.epoch, term, bytes, percent, split_at.is_some()))
+            {
                 Some(state) => agent.told.insert(shard, state) != Some(state),
                 None => agent.told.remove(&shard).is_some() || !glance.knows_leader,
             };
             if is_news {
                 let descriptor = glance.descriptor.encode().to_vec();
-                news.push((shard, ShardReport { descriptor, term: glance.leads_in, bytes, percent }));
+                news.push((
+                    shard,
+                    ShardReport { descriptor, term: glance.leads_in, bytes, percent, split_at },
+                ));
             }
         }
+        self.look_at_missed(now, board);
         let mut pins = board.pins();
         pins.untold.extend(news);
         pins.cores.insert(self.config.me.core, (now, replicas));
     }
 
     fn maybe_report(&mut self, now: Nanos, board: &Board, effects: &mut Effects) {
+        if board.registry().is_some_and(|registry| registry.splits().next().is_some()) {
+            self.agent.report_at = self.agent.report_at.min(now + board.pause_ns());
+        }
         if self.agent.reporting.is_some()
             || !std::mem::take(&mut board.pins().wants_news) && now < self.agent.report_at
         {
@@ -120,6 +151,7 @@ impl Running {
             known: pins.registry.as_ref().map_or(0, |registry| registry.version),
             room: self.config.disk.room_for_moves(),
             replicas: pins.cores.values().map(|(_, replicas)| replicas).sum(),
+            can_split: board.setup.can_split,
             has_meta_replica: self.multi.raft(ShardId::META).is_some(),
             shards: shards.iter().map(|(_, shard)| shard.clone()).collect(),
         };
@@ -140,7 +172,7 @@ impl Running {
             return;
         };
         let has_more = std::mem::replace(&mut pins.steward_term, term) != term || shards.len() == SHARDS_MAX;
-        pins.status = Some((now, status));
+        pins.status = Some((now, *status));
         let newer = newer.iter().filter_map(|bytes| Descriptor::decode(bytes).ok());
         pins.newer.extend(newer.map(|descriptor| (descriptor.shard, descriptor)));
         drop(pins);

@@ -69,6 +69,11 @@ impl Founders {
         !self.record.stage.is_open()
     }
 
+    /// Whether the node's number had another store before this one. A node that joins always gets a new number.
+    pub(crate) fn has_lost_a_store(&self) -> bool {
+        self.record.stage == Stage::Joined && self.record.founding.members.contains(&self.record.node)
+    }
+
     /// The connection is gone, and the peer's answer is forgotten: the peer may come back without its directory.
     pub(crate) fn peer_down(&mut self, peer: CoreAddr) {
         if peer.core == 0 {
@@ -143,7 +148,7 @@ impl Founders {
                 let reason = match () {
                     () if !other.is_empty() => {
                         format!(
-                            "`members`, `shards` or `replication` differ in the configuration of node {other}"
+                            "`boundaries`, `members`, `shards` or `replication` differ in the configuration of node {other}"
                         )
                     }
                     () if !unheard.is_empty() => format!("it waits for node {unheard}"),
@@ -172,9 +177,11 @@ fn word(stage: Stage) -> &'static str {
 
 /// A checksum of the settings that shards are made from.
 fn digest(founding: &Founding) -> u64 {
-    let Founding { members, shards, replication } = founding;
+    let Founding { members, shards, replication, .. } = founding;
     let numbers = members.iter().map(|node| node.0).chain([u64::from(*shards), u64::from(*replication)]);
-    u64::from(checksum(&numbers.flat_map(u64::to_le_bytes).collect::<Vec<_>>()))
+    u64::from(checksum(
+        &numbers.flat_map(u64::to_le_bytes).chain(founding.boundary_bytes()).collect::<Vec<_>>(),
+    ))
 }
 
 impl Running {
@@ -294,7 +301,12 @@ mod tests {
         let record = BootRecord {
             cluster: 7,
             node: NodeId(1),
-            founding: Founding { members: [1, 2, 3].map(NodeId).to_vec(), shards: 1, replication: 3 },
+            founding: Founding {
+                members: [1, 2, 3].map(NodeId).to_vec(),
+                shards: 1,
+                replication: 3,
+                boundaries: Vec::new(),
+            },
             stage,
             store_uuid: 9,
             boot_epoch: 1,
@@ -305,7 +317,12 @@ mod tests {
     }
 
     fn said(stage: Stage, shards: u32) -> Answer {
-        let founding = Founding { members: [1, 2, 3].map(NodeId).to_vec(), shards, replication: 3 };
+        let founding = Founding {
+            members: [1, 2, 3].map(NodeId).to_vec(),
+            shards,
+            replication: 3,
+            boundaries: Vec::new(),
+        };
         let value = Bytes::from_static(word(stage).as_bytes());
         Answer::Value(Some(Versioned { version: digest(&founding), value }))
     }

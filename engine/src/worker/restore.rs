@@ -19,7 +19,7 @@ use crate::worker::settle::Settling;
 use crate::worker::start::{FoundAtStart, FoundShard};
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
 use floe_shard::output::{Output, ShardState};
-use floe_shard::{MultiRaft, ShardId, open_dump};
+use floe_shard::{MultiRaft, Results, ShardId, open_dump_with};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -151,12 +151,13 @@ pub(crate) fn restore(
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
     let FoundShard { mut state, dump, moved } = found;
-    let mut machine = config.machine(state.shard);
+    let (shard, mut machine, mut results) = (state.shard, config.machine(state.shard), Results::default());
     if let Some(dump) = dump {
         let name = crate::worker::dumps::dump_name(state.shard, state.replica, state.generation);
         let damaged =
             |why: String| Failure::Corrupt(format!("dump/{name}: {why}; restore the file. {WITHOUT_IT}",));
-        let (head, body) = open_dump(&dump).map_err(|error| damaged(error.to_string()))?;
+        let (head, body);
+        (head, results, body) = open_dump_with(&dump).map_err(|error| damaged(error.to_string()))?;
         let lacked = open_files::lacked_here();
         machine.restore(&body).map_err(|error| {
             match machine_kind::unreadable(&body, machine.kind_name()) {
@@ -167,6 +168,10 @@ pub(crate) fn restore(
         })?;
         let (head, fits) = match machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed)) {
             Some(newer) => {
+                if let Some(flushed) = machine.newer_results().filter(|_| newer.mark != head.mark) {
+                    results = Results::decode(&flushed)
+                        .ok_or_else(|| damaged("the results in its machine's files are damaged".into()))?;
+                }
                 let fits = skip_applied(&mut state, newer.mark);
                 (newer, fits)
             }
@@ -191,5 +196,6 @@ pub(crate) fn restore(
         return Err(Failure::Corrupt(why));
     }
     multi.restore(now, state, machine, moved);
+    multi.restore_results(shard, results);
     Ok(())
 }

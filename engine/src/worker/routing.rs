@@ -13,7 +13,7 @@ use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId, ViewId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Questions to the steward that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
 const QUESTIONS_BEYOND: usize = 256;
@@ -23,6 +23,7 @@ impl Running {
     pub(crate) fn peer_down(&mut self, now: Nanos, peer: CoreAddr, effects: &mut Effects) {
         self.connections.down(peer);
         self.founders.peer_down(peer);
+        self.agent.ranges_heard.remove(&peer.node);
         // Messages for the peer must not reach its next process, which numbers its requests anew.
         self.batches.remove(&peer);
         self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));
@@ -88,7 +89,8 @@ impl Running {
             return self.try_question(now, id, effects);
         }
         pending.place = Place::Submitted;
-        if let Err(answer) = self.multi.submit(now, id, pending.request.clone()) {
+        let request = pending.request.clone();
+        if let Err(answer) = self.check_version(&request).and_then(|()| self.multi.submit(now, id, request)) {
             self.on_answer(now, id, answer, None, effects);
         }
     }
@@ -156,6 +158,10 @@ impl Running {
             Answer::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
                 self.seek(now, id, shard, from);
             }
+            Answer::Refused(Refusal::WrongEpoch { ref descriptor }) => {
+                self.config.cells.atlas.learn([&**descriptor]);
+                self.finish(now, id, answer, effects);
+            }
             Answer::Refused(Refusal::Overwritten) if is_local => self.park(id),
             // The next leader can take the request in a moment.
             Answer::Refused(Refusal::Busy(BusyReason::Transfer)) if !is_transfer => match is_local {
@@ -196,7 +202,7 @@ impl Running {
     fn exists(&self, shard: ShardId) -> bool {
         shard == ShardId::META
             || self.members_found.contains_key(&shard)
-            || self.config.bootstrap.iter().any(|descriptor| descriptor.shard == shard)
+            || self.config.cells.atlas.map().get(shard).is_some()
     }
 
     /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
@@ -227,6 +233,29 @@ impl Running {
             pending.place = Place::Parked;
             self.parked.push(id);
         }
+    }
+
+    /// Tries at once what is parked for shards that have split and just got a leader, since their callers' pause is
+    /// short.
+    pub(crate) fn unpark_split(
+        &mut self,
+        now: Nanos,
+        leaders: &[(ShardId, Option<NodeId>)],
+        effects: &mut Effects,
+    ) {
+        let has_split = |shard: &ShardId| self.multi.descriptor(*shard).is_some_and(|it| it.epoch.range > 1);
+        let led = Vec::from_iter(
+            leaders.iter().filter_map(|(shard, leader)| leader.map(|_| *shard)).filter(has_split),
+        );
+        if led.is_empty() {
+            return;
+        }
+        let is_due =
+            |pending: &mut Pending| pending.place == Place::Parked && led.contains(&pending.request.shard());
+        let due = BTreeSet::from_iter(
+            self.parked.extract_if(.., |id| self.requests.get_mut(*id).is_some_and(is_due)),
+        );
+        due.into_iter().for_each(|id| self.try_once(now, id, effects));
     }
 
     /// A read can be tried again whatever happened to it; a write can't.

@@ -16,6 +16,7 @@ use crate::worker::founding::{self, Founders};
 use crate::worker::promise::DurablePromise;
 use crate::worker::requests::{Origin, Place, Requests};
 use crate::worker::settle::Settling;
+use crate::worker::splits::RANGES;
 use crate::worker::stopping::Stopping;
 use floe_raft::Nanos;
 use floe_shard::output::{LogWrite, Output, PersistToken, RefusedMessage};
@@ -124,6 +125,8 @@ impl Running {
                 {
                     self.say_word(from, id);
                 }
+                PeerMessage::Request { id: RANGES, request, .. } => self.tell_ranges(from, &request),
+                PeerMessage::Answer { id: RANGES, answer } => self.hear_ranges(from, &answer),
                 PeerMessage::Answer { id: founding::QUESTION, answer } => {
                     self.founders.hear(from.node, &answer);
                 }
@@ -251,6 +254,7 @@ impl Running {
                 self.multi.note_read(shard);
             }
         }
+        self.pass_splits_on(now, effects);
         for write in output.writes.drain(..) {
             self.wal.append(record(write));
         }
@@ -266,6 +270,7 @@ impl Running {
             self.on_answer(now, id, answer, None, effects);
         }
         self.note_leaders(&output.leaders, effects);
+        self.unpark_split(now, &output.leaders, effects);
         output.leaders.clear();
         for shard in self.multi.take_destroyed() {
             self.config.metrics.leaders.lock().remove(&shard);
@@ -444,6 +449,10 @@ impl Running {
         match message {
             CoreMessage::Settled => self.settling.core_settled(&mut effects.disk),
             CoreMessage::Boot(record) => self.on_stage(now, record, effects),
+            CoreMessage::Half(parcel) => {
+                parcel.0.lock().take().into_iter().for_each(|half| self.multi.adopt(now, *half))
+            }
+            CoreMessage::SplitFinished { parent, child } => self.multi.finish_split(*parent, *child),
         }
     }
 }

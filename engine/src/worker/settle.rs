@@ -111,7 +111,12 @@ mod tests {
         let record = BootRecord {
             cluster: 7,
             node: NodeId(3),
-            founding: Founding { members: vec![NodeId(3)], shards: 1, replication: 1 },
+            founding: Founding {
+                members: vec![NodeId(3)],
+                shards: 1,
+                replication: 1,
+                boundaries: Vec::new(),
+            },
             stage: Stage::Founded,
             store_uuid: 9,
             boot_epoch: 4,

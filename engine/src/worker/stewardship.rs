@@ -59,18 +59,25 @@ impl Running {
             }
             return None;
         };
-        let Some(registry) = meta::unpack::<Registry>(&stored.value) else {
+        let Some(registry) = Registry::decode(&stored.value) else {
             return Some(Err("a later release wrote the registry: upgrade the meta shard's leader".into()));
         };
         board.offer(registry.clone());
         self.steward.take_if(|steward| steward.term != status.term);
         let (me, interval_ns) = (self.config.me.node.0, board.setup.interval_ns);
-        let steward = self
-            .steward
-            .get_or_insert_with(|| Steward::new(now, me, status.term, interval_ns, directory(&state)));
+        let steward = self.steward.get_or_insert_with(|| {
+            let stored = Vec::from_iter(directory(&state));
+            // Nobody else knows the ranges of shards whose nodes are all down.
+            self.config.cells.atlas.learn(&stored);
+            Steward::new(now, me, status.term, interval_ns, stored.into_iter())
+        });
         let needs_reports = matches!(
             question,
-            Question::Status | Question::Explain(_) | Question::Plan | Question::Change(Change::Move { .. })
+            Question::Status
+                | Question::Explain(_)
+                | Question::Plan
+                | Question::Split(_)
+                | Question::Change(Change::Move { .. } | Change::Pin(_))
         );
         if needs_reports && !steward.is_informed(now, &registry) {
             return None;
@@ -84,7 +91,9 @@ impl Running {
         if may_write {
             steward.store_directory(|rows| write(now, multi, rows));
         }
-        (!has_changed || matches!(question, Question::Report(_))).then_some(reply)
+        (!has_changed || matches!(question, Question::Report(_)))
+            .then_some(reply)
+            .filter(|reply| *reply != Ok(Reply::NotYet))
     }
 }
 

@@ -66,6 +66,36 @@ impl ShardMap {
         true
     }
 
+    /// Whether [`ShardMap::learn`] would take the descriptor: it tells of a split that the map doesn't know.
+    pub fn lacks(&self, descriptor: &Descriptor) -> bool {
+        let Descriptor { shard, range, epoch, .. } = descriptor;
+        let is_older = |known: &Descriptor| known.epoch.range < epoch.range && known.range.covers(range);
+        *shard != ShardId::META
+            && range.contains(&range.start)
+            && self.locate(&range.start).is_some_and(is_older)
+    }
+
+    /// Takes in a descriptor that some replica has applied, if the map lacks it. Returns whether it did. O(shards).
+    ///
+    /// The map goes on covering every key. What is left of the former owner's range becomes a *gap*: it keeps that
+    /// owner's id, under range epoch 0, which no shard serves.
+    pub fn learn(&mut self, descriptor: &Descriptor) -> bool {
+        if !self.lacks(descriptor) {
+            return false;
+        }
+        let KeyRange { start, end } = &descriptor.range;
+        let at = self.shards.partition_point(|known| known.range.start <= *start) - 1;
+        let former = self.shards[at].clone();
+        let gap = |start: &Bytes, end: &Bytes| {
+            let range = KeyRange { start: start.clone(), end: end.clone() };
+            (start != end).then(|| Descriptor { range, epoch: Epoch::default(), ..former.clone() })
+        };
+        let parts = [gap(&former.range.start, start), Some(descriptor.clone()), gap(end, &former.range.end)];
+        self.heads.splice(at..=at, parts.iter().flatten().map(|part| head(&part.range.start)));
+        self.shards.splice(at..=at, parts.into_iter().flatten());
+        true
+    }
+
     /// Every shard, in order of its keys.
     pub fn iter(&self) -> impl Iterator<Item = &Descriptor> {
         self.shards.iter()

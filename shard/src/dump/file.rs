@@ -3,21 +3,23 @@
 //!
 //! ```text
 //!  0  magic "FLOEDUMP"
-//!  8  version u32 = 2 | head_len u32
+//!  8  version u32 = 2 or 3 | head_len u32
 //! 16  shard u64
 //! 24  mark.term u64 | mark.index u64
 //! 40  descriptor_len u32 | membership_len u32
-//! 48  descriptor | membership | zeros up to head_len, a multiple of 8
+//! 48  descriptor | membership | in version 3: results_len u32, results | zeros up to head_len, a multiple of 8
 //! ..  body: what the state machine's `Dump` wrote
 //! end-8  checksum u64: CRC-64/NVME over all before it
 //! ```
 //! The same bytes travel to a follower and may become its file. That is why neither replica nor generation is in
 //! them.
+//! Only a dump with [`Results`] has version 3, so every release reads the others.
 
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead};
+use crate::results::Results;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};
@@ -26,6 +28,7 @@ use std::io::{self, Write};
 
 const MAGIC: &[u8; 8] = b"FLOEDUMP";
 const VERSION: u32 = 2;
+const VERSION_WITH_RESULTS: u32 = 3;
 const FIXED_BYTES: usize = 48;
 const FOOT_BYTES: usize = 8;
 /// A head is never longer. Descriptor and membership, with two keys and some tens of replicas, take less.
@@ -76,8 +79,8 @@ pub(crate) struct DumpFile {
 }
 
 impl DumpFile {
-    pub(crate) fn new(head: &DumpHead, body: Box<dyn Dump>) -> Self {
-        Self { head: encode_head(head), body }
+    pub(crate) fn new(head: &DumpHead, results: &[u8], body: Box<dyn Dump>) -> Self {
+        Self { head: encode_head(head, results), body }
     }
 }
 
@@ -115,20 +118,29 @@ fn new_digest() -> Digest {
 
 /// The file of a dump whose body is at hand.
 pub fn encode_dump(head: &DumpHead, body: &Bytes) -> Vec<u8> {
-    let file = Box::new(DumpFile::new(head, Box::new(body.clone())));
+    encode_dump_with(head, &[], body)
+}
+
+/// [`encode_dump`] with encoded [`Results`].
+pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8> {
+    let file = Box::new(DumpFile::new(head, results, Box::new(body.clone())));
     let mut bytes = Vec::new();
     file.write(&mut bytes).expect("memory takes what it is given");
     bytes
 }
 
-fn encode_head(head: &DumpHead) -> Vec<u8> {
+fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
+    let (version, results) = match results.len() as u32 {
+        0 => (VERSION, Vec::new()),
+        len => (VERSION_WITH_RESULTS, [&len.to_le_bytes(), results].concat()),
+    };
     let descriptor = head.descriptor.encode();
     let membership = head.membership.encode(b"");
-    let head_len = (FIXED_BYTES + descriptor.len() + membership.len()).next_multiple_of(8);
+    let head_len = (FIXED_BYTES + descriptor.len() + membership.len() + results.len()).next_multiple_of(8);
     assert!(head_len <= HEAD_BYTES_MAX, "a dump's head of {head_len} bytes");
     let mut out = Vec::with_capacity(head_len);
     out.extend_from_slice(MAGIC);
-    out.extend_from_slice(&VERSION.to_le_bytes());
+    out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&(head_len as u32).to_le_bytes());
     for number in [head.shard.0, head.mark.term, head.mark.index] {
         out.extend_from_slice(&number.to_le_bytes());
@@ -138,6 +150,7 @@ fn encode_head(head: &DumpHead) -> Vec<u8> {
     assert_eq!(out.len(), FIXED_BYTES, "the fixed part of a dump's head");
     out.extend_from_slice(&descriptor);
     out.extend_from_slice(&membership);
+    out.extend_from_slice(&results);
     out.resize(head_len, 0);
     out
 }
@@ -148,9 +161,17 @@ fn encode_head(head: &DumpHead) -> Vec<u8> {
 /// # Errors
 /// See [`DumpError`]: anything but exactly what was written is refused.
 pub fn open_dump(bytes: &Bytes) -> Result<(DumpHead, Bytes), DumpError> {
+    open_dump_with(bytes).map(|(head, _, body)| (head, body))
+}
+
+/// [`open_dump`] that also returns the dump's [`Results`].
+///
+/// # Errors
+/// As there.
+pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpError> {
     let mut reader = DumpReader::new(bytes.len() as u64);
     let body = reader.take(bytes)?;
-    Ok((reader.finish()?.clone(), body))
+    Ok((reader.finish()?.clone(), reader.results, body))
 }
 
 /// Takes a dump's file apart as it comes in, in parts that are cut anywhere. At most [`HEAD_BYTES_MAX`] of its head
@@ -161,6 +182,8 @@ pub(crate) struct DumpReader {
     /// The head's bytes, until all of them are here.
     head_bytes: Vec<u8>,
     head: Option<DumpHead>,
+    /// They come with the head.
+    pub(crate) results: Results,
     head_len: usize,
     digest: Digest,
     foot: Vec<u8>,
@@ -169,7 +192,16 @@ pub(crate) struct DumpReader {
 impl DumpReader {
     pub(crate) fn new(len: u64) -> Self {
         let (head_bytes, foot) = (Vec::new(), Vec::new());
-        Self { len, read: 0, head_bytes, head: None, head_len: 0, digest: new_digest(), foot }
+        Self {
+            len,
+            read: 0,
+            head_bytes,
+            head: None,
+            results: Results::default(),
+            head_len: 0,
+            digest: new_digest(),
+            foot,
+        }
     }
 
     /// Bytes read so far.
@@ -204,7 +236,8 @@ impl DumpReader {
             return Ok(part.len());
         };
         self.head_bytes.truncate(head_len);
-        self.head = Some(decode_head(&self.head_bytes).ok_or(DumpError::Head)?);
+        let (head, results) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
+        (self.head, self.results) = (Some(head), results);
         self.head_len = head_len;
         self.head_bytes = Vec::new();
         Ok(head_len - before)
@@ -242,23 +275,25 @@ fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
         return Ok(None);
     };
     match (version, len) {
-        (VERSION, FIXED_BYTES..=HEAD_BYTES_MAX) => Ok(Some(len)),
-        (VERSION, _) => Err(DumpError::Head),
+        (VERSION | VERSION_WITH_RESULTS, FIXED_BYTES..=HEAD_BYTES_MAX) => Ok(Some(len)),
+        (VERSION | VERSION_WITH_RESULTS, _) => Err(DumpError::Head),
         _ => Err(DumpError::Version(version)),
     }
 }
 
 /// A whole head, whose first bytes are right.
-fn decode_head(bytes: &[u8]) -> Option<DumpHead> {
+fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let mut cursor = Cursor::new(bytes);
-    cursor.take(MAGIC.len() + 8)?;
+    let (_, version, _) = (cursor.take(MAGIC.len())?, cursor.u32()?, cursor.u32()?);
     let shard = ShardId(cursor.u64()?);
     let mark = Mark::new(cursor.u64()?, cursor.u64()?);
     let (descriptor_len, membership_len) = (cursor.len32()?, cursor.len32()?);
     let descriptor = Descriptor::decode(cursor.take(descriptor_len)?).ok()?;
     let membership = decode_membership(cursor.take(membership_len)?)?;
+    let results_len = if version == VERSION { 0 } else { cursor.len32()? };
+    let results = Results::decode(cursor.take(results_len)?)?;
     let pads = cursor.rest().len() < 8 && cursor.rest().iter().all(|&byte| byte == 0);
-    (pads && descriptor.shard == shard).then_some(DumpHead { shard, mark, descriptor, membership })
+    (pads && descriptor.shard == shard).then_some((DumpHead { shard, mark, descriptor, membership }, results))
 }
 
 /// A membership as in an entry ([`Membership::encode`]), with nothing after it.
@@ -278,7 +313,7 @@ mod tests {
         let membership = descriptor.membership();
         let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 17), descriptor, membership };
         let mut bytes = Vec::new();
-        Box::new(DumpFile::new(&head, MemoryStore::new().dump())).write(&mut bytes).unwrap();
+        Box::new(DumpFile::new(&head, &[], MemoryStore::new().dump())).write(&mut bytes).unwrap();
         (head, Bytes::from(bytes))
     }
 

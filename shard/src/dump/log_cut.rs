@@ -83,7 +83,11 @@ impl Replica {
     /// Drops the applied entries of a busy shard from memory, as far as no follower and no `Reset` can need them.
     pub(crate) fn maybe_drop_applied(&mut self, flush_log_bytes: usize) {
         let is_busy = self.dumping.undumped_bytes > flush_log_bytes / BUSY_PART && self.machine.has_files();
-        if !is_busy || self.install.is_some() || !self.work.outgoing.is_empty() {
+        if !is_busy
+            || self.work.splitting.is_some()
+            || self.install.is_some()
+            || !self.work.outgoing.is_empty()
+        {
             return;
         }
         // A `Reset` may follow the dump that is being saved, with all entries after the dump's mark.

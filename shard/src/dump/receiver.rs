@@ -11,6 +11,7 @@ use crate::multi_raft::MultiRaft;
 use crate::output::{DumpSave, LogWrite, Output};
 use crate::peer::PeerMessage;
 use crate::request::{Answer, UnknownReason};
+use crate::results::Results;
 use bytes::Bytes;
 use floe_raft::{Body, LeaderStamp, Mark, Message, Planted, ReplicaId, SnapshotInstall, WriteId, is_planted};
 use std::collections::{BTreeMap, VecDeque};
@@ -131,8 +132,9 @@ impl MultiRaft {
         match done {
             Ok(JobDone::Staged(body)) => {
                 let head = reader.head().expect("it was read before all was staged").clone();
-                let data = Box::new(DumpFile::new(&head, Box::new(body.clone())));
-                self.save_received(slot, data, (head, body), None);
+                let data = Box::new(DumpFile::new(&head, &reader.results.encode(), Box::new(body.clone())));
+                let results = std::mem::take(&mut reader.results);
+                self.save_received(slot, data, (head, results, body), None);
             }
             Ok(_) => self.go_on_receiving(slot),
             Err(_) => self.drop_incoming(slot),
@@ -178,7 +180,8 @@ impl MultiRaft {
         let Ok(head) = reader.finish().cloned() else { return self.drop_bad_dump(slot) };
         let bytes = Bytes::from(std::mem::take(buffer));
         let (body, len) = (reader.body_of(&bytes), NonZeroU64::new(incoming.offer.len));
-        self.save_received(slot, Box::new(bytes), (head, body), len);
+        let results = std::mem::take(&mut reader.results);
+        self.save_received(slot, Box::new(bytes), (head, results, body), len);
     }
 
     /// The dump is whole and right: it is saved under a number of this replica's own.
@@ -186,7 +189,7 @@ impl MultiRaft {
         &mut self,
         slot: usize,
         data: Box<dyn Dump>,
-        (head, body): (DumpHead, Bytes),
+        (head, results, body): (DumpHead, Results, Bytes),
         dump_len: Option<NonZeroU64>,
     ) {
         let replica = &mut self.replicas[slot];
@@ -194,7 +197,7 @@ impl MultiRaft {
         let (shard, id) = (replica.shard, replica.id);
         let incoming = replica.incoming.as_mut().expect("it has just arrived");
         incoming.state =
-            IncomingState::Saving(ReceivedDump { generation, head: Box::new(head), body, dump_len });
+            IncomingState::Saving(ReceivedDump { generation, head: Box::new(head), results, body, dump_len });
         self.next_output.dump_saves.push(DumpSave { shard, replica: id, generation, data, is_long: false });
     }
 
@@ -276,7 +279,7 @@ impl MultiRaft {
             replica.shard,
             offer.mark
         );
-        let IncomingState::Saved(ReceivedDump { generation, head, body, dump_len }) = state else {
+        let IncomingState::Saved(ReceivedDump { generation, head, results, body, dump_len }) = state else {
             panic!("{}: {mark} is installed before it is saved", replica.shard)
         };
         if let Err(why) = replica.machine.restore(&body) {
@@ -293,6 +296,10 @@ impl MultiRaft {
         replica.apply_to = mark.index;
         replica.work.fetching = None;
         replica.applied = mark;
+        replica.results = results;
+        // A leader sends a dump from after a split only once that is finished.
+        replica.work.splitting = None;
+        self.splits.on_descriptor(&head.descriptor);
         replica.change_descriptor(head.descriptor);
         replica.dumping.on_replaced();
         replica.refresh_routes(&self.peers, &mut self.interner);
@@ -334,6 +341,10 @@ impl MultiRaft {
         }
         if before > 0 {
             self.remove_dump(slot, before);
+        }
+        if self.replicas[slot].has_split() && !self.wedged && !self.is_benched(slot) {
+            // A voter that missed its shard's birth may campaign from now on.
+            self.set_slot_wedged(slot, false);
         }
         self.stats.installs += 1;
         self.send_pull(slot, offer, offer.len, 0);

@@ -33,6 +33,7 @@ impl MultiRaft {
                 self.dumps.queue_of(saved.kind).on_ended();
                 self.replicas[slot].machine.flush_ended();
                 self.finish_dump(slot, *saved, ok);
+                self.check_split(slot);
             }
             None => self.on_transfer_saved(slot, generation, ok),
         }
@@ -100,6 +101,9 @@ impl Replica {
         self.base.dump_len = NonZeroU64::new(len).filter(|_| kind == DumpKind::WholeState);
         self.dumping.undumped_bytes -= covered_bytes;
         self.dumping.is_copied = false;
+        if std::mem::take(&mut self.work.is_unborn) {
+            return self.write_own(LogWrite::Reset(Box::new(self.state())), Some(OnDurable::Boot));
+        }
         let record =
             LogWrite::TruncatePrefix { shard: self.shard, replica: self.id, flushed: mark, generation };
         self.write_own(record, (before > 0).then_some(OnDurable::Remove(before)));

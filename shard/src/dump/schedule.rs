@@ -36,7 +36,8 @@ pub(super) enum DumpKind {
     WholeState,
     /// The names of the files that a machine has flushed its state into. The log names the dump.
     FileNames,
-    /// The whole state of a machine with files. Only followers take it, and no record names it.
+    /// The whole state of a machine with files, or the state before an unfinished split. Only followers take it, and no
+    /// record names it.
     ForFollower,
 }
 
@@ -79,8 +80,13 @@ impl Dumping {
         (self.undumped_bytes, self.is_copied) = (0, false);
     }
 
+    /// Whether a dump is being saved, or waits for its turn.
+    pub(crate) fn is_under_way(&self) -> bool {
+        self.is_queued || self.saving.is_some()
+    }
+
     fn may_queue(&self, now: Nanos) -> bool {
-        !self.is_queued && self.saving.is_none() && self.not_before <= now
+        !self.is_under_way() && self.not_before <= now
     }
 }
 
@@ -110,11 +116,12 @@ impl MultiRaft {
     }
 
     /// Puts the shard into a queue, unless it is in one or a dump of it is being saved.
-    pub(super) fn want_dump(&mut self, slot: usize) {
+    pub(crate) fn want_dump(&mut self, slot: usize) {
         let replica = &mut self.replicas[slot];
         if !replica.dumping.is_queued && replica.dumping.saving.is_none() {
             replica.dumping.is_queued = true;
-            let is_for_follower = replica.machine.has_files() && replica.awaits_dump();
+            let is_for_follower =
+                (replica.machine.has_files() || replica.work.splitting.is_some()) && replica.awaits_dump();
             let dumps = &mut self.dumps;
             let queue = if is_for_follower { &mut dumps.for_followers } else { &mut dumps.for_log };
             queue.waiting.push_back(slot);
@@ -123,7 +130,9 @@ impl MultiRaft {
 
     /// Dumps the replica of which `bytes` is the most. O(shards of this core).
     pub(super) fn dump_where_most(&mut self, bytes: impl Fn(&Replica) -> u64) {
-        let may = |replica: &Replica| replica.takes_part() && replica.dumping.may_queue(self.now);
+        let may = |replica: &Replica| {
+            replica.takes_part() && replica.may_name_dump() && replica.dumping.may_queue(self.now)
+        };
         let sized = self.slots.values().map(|&slot| (bytes(&self.replicas[slot]), slot));
         let largest = sized.filter(|&(bytes, slot)| bytes > 0 && may(&self.replicas[slot])).max();
         if let Some((_, slot)) = largest {
@@ -176,25 +185,40 @@ impl MultiRaft {
             let Some(slot) = queue.waiting.pop_front() else { return };
             self.replicas[slot].dumping.is_queued = false;
             let replica = &self.replicas[slot];
-            if !replica.may_dump() || is_for_follower && !replica.awaits_dump() {
+            let is_wanted = if is_for_follower { replica.awaits_dump() } else { replica.may_name_dump() };
+            if !replica.may_dump() || !is_wanted {
                 self.offer_or_give_up(slot, None);
                 continue;
             }
-            let kind = match self.replicas[slot].machine.has_files() {
-                false => DumpKind::WholeState,
-                true if is_for_follower => DumpKind::ForFollower,
-                true => DumpKind::FileNames,
-            };
-            match self.replicas[slot].start_dump(kind) {
-                Some(save) => {
-                    out.dump_saves.push(save);
-                    self.dumps.queue_of(kind).saving += 1;
-                }
-                None => {
-                    self.replicas[slot].dumping.not_before = self.now.saturating_add(RETRY_AFTER_NS);
-                    self.stats.flushes_postponed += 1;
-                }
+            out.dump_saves.extend(self.begin_dump(slot, is_for_follower));
+        }
+    }
+
+    fn begin_dump(&mut self, slot: usize, is_for_follower: bool) -> Option<DumpSave> {
+        let replica = &mut self.replicas[slot];
+        let kind = match replica.machine.has_files() {
+            has_files if is_for_follower && (has_files || replica.work.splitting.is_some()) => {
+                DumpKind::ForFollower
             }
+            true => DumpKind::FileNames,
+            false => DumpKind::WholeState,
+        };
+        let save = replica.start_dump(kind);
+        if save.is_some() {
+            self.dumps.queue_of(kind).saving += 1;
+        } else {
+            replica.dumping.not_before = self.now.saturating_add(RETRY_AFTER_NS);
+            self.stats.flushes_postponed += 1;
+        }
+        save
+    }
+
+    /// Begins the first dump of a replica that was split off. Callers wait for it, so it passes the queue by.
+    pub(crate) fn maybe_dump_half(&mut self, slot: usize) {
+        let replica = &self.replicas[slot];
+        if replica.work.is_unborn && replica.dumping.may_queue(self.now) {
+            let save = self.begin_dump(slot, false);
+            self.next_output.dump_saves.extend(save);
         }
     }
 
@@ -215,6 +239,11 @@ impl Replica {
             && self.applied.index > 0
     }
 
+    /// Until a split is finished, the log is all that can make the new shard's replicas.
+    fn may_name_dump(&self) -> bool {
+        self.work.splitting.is_none() || is_planted(Planted::DumpBeforeSplitEnds)
+    }
+
     /// Most of what the replica's dump holds was deleted since.
     fn has_outgrown_dump(&self) -> bool {
         let least = self.machine.size_bytes() * 2 + DUMP_SHRINKS_MIN;
@@ -232,14 +261,29 @@ impl Replica {
             self.applied,
             self.descriptor
         );
-        let head = DumpHead { shard: self.shard, mark, descriptor: self.descriptor.clone(), membership };
-        let body = if kind == DumpKind::FileNames { self.machine.flush(&head)? } else { self.machine.dump() };
+        let splitting = self.work.splitting.as_ref().filter(|_| kind == DumpKind::ForFollower);
+        let before =
+            splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
+        let (mark, descriptor, results) = before
+            .map_or((mark, &self.descriptor, &self.results), |it| (it.mark, &it.descriptor, &it.results));
+        let results = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { results.encode() };
+        let head = DumpHead {
+            shard: self.shard,
+            mark,
+            descriptor: descriptor.clone(),
+            membership: descriptor.membership(),
+        };
+        let body = match before {
+            Some(before) => before.machine.lock().expect("only its core uses it").dump(),
+            None if kind == DumpKind::FileNames => self.machine.flush_with(&head, results.clone())?,
+            None => self.machine.dump(),
+        };
         let generation = self.take_generation();
-        let data = Box::new(DumpFile::new(&head, body));
+        let data = Box::new(DumpFile::new(&head, &results, body));
         self.dumping.saving = Some(Box::new(SavingDump {
             generation,
             mark,
-            descriptor: self.descriptor.encode(),
+            descriptor: head.descriptor.encode(),
             covered_bytes: self.dumping.undumped_bytes,
             kind,
         }));

@@ -27,6 +27,7 @@ use super::file::DumpReader;
 use crate::group::Replica;
 use crate::machine::{DumpHead, Stage};
 use crate::multi_raft::MultiRaft;
+use crate::results::Results;
 use bytes::Bytes;
 use floe_raft::{Index, Mark, Nanos, ReplicaId, Term, WriteId};
 use std::collections::{BTreeMap, VecDeque};
@@ -155,6 +156,7 @@ pub(super) struct ReceivedDump {
     /// The number that this replica saves it under.
     pub(super) generation: u64,
     pub(super) head: Box<DumpHead>,
+    pub(super) results: Results,
     /// What the machine is to restore.
     pub(super) body: Bytes,
     /// Length of what is saved, if a follower could be sent that, too.
@@ -202,12 +204,16 @@ impl MultiRaft {
             self.check_hand_over(slot);
             self.check_change(slot);
             self.check_move(slot);
+            self.check_split(slot);
+            self.maybe_dump_half(slot);
             let replica = &self.replicas[slot];
             if !replica.work.outgoing.is_empty()
                 || replica.incoming.is_some()
                 || replica.work.handing_over.is_some()
                 || replica.work.asked_change.is_some()
                 || replica.work.moving.is_some()
+                || replica.work.split_order.is_some()
+                || replica.work.is_unborn
             {
                 self.watched.insert(slot);
             }

@@ -13,8 +13,8 @@
 //!   The replica then destroys itself by a tombstone. That keeps the lowest id that may still come, so no late order
 //!   or message brings the replica back with a blank vote.
 //!
-//! **Invariant:** a replica is created only when its shard is founded, or by an order. It is destroyed only by a
-//! descriptor that was applied and doesn't name it.
+//! **Invariant:** a replica is created only when its shard is founded or split off, or by an order. It is destroyed
+//! only by a descriptor that was applied and doesn't name it.
 
 use super::replica::Replica;
 use crate::descriptor::ReplicaRole;
@@ -182,12 +182,14 @@ impl Replica {
     /// Whether the replica may have been removed without learning of it. It knows no leader, and its campaigns don't
     /// reach all members: it has no vote; or there are learners, who aren't asked and may be the only members left;
     /// or a change in its log, which may never be committed, decides who is asked.
+    ///
+    /// After a split, members may also have to be told that the shard exists: see `split/birth.rs`.
     pub(crate) fn is_unled(&self) -> bool {
         let membership = self.raft.membership();
         let asks_all = membership.is_voter(self.id)
             && membership.learners.is_empty()
             && self.raft.membership_index() <= self.applied.index;
-        self.raft.leader().is_none() && !asks_all
+        self.raft.leader().is_none() && (!asks_all || self.has_split())
     }
 
     /// Whether the replica is to be destroyed: the applied descriptor has removed it, and it leads nothing. A

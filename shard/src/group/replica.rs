@@ -8,14 +8,16 @@
 
 use super::interner::Interner;
 use super::work::Work;
-use crate::command::{COMMAND_VERSION, split_head};
+use crate::command::CommandHead;
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::dump::{Dumping, Incoming, Install};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Peers;
 use crate::machine::{CommandResult, StateMachine};
 use crate::output::{LogWrite, ShardState};
-use crate::request::{Answer, Refusal, RequestId};
+use crate::request::{Answer, Refusal, RequestId, Versioned};
+use crate::results::Results;
+use crate::split::SPLIT_VERSION;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, WriteId, is_planted};
 use std::num::NonZeroU64;
@@ -28,8 +30,11 @@ const OWN_WRITE: u64 = 1 << 63;
 /// within an election timeout.
 const HEAD_STARTS: u8 = 5;
 
-/// Version byte of entries of kind `Admin`. Each holds an encoded descriptor.
+/// Version byte of entries of kind `Admin` that hold an encoded descriptor.
 pub(crate) const ADMIN_VERSION: u8 = 1;
+
+pub(crate) const KEEPS_NO_RESULTS: &str =
+    "the state machine has files and lacks `flush_with` and `newer_results`";
 
 /// Where a replica stands between its creation and its end. Only a running one hears or says anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +86,8 @@ pub(crate) struct Replica {
     pub(crate) id: ReplicaId,
     pub(crate) raft: Raft,
     pub(crate) machine: Box<dyn StateMachine>,
+    /// The part of the state that the machine knows nothing of.
+    pub(crate) results: Results,
     /// The descriptor that is in force at `applied`.
     pub(crate) descriptor: Descriptor,
     /// Where the machine's state stands.
@@ -119,6 +126,8 @@ pub(crate) struct Replica {
 pub(crate) enum Applied {
     Command(CommandResult),
     WrongEpoch,
+    /// The command counts once or has a reply, and this is its answer.
+    Answered(Box<Answer>),
     /// Entries without a result.
     Nothing,
     /// The entry isn't applied: the machine needs something from the disk first.
@@ -150,6 +159,7 @@ impl Replica {
             generation_next: state.generation + 1,
             raft,
             machine,
+            results: Results::default(),
             descriptor,
             lifecycle: Lifecycle::Running,
             own_write_next: 0,
@@ -185,8 +195,8 @@ impl Replica {
     /// here. Returns whether it did.
     pub(crate) fn maybe_stop_at(&mut self, entry: &Entry) -> bool {
         let known = match entry.kind {
-            EntryKind::Command => COMMAND_VERSION,
-            EntryKind::Admin => ADMIN_VERSION,
+            EntryKind::Command => CommandHead::VERSION_MAX,
+            EntryKind::Admin => SPLIT_VERSION,
             EntryKind::Membership => floe_raft::MEMBERSHIP_VERSION,
             EntryKind::Noop => 0,
         };
@@ -196,7 +206,25 @@ impl Replica {
                 "entry {mark} ({kind:?}) has version {version}, and this build knows {known}: upgrade this node"
             ));
         }
-        entry.version > known
+        let is_stamped = || CommandHead::split(&entry.data).is_some_and(|(head, _)| head.stamp.is_some());
+        if entry.kind == EntryKind::Command && entry.version == known && is_stamped() && !self.keeps_results()
+        {
+            self.break_down(format!("entry {} counts once, but {KEEPS_NO_RESULTS}", entry.mark));
+        }
+        self.lifecycle == Lifecycle::Broken
+    }
+
+    /// Whether [`Results`] outlast a crash between a flush and its record.
+    pub(crate) fn keeps_results(&self) -> bool {
+        !self.machine.has_files() || self.machine.newer_results().is_some()
+    }
+
+    /// Whether the log holds an entry of kind `Admin` and of this version that isn't applied.
+    pub(crate) fn has_unapplied(&self, version: u8) -> bool {
+        let unapplied = self.raft.slice(self.applied.index + 1..self.raft.last_mark().index + 1);
+        unapplied.is_ok_and(|mut entries| {
+            entries.any(|entry| entry.kind == EntryKind::Admin && entry.version == version)
+        })
     }
 
     /// Everything durable of the shard, as of now, to be written as one record.
@@ -307,11 +335,11 @@ impl Replica {
             return applied;
         }
         match entry.kind {
-            EntryKind::Admin => {
+            EntryKind::Admin if entry.version <= ADMIN_VERSION => {
                 self.apply_admin(entry);
                 Applied::Nothing
             }
-            EntryKind::Noop | EntryKind::Command => Applied::Nothing,
+            EntryKind::Noop | EntryKind::Command | EntryKind::Admin => Applied::Nothing,
             EntryKind::Membership => {
                 self.apply_membership(entry);
                 Applied::Nothing
@@ -320,17 +348,34 @@ impl Replica {
     }
 
     fn apply_command(&mut self, entry: &Entry) -> Applied {
-        match split_head(&entry.data) {
-            None => Applied::Command(CommandResult::Malformed),
-            Some((epoch, _)) if epoch != self.descriptor.epoch.range => Applied::WrongEpoch,
-            Some((_, payload)) => {
-                let anywhere = is_planted(Planted::RangeNotChecked).then(KeyRange::all);
-                let range = anywhere.as_ref().unwrap_or(&self.descriptor.range);
-                match self.machine.apply(entry.mark, payload, range) {
-                    CommandResult::Pending => Applied::Pending,
-                    result => Applied::Command(result),
-                }
+        let Some((head, payload)) = CommandHead::split(&entry.data) else {
+            return Applied::Command(CommandResult::Malformed);
+        };
+        if let Some(answer) = head.stamp.and_then(|stamp| self.results.recall(stamp)) {
+            return Applied::Answered(Box::new(answer));
+        }
+        let (applied, version) = (self.execute(entry.mark, head.range_epoch, payload), entry.mark.index);
+        let answer = match applied {
+            Applied::Command(CommandResult::Written) if head.wants_reply => {
+                Answer::Value(Some(Versioned { version, value: self.machine.reply() }))
             }
+            Applied::Command(_) | Applied::WrongEpoch if head.stamp.is_some() => {
+                self.answer_for(&applied, version)
+            }
+            _ => return applied,
+        };
+        head.stamp.into_iter().for_each(|stamp| self.results.note(stamp, &answer));
+        Applied::Answered(Box::new(answer))
+    }
+
+    fn execute(&mut self, at: Mark, range_epoch: u64, payload: &[u8]) -> Applied {
+        if range_epoch != self.descriptor.epoch.range {
+            return Applied::WrongEpoch;
+        }
+        let anywhere = is_planted(Planted::RangeNotChecked).then(KeyRange::all);
+        match self.machine.apply(at, payload, anywhere.as_ref().unwrap_or(&self.descriptor.range)) {
+            CommandResult::Pending => Applied::Pending,
+            result => Applied::Command(result),
         }
     }
 
@@ -360,10 +405,10 @@ impl Replica {
         self.base.descriptor.as_deref().cloned().unwrap_or_else(|| self.descriptor.encode())
     }
 
-    /// The answer for whoever proposed the entry at `applied`.
-    pub(crate) fn answer_for(&self, applied: &Applied) -> Answer {
+    /// The answer for whoever proposed the entry at `version`.
+    pub(crate) fn answer_for(&self, applied: &Applied, version: Index) -> Answer {
         match applied {
-            Applied::Command(CommandResult::Written) => Answer::Written { version: self.applied.index },
+            Applied::Command(CommandResult::Written) => Answer::Written { version },
             Applied::Command(CommandResult::ConditionFailed(condition)) => {
                 Answer::ConditionFailed { condition: *condition }
             }
@@ -375,6 +420,7 @@ impl Replica {
                 panic!("{}: nobody is answered before the command is applied", self.shard)
             }
             Applied::WrongEpoch => Answer::Refused(self.wrong_epoch()),
+            Applied::Answered(answer) => (**answer).clone(),
             Applied::Nothing => Answer::Done,
         }
     }

@@ -8,6 +8,7 @@ use crate::dump::Outgoing;
 use crate::multi_raft::Move;
 use crate::output::LogWrite;
 use crate::request::RequestId;
+use crate::split::{SplitOrder, Splitting};
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
 use std::collections::VecDeque;
 
@@ -37,6 +38,12 @@ pub(crate) struct Work {
     pub(crate) asked_change: Option<AskedChange>,
     /// The move that this replica carries out as the leader.
     pub(crate) moving: Option<Move>,
+    /// The split that this replica prepares as the leader.
+    pub(crate) split_order: Option<Box<SplitOrder>>,
+    /// Splits that the replica has applied, and that aren't finished on this node.
+    pub(crate) splitting: Option<Box<Splitting>>,
+    /// The replica was split off, and its first dump isn't saved yet.
+    pub(crate) is_unborn: bool,
     /// Dumps on their way to followers.
     pub(crate) outgoing: Vec<Outgoing>,
     /// Removed replicas that are still to be told so by whoever leads.
@@ -66,6 +73,9 @@ impl Part for Work {
             handing_over: None,
             asked_change: None,
             moving: None,
+            split_order: None,
+            splitting: None,
+            is_unborn: false,
             outgoing: Vec::new(),
             farewells: Vec::new(),
         };
@@ -84,6 +94,9 @@ impl Part for Work {
             && self.handing_over.is_none()
             && self.asked_change.is_none()
             && self.moving.is_none()
+            && self.split_order.is_none()
+            && self.splitting.is_none()
+            && !self.is_unborn
             && self.outgoing.is_empty()
             && self.farewells.is_empty()
     }

@@ -113,7 +113,7 @@ impl MultiRaft {
 
 impl Replica {
     /// A replica that campaigns already would only throw its votes away.
-    fn may_start_ahead(&self) -> bool {
+    pub(crate) fn may_start_ahead(&self) -> bool {
         self.head_starts > 0
             && self.takes_part()
             && self.raft.role() != RoleKind::Candidate

@@ -6,7 +6,7 @@
 
 use super::state_machine::{CommandResult, Job, JobDone};
 use super::stored_key::StoredKey;
-use crate::command::{CommandView, ConditionView};
+use crate::command::{Batch, Sums};
 use crate::query::Versioned;
 use floe_raft::{Planted, is_planted};
 use std::sync::{Arc, OnceLock};
@@ -23,35 +23,32 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// Judges a command's conditions. [`CommandResult::Written`] = all hold, and the command is to be applied now.
-    /// [`CommandResult::Pending`] = it has to wait for [`Fetched::job`]. `in_memory` tells what is known of a key
+    /// Judges a batch, and returns its sums if it is to be applied now. `in_memory` tells what is known of a key
     /// without the disk.
+    ///
+    /// # Errors
+    /// A condition fails. Or the batch is [`CommandResult::Pending`], and has to wait for [`Fetched::job`].
     pub fn judge(
         &mut self,
-        command: &CommandView,
+        batch: &Batch<'_>,
         in_memory: impl Fn(&StoredKey) -> Option<Row>,
-    ) -> CommandResult {
-        let value = |condition: &ConditionView| {
-            let key = key_of(condition);
+    ) -> Result<Sums, CommandResult> {
+        let value = |key: StoredKey| {
             let fetched = || self.found.get()?.iter().find(|(held, _)| *held == key);
             in_memory(&key).or_else(|| fetched().map(|(_, row)| row.clone()))
         };
-        let known: Vec<_> = command.conditions.iter().map(value).collect();
+        let known: Vec<_> = batch.keys_read().map(StoredKey::new).map(value).collect();
         if known.iter().any(Option::is_none) {
             let is_wanted = |known: &Option<Row>| known.is_none() || !is_planted(Planted::FetchedPushedOut);
-            let wanted = command.conditions.iter().zip(&known).filter(|(_, known)| is_wanted(known));
-            self.wanted = wanted.map(|(condition, _)| key_of(condition)).collect();
+            let wanted = batch.keys_read().zip(&known).filter(|(_, known)| is_wanted(known));
+            self.wanted = wanted.map(|(key, _)| StoredKey::new(key)).collect();
             self.found = Arc::default();
-            return CommandResult::Pending;
+            return Err(CommandResult::Pending);
         }
         if !self.wanted.is_empty() && !is_planted(Planted::FetchedOutlivesCommand) {
             *self = Self::default();
         }
-        let mut judged = command.conditions.iter().zip(known.iter().flatten());
-        match judged.position(|(condition, row)| !holds(condition, row)) {
-            Some(failed) => CommandResult::ConditionFailed(failed as u32),
-            None => CommandResult::Written,
-        }
+        batch.judge(known.into_iter().flatten()).map_err(CommandResult::ConditionFailed)
     }
 
     /// Reads what the command that was [`CommandResult::Pending`] waits for, as of now.
@@ -67,23 +64,5 @@ impl Fetched {
             assert!(found.set(rows).is_ok(), "what a command waits for is read by one job");
             Ok(JobDone::Done)
         })
-    }
-}
-
-fn key_of(condition: &ConditionView) -> StoredKey {
-    match condition {
-        ConditionView::Equals { key, .. }
-        | ConditionView::Absent { key }
-        | ConditionView::Version { key, .. } => StoredKey::new(key),
-    }
-}
-
-fn holds(condition: &ConditionView, row: &Row) -> bool {
-    match condition {
-        ConditionView::Equals { value, .. } => row.as_ref().is_some_and(|found| found.value == value.get()),
-        ConditionView::Absent { .. } => row.is_none(),
-        ConditionView::Version { version, .. } => {
-            row.as_ref().is_some_and(|found| found.version == version.to_native())
-        }
     }
 }

@@ -16,11 +16,14 @@
 
 use super::memory_view::clip;
 use super::row_tree::{RowTree, Slot};
-use super::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine, View};
+use super::state_machine::{BadPayload, CommandResult, Dump, QueryResult, Rows, StateMachine, View};
 use super::stored_key::StoredKey;
-use crate::command::{CommandView, ConditionView, EffectView, check_limits, with_command};
+use crate::command::{
+    Batch, CommandView, ConditionView, EffectView, Sums, check_limits, with_batch, with_command,
+};
 use crate::cursor::Cursor;
 use crate::descriptor::KeyRange;
+use crate::ids::ShardId;
 use crate::query::Query;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
@@ -42,6 +45,8 @@ pub struct MemoryStore {
     /// Keys and values, without overhead.
     bytes: u64,
     hash: u64,
+    /// What the last batch has added up.
+    sums: Sums,
 }
 
 impl MemoryStore {
@@ -88,33 +93,24 @@ impl MemoryStore {
         self.hash = self.hash.wrapping_sub(slot.hash);
     }
 
-    fn holds(&self, condition: &ConditionView) -> bool {
-        let slot = |key: &[u8]| self.rows.get(&StoredKey::new(key));
-        match condition {
-            ConditionView::Equals { key, value } => slot(key).is_some_and(|slot| slot.value == value.get()),
-            ConditionView::Absent { key } => slot(key).is_none(),
-            ConditionView::Version { key, version } => {
-                slot(key).is_some_and(|slot| slot.version == version.to_native())
-            }
-        }
-    }
-
-    fn apply_command(&mut self, at: Mark, command: &CommandView, range: &KeyRange) -> CommandResult {
-        if !is_within(command, range) {
+    fn apply_command(&mut self, at: Mark, batch: &Batch<'_>, range: &KeyRange) -> CommandResult {
+        if !is_within(batch.command, range) {
             return CommandResult::OutOfRange;
         }
-        if let Some(failed) = command.conditions.iter().position(|one| !self.holds(one)) {
-            return CommandResult::ConditionFailed(failed as u32);
-        }
+        let sums = match batch.judge(batch.keys_read().map(|key| self.rows.find(key))) {
+            Ok(sums) => sums,
+            Err(failed) => return CommandResult::ConditionFailed(failed),
+        };
         let most = if is_planted(Planted::FirstEffectOnly) { 1 } else { usize::MAX };
-        for effect in command.effects.iter().take(most) {
+        for (place, effect) in batch.command.effects.iter().enumerate().take(most) {
             match effect {
                 EffectView::DeleteRange { .. } if is_planted(Planted::RangeDeleteIgnored) => {}
-                EffectView::Put { key, value } => self.put(key, value, at.index),
+                EffectView::Put { key, value } => self.put(key, sums.value(place, value), at.index),
                 EffectView::Delete { key } => self.delete(key),
                 EffectView::DeleteRange { start, end } => self.delete_range(start, end, range),
             }
         }
+        self.sums = sums;
         CommandResult::Written
     }
 
@@ -147,8 +143,7 @@ impl StateMachine for MemoryStore {
     }
 
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-        with_command(payload, |command| self.apply_command(at, command, range))
-            .unwrap_or(CommandResult::Malformed)
+        with_batch(payload, |batch| self.apply_command(at, batch, range)).unwrap_or(CommandResult::Malformed)
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
@@ -185,6 +180,43 @@ impl StateMachine for MemoryStore {
 
     fn state_hash(&self) -> u64 {
         self.hash
+    }
+
+    fn split(&self, _: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let mut part = self.clone();
+        part.shrink(range);
+        Some(Box::new(part))
+    }
+
+    /// O(rows), to count them anew.
+    fn shrink(&mut self, range: &KeyRange) {
+        let Some((low, high)) = clip(b"", b"", range) else { return };
+        self.rows.retain_range(&low, high.as_ref());
+        (self.bytes, self.hash) = (0, 0);
+        self.rows.visit(&low, None, false, &mut |key, slot| {
+            self.bytes += (key.len() + slot.value.len()) as u64;
+            self.hash = self.hash.wrapping_add(slot.hash);
+            true
+        });
+    }
+
+    fn rows(&self) -> Option<Rows> {
+        let rows = self.rows.clone();
+        Some(Box::new(move |see| {
+            rows.visit(&StoredKey::new(b""), None, false, &mut |key, slot| {
+                see(&key.to_bytes(), (key.len() + slot.value.len()) as u64 + ROW_OVERHEAD_BYTES);
+                true
+            });
+            Ok(())
+        }))
+    }
+
+    fn span(&self, payload: &[u8]) -> Option<KeyRange> {
+        with_batch(payload, |batch| batch.span()).ok()
+    }
+
+    fn reply(&self) -> Bytes {
+        self.sums.reply()
     }
 }
 
@@ -223,7 +255,7 @@ fn write_row(out: &mut dyn Write, key: &StoredKey, slot: &Slot) -> io::Result<()
 /// # Errors
 /// As there.
 pub fn check_command(payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
-    let checked = with_command(payload, |command| {
+    let checked = with_batch(payload, |&Batch { command, .. }| {
         check_limits(command)?;
         Ok(is_within(command, range))
     });

@@ -19,7 +19,7 @@ impl View for RowTree<Slot> {
 }
 
 impl RowTree<Slot> {
-    fn find(&self, key: &[u8]) -> Option<Versioned> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<Versioned> {
         self.get(&StoredKey::new(key)).map(Slot::versioned)
     }
 

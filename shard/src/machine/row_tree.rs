@@ -148,6 +148,13 @@ impl<S: Clone> RowTree<S> {
         keys.into_iter().map(remove).collect()
     }
 
+    /// Removes all rows but those of `low..high` (`None` = to the end). Copies two paths at most, and counts the
+    /// leaves.
+    pub(crate) fn retain_range(&mut self, low: &StoredKey, high: Option<&StoredKey>) {
+        self.len = self.root.as_mut().map_or(0, |root| retain(root, low, high));
+        self.root.take_if(|_| self.len == 0);
+    }
+
     /// Shows the rows of `low..high` (`None` = to the end) in order, or in reverse, until `see` says false.
     pub fn visit<'a>(
         &'a self,
@@ -167,6 +174,13 @@ impl<S: Clone> Node<S> {
         match self {
             Self::Leaf(rows) => rows.len(),
             Self::Inner(children) => children.len(),
+        }
+    }
+
+    fn rows(&self) -> usize {
+        match self {
+            Self::Leaf(rows) => rows.len(),
+            Self::Inner(children) => children.iter().map(|child| child.node.rows()).sum(),
         }
     }
 
@@ -292,6 +306,22 @@ fn remove<S: Clone>(node: &mut Arc<Node<S>>, key: &StoredKey) -> S {
             old
         }
     }
+}
+
+/// Returns how many rows are left below `node`.
+fn retain<S: Clone>(node: &mut Arc<Node<S>>, low: &StoredKey, high: Option<&StoredKey>) -> usize {
+    match Arc::make_mut(node) {
+        Node::Leaf(rows) => rows.retain(|(key, _)| key >= low && high.is_none_or(|high| key < high)),
+        Node::Inner(children) => {
+            children.drain(..child_of(children, low));
+            children.truncate(high.map_or(usize::MAX, |high| child_of(children, high) + 1));
+            children.pop_if(|last| retain(&mut last.node, low, high) == 0);
+            if children.first_mut().is_some_and(|first| retain(&mut first.node, low, None) == 0) {
+                children.remove(0);
+            }
+        }
+    }
+    node.rows()
 }
 
 /// Joins a child that has become small with a neighbour, if both together fill half a node.

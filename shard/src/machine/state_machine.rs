@@ -134,7 +134,53 @@ pub trait StateMachine: Send {
 
     /// A hash of the whole state, equal on every replica at the same mark.
     fn state_hash(&self) -> u64;
+
+    /// A machine for `shard` with the part of the state that lies in `range`. Later commands to one of the two don't
+    /// change the other. `None` = shards of this kind of machine never split; an empty machine is asked at each start.
+    ///
+    /// A machine with files may let the new one read them until its first flush, which must give it files of its own.
+    /// Nothing that is applied here afterwards is flushed before that. The new machine may be dropped without a flush.
+    fn split(&self, _shard: ShardId, _range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        None
+    }
+
+    /// After a split the shard has only this range. Rows outside of it count for nothing from now on. They must stay in
+    /// the machine's files until the next flush, because a restart before that does the split again.
+    fn shrink(&mut self, _range: &KeyRange) {}
+
+    /// The rows as they are now, to find the key at which a large shard splits. `None` = it doesn't split by size.
+    fn rows(&self) -> Option<Rows> {
+        None
+    }
+
+    /// The smallest range that has all keys of a command, to find the key at which a busy shard splits. `None` = its
+    /// commands don't make it split by load.
+    fn span(&self, _payload: &[u8]) -> Option<KeyRange> {
+        None
+    }
+
+    /// What the caller of the command that was just written is told besides its version, if the caller asks for that.
+    /// At most 8 KiB.
+    fn reply(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    /// [`StateMachine::flush`] that makes `results` durable together with `head`. They are what the shard remembers of
+    /// writes that count once, at most 65 KiB.
+    fn flush_with(&mut self, head: &DumpHead, _results: Bytes) -> Option<Box<dyn Dump>> {
+        self.flush(head)
+    }
+
+    /// The results that were flushed with [`StateMachine::newer`]; empty if there are none. `None` = the machine
+    /// doesn't keep results. If it has files, its shards then refuse writes that are to count once.
+    fn newer_results(&self) -> Option<Bytes> {
+        None
+    }
 }
+
+/// Shows keys, in any order, each with the bytes that it takes. A key may stand for its neighbours, too. Runs on a
+/// background thread, and may wait for the disk.
+pub type Rows = Box<dyn FnOnce(&mut dyn FnMut(&[u8], u64)) -> Result<(), String> + Send>;
 
 /// How short memory for what isn't flushed runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -21,6 +21,8 @@ enum Waits {
     Read { id: RequestId, query: Query, state: Option<StateView> },
     /// A replica receives a dump, and the job stages a chunk of it.
     Chunk { shard: ShardId, replica: ReplicaId },
+    /// The job looks for the key at which this shard should split.
+    Middle(ShardId),
     /// Nobody.
     Nobody,
 }
@@ -57,6 +59,11 @@ impl Jobs {
         let token = self.await_by(Waits::Chunk { shard, replica });
         next_output.stagings.push((token, job));
         token
+    }
+
+    /// Looks for the middle of a shard's rows.
+    pub(crate) fn find_middle(&mut self, shard: ShardId, job: Job, next_output: &mut NextOutput) -> u64 {
+        self.start(Waits::Middle(shard), job, next_output)
     }
 
     /// Brings into memory what the replica's next command needs.
@@ -102,6 +109,7 @@ impl MultiRaft {
         match self.jobs.waiting.remove(&token) {
             Some(Waits::Command { shard, replica }) => self.fetched(token, (shard, replica), done),
             Some(Waits::Nobody) => {}
+            Some(Waits::Middle(shard)) => self.splits.finder.on_middle(shard, token, done),
             Some(Waits::Chunk { shard, replica }) => {
                 // If there is no such replica, it was destroyed meanwhile.
                 if let Some(slot) = self.slot_of(shard, replica) {

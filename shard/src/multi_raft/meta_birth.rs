@@ -79,14 +79,10 @@ impl MultiRaft {
     }
 
     /// Whether the replica's members must stay as they are, because they are about to found the meta shard.
-    pub(super) fn awaits_meta(&self, slot: usize) -> bool {
+    pub(crate) fn awaits_meta(&self, slot: usize) -> bool {
         let replica = &self.replicas[slot];
-        let is_proposed = || {
-            let unapplied = replica.raft.slice(replica.applied.index + 1..replica.raft.last_mark().index + 1);
-            unapplied.is_ok_and(|mut entries| entries.any(|entry| entry.kind == EntryKind::Admin))
-        };
         replica.shard == FIRST
             && !self.is_meta_alive
-            && (names_founders(&replica.descriptor) || is_proposed())
+            && (names_founders(&replica.descriptor) || replica.has_unapplied(ADMIN_VERSION))
     }
 }

@@ -47,6 +47,8 @@ pub struct Glance<'a> {
     pub bytes: u64,
     /// How far it has fed the newcomer of a move.
     pub percent: u8,
+    /// The key at which the shard should split, if it leads and is too large or too busy.
+    pub split_at: Option<&'a [u8]>,
 }
 
 enum Step {
@@ -152,6 +154,7 @@ impl MultiRaft {
                 knows_leader: replica.raft.leader().is_some(),
                 bytes: leads_in.map_or(0, |_| replica.machine.size_bytes()),
                 percent: percent_fed(replica).unwrap_or(0),
+                split_at: self.splits.finder.key_for(replica),
             }
         })
     }

@@ -11,14 +11,15 @@
 //! Invariant: a replica that was destroyed here never comes back.
 
 use super::MultiRaft;
-use crate::descriptor::{Descriptor, ReplicaRole};
+use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
 use crate::group::{Asked, AskedChange, FOUNDED_AT, Lifecycle, MEMBERSHIP_ASKS, OnDurable, Replica};
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::{LogWrite, ShardState};
 use crate::peer::PeerMessage;
 use crate::request::{Answer, BusyReason, Refusal, UnknownReason};
-use floe_raft::{HardState, Mark, Nanos, Planted, Raft, ReplicaId, Restored, is_planted};
+use crate::results::Results;
+use floe_raft::{HardState, Index, Mark, Nanos, Planted, Raft, ReplicaId, Restored, is_planted};
 use std::sync::Arc;
 
 impl MultiRaft {
@@ -64,6 +65,11 @@ impl MultiRaft {
         self.add(now, state, descriptor, machine, rehome, false);
     }
 
+    /// Gives a replica that was just restored the results that were saved with its state.
+    pub fn restore_results(&mut self, shard: ShardId, results: Results) {
+        self.replicas[self.slots[&shard]].results = results;
+    }
+
     pub(crate) fn add(
         &mut self,
         now: Nanos,
@@ -90,7 +96,7 @@ impl MultiRaft {
         let seed = self.seed ^ state.shard.0.rotate_left(17);
         let mut raft = Raft::new(state.replica, Arc::clone(&self.raft_config), restored, self.now, seed);
         raft.set_append_entries_max(self.limits.append_entries_max);
-        raft.set_wedged(self.now, self.wedged);
+
         raft.allow_promises(self.promise_allowed_ns);
         if !is_new {
             raft.owe_promise(self.now, self.promise_owed_ns);
@@ -99,6 +105,9 @@ impl MultiRaft {
         raft.set_pressed(self.dumps.log_budget.is_pressed());
         let mut replica = Box::new(Replica::new(&state, descriptor, raft, machine));
         replica.refresh_routes(&self.peers, &mut self.interner);
+        let is_wedged = self.wedged || replica.lacks_its_half();
+        replica.raft.set_wedged(self.now, is_wedged);
+        self.splits.on_descriptor(&replica.descriptor);
         if writes_state {
             replica.lifecycle = Lifecycle::Booting;
             self.booting += 1;
@@ -124,13 +133,14 @@ impl MultiRaft {
 
     /// Proposes a change of the members. If it isn't known yet which voters are alive, the change waits until it is.
     pub(crate) fn ask_change(&mut self, slot: usize, asked: AskedChange) -> Result<(), Refusal> {
-        let awaits_meta = self.replicas[slot].raft.is_leader() && self.awaits_meta(slot);
+        let replica = &self.replicas[slot];
+        let bears_a_shard = replica.raft.is_leader() && (self.awaits_meta(slot) || replica.is_splitting());
         let replica = &mut self.replicas[slot];
         if replica.work.asked_change.is_some() {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
         let is_too_early =
-            awaits_meta || matches!(replica.change_members(self.now, &asked)?, Asked::TooEarly);
+            bears_a_shard || matches!(replica.change_members(self.now, &asked)?, Asked::TooEarly);
         // A move looks at the descriptor anew before each try.
         if is_too_early && asked.id.is_some() {
             replica.work.asked_change = Some(asked);
@@ -159,9 +169,21 @@ impl MultiRaft {
 
     /// Creates the replica that an order of its leader asks for ([`crate::Output::creates`]). The replica holds
     /// nothing, and takes part once its first record is durable. Nothing happens if the order is out of date.
+    ///
+    /// A voter is never created here, because it might have forgotten what it promised.
     pub fn create(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         self.advance_clock(now);
-        let Some(replica) = self.creatable(&descriptor) else { return };
+        if let Some(ReplicaPlace { replica, role: ReplicaRole::Learner, .. }) = self.creatable(&descriptor) {
+            self.add_empty(replica, descriptor, machine);
+        }
+    }
+
+    pub(crate) fn add_empty(
+        &mut self,
+        replica: ReplicaId,
+        descriptor: Descriptor,
+        machine: Box<dyn StateMachine>,
+    ) {
         let state = ShardState {
             shard: descriptor.shard,
             replica,
@@ -174,20 +196,17 @@ impl MultiRaft {
             lowest_replica: replica.get(),
         };
         self.lowest.remove(&descriptor.shard);
-        self.add(now, state, descriptor, machine, true, true);
+        self.add(self.now, state, descriptor, machine, true, true);
     }
 
-    /// The replica that `descriptor` wants on this node, if it may be created: a learner of a shard that has no
-    /// replica here, and none that was destroyed here. A voter is never created, because it would have forgotten what
-    /// it promised.
-    fn creatable(&self, descriptor: &Descriptor) -> Option<ReplicaId> {
+    /// The replica that `descriptor` wants on this core, unless the shard has one here, or that one was destroyed.
+    pub(crate) fn creatable(&self, descriptor: &Descriptor) -> Option<ReplicaPlace> {
         let shard = descriptor.shard;
         let place = descriptor.replica_on(self.me.node)?;
         let is_home = shard.core(self.config.cores) == self.me.core;
         let is_new = !self.slots.contains_key(&shard);
         let may_come = self.lowest.get(&shard).is_none_or(|&lowest| place.replica.get() >= lowest);
-        let may = is_home && is_new && may_come && place.role == ReplicaRole::Learner;
-        may.then_some(place.replica)
+        (is_home && is_new && may_come).then_some(*place)
     }
 
     /// Once per beat: replicas that may have been removed show their descriptors to the other members.
@@ -200,14 +219,19 @@ impl MultiRaft {
             if !replica.takes_part() || !replica.is_unled() {
                 continue;
             }
-            let (shard, me) = (replica.shard, replica.id);
-            for &(_, addr) in &*replica.routes {
-                let descriptor = Box::new(replica.descriptor.clone());
-                self.next_output.send(addr, PeerMessage::Placement { shard, from: me, to: me, descriptor });
-            }
+            self.show_descriptor(slot);
             if left > 1 {
                 self.unled.insert(slot, left - 1);
             }
+        }
+    }
+
+    pub(crate) fn show_descriptor(&mut self, slot: usize) {
+        let replica = &self.replicas[slot];
+        let (shard, me) = (replica.shard, replica.id);
+        for &(_, addr) in &*replica.routes {
+            let descriptor = Box::new(replica.descriptor.clone());
+            self.next_output.send(addr, PeerMessage::Placement { shard, from: me, to: me, descriptor });
         }
     }
 
@@ -230,9 +254,17 @@ impl MultiRaft {
                 self.tell_removed(slot, sender, from);
             }
             // An order for another replica of this node counts, too: that one is to come in this one's place.
-            Some(_) => self.maybe_leave(&descriptor),
-            None if self.creatable(&descriptor) == Some(to) => self.next_output.creates.push(descriptor),
-            None => {}
+            Some(slot) => {
+                self.maybe_start_as_heir(slot);
+                self.maybe_leave(&descriptor);
+            }
+            None => match self.creatable(&descriptor) {
+                Some(place) if place.role == ReplicaRole::Learner => {
+                    self.next_output.creates.extend((place.replica == to).then_some(descriptor))
+                }
+                Some(place) => self.splits.on_missed(descriptor, place.replica == to),
+                None => {}
+            },
         }
     }
 
@@ -259,8 +291,12 @@ impl MultiRaft {
             to,
             descriptor: Box::new(replica.descriptor.clone()),
         };
-        let learners = replica.descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Learner);
-        for place in learners.filter(|place| replica.raft.is_unheard(place.replica)) {
+        let may_lack = replica
+            .descriptor
+            .replicas
+            .iter()
+            .filter(|place| place.role == ReplicaRole::Learner || replica.has_split());
+        for place in may_lack.filter(|place| replica.raft.is_unheard(place.replica)) {
             if let Some(addr) = replica.route(place.replica) {
                 next_output.send(addr, order(place.replica));
             }
@@ -326,6 +362,7 @@ impl MultiRaft {
             answers.push((id, Answer::Unknown(UnknownReason::LeadershipLost)));
         }
         replica.work.held_bytes = 0;
+        replica.work.splitting = None;
         for (id, answer) in answers {
             self.callers.answer(id, answer, &mut self.next_output.answers);
         }
@@ -344,6 +381,7 @@ impl MultiRaft {
         let generation = std::mem::take(&mut replica.base.generation);
         self.slots.remove(&shard);
         self.destroyed.insert(shard);
+        self.splits.on_progress(shard, Index::MAX);
         self.forbid(shard, lowest);
         if generation > 0 {
             self.push_remove(slot, generation);

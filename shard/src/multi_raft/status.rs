@@ -155,6 +155,6 @@ impl MultiRaft {
     /// Where the shard's state stands, and its hash there: equal on every replica at the same mark.
     pub fn state_hash(&self, shard: ShardId) -> Option<(Mark, u64)> {
         let replica = &self.replicas[*self.slots.get(&shard)?];
-        Some((replica.applied, replica.machine.state_hash()))
+        Some((replica.applied, replica.machine.state_hash() ^ replica.results.summary()))
     }
 }

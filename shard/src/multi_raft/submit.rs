@@ -1,9 +1,11 @@
 //! Requests from callers. Everything is checked here, where it enters, so that what is in a log can be applied.
 
 use super::MultiRaft;
-use crate::command::{COMMAND_VERSION, split_head};
+use crate::command::{CommandHead, split_head};
 use crate::descriptor::Descriptor;
-use crate::group::{ADMIN_VERSION, AskedChange, HeldCommand, Lifecycle, PendingRead, Replica};
+use crate::group::{
+    ADMIN_VERSION, AskedChange, HeldCommand, KEEPS_NO_RESULTS, Lifecycle, PendingRead, Replica,
+};
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{BadPayload, Job, StateView};
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
@@ -35,8 +37,12 @@ impl MultiRaft {
         if !self.replicas[slot].is_fed() && matches!(request, Request::Read { .. }) {
             return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
         }
+        self.splits.finder.maybe_sample(&self.replicas[slot], &request);
         match request {
             Request::Write { command, .. } => {
+                // What was applied stays true, whoever leads and wherever the keys are by now.
+                let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
+                stamp.and_then(|stamp| self.replicas[slot].results.get(stamp)).map_or(Ok(()), Err)?;
                 self.submit_write(slot, id, command).map_err(Answer::Refused)?;
                 if is_planted(Planted::AnswerBeforeCommit) {
                     self.callers.opened();
@@ -119,7 +125,7 @@ impl MultiRaft {
             return replica.hold(HeldCommand { id, command }, self.config.raft.uncommitted_bytes_max);
         }
         replica.work.turn_bytes += len;
-        replica.propose(self.now, id, EntryKind::Command, COMMAND_VERSION, command)?;
+        replica.propose(self.now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
         self.stats.proposals += 1;
         Ok(())
     }
@@ -127,6 +133,7 @@ impl MultiRaft {
     fn submit_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
         let replica = &mut self.replicas[slot];
         if read.consistency.allows(replica.age_ns(self.now)) {
+            replica.check_read(&read.query, read.range_epoch).map_err(Answer::Refused)?;
             match replica.serve(&read.query, read.range_epoch) {
                 Served::Now(answer) => {
                     self.stats.reads += 1;
@@ -187,10 +194,13 @@ impl Replica {
     /// Checks a command's epoch, form, limits and range.
     fn check_command(&self, command: &[u8]) -> Result<(), Refusal> {
         let malformed = |reason| Refusal::BadCommand { reason };
-        let Some((epoch, payload)) = split_head(command) else {
+        let Some((head, payload)) = CommandHead::split(command) else {
             return Err(malformed("shorter than a command's head".to_owned()));
         };
-        if epoch != self.descriptor.epoch.range {
+        if head.stamp.is_some() && !self.keeps_results() {
+            return Err(malformed(format!("no write can count once here: {KEEPS_NO_RESULTS}")));
+        }
+        if head.range_epoch != self.descriptor.epoch.range {
             return Err(self.wrong_epoch());
         }
         self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {
@@ -274,7 +284,9 @@ impl Replica {
 
     /// Reads the state as it is now.
     pub(crate) fn serve(&self, query: &Query, range_epoch: u64) -> Served {
-        if let Err(refusal) = self.check_read(query, range_epoch) {
+        if let Err(refusal) = self.check_read(query, range_epoch)
+            && !is_planted(Planted::EpochCheckedOnEntry)
+        {
             return Served::Now(Answer::Refused(refusal));
         }
         let range = &self.descriptor.range;

@@ -3,7 +3,7 @@
 
 use super::MultiRaft;
 use super::submit::Served;
-use crate::command::COMMAND_VERSION;
+use crate::command::CommandHead;
 use crate::group::{Applied, Fate, Replica};
 use crate::ids::ShardId;
 use crate::leadership::post;
@@ -75,6 +75,7 @@ impl MultiRaft {
     }
 
     fn end_turn(&mut self, slot: usize) {
+        self.go_on_splitting(slot);
         self.maybe_want_dump(slot);
         let replica = &mut self.replicas[slot];
         if replica.routes_since != replica.raft.membership_index() {
@@ -110,7 +111,8 @@ impl MultiRaft {
             let held = replica.work.held.pop_front().expect("the front was just looked at");
             replica.work.held_bytes -= len;
             replica.work.turn_bytes += len;
-            let proposed = replica.propose(*now, held.id, EntryKind::Command, COMMAND_VERSION, held.command);
+            let version = CommandHead::version_of(&held.command);
+            let proposed = replica.propose(*now, held.id, EntryKind::Command, version, held.command);
             match proposed {
                 Ok(()) => stats.proposals += 1,
                 Err(refusal) => callers.answer(held.id, Answer::Refused(refusal), &mut out.answers),
@@ -209,7 +211,7 @@ impl MultiRaft {
             let Ok(Some(entry)) = entry else {
                 panic!("{}: {index} is gone from the log, and not applied: {entry:?}", replica.shard);
             };
-            if replica.maybe_stop_at(&entry) {
+            if replica.maybe_stop_at(&entry) || !self.splits.maybe_apply(replica, &entry) {
                 break;
             }
             let applied = replica.apply(&entry);
@@ -226,7 +228,7 @@ impl MultiRaft {
                 let answer = match fate {
                     Fate::Applied => {
                         stats.commits += 1;
-                        replica.answer_for(&applied)
+                        replica.answer_for(&applied, index)
                     }
                     Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
                     Fate::Unknown => Answer::Unknown(UnknownReason::LeadershipLost),

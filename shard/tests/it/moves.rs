@@ -77,7 +77,7 @@ fn a_replica_stops_at_an_entry_of_a_later_release() {
     let follower = others(leader)[0];
     cluster.run(50);
     let entry = &mut cluster.nodes[follower].disk.get_mut(&S1).unwrap().entries[5];
-    entry.version += 1;
+    entry.version = floe_shard::CommandHead::VERSION_MAX + 1;
     let index = entry.mark.index;
     cluster.restart(follower, false);
     cluster.run(500);

@@ -5,12 +5,15 @@
 //! canonical history ([`RaftSafety`]); at the end the whole history is replayed by a little model of the
 //! store, which gives what became of every key, which the final reads must find, and the outcome of every conditional
 //! write.
+//!
+//! A shard stands for its family here: all that were split from it. A write may have several copies, by other routes or
+//! after a doubt, and they count as one that was sent once.
 
 use crate::checker::Violation;
 use crate::checker::intent::{Intent, Outcome, Stored};
-use crate::checker::raft_safety::{RaftSafety, entry_hash};
+use crate::checker::raft_safety::{Committed, RaftSafety, entry_hash};
 use floe_raft::{EntryKind, Index};
-use floe_shard::{FOUNDED_AT, ShardId};
+use floe_shard::{Answer, CommandHead, FOUNDED_AT, Results, ShardId, Versioned};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug)]
@@ -31,10 +34,31 @@ pub fn value_at(changes: &Changes, key: u32, at: Index) -> Option<Stored> {
     Some(((*value)?, *index))
 }
 
+/// What a machine replies to a command that wants a reply.
+pub const REPLY: &[u8] = &[7; 8 << 10];
+
+/// What a replay has found so far.
+#[derive(Default)]
+struct Replayed {
+    changes: Changes,
+    executed: BTreeMap<u64, Vec<Outcome>>,
+}
+
+/// Where a replay stands in one shard's history.
+#[derive(Clone)]
+struct Position {
+    shard: ShardId,
+    index: Index,
+    range_epoch: u64,
+    results: Results,
+}
+
 /// The checker.
 #[derive(Debug, Default)]
 pub struct Durability {
     sent: BTreeMap<(ShardId, u64), Sent>,
+    /// For each copy: the number of its command, and its own head.
+    copies: BTreeMap<u64, (u64, CommandHead)>,
     /// Commands that somebody was told are committed, before the checker saw it.
     unseen: Vec<(ShardId, Index, u64)>,
     /// Acknowledgements that were checked.
@@ -50,6 +74,17 @@ impl Durability {
         assert_eq!(sent.intent, intent, "two commands of different meaning look alike");
         sent.times += 1;
         hash
+    }
+
+    /// A client sends a copy of a command.
+    pub fn copied(&mut self, command: u64, copy: &[u8]) {
+        let (head, _) = CommandHead::split(copy).expect("a copy is a command");
+        self.copies.insert(entry_hash(EntryKind::Command, copy), (command, head));
+    }
+
+    /// The number of the command that an entry holds.
+    fn command_in(&self, entry: &Committed) -> u64 {
+        self.copies.get(&entry.hash).map_or(entry.hash, |(command, _)| *command)
     }
 
     /// A client learned what came of a command.
@@ -84,7 +119,8 @@ impl Durability {
         history: &RaftSafety,
     ) -> Result<(), Violation> {
         match history.committed(shard, index) {
-            Some(committed) if committed.hash == command => {}
+            Some(committed) if self.command_in(&committed) == command => {}
+            Some(_) if !history.children(shard).is_empty() => self.unseen.push((shard, index, command)),
             // A core that stops in the very step in which it commits is seen no more: judged at the end.
             None => self.unseen.push((shard, index, command)),
             Some(committed) => {
@@ -103,38 +139,15 @@ impl Durability {
     /// # Errors
     /// What doesn't agree.
     pub fn replay(&self, shard: ShardId, history: &RaftSafety) -> Result<Changes, Violation> {
-        let mut changes = Changes::new();
-        let mut executed: BTreeMap<u64, Vec<Outcome>> = BTreeMap::new();
-        for (expected, (index, committed)) in (FOUNDED_AT.index + 1..).zip(history.history(shard)) {
-            if index != expected {
-                let detail = format!("{shard}: nobody ever had the committed entry {expected}");
-                return Err(Violation::new("durability", detail));
-            }
-            if committed.kind != EntryKind::Command {
-                continue;
-            }
-            let Some(sent) = self.sent.get(&(shard, committed.hash)) else {
-                let detail = format!("{shard}: nobody sent what is committed at {index}");
-                return Err(Violation::new("invented command", detail));
-            };
-            let Intent { conditions, changes: new, is_at_home } = &sent.intent;
-            if !is_at_home {
-                continue;
-            }
-            let failed =
-                (0..).zip(conditions).find(|(_, one)| !one.holds(value_at(&changes, one.key, index)));
-            let outcome = match failed {
-                Some((number, _)) => Outcome::ConditionFailed(number),
-                None => Outcome::Written(index),
-            };
-            executed.entry(committed.hash).or_default().push(outcome);
-            for (key, value) in new.iter().filter(|_| failed.is_none()) {
-                changes.entry(*key).or_default().push((index, *value));
-            }
-        }
+        let (mut replayed, family) = (Replayed::default(), history.family(shard));
+        let founded =
+            Position { shard, index: FOUNDED_AT.index, range_epoch: 1, results: Results::default() };
+        self.replay_from(shard, founded, history, &mut replayed)?;
+        let Replayed { changes, executed } = replayed;
         for (_, index, command) in self.unseen.iter().filter(|(of, _, _)| *of == shard) {
             let committed = history.committed(shard, *index);
-            if committed.is_none_or(|committed| committed.hash != *command) {
+            let mut of_family = family.iter().filter_map(|shard| history.committed(*shard, *index));
+            if !of_family.any(|committed| self.command_in(&committed) == *command) {
                 let intent = &self.sent[&(shard, *command)].intent;
                 let detail = format!(
                     "{shard}: {intent:?} was acknowledged at {index}, where {committed:x?} is committed"
@@ -146,6 +159,67 @@ impl Durability {
             agree(shard, sent, executed.get(command).map_or(&[][..], Vec::as_slice))?;
         }
         Ok(changes)
+    }
+
+    /// Replays one shard of a family from a position on, and the shards that are split from it.
+    fn replay_from(
+        &self,
+        founder: ShardId,
+        mut at: Position,
+        history: &RaftSafety,
+        replayed: &mut Replayed,
+    ) -> Result<(), Violation> {
+        let (shard, after, children) = (at.shard, at.index, history.children(at.shard));
+        for (index, committed) in history.history(shard).filter(|(index, _)| *index > after) {
+            at.index += 1;
+            if index != at.index {
+                return Err(Violation::new(
+                    "durability",
+                    format!("{shard}: nobody ever had the committed entry {}", at.index),
+                ));
+            }
+            if let Some(&child) = children.get(&index) {
+                at.range_epoch += 1;
+                self.replay_from(founder, Position { shard: child, ..at.clone() }, history, replayed)?;
+            }
+            if committed.kind != EntryKind::Command {
+                continue;
+            }
+            let (command, head) =
+                (self.command_in(&committed), self.copies.get(&committed.hash).map(|(_, head)| *head));
+            let Some(sent) = self.sent.get(&(founder, command)) else {
+                return Err(Violation::new(
+                    "invented command",
+                    format!("{shard}: nobody sent what is committed at {index}"),
+                ));
+            };
+            let is_at_home =
+                sent.intent.is_at_home && head.is_none_or(|head| head.range_epoch == at.range_epoch);
+            let CommandHead { stamp, wants_reply, .. } = head.unwrap_or_default();
+            // Which copies the table lets through is taken from the table. That it is one at most is judged afterwards.
+            if is_at_home && stamp.is_none_or(|stamp| at.results.recall(stamp).is_none()) {
+                let is_written = replayed.execute(index, command, &sent.intent);
+                let value = if is_written && wants_reply { REPLY } else { &[] }.into();
+                let as_long = Answer::Value(Some(Versioned { version: index, value }));
+                stamp.into_iter().for_each(|stamp| at.results.note(stamp, &as_long));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Replayed {
+    /// Returns whether the command's conditions hold.
+    fn execute(&mut self, index: Index, command: u64, intent: &Intent) -> bool {
+        let failed = (0..)
+            .zip(&intent.conditions)
+            .find(|(_, one)| !one.holds(value_at(&self.changes, one.key, index)));
+        let outcome = failed.map_or(Outcome::Written(index), |(number, _)| Outcome::ConditionFailed(number));
+        self.executed.entry(command).or_default().push(outcome);
+        for (key, value) in intent.changes.iter().filter(|_| failed.is_none()) {
+            self.changes.entry(*key).or_default().push((index, *value));
+        }
+        failed.is_none()
     }
 }
 

@@ -80,7 +80,12 @@ impl Moves {
             ));
         }
         match self.descriptors.get(&(shard, epoch)) {
-            Some(known) if known == descriptor => Ok(()),
+            Some(known)
+                if (&known.replicas, known.next_replica_id, known.feature_level)
+                    == (&descriptor.replicas, descriptor.next_replica_id, descriptor.feature_level) =>
+            {
+                Ok(())
+            }
             Some(known) => {
                 Err(Violation::new("one descriptor per epoch", format!("{known:?} and {descriptor:?}")))
             }

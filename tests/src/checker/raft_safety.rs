@@ -14,6 +14,8 @@
 //!
 //! Of memberships: the newest in a replica's log is in force there, and no other (paper §6).
 
+mod lineage;
+
 use crate::checker::Violation;
 use crate::hash::Hash64;
 use floe_raft::{Entry, EntryKind, Index, Mark, Membership, Raft, ReplicaId, Term};
@@ -106,6 +108,7 @@ struct Shard {
     memberships: BTreeMap<(Index, Term), Membership>,
     /// What replicas hold without having had its entries: a transferred state.
     bases: BTreeMap<ReplicaId, Index>,
+    lineage: lineage::Lineage,
 }
 
 impl Shard {
@@ -359,6 +362,7 @@ impl Look<'_> {
             let known = self.history.entries.entry((index, term)).or_insert(new);
             known.holders.insert(view.replica);
             let known = *known;
+            self.history.lineage.note(entry);
             if kind == EntryKind::Membership {
                 self.replica.changes.push(index);
                 if let Some((membership, _)) = Membership::decode(&entry.data) {

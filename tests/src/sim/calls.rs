@@ -13,7 +13,7 @@ use std::sync::Arc;
 impl Cluster {
     /// A client of this node reads by itself what it may, as the engine's client does, and asks the core
     /// for the rest. Its thread may stand still between the load and the look at the clock.
-    pub(crate) fn send_call(&mut self, client: ClientId, node: usize, call: Call) {
+    pub(crate) fn send_copy(&mut self, client: ClientId, node: usize, call: Call) {
         let Node { incarnation, clock, ref process, .. } = self.nodes[node];
         if let (Some(_), Some(process)) = (call.request.view(), process)
             && let Some(answer) = process.cells.read(&call.request, || clock.local(self.queue.now()))
@@ -47,7 +47,7 @@ impl Cluster {
     ) {
         let now = self.queue.now();
         if self.nodes[node].process_of(incarnation).is_none() {
-            return self.client_answer(client, None);
+            return self.on_copy_answered(client, None);
         }
         let local = self.nodes[node].clock.local(now);
         let answer = match &call.request {
@@ -61,14 +61,14 @@ impl Cluster {
                 let process = self.nodes[node].process.as_ref().expect("it was there right above");
                 let answer = process.cells.views.hold_rest(local, None, answer);
                 self.found.reads_here += 1;
-                self.client_answer(client, Some(answer));
+                self.on_copy_answered(client, Some(answer));
             }
             None => self.ask_core(client, node, call),
         }
     }
 
     /// Puts a client's request into the inbox of the core that owns the shard.
-    fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
+    pub(crate) fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
         let now = self.queue.now();
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
         let Some(process) = process else {

@@ -18,6 +18,8 @@ use crate::random::Random;
 use crate::sim::clock::{MS, SEC};
 use crate::sim::counter;
 use crate::sim::load::Load;
+use bytes::Bytes;
+use floe::access::errand::Aim;
 use floe_checker::linearizability::{Action, Operation};
 use floe_raft::Nanos;
 use floe_shard::{Answer, Consistency, Descriptor, MemberChange, NodeId, Query, Request, ShardId, Versioned};
@@ -127,6 +129,8 @@ pub struct Clients {
     load: Load,
     clients: BTreeMap<ClientId, Client>,
     keys: Keys,
+    /// Shards split, so routes grow old by themselves.
+    pub(crate) meet_splits: bool,
     values: BTreeMap<u64, Value>,
     value_next: u64,
     /// Until when a write whose outcome isn't known may still be on its way to a log.
@@ -153,6 +157,7 @@ impl Clients {
             load,
             values: BTreeMap::new(),
             value_next: 0,
+            meet_splits: false,
             open_until: 0,
             history: BTreeMap::new(),
             durability: Durability::default(),
@@ -167,7 +172,34 @@ impl Clients {
         self.keys.len()
     }
 
-    /// A key's shard.
+    /// A key, or a bound just before it.
+    pub(crate) fn boundary_at(&mut self, key: u32) -> Bytes {
+        self.keys.bound(&mut self.random, key)
+    }
+
+    /// The keys of a shard.
+    pub(crate) fn keys_of_shard(&self, shard: &Descriptor) -> std::ops::Range<u32> {
+        self.keys.within(shard, &shard.range)
+    }
+
+    /// From now on the clients route by these shards.
+    pub(crate) fn remap(&mut self, shards: &[Descriptor]) {
+        self.keys.remap(shards);
+    }
+
+    /// What the shard of a client's get or write is found by, and the checker's number for a write.
+    pub(crate) fn aim_of(&self, client: ClientId) -> Option<(Aim, u64)> {
+        match &self.clients.get(&client)?.pending.as_ref()?.doing {
+            Doing::Write { write, command, .. } => Some(match write.effects[..] {
+                [Effect::Put(key)] if self.load.counts => (Aim::Key(self.keys.name(key)), *command),
+                _ => (Aim::UpTo(write.shard.range.end.clone()), *command),
+            }),
+            Doing::Get { .. } => Some((Aim::Inside, 0)),
+            _ => None,
+        }
+    }
+
+    /// The shard that had a key at first.
     pub fn shard_of(&self, key: u32) -> ShardId {
         self.keys.shard_of(key)
     }
@@ -203,8 +235,8 @@ impl Clients {
             return self.stale(now, client, key);
         }
         match self.random.below(100) {
-            0..1 => self.stray(now, client, key),
-            1..24 => self.get(now, client, key),
+            0 if !self.meet_splits => self.stray(now, client, key),
+            0..24 => self.get(now, client, key),
             24..34 => self.read(now, client, key, Consistency::LinearizableLocal),
             34..38 => self.stale(now, client, key),
             38..40 => self.read(now, client, key, Consistency::ANY_AGE),
@@ -230,8 +262,11 @@ impl Clients {
 
     /// An unconditional write of a new value.
     pub fn put(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
-        let write =
-            Write { shard: self.shard_of(key), conditions: Vec::new(), effects: vec![Effect::Put(key)] };
+        let write = Write {
+            shard: self.keys.route(key).clone(),
+            conditions: Vec::new(),
+            effects: vec![Effect::Put(key)],
+        };
         self.send(now, client, write)
     }
 
@@ -262,7 +297,9 @@ impl Clients {
     fn read(&mut self, now: Nanos, client: ClientId, key: u32, consistency: Consistency) -> Call {
         let (name, shard) = (self.keys.name(key), self.shard_of(key));
         let query = Query::Get { key: name };
-        let request = Request::Read { shard, range_epoch: RANGE_EPOCH, query, consistency };
+        let route = self.keys.route(key);
+        let request =
+            Request::Read { shard: route.shard, range_epoch: route.epoch.range, query, consistency };
         self.call(now, client, shard, Doing::Get { key, consistency }, request)
     }
 

@@ -15,12 +15,15 @@ use crate::sim::clock::{MS, Queue, US};
 use crate::sim::coverage::Coverage;
 use crate::sim::disk::{Crash, Disk};
 use crate::sim::elastic::{Elastic, JOINER};
+use crate::sim::errands::Errands;
 use crate::sim::fault::{Fault, Plot};
+pub use crate::sim::found::Found;
 use crate::sim::network::{Delivery, NetEvent, Network};
 use crate::sim::node::{Core, Node};
 use crate::sim::older_copy::Step;
 use crate::sim::plan::{FaultKind, Plan};
 use crate::sim::run::FAULTS_MIN;
+use crate::sim::splits::Splits;
 use crate::sim::trace::Trace;
 use crate::sim::wipe::Wipes;
 use floe::read_cell::Open;
@@ -72,6 +75,14 @@ pub enum Event {
     Tune(u64),
     /// A newcomer asks for its number once more.
     AskToJoin,
+    /// The operator asks for boundaries.
+    AskForSplits,
+    /// A call for this key comes to this node, whose log has a split.
+    Crowd(usize, u32),
+    /// Nodes are struck while a split isn't finished.
+    AmidSplit,
+    /// A client's errand goes on.
+    Errand(ClientId),
     /// A fault ends.
     Undo(Fault),
     /// A copy of a node's directory waits to be put back.
@@ -115,6 +126,8 @@ pub struct Cluster {
     pub trace: Trace,
     /// Shards of the cluster.
     pub shards: Arc<Vec<Descriptor>>,
+    /// Those that it was founded with.
+    pub(crate) founded: Arc<Vec<Descriptor>>,
     /// Faults so far.
     pub faults: Coverage,
     pub(crate) traffic: Traffic,
@@ -138,6 +151,8 @@ pub struct Cluster {
     pub(crate) damaged: BTreeSet<usize>,
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
+    pub(crate) splits: Splits,
+    pub(crate) errands: Errands,
     violation: Option<Violation>,
     /// Whether the last call of each of the harness's own clients was carried out.
     pub(crate) probes: BTreeMap<ClientId, bool>,
@@ -147,55 +162,12 @@ pub struct Cluster {
     pub found: Found,
 }
 
-/// What processes found and did, to see that the rare paths are taken.
-#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub struct Found {
-    /// Starts of processes.
-    pub starts: u64,
-    /// Cores that found a torn tail.
-    pub torn_tails: u64,
-    /// Replicas that came from streams of another core count.
-    pub rehomed: u64,
-    /// Transferred dumps installed.
-    pub installs: u64,
-    /// Cores that failed because of their disk.
-    pub failed_cores: u64,
-    /// Nodes that are gone for good: they refused their damaged disks, or were lost or drained.
-    pub condemned: u64,
-    /// Reads that clients did without the core, under a lease.
-    pub reads_here: u64,
-    /// Changes of a running node's settings.
-    pub tunings: u64,
-    /// Nodes that joined.
-    pub joins: u64,
-    /// Nodes that were drained.
-    pub drains: u64,
-    /// Moves that were ordered.
-    pub moves: u64,
-}
-
 /// Clients of one operation, that come many at once, have numbers from here on.
 pub const BURSTS: ClientId = 1 << 19;
 /// Clients of the harness itself have numbers from here on.
 pub const PROBES: ClientId = 1 << 20;
 /// Those of them that ask for other leaders and members.
 pub const OPERATORS: ClientId = 1 << 21;
-
-impl std::ops::AddAssign for Found {
-    fn add_assign(&mut self, other: Self) {
-        self.starts += other.starts;
-        self.torn_tails += other.torn_tails;
-        self.rehomed += other.rehomed;
-        self.installs += other.installs;
-        self.failed_cores += other.failed_cores;
-        self.condemned += other.condemned;
-        self.reads_here += other.reads_here;
-        self.tunings += other.tunings;
-        self.joins += other.joins;
-        self.drains += other.drains;
-        self.moves += other.moves;
-    }
-}
 
 impl Cluster {
     /// A cluster whose nodes all start at once, on empty disks.
@@ -208,7 +180,8 @@ impl Cluster {
         });
         let nodes = nodes.collect();
         let network = Network::new(random.fork(), plan.network.clone());
-        let clients = Clients::new(random.fork(), plan.load.clone(), &shards);
+        let mut clients = Clients::new(random.fork(), plan.load.clone(), &shards);
+        clients.meet_splits = plan.splits;
         let mut cluster = Self {
             random,
             queue: Queue::default(),
@@ -220,6 +193,9 @@ impl Cluster {
             recovery: Recovery::default(),
             ranges: Ranges::default(),
             trace: Trace::new(plan.prints),
+            founded: shards.clone(),
+            splits: Splits::default(),
+            errands: Errands::default(),
             shards,
             faults: Coverage::default(),
             traffic: Traffic::None,
@@ -246,6 +222,12 @@ impl Cluster {
         cluster
     }
 
+    /// The ids of all shards, the meta shard first.
+    pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
+        let shards = self.shards.clone();
+        [ShardId::META].into_iter().chain((0..shards.len()).map(move |at| shards[at].shard))
+    }
+
     /// True time.
     pub fn now(&self) -> Nanos {
         self.queue.now()
@@ -254,6 +236,9 @@ impl Cluster {
     /// Lets the plan's clients begin.
     pub fn start_clients(&mut self) {
         self.traffic = Traffic::Load;
+        if self.plan.splits {
+            self.queue.after(100 * MS, Event::AskForSplits);
+        }
         for client in 0..self.plan.load.clients {
             let after = self.random.below(10 * MS);
             self.queue.after(after, Event::Client(client));
@@ -329,7 +314,11 @@ impl Cluster {
             Event::Client(client) => self.client_turn(client),
             Event::AskToJoin => self.ask_to_join(),
             Event::Answer(client @ JOINER.., answer) => self.on_reply(client, answer.as_ref()),
-            Event::Answer(client, answer) => self.client_answer(client, answer),
+            Event::Answer(client, answer) => self.on_copy_answered(client, answer),
+            Event::Errand(client) => self.go_on_errand(client),
+            Event::AskForSplits => self.ask_for_splits(),
+            Event::Crowd(node, key) => self.crowd_in(node, key),
+            Event::AmidSplit => self.strike_amid_split(),
             Event::ReadHere(node, incarnation, client, read) => {
                 self.read_here(node, incarnation, client, *read)
             }

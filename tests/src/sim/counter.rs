@@ -4,12 +4,13 @@
 //!
 //! A command is `number (8 bytes, little-endian) | key`, a value `number of the last addition | total`.
 
+use crate::checker::durability::REPLY;
 use crate::checker::totals::added;
 use bytes::Bytes;
 use floe::worker::MachineFactory;
 use floe_raft::Mark;
 use floe_shard::{
-    BadPayload, COMMAND_HEAD_BYTES, CommandResult, Dump, KeyRange, MemoryStore, Query, QueryResult,
+    BadPayload, COMMAND_HEAD_BYTES, CommandResult, Dump, KeyRange, MemoryStore, Query, QueryResult, ShardId,
     StateMachine, encode_put,
 };
 use std::sync::Arc;
@@ -75,5 +76,19 @@ impl StateMachine for Counters {
 
     fn state_hash(&self) -> u64 {
         self.0.state_hash()
+    }
+
+    fn split(&self, _: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let mut part = self.0.clone();
+        part.shrink(range);
+        Some(Box::new(Self(part)))
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.0.shrink(range);
+    }
+
+    fn reply(&self) -> Bytes {
+        Bytes::from_static(REPLY)
     }
 }

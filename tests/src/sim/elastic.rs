@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// The client that asks for a newcomer's number, and the one that asks for everything else.
 pub(crate) const JOINER: ClientId = ClientId::MAX - 1;
-const OPERATOR: ClientId = ClientId::MAX;
+pub(crate) const OPERATOR: ClientId = ClientId::MAX;
 /// Time between two reports of a node.
 pub(crate) const REPORT_EVERY_NS: Nanos = 300 * MS;
 /// Nodes that run at a time.
@@ -33,7 +33,7 @@ const NODES_MAX: usize = 6;
 pub(crate) struct Elastic {
     pub(crate) moves: Moves,
     /// The newest registry that some node has had.
-    registry: Option<Arc<Registry>>,
+    pub(crate) registry: Option<Arc<Registry>>,
     is_joining: bool,
 }
 
@@ -112,7 +112,7 @@ impl Cluster {
                         .all(|place| !self.is_lost_node(place.node) && has_it(place.node))
             })
         };
-        (0..=self.shards.len() as u64).map(ShardId).all(bears)
+        self.shard_ids().all(bears)
     }
 
     /// The nodes that may get replicas.
@@ -125,14 +125,14 @@ impl Cluster {
 
     /// Asks for a change once, whatever comes of it.
     pub fn ask_for(&mut self, change: Change) {
-        self.ask_steward(OPERATOR, change);
+        self.ask_steward(OPERATOR, Question::Change(change));
     }
 
-    fn ask_steward(&mut self, client: ClientId, change: Change) {
+    pub(crate) fn ask_steward(&mut self, client: ClientId, question: Question) {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
         let (now, node) = (self.now(), *self.random.pick(&nodes));
-        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {change:?}", node + 1));
-        self.send_call(client, node, Call { request: Question::Change(change).request(), patience_ns: SEC });
+        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {question:?}", node + 1));
+        self.send_call(client, node, Call { request: question.request(), patience_ns: SEC });
     }
 
     /// Lets one more node join, unless one is at it.
@@ -144,7 +144,7 @@ impl Cluster {
 
     pub(crate) fn ask_to_join(&mut self) {
         let card = Card { store: store_of(NodeId(self.nodes.len() as u64 + 1), 0), ..Card::default() };
-        self.ask_steward(JOINER, Change::Join(card, String::new()));
+        self.ask_steward(JOINER, Question::Change(Change::Join(card, String::new())));
     }
 
     /// Takes the answer to a question. A newcomer may crash before it has noted its number, and then asks again.

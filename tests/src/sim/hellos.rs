@@ -122,6 +122,9 @@ impl Cluster {
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
         self.nodes[ends[0]].papers.roster.note(&hellos[1]);
         self.nodes[ends[1]].papers.roster.note(&hellos[0]);
+        for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
+            self.nodes[end].board().into_iter().for_each(|board| board.on_hello(peer.node, true));
+        }
         true
     }
 }

@@ -16,7 +16,7 @@ impl Cluster {
             return;
         }
         let now = self.now();
-        let process = Process::start(&mut self.nodes[node], now, &self.plan, &self.shards);
+        let process = Process::start(&mut self.nodes[node], now, &self.plan, &self.founded);
         let Node { id, incarnation, .. } = self.nodes[node];
         let cores = process.cores.len() as u16;
         self.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {

@@ -31,7 +31,7 @@ impl Cluster {
 
     pub(crate) fn newest_descriptor(&self, shard: ShardId) -> Option<&Descriptor> {
         let applied = self.multis().filter_map(|(_, multi)| multi.descriptor(shard));
-        applied.max_by_key(|descriptor| descriptor.epoch.membership)
+        applied.max_by_key(|descriptor| (descriptor.epoch.membership, descriptor.epoch.range))
     }
 
     /// Asks a node for other members of a shard, as a client does.

@@ -7,6 +7,7 @@ use crate::sim::counter;
 use crate::sim::disk::{Disk, DiskCopy};
 use crate::sim::elastic::REPORT_EVERY_NS;
 use crate::sim::hellos::Papers;
+use crate::sim::machine::Machine;
 use crate::sim::plan::{ELASTIC_REPLICATION, Meta, Plan};
 use floe::boot::Founding;
 use floe::meta::{Balance, Board, BoardSetup, Card, Policy};
@@ -127,6 +128,14 @@ impl Node {
             Meta::Elastic => Policy::new(Balance::Full, ELASTIC_REPLICATION as u32),
         };
         policy.dead_after = std::time::Duration::from_secs(1);
+        match plan.seed % 5 {
+            0 if plan.splits => {
+                policy.split_bytes = u64::from(plan.load.keys) * (128 + plan.load.value_bytes_max / 4)
+                    / if plan.machine == Machine::Shelf { 4 } else { 1 }
+            }
+            1 if plan.splits => policy.split_load = 20,
+            _ => {}
+        }
         let zones = plan.seed % 4;
         let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
         let listed = founding.members.iter().filter(|_| founding.members.contains(&self.id));
@@ -136,6 +145,7 @@ impl Node {
             card: Card { node: self.id.0, labels, ..Card::default() },
             listed: listed.map(|&node| (node, String::new())).collect(),
             machine: String::new(),
+            can_split: true,
             policy,
             interval_ns: REPORT_EVERY_NS,
         };
@@ -194,8 +204,9 @@ impl Process {
         let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
         *tuned = *node.random.pick(&[*tuned, other]);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
-        let members = (1..=plan.cores.len() as u64).map(NodeId).collect();
-        let founding = Founding { members, shards: plan.shards, replication: plan.replication as u32 };
+        let (members, replication) =
+            ((1..=plan.cores.len() as u64).map(NodeId).collect(), plan.replication as u32);
+        let founding = Founding { members, shards: plan.shards, replication, boundaries: Vec::new() };
         let board = node.new_board(plan, &founding);
         let uuid = if board.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {

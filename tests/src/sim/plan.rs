@@ -215,6 +215,8 @@ pub struct Plan {
     pub tunes_live: bool,
     /// What part the meta shard has.
     pub meta: Meta,
+    /// Shards split, and writes count once.
+    pub splits: bool,
     /// Whether a clock that changes its rate is a leader's, which gets as slow as it may be, while all others get as
     /// fast; and so does, in every second case, that of a leader that is cut off.
     pub drifts_apart: bool,
@@ -330,6 +332,24 @@ impl Plan {
         (self.stops_are_felt, self.load.think_ns) = (true, self.load.think_ns.max(20 * MS));
     }
 
+    /// Lets shards split: mostly in a cluster that changes, else in one whose members are changed by hand.
+    pub fn make_splitting(&mut self) {
+        if !self.seed.is_multiple_of(4) {
+            self.make_elastic();
+        } else if self.meta != Meta::Elastic {
+            self.faults.retain(|(kind, _)| *kind != FaultKind::Wipe && !kind.damages());
+            self.faults.extend([(FaultKind::Members, 6), (FaultKind::PowerCut, 2)]);
+            (self.meta, self.stops_are_felt) = (Meta::Idle, true);
+        }
+        self.fault_every_ns = self.fault_every_ns.clamp(200 * MS, 300 * MS);
+        (self.splits, self.shards) = (true, self.shards.min(3));
+        self.load.counts |= self.seed % 6 == 2;
+        if self.seed % 7 < 3 {
+            // A follower that was away needs a dump.
+            (self.shard.flush_log_bytes, self.shard.log_bytes_max) = (4 << 10, 4 << 10);
+        }
+    }
+
     /// A small cluster without faults, for scenarios.
     pub fn quiet(seed: u64, nodes: usize) -> Self {
         let mut shard =
@@ -355,6 +375,7 @@ impl Plan {
             retunes: true,
             tunes_live: false,
             meta: Meta::Absent,
+            splits: false,
             drifts_apart: false,
             machine: Machine::Memory,
             requests_max: 1_000,

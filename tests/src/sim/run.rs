@@ -152,7 +152,10 @@ impl Cluster {
     pub fn demand_fresh_writes(&mut self) -> Result<Nanos, Violation> {
         let begun_at = self.now();
         self.probes.clear();
-        let keys = (0..self.clients.keys()).map(|key| (self.clients.shard_of(key), key));
+        let keys = self
+            .shards
+            .iter()
+            .filter_map(|shard| Some((shard.shard, self.clients.keys_of_shard(shard).last()?)));
         let keys: BTreeMap<ShardId, u32> = keys.collect();
         let within = LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
         self.demand_leaders(within)?;
@@ -264,7 +267,7 @@ impl Cluster {
     /// The final reads, and every answer before them, against the replayed history.
     fn compare_with_replay(&self) -> Result<(), Violation> {
         let mut changes = Changes::new();
-        for shard in self.shards.iter() {
+        for shard in self.founded.iter() {
             let of_shard = self.clients.durability.replay(shard.shard, &self.safety)?;
             self.clients.snapshots.judge(shard.shard, &of_shard)?;
             changes.extend(of_shard);

@@ -16,7 +16,7 @@ use floe_shard::{MultiRaft, ShardId};
 
 /// Up to so many shards, every replica of a core is looked at after each of its steps. No seed draws more.
 const SHARDS_ALWAYS_LOOKED_AT: usize = 64;
-/// With more, every replica is looked at after one step of so many.
+/// With more, and where shards split, every replica is looked at after one step of so many.
 const STEPS_PER_LOOK_AT_ALL: u64 = 256;
 
 /// A leader takes a change of members when the one before it is committed (thesis §4.1).
@@ -36,10 +36,15 @@ impl Cluster {
     /// Lets the checkers look at the replicas of a core that has taken a step.
     pub(crate) fn check_core(&mut self, node: usize, core: u16) {
         let elections = self.safety.elections;
-        let looks_at_all =
-            self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
+        let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT && !self.plan.splits
+            || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
         if let Err(violation) =
             self.follow_registry(node).and_then(|()| self.look_at_core(node, core, looks_at_all))
+        {
+            self.break_promise(violation);
+        }
+        if self.plan.splits
+            && let Err(violation) = self.follow_splits(node)
         {
             self.break_promise(violation);
         }
@@ -102,6 +107,13 @@ impl Cluster {
             if looks_at_all { multi.shards().collect() } else { worker.turned().to_vec() };
         for &shard in &shards {
             let (Some(raft), Some(state)) = (multi.raft(shard), multi.state_hash(shard)) else { continue };
+            // Nothing is durable of a half before its first record.
+            if self.safety.is_at_birth(shard, state.0.index)?
+                && raft.last_mark() == state.0
+                && multi.status(shard).is_some_and(|it| it.fault.is_some())
+            {
+                continue;
+            }
             if self.is_lost(shard, raft.id()) {
                 let detail =
                     format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
@@ -134,7 +146,7 @@ impl Cluster {
         }
         if self.plan.meta == Meta::Elastic && !self.damaged.contains(&node) {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
-            for shard in (0..=self.shards.len() as u64).map(ShardId).filter(is_own) {
+            for shard in self.shard_ids().filter(is_own) {
                 self.elastic.moves.on_seen((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
             }
         }

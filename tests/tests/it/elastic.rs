@@ -10,7 +10,7 @@ pub fn address() -> String {
     format!("127.0.0.1:{}", free_ports(1)[0])
 }
 
-fn small(mut config: Config) -> Config {
+pub fn small(mut config: Config) -> Config {
     (config.wal.segment_bytes_min, config.wal.segment_bytes_max, config.timeout) =
         (256 << 10, 256 << 10, GUARD);
     config
@@ -124,8 +124,7 @@ fn a_dead_node_is_repaired_around_and_finds_nodes_that_it_has_never_heard_of() {
 fn what_cannot_be_is_refused_with_its_reason() {
     let temp = temp_dir();
     let dir = temp.path();
-    let alone = Engine::open(small(Config::embedded(dir.join("alone")))).unwrap();
-    assert!(matches!(alone.client().cluster().wait(), Err(ClusterError::NoMetaShard(_))));
+
     let first = Engine::open(founder(dir)).unwrap();
     let (client, at) = (first.client(), first.address().unwrap());
     let moved = |shard, from, to| client.move_replica_blocking(ShardId(shard), NodeId(from), NodeId(to));

@@ -45,7 +45,12 @@ impl Core {
             cores: 1,
             cluster: 5,
             new_store_uuid: 7,
-            founding: Founding { members: members.to_vec(), shards: 1, replication: 1 },
+            founding: Founding {
+                members: members.to_vec(),
+                shards: 1,
+                replication: 1,
+                boundaries: Vec::new(),
+            },
             shard: ShardConfig::default(),
             wal: WalSettings::default(),
             cells: ReadCells::new(ME, 1, &shards),

@@ -34,12 +34,20 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
         next_round(&connect(), 2 * node - 1);
         upgraded.push(start(floe(), node.into()));
         next_round(&connect(), 2 * node);
+        // An earlier build would take an addition for a command by a wrong route, and skip it.
+        let added =
+            connect().with_timeout(if node < 3 { GUARD / 120 } else { GUARD }).add_blocking("count", 1);
+        assert_eq!(added.ok(), (node == 3).then_some(1));
     }
     let newcomer = join_at(dir.path(), "4", &addresses[0]);
     await_rest(&newcomer.client(), 4);
     said(&addresses[1], "drain 1");
     assert_eq!(newcomer.status().shards.len(), 4);
     next_round(&newcomer.client().with_consistency(Consistency::LinearizableLocal), 7);
+    assert!(said(&addresses[1], "balance").contains("by hand only"));
+    said(&addresses[1], "split 0 P");
+    let scan = before().args(["scan", "--endpoints", &addresses[1]]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&scan.stdout).lines().count(), 17, "{scan:?}");
     let read = before().args(["get", "@", "--endpoints", newcomer.address().unwrap()]).output().unwrap();
     assert!(read.status.success(), "a client of the earlier build: {read:?}");
 }

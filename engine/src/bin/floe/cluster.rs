@@ -1,4 +1,5 @@
-//! The options that all commands for a running cluster share, and the commands `put`, `get`, `delete` and `scan`.
+//! The options that all commands for a running cluster share, and the commands `put`, `get`, `delete`, `add` and
+//! `scan`.
 
 use crate::Failure;
 use crate::bytes::Form;
@@ -172,6 +173,28 @@ pub struct DeleteArgs {
 pub fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let key = args.form.key(args.key)?;
     Ok(args.cluster.client()?.delete_blocking(key).map(drop).map_err(write_failed)?)
+}
+
+/// Adds to a counter, exactly once, and prints what it holds then. A key that doesn't exist counts as 0.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe add --endpoints 127.0.0.1:7401 visits 1")]
+pub struct AddArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    form: Form,
+    /// The key. Its value is a whole number in decimal.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    /// What to add.
+    #[arg(allow_negative_numbers = true, default_value_t = 1)]
+    amount: i64,
+}
+
+pub fn add(args: AddArgs) -> Result<(), Failure> {
+    let key = args.form.key(args.key)?;
+    let sum = args.cluster.client()?.exactly_once().add_blocking(key, args.amount).map_err(write_failed)?;
+    crate::show(format!("{sum}\n").as_bytes())
 }
 
 /// Prints keys and values in order of the keys: one row per line, with a tab between key and value.

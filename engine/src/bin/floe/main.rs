@@ -9,6 +9,7 @@ mod local;
 mod members;
 mod node;
 mod placement;
+mod ranges;
 mod scrape;
 mod signals;
 mod status;
@@ -67,9 +68,12 @@ enum Command {
     Put(cluster::PutArgs),
     Get(cluster::GetArgs),
     Delete(cluster::DeleteArgs),
+    Add(cluster::AddArgs),
     Scan(cluster::ScanArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
+    Split(ranges::SplitArgs),
+    Pin(ranges::PinArgs),
     Drain(placement::DrainArgs),
     Move(placement::MoveArgs),
     Explain(placement::ExplainArgs),
@@ -110,9 +114,12 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Put(args) => cluster::put(args)?,
         Command::Get(args) => cluster::get(args)?,
         Command::Delete(args) => cluster::delete(args)?,
+        Command::Add(args) => cluster::add(args)?,
         Command::Scan(args) => cluster::scan(args)?,
         Command::Import(args) => import::run(args)?,
         Command::Export(args) => export::run(args)?,
+        Command::Split(args) => ranges::split(args)?,
+        Command::Pin(args) => ranges::pin(args)?,
         Command::Drain(args) => placement::drain(&args)?,
         Command::Move(args) => placement::move_replica(&args)?,
         Command::Explain(args) => placement::explain(&args)?,

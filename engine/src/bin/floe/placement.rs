@@ -4,8 +4,9 @@
 use crate::Failure;
 use crate::cluster::Cluster;
 use crate::members::number;
-use crate::status::overview::{listed, move_json, policy_json, policy_text};
+use crate::status::overview::{listed, move_json, pin_json, policy_json, policy_text};
 use clap::{Args, ValueEnum};
+use floe::rows::escape;
 use floe::{Balance, Client, ClusterError, ClusterNode, NodeId, NodeState, ShardId};
 use indicatif::{BinaryBytes, HumanDuration};
 use serde_json::json;
@@ -63,7 +64,8 @@ pub struct ExplainArgs {
     json: bool,
 }
 
-/// Shows and changes what the cluster moves by itself. These settings hold for all nodes, and outlast restarts.
+/// Shows and changes what the cluster moves and splits by itself. These settings hold for all nodes, and outlast
+/// restarts.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe balance --endpoints 127.0.0.1:7401 --dry-run\n  floe balance --endpoints 127.0.0.1:7401 --mode full --dead-after 300"
@@ -86,8 +88,14 @@ pub struct BalanceArgs {
     /// What a node sends for moves, and what it receives, on average.
     #[arg(long, value_name = "MIB_PER_SECOND")]
     move_rate: Option<u32>,
+    /// A shard splits at this size, or at an eighth of it in the memory store; 0 = never.
+    #[arg(long, value_name = "MIB")]
+    split_size: Option<u32>,
+    /// A shard splits at this load, if some key parts it evenly; 0 = never.
+    #[arg(long, value_name = "REQUESTS_PER_SECOND")]
+    split_load: Option<u32>,
     /// Only show the first moves that `--mode full` would begin now.
-    #[arg(long, conflicts_with_all = ["mode", "replication", "dead_after", "moves_per_node", "move_rate"])]
+    #[arg(long, conflicts_with_all = ["mode", "replication", "dead_after", "moves_per_node", "move_rate", "split_size", "split_load"])]
     dry_run: bool,
     /// Print JSON.
     #[arg(long)]
@@ -110,12 +118,14 @@ impl From<ClusterError> for Failure {
     }
 }
 
-fn say(line: &str) -> Result<(), Failure> {
+pub fn say(line: &str) -> Result<(), Failure> {
     crate::show(format!("{line}\n").as_bytes())
 }
 
 /// Looks until `look` has a result. Meanwhile its text goes to standard error now and then, if that has changed.
-fn watch<T>(mut look: impl FnMut() -> Result<ControlFlow<T, String>, ClusterError>) -> Result<T, Failure> {
+pub fn watch<T>(
+    mut look: impl FnMut() -> Result<ControlFlow<T, String>, ClusterError>,
+) -> Result<T, Failure> {
     let (mut told, mut told_at) = (String::new(), Instant::now());
     loop {
         let text = match look() {
@@ -203,13 +213,20 @@ pub fn explain(args: &ExplainArgs) -> Result<(), Failure> {
         let object = json!({
             "shard": shard, "voters": found.voters, "leader": found.leader, "bytes": found.bytes,
             "move": found.moving.as_ref().map(move_json), "verdict": found.verdict, "nodes": found.nodes,
+            "start": escape(&found.start), "end": escape(&found.end), "pin": found.pin.as_ref().map(pin_json),
         });
         return say(&object.to_string());
     }
+    let pin = found.pin.map_or_else(String::new, |pin| format!(", within the pin {pin}"));
+    let keys = if shard == 0 {
+        String::new()
+    } else {
+        format!("it has the keys \"{}\"..\"{}\"{pin}\n", escape(&found.start), escape(&found.end))
+    };
     let leader = found.leader.map_or_else(|| "no leader reports".into(), |node| format!("node {node} leads"));
     let (bytes, voters, nodes) = (BinaryBytes(found.bytes), listed(&found.voters), found.nodes.join("\n  "));
     say(&format!(
-        "shard {shard} ({bytes}) has voters on nodes {voters}; {leader}\n{}\n  {nodes}",
+        "shard {shard} ({bytes}) has voters on nodes {voters}; {leader}\n{keys}{}\n  {nodes}",
         found.verdict
     ))
 }
@@ -239,6 +256,9 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
     policy.moves_per_node = args.moves_per_node.unwrap_or(policy.moves_per_node);
     policy.move_bytes_per_second =
         args.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
+    policy.split_bytes = args.split_size.map_or(policy.split_bytes, |size| u64::from(size) << 20);
+    policy.split_load = args.split_load.unwrap_or(policy.split_load);
+    policy.balance_after_split &= args.mode.is_none();
     if policy != before {
         client.set_policy(policy.clone()).wait()?;
     }

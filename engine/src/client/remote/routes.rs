@@ -106,7 +106,9 @@ pub(super) struct Table {
     leaders: BTreeMap<ShardId, NodeId>,
     members: Vec<(NodeId, String)>,
     next_id: u64,
-    /// Version of the known shard map; 0 = none is known.
+    /// The map that a node has told last.
+    pub(super) told: Arc<ShardMap>,
+    /// Its version; 0 = there is none.
     pub(super) version: u64,
     /// When the clock was looked at last.
     now: Nanos,
@@ -430,7 +432,7 @@ fn bad_answer(pending: &Pending) -> Answer {
 /// # Errors
 /// The shards don't cover every key, or can't be read.
 pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, String> {
-    let is_known = info.shards.is_empty() && info.version == known;
+    let is_known = info.shards.is_empty() && known > 0;
     if info.nodes.len() != info.addresses.len() || !(is_known || info.shards.len() == info.leaders.len()) {
         return Err("a map's columns differ in length".into());
     }
@@ -449,12 +451,6 @@ pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, Str
         (Some(first), Some(last)) if joins && whole(first, last) => Ok(Some(ShardMap::new(shards))),
         _ => Err("a map's shards don't cover every key once".into()),
     }
-}
-
-/// Whether `new` is to take the place of `old`: it is the first, or some shard's range has changed since.
-pub(super) fn is_news(old: &ShardMap, new: &ShardMap) -> bool {
-    let newest = |map: &ShardMap| map.iter().map(|descriptor| descriptor.epoch.range).max();
-    newest(new) > newest(old)
 }
 
 #[cfg(test)]

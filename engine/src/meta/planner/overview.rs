@@ -21,7 +21,13 @@ impl Planner<'_> {
             meta_voters: directory.get(0).into_iter().flat_map(Listing::voters).collect(),
             policy: registry.policy.clone(),
             nodes,
-            is_settled: knows_loads && moves.is_empty() && plan.moves.is_empty() && !plan.has_more,
+            splits_pending: registry.splits_pending(),
+            pins: registry.pins.clone(),
+            is_settled: knows_loads
+                && registry.splits_pending() == 0
+                && moves.is_empty()
+                && plan.moves.is_empty()
+                && !plan.has_more,
             moves,
             shards: directory.of_users().count() as u64,
             next_shard: registry.next_shard,
@@ -61,10 +67,13 @@ impl Planner<'_> {
         let moving = self.registry.move_of(shard.shard()).map(|record| self.show(record));
         let line = |host: &Host| {
             let labels: String = host.record.card.labels.iter().map(|label| format!(", {label}")).collect();
-            let fit = host.objection(shard).unwrap_or_else(|| "could take a replica".into());
+            let fit = self.objection(shard, host.node()).unwrap_or_else(|| "could take a replica".into());
             format!("node {} ({}{labels}, load {}) {fit}", host.node(), host.state(), mebibytes(host.load))
         };
         Explanation {
+            start: shard.descriptor.range.start.to_vec(),
+            end: shard.descriptor.range.end.to_vec(),
+            pin: self.pin(shard).cloned(),
             epoch: shard.descriptor.epoch.membership,
             voters: shard.voters().collect(),
             leader: self.leader(shard).map(Host::node),
@@ -78,6 +87,7 @@ impl Planner<'_> {
     fn verdict(&self, shard: &Listing) -> String {
         let silent = shard.voters().find(|&node| !self.is_up(node));
         match (CONCERNS.into_iter().find_map(|concern| self.need(shard, concern)), silent) {
+            _ if self.registry.has_order(shard.shard()) => "the shard is being split".into(),
             (Some(Ok(record)), _) => format!("when it has its turn, {}", self.show(&record)),
             (Some(Err(hindrance)), _) => hindrance,
             (None, Some(node)) if self.balance(shard) > Balance::Off => {

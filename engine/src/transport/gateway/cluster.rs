@@ -17,13 +17,13 @@ const EVICT_LIMIT_NS: Nanos = 2_500_000_000;
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 impl Gateway {
-    /// Tells the cores and the remote clients that the cluster has other nodes. An idle client asks for nothing, and
-    /// might otherwise be left with nodes that are gone.
+    /// Tells the cores and the remote clients that the cluster has other nodes or shards. An idle client asks for
+    /// nothing, and might otherwise be left with nodes that are gone.
     pub(crate) fn announce(&self, members: &BTreeMap<NodeId, String>) {
         for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Peers(members.clone().into_iter().collect()));
         }
-        let (map, mapped) = (self.map(self.version), self.sessions.lock().mapped.clone());
+        let (map, mapped) = (self.map(0), self.sessions.lock().mapped.clone());
         for session in self.all_sessions().iter().filter(|session| mapped.contains(&session.number)) {
             match session.begin_question() {
                 Ok(()) => session.reply(Info::Map(map.clone())),

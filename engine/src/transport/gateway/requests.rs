@@ -4,6 +4,9 @@
 //! one of the gateway's readers, which tries them under the lease and sends their answers together.
 
 use super::{Gateway, Visit};
+use crate::access::atlas::Atlas;
+use crate::access::dispatch::{self, Way};
+use crate::access::errand::{Aim, Errand};
 use crate::access::mailbox::Slot;
 use crate::access::session::{Session, Ticket};
 use crate::clock;
@@ -11,9 +14,10 @@ use crate::codec::frames::Frame;
 use crate::codec::{Info, notice};
 use crate::meta;
 use floe_raft::Nanos;
+use floe_shard::KeyRange;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Query, Refusal, Request};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// No client waits longer; a later deadline would let forgotten requests stay.
 const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
@@ -30,6 +34,8 @@ struct Taken {
     ticket: Ticket,
     request: Request,
     deadline: Nanos,
+    /// Whether its client does.
+    knows_splits: bool,
 }
 
 impl Visit {
@@ -40,7 +46,13 @@ impl Visit {
         }
     }
 
-    fn on_question(&self, question: Info) -> Result<(), String> {
+    fn on_question(&self, mut question: Info) -> Result<(), String> {
+        if let Info::AskMap { known } = &mut question
+            && !self.knows_splits
+        {
+            // An older client takes it for a fault if the shards are left out and it has got another map meanwhile.
+            *known = 0;
+        }
         self.session.begin_question()?;
         // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
         let is_quick = matches!(question, Info::AskMap { .. });
@@ -74,7 +86,7 @@ impl Visit {
             };
             match self.take(id, request, now + remaining_ns.min(REMAINING_MAX_NS)) {
                 Ok(read @ Taken { request: Request::Read { .. }, .. }) => reads.push(read),
-                Ok(other) => self.gateway.post(&self.session, other, now),
+                Ok(other) => self.gateway.post(&self.session, other),
                 Err(answer) => self.session.answer(id, answer),
             }
         }
@@ -100,21 +112,60 @@ impl Visit {
             return Err(Answer::Refused(Refusal::Unavailable { reason: self.gateway.too_many() }));
         }
         let ticket = self.session.begin(id, request.size()).map_err(Answer::Refused)?;
-        Ok(Taken { ticket, request, deadline })
+        Ok(Taken { ticket, request, deadline, knows_splits: self.knows_splits })
     }
 }
 
 type Reads = std::vec::IntoIter<Taken>;
 
-impl Gateway {
-    fn post(&self, session: &Arc<Session>, Taken { ticket, request, deadline }: Taken, now: Nanos) {
-        let slot = Slot::calling({
-            let session = Arc::clone(session);
-            Box::new(move |answer| session.finish(ticket, answer))
-        });
-        if let Err(refusal) = self.shared.post(request, deadline, now + PARK_NS, slot) {
-            session.finish(ticket, Answer::Refused(refusal));
+impl Way for Gateway {
+    fn atlas(&self) -> &Atlas {
+        self.shared.atlas()
+    }
+
+    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        self.shared.post(request, deadline, clock::now() + PARK_NS, slot)
+    }
+}
+
+/// What a client is told of a route that couldn't be mended here.
+fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answer {
+    const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
+    Answer::Refused(match answer {
+        Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. }) if !knows_splits => {
+            Refusal::BadCommand { reason: UPGRADE.into() }
         }
+        // The client finds the boundary by itself once it has a descriptor that ends there.
+        Answer::Refused(Refusal::SpansShards { boundary }) => {
+            let below = KeyRange { end: boundary, ..KeyRange::all() };
+            let lower =
+                gateway.upgrade().and_then(|gateway| gateway.atlas().map().covering(&below).last().cloned());
+            lower.map_or(Refusal::NotLeader { leader: None }, |lower| Refusal::WrongEpoch {
+                descriptor: Box::new(lower),
+            })
+        }
+        other => return other,
+    })
+}
+
+impl Gateway {
+    fn post(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        Taken { ticket, request, deadline, knows_splits }: Taken,
+    ) {
+        let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
+        let done = move |answer| asker.finish(ticket, unmended(answer, knows_splits, &gateway));
+        let shows_keys = match &request {
+            Request::Read { query: Query::Get { .. }, .. } => !meta::is_question(&request),
+            Request::Write { .. } => self.takes_batches,
+            _ => false,
+        };
+        let posted = match shows_keys {
+            true => dispatch::start(self, Errand::new(request, Aim::Inside, deadline), done),
+            false => self.send(request, deadline, Slot::calling(Box::new(done))),
+        };
+        posted.unwrap_or_else(|refusal| session.finish(ticket, Answer::Refused(refusal)));
     }
 
     fn read_later(self: &Arc<Self>, session: &Arc<Session>, reads: Reads) -> Result<(), String> {
@@ -134,7 +185,7 @@ impl Gateway {
         {
             match (now < read.deadline).then(|| self.shared.read_here(&read.request)).flatten() {
                 Some(answer) => session.finish_unsent(read.ticket, answer),
-                None => self.post(session, read, now),
+                None => self.post(session, read),
             }
             now = clock::now();
         }

@@ -28,6 +28,9 @@ pub struct Change {
     /// Let nodes join and leave, as every eleventh seed does by itself.
     #[arg(long)]
     pub elastic: bool,
+    /// Let shards split, and writes count once.
+    #[arg(long)]
+    pub splits: bool,
     /// Plant this bug (feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -41,6 +44,9 @@ impl Change {
     /// The plan of a seed with these changes.
     pub fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
+        if self.splits {
+            plan.make_splitting();
+        }
         if self.elastic {
             plan.make_elastic();
         }
@@ -59,7 +65,7 @@ impl Change {
 
     /// As it would be given on the command line.
     pub fn flags(&self) -> Vec<String> {
-        let Self { ops, clients, keys, shards, nodes, only_faults, elastic, bug } = self;
+        let Self { ops, clients, keys, shards, nodes, only_faults, elastic, splits, bug } = self;
         let pairs = [
             ("--ops", ops.map(|value| value.to_string())),
             ("--clients", clients.map(|value| value.to_string())),
@@ -70,7 +76,7 @@ impl Change {
             ("--bug", bug.map(|bug| format!("{bug:?}"))),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
-        valued.chain(elastic.then(|| "--elastic".into())).collect()
+        valued.chain(elastic.then(|| "--elastic".into())).chain(splits.then(|| "--splits".into())).collect()
     }
 }
 
@@ -127,6 +133,7 @@ mod tests {
             Change { ops: Some(7), clients: Some(1), only_faults: faults(&[]), ..Change::default() },
             Change {
                 elastic: true,
+                splits: true,
                 keys: Some(2),
                 shards: Some(1),
                 nodes: Some(3),

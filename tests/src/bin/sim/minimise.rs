@@ -50,6 +50,7 @@ impl Case {
             only_faults: Some(FaultNumbers(self.faults.iter().copied().collect())),
             bug: base.bug,
             elastic: base.elastic,
+            splits: base.splits,
         }
     }
 

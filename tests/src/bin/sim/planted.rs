@@ -20,6 +20,22 @@ const ELASTIC: [Bug; 5] = [
     Bug::JoinedTwice,
 ];
 
+/// Bugs that only splits, or writes that count once, can show.
+const SPLITS: [Bug; 12] = [
+    Bug::DumpBeforeSplitEnds,
+    Bug::DumpSkipsSplit,
+    Bug::HalfIgnoresTombstone,
+    Bug::HalfReplacesReplica,
+    Bug::SplitKeepsEpoch,
+    Bug::EpochCheckedOnEntry,
+    Bug::VersionsBeginAnew,
+    Bug::ResultsNotInherited,
+    Bug::ResultsNotDumped,
+    Bug::HorizonStays,
+    Bug::RefusalNoted,
+    Bug::DoubtForgotten,
+];
+
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
     if !cfg!(feature = "planted") {
@@ -28,9 +44,14 @@ pub fn run_planted(options: &Options) -> ExitCode {
     }
     println!("{:<24} {:>8} {:>10}  found by", "planted bug", "seeds", "seconds");
     let mut missed = 0;
-    for bug in Bug::ALL {
+    for bug in Bug::ALL.into_iter().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
         let started = Instant::now();
-        let change = Change { bug: Some(bug), elastic: ELASTIC.contains(&bug), ..options.change.clone() };
+        let change = Change {
+            bug: Some(bug),
+            elastic: ELASTIC.contains(&bug),
+            splits: SPLITS.contains(&bug),
+            ..options.change.clone()
+        };
         let plans = (0..options.planted_seeds).map(|seed| change.plan(seed)).collect();
         let mut all = (1..=options.planted_seeds).zip(run_all(options.jobs, plans));
         let found = all.find_map(|(runs, finished)| {

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use floe_shard::{Descriptor, KeyRange, ShardId, ShardMap};
 use std::ops::Range;
 
-/// Keys in order, each with its shard; known by their number from 0.
+/// Keys in order, each with the shard that had it at first; known by their number from 0.
 #[derive(Debug)]
 pub(super) struct Keys {
+    founded: ShardMap,
     map: ShardMap,
     keys: Vec<(Bytes, ShardId)>,
 }
@@ -26,7 +27,7 @@ impl Keys {
             let is_boundary = is_first && shard.0.is_multiple_of(2);
             keys.push((if is_boundary { range.start.clone() } else { name.into() }, *shard));
         }
-        Self { map, keys }
+        Self { founded: map.clone(), map, keys }
     }
 
     pub(super) fn len(&self) -> u32 {
@@ -41,22 +42,32 @@ impl Keys {
         self.keys[key as usize].1
     }
 
-    pub(super) fn range_of(&self, shard: ShardId) -> &KeyRange {
-        &self.map.get(shard).expect("one of the map's").range
+    /// The shard that has a key, as far as the clients know.
+    pub(super) fn route(&self, key: u32) -> &Descriptor {
+        self.map.locate(&self.keys[key as usize].0).expect("the shards cover every key")
+    }
+
+    /// The clients hear of splits.
+    pub(super) fn remap(&mut self, shards: &[Descriptor]) {
+        self.map = ShardMap::new(shards.to_vec());
+    }
+
+    /// The shard that this one was split from at first, or itself. Checkers know a shard's family by it.
+    pub(super) fn founder_of(&self, shard: &Descriptor) -> ShardId {
+        self.founded.locate(&shard.range.start).expect("the shards cover every key").shard
     }
 
     /// The shard that a scan of a range begins with.
-    pub(super) fn first_shard(&self, range: &KeyRange, reverse: bool) -> ShardId {
+    pub(super) fn first_shard(&self, range: &KeyRange, reverse: bool) -> Descriptor {
         let mut shards = self.map.covering(range);
         let first = if reverse { shards.last() } else { shards.next() };
-        first.expect("the shards cover every key").shard
+        first.expect("the shards cover every key").clone()
     }
 
     /// The keys of a shard that lie in a range.
-    pub(super) fn within(&self, shard: ShardId, range: &KeyRange) -> Range<u32> {
-        let before = |(name, of): &(Bytes, ShardId)| *of < shard || (*of == shard && *name < range.start);
-        let from = self.keys.partition_point(before);
-        let is_in = |(name, of): &&(Bytes, ShardId)| *of == shard && range.contains(name);
+    pub(super) fn within(&self, shard: &Descriptor, range: &KeyRange) -> Range<u32> {
+        let from = self.keys.partition_point(|(name, _)| *name < shard.range.start || *name < range.start);
+        let is_in = |(name, _): &&(Bytes, ShardId)| shard.range.contains(name) && range.contains(name);
         from as u32..(from + self.keys[from..].iter().take_while(is_in).count()) as u32
     }
 

@@ -5,19 +5,19 @@
 //! together as a snapshot ([`crate::checker::snapshots`]).
 
 use super::keys::successor;
-use super::{Call, ClientId, Clients, Doing, Pending, RANGE_EPOCH};
+use super::{Call, ClientId, Clients, Doing, Pending};
 use crate::checker::Violation;
 use crate::checker::raft_safety::RaftSafety;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Consistency, KeyRange, Query, Request, Rest, Row, ShardId, ViewId};
+use floe_shard::{Consistency, Descriptor, KeyRange, Query, Request, Rest, Row, ShardId, ViewId};
 use std::ops::Range;
 use std::time::Duration;
 
 /// A page of a scan.
 #[derive(Clone, Debug)]
 pub(super) struct Page {
-    shard: ShardId,
+    shard: Descriptor,
     /// What is left of the scan's range.
     range: KeyRange,
     /// Rows that are left; 0 = all.
@@ -69,12 +69,13 @@ impl Clients {
     }
 
     fn page(&mut self, now: Nanos, client: ClientId, page: Page) -> Call {
-        let Page { shard, limit, bytes_max, reverse, consistency, earlier, .. } = page;
+        let Page { ref shard, limit, bytes_max, reverse, consistency, earlier, .. } = page;
         let KeyRange { start, end } = page.range.clone();
         let view = earlier.map(|(view, ..)| view);
         let query = Query::Scan { start, end, limit, bytes_max, reverse, view };
-        let request = Request::Read { shard, range_epoch: RANGE_EPOCH, query, consistency };
-        self.call(now, client, shard, Doing::Scan(page), request)
+        let request =
+            Request::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
+        self.call(now, client, self.keys.founder_of(shard), Doing::Scan(page), request)
     }
 
     /// All pages of a shard are as of some moment of its first one.
@@ -96,7 +97,7 @@ impl Clients {
             (pending.called, taken_by) = (called, answered);
         }
         // Beyond the last row of a page after which something follows, nothing is known.
-        let mut known = self.keys.within(page.shard, &page.range);
+        let mut known = self.keys.within(&page.shard, &page.range);
         match found.last() {
             _ if *rest == Rest::Nothing => {}
             Some(last) if page.reverse => known.start = *last,
@@ -110,7 +111,7 @@ impl Clients {
         }
         let next = self.next_page(page, rows, rest, (pending.called, taken_by));
         if next.as_ref().is_none_or(|next| next.earlier.is_none()) {
-            self.scan_ended(client, page.shard);
+            self.scan_ended(client, pending.shard);
         }
         self.counts.pages += u64::from(next.is_some());
         self.clients.entry(client).or_default().scan = next;
@@ -119,7 +120,7 @@ impl Clients {
 
     /// The keys of a page's rows, which must be what was asked for, in that order, and no more.
     fn keys_of(&self, page: &Page, rows: &[Row]) -> Result<Vec<u32>, Violation> {
-        let within: Range<u32> = self.keys.within(page.shard, &page.range);
+        let within: Range<u32> = self.keys.within(&page.shard, &page.range);
         let key = |row: &Row| within.clone().find(|key| self.keys.name(*key) == row.key);
         let found: Option<Vec<u32>> = rows.iter().map(key).collect();
         let in_order = |one: &u32, next: &u32| if page.reverse { one > next } else { one < next };
@@ -143,7 +144,7 @@ impl Clients {
         }
         let ends_at = match rest {
             Rest::Nothing => {
-                let (shard, left) = (self.keys.range_of(page.shard), &page.range);
+                let (shard, left) = (&page.shard.range, &page.range);
                 let is_done = match page.reverse {
                     true => shard.start <= left.start,
                     false => shard.end.is_empty() || (!left.end.is_empty() && shard.end >= left.end),

@@ -10,7 +10,7 @@ use crate::checker::raft_safety::RaftSafety;
 use crate::sim::clock::SEC;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Answer, Consistency, KeyRange, Query, Refusal, Request, ShardId};
+use floe_shard::{Answer, Consistency, KeyRange, Query, Refusal, Request};
 
 impl Clients {
     /// A read or a write of a shard whose range doesn't have the key, or by an epoch that isn't its range's.
@@ -28,18 +28,18 @@ impl Clients {
         let effects = match self.random.below(4) {
             _ if self.load.counts => vec![Effect::Put(key)],
             0 => vec![Effect::Put(at), Effect::Put(key)],
-            1 if is_elsewhere => vec![Effect::DeleteRange(self.range_across(shard))],
+            1 if is_elsewhere => vec![Effect::DeleteRange(self.range_across(at))],
             _ => vec![Effect::Put(key)],
         };
-        let write = Write { shard, conditions: Vec::new(), effects };
+        let write = Write { shard: self.keys.route(at).clone(), conditions: Vec::new(), effects };
         let (command, number, _) = self.command(&write, range_epoch, false);
         let doing = Doing::Stray { command: Some(number) };
         self.call(now, client, shard, doing, Request::Write { shard, command })
     }
 
-    /// A range of which a part lies in this shard, and a part in the one before or after it.
-    fn range_across(&self, shard: ShardId) -> KeyRange {
-        let KeyRange { start, end } = self.keys.range_of(shard);
+    /// A range of which a part lies in this key's shard, and a part in the one before or after it.
+    fn range_across(&self, key: u32) -> KeyRange {
+        let KeyRange { start, end } = &self.keys.route(key).range;
         match end.is_empty() {
             true => KeyRange { start: Bytes::new(), end: successor(start) },
             false => KeyRange { start: start.clone(), end: successor(end) },
@@ -82,6 +82,7 @@ impl Clients {
                         Doing::Stray { .. },
                         Refusal::OutOfRange { descriptor } | Refusal::WrongEpoch { descriptor },
                     ) => descriptor.shard == pending.shard && descriptor.epoch.range == RANGE_EPOCH,
+                    (_, Refusal::WrongEpoch { .. }) => self.meet_splits,
                     _ => false,
                 };
                 if !right {
@@ -106,7 +107,7 @@ impl Clients {
                 // Members that others have changed meanwhile may be what they were to become.
                 let odd = match refusal {
                     Refusal::BadCommand { .. } => !matches!(pending.doing, Doing::Members),
-                    refusal => matches!(refusal, Refusal::NoSuchShard { .. }),
+                    refusal => matches!(refusal, Refusal::NoSuchShard { .. }) && !self.meet_splits,
                 };
                 if odd {
                     return Err(Violation::new(

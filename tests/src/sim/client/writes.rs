@@ -2,20 +2,20 @@
 //! Who doesn't learn the outcome may try again by another write: both may come to be.
 
 use super::keys::successor;
-use super::{Call, ClientId, Clients, Doing, Pending, RANGE_EPOCH, SLACK_NS, odd};
+use super::{Call, ClientId, Clients, Doing, Pending, SLACK_NS, odd};
 use crate::checker::Violation;
 use crate::checker::intent::{Condition, Intent, Outcome};
 use crate::checker::raft_safety::RaftSafety;
 use crate::sim::counter;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Answer, KeyRange, Request, ShardId, WriteBatch};
+use floe_shard::{Answer, Descriptor, KeyRange, Request, WriteBatch};
 use std::collections::BTreeMap;
 
 /// What a client wants of a shard.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
-    pub(super) shard: ShardId,
+    pub(super) shard: Descriptor,
     pub(super) conditions: Vec<Condition>,
     pub(super) effects: Vec<Effect>,
 }
@@ -43,27 +43,27 @@ impl Clients {
         if self.load.counts {
             return self.put(now, client, key);
         }
-        let shard = self.keys.shard_of(key);
+        let shard = self.keys.route(key).clone();
         let mut write = Write { shard, conditions: Vec::new(), effects: vec![self.effect(key)] };
         let is_batch = self.random.percent(self.load.several_percent);
         if is_conditional {
             write.conditions.push(self.as_seen(client, key));
             for _ in 0..if is_batch { self.random.between(1, 2) } else { 0 } {
-                let other = self.neighbour(shard);
+                let other = self.neighbour(&write.shard);
                 if write.conditions.iter().all(|condition| condition.key != other) {
                     write.conditions.push(self.as_seen(client, other));
                 }
             }
         }
         for _ in 0..if is_batch { self.random.between(1, 3) } else { 0 } {
-            let other = self.neighbour(shard);
+            let other = self.neighbour(&write.shard);
             write.effects.push(self.effect(other));
         }
         self.send(now, client, write)
     }
 
     /// Any key of a shard.
-    fn neighbour(&mut self, shard: ShardId) -> u32 {
+    fn neighbour(&mut self, shard: &Descriptor) -> u32 {
         let keys = self.keys.within(shard, &KeyRange::all());
         self.random.between(u64::from(keys.start), u64::from(keys.end) - 1) as u32
     }
@@ -80,7 +80,7 @@ impl Clients {
     fn range_from(&mut self, key: u32) -> KeyRange {
         let to = (key + self.random.below(4) as u32).min(self.keys.len());
         let [start, end] = [key, to].map(|at| self.keys.bound(&mut self.random, at));
-        let shard = self.keys.range_of(self.keys.shard_of(key));
+        let shard = &self.keys.route(key).range;
         let start = start.max(shard.start.clone());
         let ends_within = shard.end.is_empty() || end < shard.end;
         let end = if ends_within { end } else { shard.end.clone() };
@@ -97,10 +97,10 @@ impl Clients {
     }
 
     pub(super) fn send(&mut self, now: Nanos, client: ClientId, write: Write) -> Call {
-        let shard = write.shard;
-        let (command, number, intent) = self.command(&write, RANGE_EPOCH, true);
+        let (shard, founder) = (write.shard.shard, self.keys.founder_of(&write.shard));
+        let (command, number, intent) = self.command(&write, write.shard.epoch.range, true);
         let doing = Doing::Write { write, intent, command: number };
-        self.call(now, client, shard, doing, Request::Write { shard, command })
+        self.call(now, client, founder, doing, Request::Write { shard, command })
     }
 
     /// A write as it is sent, the number by which the checker knows it, and what it means.
@@ -122,6 +122,15 @@ impl Clients {
         let mut changes = BTreeMap::new();
         let first_value = self.value_next + 1;
         let puts = write.effects.iter().filter(|effect| matches!(effect, Effect::Put(_))).count();
+        if self.meet_splits && puts == 0 {
+            // The checker knows a rerouted copy by its bytes, so no two commands may look alike. The first effect
+            // undoes this.
+            let key = match &write.effects[0] {
+                Effect::Put(key) | Effect::Delete(key) => self.keys.name(*key),
+                Effect::DeleteRange(range) => range.start.clone(),
+            };
+            batch.put(key, &(self.counts.begun + self.counts.burst).to_be_bytes());
+        }
         for effect in &write.effects {
             match effect {
                 Effect::Put(key) => {
@@ -135,7 +144,7 @@ impl Clients {
                 }
                 Effect::DeleteRange(range) => {
                     batch.delete_range(range.start.clone(), range.end.clone());
-                    changes.extend(self.keys.within(write.shard, range).map(|key| (key, None)));
+                    changes.extend(self.keys.within(&write.shard, range).map(|key| (key, None)));
                 }
             }
         }
@@ -146,7 +155,7 @@ impl Clients {
             _ => floe_shard::encode(&batch, range_epoch).expect("far below every limit"),
         };
         let intent = Intent { conditions: write.conditions.clone(), changes, is_at_home };
-        let number = self.durability.sent(write.shard, &command, intent.clone());
+        let number = self.durability.sent(self.keys.founder_of(&write.shard), &command, intent.clone());
         self.values.range_mut(first_value..).for_each(|(_, value)| value.command = number);
         (command, number, intent)
     }

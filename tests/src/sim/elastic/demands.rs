@@ -21,11 +21,12 @@ impl Cluster {
     /// What is left after a minute.
     pub fn demand_rest(&mut self) -> Result<(), Violation> {
         if self.plan.meta != Meta::Elastic {
-            return Ok(());
+            return self.demand_end_of_splits();
         }
         for node in self.damaged.clone() {
             self.condemn(node, "its directory is lost".into());
         }
+        self.demand_end_of_splits()?;
         let (end, mut calm) = (self.now() + PATIENCE_NS, 0);
         while calm < CALM_LOOKS {
             if self.elastic.registry.is_some() && self.active_nodes().len() < ELASTIC_REPLICATION {
@@ -45,7 +46,7 @@ impl Cluster {
 
     fn unrest(&self) -> Option<String> {
         let active = self.active_nodes();
-        let misplaced = (0..=self.shards.len() as u64).map(ShardId).find(|&shard| {
+        let misplaced = self.shard_ids().find(|&shard| {
             let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { ELASTIC_REPLICATION };
             let places =
                 self.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 #[derive(Clone)]
 pub(super) struct Flushed {
     pub(super) head: DumpHead,
+    pub(super) results: bytes::Bytes,
     /// Of the commands that led to it.
     pub(super) hash: u64,
     pub(super) rows: MemoryStore,

@@ -12,9 +12,9 @@ use super::stage::{Staged, Staging};
 use bytes::Bytes;
 use floe_raft::{Index, Mark};
 use floe_shard::{
-    BadPayload, CommandResult, Dump, DumpHead, EffectView, Fetched, Job, JobDone, KeyRange, MemoryStore,
-    Pressure, Query, QueryResult, ShardId, Stage, StateMachine, StoredKey, Versioned, View, is_within,
-    with_command,
+    BadPayload, Batch, CommandResult, Dump, DumpHead, EffectView, Fetched, Job, JobDone, KeyRange,
+    MemoryStore, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoredKey, Versioned,
+    View, is_within, with_batch, with_command,
 };
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -42,6 +42,8 @@ pub struct Shelf {
     staged: Option<Arc<Staged>>,
     /// Where the state stands that was found in the tree.
     found: Option<DumpHead>,
+    /// The results that were flushed with it.
+    results: Bytes,
     /// What was written since the last flush began.
     written: Written,
     /// What is being flushed, or couldn't be; and whether the tree has it.
@@ -94,6 +96,7 @@ impl Shelf {
             former: Vec::new(),
             staged: None,
             found: None,
+            results: Bytes::new(),
             written: Written::new(files),
             flushing: (Written::new(files), Arc::default()),
             flushes: 0,
@@ -109,12 +112,15 @@ impl Shelf {
 
     fn judge(&mut self, payload: &[u8], range: &KeyRange) -> CommandResult {
         let (view, mut fetched) = (rows_of(&self.rows), std::mem::take(&mut self.fetched));
-        let judged = with_command(payload, |command| {
+        let judged = with_batch(payload, |batch @ &Batch { command, .. }| {
             if command.conditions.is_empty() || !is_within(command, range) {
                 return CommandResult::Written;
             }
             let known = |key: &StoredKey| self.knows(&key.to_bytes()).then(|| row(&*view, key));
-            fetched.judge(command, |key| known(key).and_then(Result::ok))
+            fetched
+                .judge(batch, |key| known(key).and_then(Result::ok))
+                .err()
+                .unwrap_or(CommandResult::Written)
         });
         self.fetched = fetched;
         judged.unwrap_or(CommandResult::Malformed)
@@ -144,13 +150,13 @@ impl Shelf {
 
     /// Takes what a dump names, staged or on the disk.
     fn take_tree(&mut self, name: &Name) -> Result<(), String> {
-        let Flushed { head, hash, rows } = self.files.read(name.tree)?;
+        let Flushed { head, results, hash, rows } = self.files.read(name.tree)?;
         if head.shard != self.shard {
             return Err(format!("tree {} is of {}, not of {}", name.tree, head.shard, self.shard));
         }
         match self.staged.take_if(|staged| staged.number == name.tree) {
             Some(staged) => staged.keep(),
-            None => self.found = Some(head),
+            None => (self.found, self.results) = (Some(head), results),
         }
         (self.rows, self.hash, self.tree) = (rows, hash, name.tree);
         self.flushed_bytes = self.rows.size_bytes();
@@ -233,6 +239,10 @@ impl StateMachine for Shelf {
     }
 
     fn flush(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.flush_with(head, Bytes::new())
+    }
+
+    fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush_ended();
         self.flushes += 1;
         if self.flushes.is_multiple_of(FLUSHES_PER_REFUSAL) {
@@ -246,7 +256,7 @@ impl StateMachine for Shelf {
         Some(Box::new(Flush {
             files: self.files.clone(),
             tree: self.tree,
-            flushed: Flushed { head: head.clone(), hash, rows },
+            flushed: Flushed { head: head.clone(), results, hash, rows },
             former: std::mem::take(&mut self.former),
             is_done: self.flushing.1.clone(),
         }))
@@ -310,6 +320,33 @@ impl StateMachine for Shelf {
 
     fn state_hash(&self) -> u64 {
         self.hash.wrapping_add(self.rows.state_hash())
+    }
+
+    fn newer_results(&self) -> Option<Bytes> {
+        Some(self.results.clone())
+    }
+
+    fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let mut part = Self {
+            rows: self.rows.clone(),
+            hash: self.hash,
+            flushes: self.flushes,
+            ..Self::new(shard, &self.files)
+        };
+        part.shrink(range);
+        Some(Box::new(part))
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.rows.shrink(range);
+    }
+
+    fn rows(&self) -> Option<Rows> {
+        self.rows.rows()
+    }
+
+    fn span(&self, payload: &[u8]) -> Option<KeyRange> {
+        self.rows.span(payload)
     }
 }
 

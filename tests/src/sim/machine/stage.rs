@@ -37,7 +37,7 @@ impl Staged {
     fn finish(&self, head: DumpHead) -> Result<JobDone, String> {
         let body = std::mem::take(&mut *self.body.lock().expect("nobody panics with it"));
         let (hash, rows) = open_whole(&body.into()).ok_or("what came is no whole dump")?;
-        self.files.write(self.number, Flushed { head, hash, rows });
+        self.files.write(self.number, Flushed { head, results: Bytes::new(), hash, rows });
         Ok(JobDone::Staged(Name { tree: self.number, hash }.encode()))
     }
 }

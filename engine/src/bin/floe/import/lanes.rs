@@ -5,10 +5,12 @@
 //! they are written in the order in which they came, whatever has to be tried again: a batch is, until it is
 //! acknowledged. That is harmless, as it would write the same again. Within a batch rows are sorted: nodes insert them
 //! faster then.
+//!
+//! A batch that a split has parted is refused with the boundary. Its lane then becomes two.
 
 use bytes::Bytes;
-use floe::{Call, Client, ShardId, WriteBatch, WriteError, WriteOutcome};
-use std::collections::BTreeMap;
+use floe::{Call, Client, WriteBatch, WriteError, WriteOutcome};
+
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -28,7 +30,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub struct Lanes {
     client: Client,
     patience: Duration,
-    lanes: BTreeMap<ShardId, Lane>,
+    /// In order of their keys; the first one begins with the empty key.
+    lanes: Vec<Lane>,
     /// Of rows that are not acknowledged.
     bytes: usize,
     /// Rows that were acknowledged and not taken yet.
@@ -39,6 +42,7 @@ pub struct Lanes {
 
 #[derive(Default)]
 struct Lane {
+    start: Bytes,
     open: Open,
     state: State,
 }
@@ -57,6 +61,9 @@ struct Open {
 /// One that was sent.
 struct Batch {
     writes: WriteBatch,
+    /// As in [`Open`], in the order of `numbers`.
+    text: Bytes,
+    rows: Vec<(usize, usize, usize)>,
     numbers: Vec<u64>,
     bytes: usize,
 }
@@ -74,15 +81,47 @@ impl Open {
         bytes
     }
 
-    fn close(mut self) -> Batch {
+    fn close(self) -> Batch {
         let text = Bytes::from(self.text);
+        let mut sorted = self.rows.clone();
         // Equal keys keep their order.
-        self.rows.sort_by_key(|&(key, value, _)| &text[key..value]);
+        sorted.sort_by_key(|&(key, value, _)| &text[key..value]);
         let mut writes = WriteBatch::new();
-        for (key, value, end) in self.rows {
+        for (key, value, end) in sorted {
             writes.put(text.slice(key..value), text.slice(value..end));
         }
-        Batch { writes, numbers: self.numbers, bytes: self.bytes }
+        Batch { writes, text, rows: self.rows, numbers: self.numbers, bytes: self.bytes }
+    }
+}
+
+impl Batch {
+    /// The rows below the boundary, and the others.
+    fn part(self, boundary: &[u8]) -> [Open; 2] {
+        let mut halves: [Open; 2] = Default::default();
+        for ((key, value, end), number) in self.rows.into_iter().zip(self.numbers) {
+            let (key, value) = (&self.text[key..value], &self.text[value..end]);
+            halves[usize::from(key >= boundary)].add(number, key, value);
+        }
+        halves
+    }
+}
+
+impl Lane {
+    /// A lane that sends `refused` first.
+    fn after_split(start: Bytes, refused: Open, open: Open) -> Self {
+        let now = Instant::now();
+        let state = match refused.rows.is_empty() {
+            true => State::Idle,
+            false => State::Failed { batch: refused.close(), since: now, again_at: now },
+        };
+        Self { start, open, state }
+    }
+
+    fn oldest_row(&self) -> u64 {
+        match &self.state {
+            State::UnderWay { batch, .. } | State::Failed { batch, .. } => batch.numbers[0],
+            State::Idle => self.open.numbers.first().copied().unwrap_or(u64::MAX),
+        }
     }
 }
 
@@ -113,7 +152,11 @@ pub struct GivenUp {
 impl Lanes {
     /// Nothing is tried again for longer than `patience`.
     pub fn new(client: Client, patience: Duration) -> Self {
-        Self { client, patience, lanes: BTreeMap::new(), bytes: 0, done: Vec::new(), trouble: None }
+        let starts =
+            client.shards().into_iter().map(|(_, range)| range.start).filter(|start| !start.is_empty());
+        let lanes =
+            [Bytes::new()].into_iter().chain(starts).map(|start| Lane { start, ..Lane::default() }).collect();
+        Self { client, patience, lanes, bytes: 0, done: Vec::new(), trouble: None }
     }
 
     /// Bytes of rows that are not acknowledged.
@@ -131,31 +174,39 @@ impl Lanes {
         self.trouble.take()
     }
 
-    /// Adds a row, within the limits of keys and values; tells its shard. Waits if the shard's lane is full.
-    pub fn add(&mut self, row: u64, key: &[u8], value: &[u8]) -> Result<ShardId, GivenUp> {
-        let shard = self.client.shard_of(key);
-        while self.lanes.get(&shard).is_some_and(|lane| lane.open.bytes >= BATCH_BYTES_MAX) {
-            self.await_lane(shard)?;
+    /// Adds a row, within the limits of keys and values. Waits if its lane is full.
+    pub fn add(&mut self, row: u64, key: &[u8], value: &[u8]) -> Result<(), GivenUp> {
+        let lane_of = |lanes: &[Lane]| lanes.partition_point(|lane| *lane.start <= *key) - 1;
+        let mut at = lane_of(&self.lanes);
+        while self.lanes[at].open.bytes >= BATCH_BYTES_MAX {
+            self.await_lane(|lanes| {
+                Some(lane_of(lanes)).filter(|&at| lanes[at].open.bytes >= BATCH_BYTES_MAX)
+            })?;
+            at = lane_of(&self.lanes);
         }
-        let lane = self.lanes.entry(shard).or_default();
-        self.bytes += lane.open.add(row, key, value);
-        if lane.open.bytes >= BATCH_BYTES_MIN {
-            self.advance(shard, BATCH_BYTES_MIN)?;
+        self.bytes += self.lanes[at].open.add(row, key, value);
+        if self.lanes[at].open.bytes >= BATCH_BYTES_MIN {
+            self.advance(at, BATCH_BYTES_MIN)?;
         }
-        Ok(shard)
+        Ok(())
     }
 
-    /// Waits until something has come of what is under way in a lane; meanwhile all others are sent what waits for
-    /// them.
-    pub fn await_lane(&mut self, shard: ShardId) -> Result<(), GivenUp> {
-        let shards: Vec<_> = self.lanes.keys().copied().collect();
-        shards.into_iter().try_for_each(|shard| self.advance(shard, 1))?;
-        let lane = self.lanes.entry(shard).or_default();
+    /// Waits until something has come of the oldest row that isn't acknowledged.
+    pub fn await_oldest(&mut self) -> Result<(), GivenUp> {
+        self.await_lane(|lanes| (0..lanes.len()).min_by_key(|&at| lanes[at].oldest_row()))
+    }
+
+    /// Sends all lanes what waits for them. Then waits until something has come of what is under way in one.
+    fn await_lane(&mut self, choose: impl Fn(&[Lane]) -> Option<usize>) -> Result<(), GivenUp> {
+        // From the end, since a lane may become two.
+        (0..self.lanes.len()).rev().try_for_each(|at| self.advance(at, 1))?;
+        let Some(at) = choose(&self.lanes) else { return Ok(()) };
+        let lane = &mut self.lanes[at];
         match std::mem::take(&mut lane.state) {
             State::Idle => Ok(()),
             State::UnderWay { batch, call, failing } => {
                 let outcome = call.wait();
-                self.settle(shard, batch, failing, outcome)
+                self.settle(at, batch, failing, outcome)
             }
             State::Failed { batch, since, again_at } => {
                 lane.state = State::Failed { batch, since, again_at };
@@ -166,13 +217,13 @@ impl Lanes {
     }
 
     /// Does without waiting what can be done in a lane, and sends the open batch if it has so many bytes.
-    fn advance(&mut self, shard: ShardId, bytes_min: usize) -> Result<(), GivenUp> {
-        let lane = self.lanes.entry(shard).or_default();
+    fn advance(&mut self, at: usize, bytes_min: usize) -> Result<(), GivenUp> {
+        let lane = &mut self.lanes[at];
         match std::mem::take(&mut lane.state) {
             State::Idle => {}
             State::UnderWay { batch, mut call, failing } => {
                 match Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop())) {
-                    Poll::Ready(outcome) => self.settle(shard, batch, failing, outcome)?,
+                    Poll::Ready(outcome) => self.settle(at, batch, failing, outcome)?,
                     Poll::Pending => lane.state = State::UnderWay { batch, call, failing },
                 }
             }
@@ -184,7 +235,7 @@ impl Lanes {
                 lane.state = State::UnderWay { batch, call, failing: Some(since) };
             }
         }
-        let lane = self.lanes.entry(shard).or_default();
+        let lane = &mut self.lanes[at];
         if matches!(lane.state, State::Idle) && lane.open.bytes >= bytes_min {
             let batch = std::mem::take(&mut lane.open).close();
             let call = self.client.write(&batch.writes);
@@ -196,7 +247,7 @@ impl Lanes {
     /// Something came of the batch that was under way in a lane.
     fn settle(
         &mut self,
-        shard: ShardId,
+        at: usize,
         batch: Batch,
         failing: Option<Instant>,
         outcome: Result<WriteOutcome, WriteError>,
@@ -207,13 +258,22 @@ impl Lanes {
                 self.done.extend(batch.numbers);
                 return Ok(());
             }
+            Err(WriteError::SpansShards { boundary }) => {
+                let Lane { start, open, .. } = std::mem::take(&mut self.lanes[at]);
+                let ([lower, upper], [below, above]) = (batch.part(&boundary), open.close().part(&boundary));
+                self.lanes.splice(
+                    at..=at,
+                    [Lane::after_split(start, lower, below), Lane::after_split(boundary, upper, above)],
+                );
+                return Ok(());
+            }
             Err(error) => error,
         };
         let (now, row) = (Instant::now(), batch.numbers[0]);
         let since = failing.unwrap_or(now);
         let is_hopeless = matches!(error, WriteError::Invalid(_)) || since + self.patience < now;
         let again_at = if failing.is_some() { now + RETRY_AFTER } else { now };
-        self.lanes.entry(shard).or_default().state = State::Failed { batch, since, again_at };
+        self.lanes[at].state = State::Failed { batch, since, again_at };
         if is_hopeless {
             return Err(GivenUp { row, reason: error.to_string() });
         }
@@ -227,9 +287,9 @@ mod tests {
     use super::*;
     use floe::{Config, Engine};
 
-    fn all(lanes: &mut Lanes, shard: ShardId) -> Vec<u64> {
+    fn all(lanes: &mut Lanes) -> Vec<u64> {
         while lanes.bytes() > 0 {
-            assert!(lanes.await_lane(shard).is_ok());
+            assert!(lanes.await_oldest().is_ok());
         }
         lanes.take_done()
     }
@@ -241,14 +301,12 @@ mod tests {
         let mut lanes = Lanes::new(engine.client(), Duration::from_secs(30));
         let value = |row: u64| [&row.to_le_bytes()[..], &[7; 5000]].concat();
         let rows = 400;
-        let mut shard = ShardId(0);
+
         for row in 0..rows {
-            assert!(
-                lanes.add(row, format!("k{}", row % 3).as_bytes(), &value(row)).map(|at| shard = at).is_ok()
-            );
+            assert!(lanes.add(row, format!("k{}", row % 3).as_bytes(), &value(row)).is_ok());
         }
         assert!(lanes.bytes() <= 2 * BATCH_BYTES_MAX + value(0).len() * 3, "{}", lanes.bytes());
-        let mut done = all(&mut lanes, shard);
+        let mut done = all(&mut lanes);
         assert!(done.is_sorted(), "one shard, one batch after the other");
         done.dedup();
         assert_eq!(done.len() as u64, rows);
@@ -256,6 +314,18 @@ mod tests {
             let found = engine.client().get_blocking(format!("k{}", last % 3)).unwrap();
             assert_eq!(found.unwrap(), value(last));
         }
+    }
+
+    #[test]
+    fn a_lane_becomes_two_with_its_shard_and_the_last_row_of_a_key_still_wins() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(Config::embedded(dir.path())).unwrap();
+        let client = engine.client().with_timeout(Duration::from_secs(60));
+        let mut lanes = Lanes::new(client.clone(), Duration::from_secs(30));
+        client.split_all_blocking(&[[2], [5], [7]]).unwrap();
+        (0..100).for_each(|row| assert!(lanes.add(row.into(), &[row % 10], &[row; 5000]).is_ok()));
+        assert_eq!((all(&mut lanes).len(), lanes.lanes.len(), lanes.take_trouble()), (100, 4, None));
+        (0..10).for_each(|key| assert_eq!(client.get_blocking([key]).unwrap().unwrap()[0], 90 + key));
     }
 
     #[test]
@@ -267,11 +337,9 @@ mod tests {
         let mut lanes = Lanes::new(client, Duration::from_millis(200));
         let begun = Instant::now();
         let given_up = loop {
-            let shard = match lanes.add(41, b"key", &[1; BATCH_BYTES_MIN]) {
-                Ok(shard) => shard,
-                Err(given_up) => break given_up,
-            };
-            if let Err(given_up) = lanes.await_lane(shard) {
+            if let Err(given_up) =
+                lanes.add(41, b"key", &[1; BATCH_BYTES_MIN]).and_then(|()| lanes.await_oldest())
+            {
                 break given_up;
             }
         };

@@ -8,7 +8,7 @@ use super::form::Form;
 use super::lanes::{GivenUp, Lanes};
 use super::note::{Mark, Note, Place};
 use super::records::{Record, Records};
-use floe::ShardId;
+
 use indicatif::ProgressBar;
 use std::collections::VecDeque;
 use std::io::BufRead;
@@ -49,7 +49,7 @@ enum Fate {
     Nothing,
     /// It can't be a row: why.
     Bad(String),
-    Awaited(ShardId),
+    Awaited,
     Written,
 }
 
@@ -129,8 +129,8 @@ impl Load {
         self.pending.push_back(Pending { line: record.line, end: record.end, fate });
         if let Some((key, value)) = row {
             key.as_ref().clone_into(&mut self.last);
-            let shard = self.lanes.add(number, &key, &value).map_err(|given_up| self.given_up(given_up))?;
-            self.pending[(number - self.settled) as usize].fate = Fate::Awaited(shard);
+            self.lanes.add(number, &key, &value).map_err(|given_up| self.given_up(given_up))?;
+            self.pending[(number - self.settled) as usize].fate = Fate::Awaited;
         }
         self.note_written();
         while self.lanes.bytes() > self.window_bytes || self.pending.len() > RECORDS_MAX {
@@ -142,8 +142,8 @@ impl Load {
     /// Waits for the oldest record's lane, if its fate isn't known; false if there is no record.
     fn finish_first(&mut self) -> Result<bool, String> {
         let Some(first) = self.pending.front() else { return Ok(false) };
-        if let Fate::Awaited(shard) = first.fate {
-            self.lanes.await_lane(shard).map_err(|given_up| self.given_up(given_up))?;
+        if let Fate::Awaited = first.fate {
+            self.lanes.await_oldest().map_err(|given_up| self.given_up(given_up))?;
         }
         self.note_written();
         Ok(true)
@@ -155,7 +155,7 @@ impl Load {
             self.pending[(number - self.settled) as usize].fate = Fate::Written;
         }
         let before = self.settled;
-        while self.pending.front().is_some_and(|record| !matches!(record.fate, Fate::Awaited(_))) {
+        while self.pending.front().is_some_and(|record| !matches!(record.fate, Fate::Awaited)) {
             let Some(Pending { line, end, fate }) = self.pending.pop_front() else { break };
             match fate {
                 Fate::Bad(reason) => {
@@ -163,7 +163,7 @@ impl Load {
                     self.bad.add(line, reason);
                 }
                 Fate::Written => self.mark.rows += 1,
-                Fate::Nothing | Fate::Awaited(_) => {}
+                Fate::Nothing | Fate::Awaited => {}
             }
             self.mark.end = end;
             self.settled += 1;

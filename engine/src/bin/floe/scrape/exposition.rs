@@ -75,6 +75,14 @@ fn cluster(out: &mut String, cluster: &ClusterStatus) {
     let about = "Shards of the cluster with too few voters on nodes that are heard.";
     single(out, "cluster_under_replicated_shards", about, "gauge", cluster.under_replicated);
     single(out, "cluster_moves", "Moves of replicas under way in the cluster.", "gauge", cluster.moves.len());
+    single(out, "cluster_shards", "Shards of the cluster.", "gauge", cluster.shards);
+    single(
+        out,
+        "cluster_splits_pending",
+        "Boundaries that were asked for, or are being made.",
+        "gauge",
+        cluster.splits_pending,
+    );
     let left: u64 =
         cluster.moves.iter().map(|it| it.bytes / 100 * u64::from(100 - it.percent.min(100))).sum();
     single(

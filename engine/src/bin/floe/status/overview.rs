@@ -1,6 +1,7 @@
 //! What the meta shard says of the cluster, as text and as JSON.
 
-use floe::{ClusterStatus, MoveStatus, NodeState, Policy};
+use floe::rows::escape;
+use floe::{ClusterStatus, MoveStatus, NodeState, Policy, RangePin};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
@@ -11,13 +12,18 @@ pub fn listed(nodes: &[u64]) -> String {
 }
 
 pub fn policy_text(policy: &Policy) -> String {
+    let by_size = (policy.split_bytes > 0).then(|| format!("at {}", BinaryBytes(policy.split_bytes)));
+    let by_load = (policy.split_load > 0).then(|| format!("at {} requests/s", policy.split_load));
+    let splits = by_size.into_iter().chain(by_load).reduce(|size, load| format!("{size} or {load}"));
     format!(
-        "balance {}; {} voters per shard; a node is dead after {} s; {} moves per node at a time, {}/s",
+        "balance {}{}; {} voters per shard; a node is dead after {} s; {} moves per node at a time, {}/s; shards split {}",
         policy.balance,
+        if policy.balance_after_split { " until a shard splits by itself" } else { "" },
         policy.replication,
         policy.dead_after.as_secs(),
         policy.moves_per_node,
-        BinaryBytes(policy.move_bytes_per_second)
+        BinaryBytes(policy.move_bytes_per_second),
+        splits.as_deref().unwrap_or("by hand only")
     )
 }
 
@@ -43,6 +49,10 @@ pub fn text(cluster: &ClusterStatus) -> String {
         lines.extend((!nodes.is_empty()).then(|| format!("nodes {state}: {nodes}")));
     }
     lines.extend((*under_replicated > 0).then(|| format!("{under_replicated} shards are under-replicated")));
+    lines.extend(cluster.pins.iter().map(|pin| format!("pinned: {pin}")));
+    lines.extend(
+        (cluster.splits_pending > 0).then(|| format!("{} splits are pending", cluster.splits_pending)),
+    );
     lines.extend(cluster.moves.iter().map(ToString::to_string));
     lines.extend((!cluster.hindrance.is_empty()).then(|| cluster.hindrance.clone()));
     lines.join("\n")
@@ -53,6 +63,17 @@ pub fn policy_json(policy: &Policy) -> Value {
         "balance": policy.balance.to_string(), "replication": policy.replication,
         "dead_after_seconds": policy.dead_after.as_secs(), "moves_per_node": policy.moves_per_node,
         "move_bytes_per_second": policy.move_bytes_per_second,
+        "split_bytes": policy.split_bytes,
+        "split_load": policy.split_load,
+        "balance_after_split": policy.balance_after_split,
+    })
+}
+
+pub fn pin_json(pin: &RangePin) -> Value {
+    let RangePin { start, end, may_split, replication, labels, .. } = pin;
+    json!({
+        "start": escape(start), "end": escape(end), "may_split": may_split, "replication": replication,
+        "labels": labels,
     })
 }
 
@@ -71,6 +92,8 @@ pub fn json(cluster: &ClusterStatus) -> Value {
     json!({
         "meta_leader": cluster.meta_leader, "meta_voters": cluster.meta_voters, "policy": policy_json(&cluster.policy),
         "nodes": Vec::from_iter(nodes), "moves": Vec::from_iter(cluster.moves.iter().map(move_json)),
+        "pins": Vec::from_iter(cluster.pins.iter().map(pin_json)),
+        "splits_pending": cluster.splits_pending,
         "shards": cluster.shards, "next_shard": cluster.next_shard, "under_replicated": cluster.under_replicated,
         "hindrance": cluster.hindrance, "settled": cluster.is_settled,
     })

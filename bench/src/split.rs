@@ -1,0 +1,161 @@
+//! `floe-bench split`: shards of three processes are split, one after another, while a remote client reads and writes
+//! at a fixed rate. Probes ask without a break for a key on each side of the boundary, and note their longest waits.
+//!
+//! Disks stall now and then by themselves. So after each split the probes go on for as long again.
+
+use crate::elastic::traffic::Traffic;
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::options::{Output, Store};
+use crate::processes::{Floe, Nodes};
+use crate::progress::Progress;
+use crate::report::{Head, micros, table_row, write_json};
+use clap::{Args, value_parser};
+use floe::Client;
+use serde::Serialize;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const PROBES: [&str; 4] = ["write, key moves", "read, key moves", "write, key stays", "read, key stays"];
+/// Between two calls of a probe.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// What `split` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct SplitOptions {
+    /// Splits; each halves one of the largest shards
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u16).range(1..=10_000))]
+    splits: u16,
+    /// Megabytes in the first shard, in values of 1,000 bytes
+    #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    megabytes: u32,
+    /// Operations per second beside the probes, nine reads to one write
+    #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
+    rate: u32,
+    /// The command `floe` [default: the one beside this program]
+    #[arg(long, value_name = "PATH")]
+    floe: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    splits: u16,
+    megabytes: u32,
+    rate: u32,
+    waits: Vec<Waits>,
+    failed: u64,
+    verified: u64,
+    lost: u64,
+    wrong: u64,
+}
+
+/// A probe's longest wait per split: the median and the 99th percentile over all splits.
+#[derive(Serialize)]
+struct Waits {
+    probe: &'static str,
+    during_split_us: [f64; 2],
+    without_split_us: [f64; 2],
+}
+
+/// Each probe's longest wait.
+type Longest = [Duration; PROBES.len()];
+
+/// Runs it. False if a value is lost or wrong.
+pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
+    let (floe, home) =
+        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let nodes = Nodes::start(&floe, home.path(), 3, 1, Store::Lsm)?;
+    let (client, &SplitOptions { splits, megabytes, rate, .. }) = (nodes.client()?, options);
+    let mut traffic = Traffic::fill(&nodes, megabytes)?;
+    let rounds = traffic.during(rate, || split_all(&client, splits)).0?;
+    traffic.verify();
+    drop(nodes);
+    let quantiles = |probe: usize, when: usize| {
+        let mut all = Vec::from_iter(rounds.iter().map(|round| round[when][probe]));
+        all.sort_unstable();
+        [50, 99].map(|percent| all[(all.len() * percent).div_ceil(100) - 1].as_secs_f64() * 1e6)
+    };
+    let of =
+        |(at, probe)| Waits { probe, during_split_us: quantiles(at, 0), without_split_us: quantiles(at, 1) };
+    let (waits, found) = (Vec::from_iter(PROBES.into_iter().enumerate().map(of)), traffic.found);
+    print!(
+        "{}",
+        table_row(
+            "longest wait",
+            ["split p50", "split p99", "no split p50", "no split p99"].into_iter().map(String::from)
+        )
+    );
+    for row in &waits {
+        print!(
+            "{}",
+            table_row(row.probe, row.during_split_us.into_iter().chain(row.without_split_us).map(micros))
+        );
+    }
+    found.say_samples();
+    let (failed, verified, lost, wrong) =
+        (found.errors.values().sum(), found.verified, found.lost, found.wrong);
+    println!(
+        "\n{splits} splits; {failed} failed requests; {verified} values right, {lost} lost, {wrong} wrong"
+    );
+    let report = Report {
+        head: Head::new("split", home.path()),
+        splits,
+        megabytes,
+        rate,
+        waits,
+        failed,
+        verified,
+        lost,
+        wrong,
+    };
+    write_json(&report, options.output.json.as_deref())?;
+    home.close(lost + wrong > 0);
+    Ok(lost + wrong == 0)
+}
+
+fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchError> {
+    let (progress, mut rounds) = (Progress::new("splitting", splits.into()), Vec::new());
+    for number in 1..=splits {
+        let (boundary, began) = (number.reverse_bits(), Instant::now());
+        let (split, during) = probed(client, boundary, || client.split_blocking(boundary.to_be_bytes()))?;
+        split?;
+        rounds.push([during, probed(client, boundary, || thread::sleep(began.elapsed()))?.1]);
+        progress.at(number.into(), String::new);
+    }
+    progress.finish(&format!("{} shards", client.shards().len()));
+    Ok(rounds)
+}
+
+/// Runs the probes for as long as `act` takes.
+fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<(T, Longest), BenchError> {
+    let is_over = AtomicBool::new(false);
+    let probe = |number: u16| {
+        let (key, mut longest) = ((boundary - number / 2).to_be_bytes(), Duration::ZERO);
+        while !is_over.load(Ordering::Relaxed) {
+            let began = Instant::now();
+            match number % 2 {
+                0 => client.put_blocking(key, "probe").map(drop).map_err(|error| error.to_string())?,
+                _ => client.get_blocking(key).map(drop).map_err(|error| error.to_string())?,
+            }
+            longest = longest.max(began.elapsed());
+            thread::sleep(PAUSE);
+        }
+        Ok(longest)
+    };
+    thread::scope(|scope| {
+        let probes = [0, 1, 2, 3].map(|number| scope.spawn(move || probe(number)));
+        let (result, mut all) = (act(), Longest::default());
+        is_over.store(true, Ordering::Relaxed);
+        for (longest, probe) in all.iter_mut().zip(probes) {
+            let failed = |why: String| BenchError::Command { said: format!("a probe has failed: {why}") };
+            *longest = probe.join().expect("probes don't panic").map_err(failed)?;
+        }
+        Ok((result, all))
+    })
+}

@@ -1,0 +1,113 @@
+//! Runs [`Errand`]s. The thread that brings an answer sends the next copy, so a call goes on whether or not its caller
+//! waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
+
+use super::atlas::Atlas;
+use super::errand::Errand;
+use super::mailbox::Slot;
+use crate::clock;
+use floe_raft::Nanos;
+use floe_shard::{Answer, Refusal, Request};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// A way into the cluster.
+pub(crate) trait Way: Send + Sync + 'static {
+    fn atlas(&self) -> &Atlas;
+    /// Sends one copy. Its answer goes into the slot.
+    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
+}
+
+/// Sends an errand's first copy. `done` gets the outcome, unless that copy is refused at once.
+pub(crate) fn start(
+    way: &Arc<impl Way>,
+    errand: Errand,
+    done: impl FnOnce(Answer) + Send + 'static,
+) -> Result<(), Refusal> {
+    let (request, deadline) = errand.copy(clock::now);
+    way.send(request, deadline, Run { way: Arc::downgrade(way), errand, done }.into_slot())
+}
+
+struct Run<W, F> {
+    /// Weak, because a way holds the slots of its requests.
+    way: Weak<W>,
+    errand: Errand,
+    done: F,
+}
+
+impl<W: Way, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
+    fn into_slot(self) -> Arc<Slot> {
+        Slot::calling(Box::new(|answer| self.on_answer(answer)))
+    }
+
+    fn on_answer(mut self, answer: Answer) {
+        let has_failed = matches!(answer, Answer::Refused(_) | Answer::Unknown(_));
+        let Some(way) = has_failed.then(|| self.way.upgrade()).flatten() else { return self.end(answer) };
+        match self.errand.on_answer(clock::now(), answer, way.atlas()) {
+            Ok(0) => self.send_again(),
+            Ok(pause) => match timers() {
+                Ok(mut timers) => {
+                    timers.due.entry(clock::now() + pause).or_default().push(Box::new(|| self.send_again()))
+                }
+                Err(error) => self.give_up(format!("no thread to try again with: {error}")),
+            },
+            Err(answer) => self.end(answer),
+        }
+    }
+
+    fn send_again(mut self) {
+        let Some(way) = self.way.upgrade() else { return self.give_up("the client is gone".into()) };
+        if let Err(answer) = self.errand.reroute(way.atlas()) {
+            return self.end(answer);
+        }
+        let ((request, deadline), slot) = (self.errand.copy(clock::now), self.into_slot());
+        if let Err(refusal) = way.send(request, deadline, slot.clone()) {
+            slot.answer(Answer::Refused(refusal));
+        }
+    }
+
+    fn give_up(self, reason: String) {
+        self.end(Answer::Refused(Refusal::Unavailable { reason }));
+    }
+
+    fn end(self, answer: Answer) {
+        let answer = self.errand.end_with(answer);
+        // The write's number is free before its caller can begin the next one.
+        drop(self.errand);
+        (self.done)(answer);
+    }
+}
+
+struct Timers {
+    due: BTreeMap<Nanos, Vec<Box<dyn FnOnce() + Send>>>,
+    has_thread: bool,
+}
+
+static TIMERS: Mutex<Timers> = Mutex::new(Timers { due: BTreeMap::new(), has_thread: false });
+static CHANGED: Condvar = Condvar::new();
+
+/// The timers, at which their thread looks once they are unlocked.
+fn timers() -> std::io::Result<MutexGuard<'static, Timers>> {
+    let mut timers = TIMERS.lock();
+    if !timers.has_thread {
+        std::thread::Builder::new().name("floe-retry".into()).spawn(serve_timers)?;
+        timers.has_thread = true;
+    }
+    CHANGED.notify_one();
+    Ok(timers)
+}
+
+fn serve_timers() {
+    let mut timers = TIMERS.lock();
+    while let Some(first) = timers.due.first_entry() {
+        match first.key().saturating_sub(clock::now()) {
+            0 => {
+                let due = first.remove();
+                MutexGuard::unlocked(&mut timers, || due.into_iter().for_each(|send| send()));
+            }
+            left => drop(CHANGED.wait_for(&mut timers, Duration::from_nanos(left))),
+        }
+    }
+    timers.has_thread = false;
+}

@@ -1,0 +1,189 @@
+//! [`Errand`]: one call of a caller, from its first copy to its outcome. It decides whether an answer ends the call.
+//!
+//! - A request that went by an old route surely had no effect, and goes again by the new one.
+//! - A write that counts once also goes again after any doubt. From then on no refusal means "not done": it speaks of
+//!   one copy, and another one may be committed.
+//!
+//! Time is an argument, so the simulator runs this as it is. `dispatch.rs` runs it for real callers.
+
+use super::atlas::Atlas;
+use super::once::OpenWrite;
+use bytes::Bytes;
+use floe_raft::{Nanos, Planted, is_planted};
+use floe_shard::{
+    Answer, CommandHead, Descriptor, Query, Refusal, Request, ShardMap, UnknownReason, with_batch,
+};
+
+/// The pause before a copy that has no better route than the last one. It doubles each time.
+const PAUSE_MIN_NS: Nanos = 2_000_000;
+const PAUSE_MAX_NS: Nanos = 32_000_000;
+/// How long the first copy of a write that counts once may go unanswered. It doubles with each one that does.
+const PATIENCE_NS: Nanos = 1_000_000_000;
+
+/// What a request's shard is found by.
+#[derive(Clone, Debug)]
+pub enum Aim {
+    /// The keys in the request. A scan's page has none, and goes back to its scan.
+    Inside,
+    /// As `Inside`, for a batch that may delete up to its shard's end: the end that its caller knew.
+    UpTo(Bytes),
+    /// The key that came with a command of the caller's own machine.
+    Key(Bytes),
+}
+
+/// See the head of this file.
+#[derive(Debug)]
+pub struct Errand {
+    request: Request,
+    aim: Aim,
+    deadline: Nanos,
+    once: Option<Box<Once>>,
+    /// The refusal that has shown the route to be wrong.
+    misrouted: Option<Box<Refusal>>,
+    pause_ns: Nanos,
+}
+
+#[derive(Debug)]
+struct Once {
+    write: OpenWrite,
+    patience_ns: Nanos,
+    /// Why the outcome of an earlier copy isn't known.
+    doubt: Option<UnknownReason>,
+}
+
+impl Errand {
+    /// An errand that ends by `deadline`.
+    pub fn new(request: Request, aim: Aim, deadline: Nanos) -> Self {
+        Self { request, aim, deadline, once: None, misrouted: None, pause_ns: PAUSE_MIN_NS }
+    }
+
+    /// Makes the errand's write count once.
+    pub fn count_once(&mut self, write: OpenWrite) {
+        change_head(&mut self.request, |head| head.stamp = Some(write.stamp));
+        self.once = Some(Box::new(Once { write, patience_ns: PATIENCE_NS, doubt: None }));
+    }
+
+    /// The copy that is to be sent now, and its deadline.
+    pub fn copy(&self, now: impl FnOnce() -> Nanos) -> (Request, Nanos) {
+        let patient_until =
+            self.once.as_ref().map_or(Nanos::MAX, |once| now().saturating_add(once.patience_ns));
+        (self.request.clone(), self.deadline.min(patient_until))
+    }
+
+    /// Takes the answer to a copy. Returns the pause after which [`Errand::reroute`] and the next copy are due.
+    ///
+    /// # Errors
+    /// The call is over, and this is its caller's answer.
+    pub fn on_answer(&mut self, now: Nanos, answer: Answer, atlas: &Atlas) -> Result<Nanos, Answer> {
+        let mut last_word = Refusal::DeadlinePassed;
+        match (answer, &mut self.once) {
+            (Answer::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })), _) => {
+                if let Refusal::WrongEpoch { descriptor } = &refusal {
+                    atlas.learn([&**descriptor]);
+                }
+                self.misrouted = Some(Box::new(refusal));
+                if self
+                    .owner(&atlas.map())
+                    .is_some_and(|owner| owner.map_or(true, |owner| self.is_better(owner)))
+                {
+                    return Ok(0);
+                }
+            }
+            (Answer::Unknown(reason), Some(once)) => {
+                once.doubt = Some(reason).filter(|_| !is_planted(Planted::DoubtForgotten));
+                once.patience_ns =
+                    once.patience_ns.saturating_mul(1 + u64::from(reason == UnknownReason::DeadlinePassed));
+            }
+            (Answer::Refused(Refusal::Forgotten { horizon }), Some(once)) if once.doubt.is_none() => {
+                once.write.renumber_above(horizon);
+                change_head(&mut self.request, |head| head.stamp = Some(once.write.stamp));
+            }
+            (Answer::Refused(refusal), Some(once)) if once.may_outlast(&refusal) => last_word = refusal,
+            (answer, _) => return Err(self.end_with(answer)),
+        }
+        let pause = self.pause_ns;
+        self.pause_ns = PAUSE_MAX_NS.min(2 * pause);
+        if now + pause < self.deadline { Ok(pause) } else { Err(self.end_with(Answer::Refused(last_word))) }
+    }
+
+    /// Aims the next copy by the newest map, if the last one went astray.
+    ///
+    /// # Errors
+    /// No shard can take the request as it is, and this is its caller's answer.
+    pub fn reroute(&mut self, atlas: &Atlas) -> Result<(), Answer> {
+        let (Some(refusal), map) = (self.misrouted.take(), atlas.map()) else { return Ok(()) };
+        let owner = self
+            .owner(&map)
+            .unwrap_or(Err(*refusal))
+            .map_err(|refusal| self.end_with(Answer::Refused(refusal)))?;
+        change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
+        match &mut self.request {
+            Request::Read { shard, range_epoch, .. } => {
+                (*shard, *range_epoch) = (owner.shard, owner.epoch.range)
+            }
+            Request::Write { shard, .. } => *shard = owner.shard,
+            Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// What the caller hears if no further copy follows this answer.
+    pub fn end_with(&self, answer: Answer) -> Answer {
+        match (answer, self.once.as_ref().and_then(|once| once.doubt)) {
+            (Answer::Refused(_), Some(doubt)) => Answer::Unknown(doubt),
+            (answer, _) => answer,
+        }
+    }
+
+    /// The shard that has the request's keys, or the boundary between them. `None` = that can't be told here.
+    fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Refusal>> {
+        let command = match (&self.aim, &self.request) {
+            (Aim::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
+                return map.locate(key).map(Ok);
+            }
+            (_, Request::Write { command, .. }) => command,
+            _ => return None,
+        };
+        let mut span = with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok()?;
+        if span.end.is_empty() {
+            let Aim::UpTo(end) = &self.aim else { return None };
+            span.end = end.clone();
+        }
+        let owner = map.locate(&span.start)?;
+        Some(if owner.range.covers(&span) {
+            Ok(owner)
+        } else {
+            Err(Refusal::SpansShards { boundary: owner.range.end.clone() })
+        })
+    }
+
+    fn is_better(&self, owner: &Descriptor) -> bool {
+        match &self.request {
+            Request::Read { range_epoch, .. } => *range_epoch < owner.epoch.range,
+            Request::Write { command, .. } => {
+                CommandHead::split(command).is_some_and(|(head, _)| head.range_epoch < owner.epoch.range)
+            }
+            Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => false,
+        }
+    }
+}
+
+impl Once {
+    /// Whether a later copy is worth sending. A caller hears of overload at once, unless that would leave it in doubt.
+    fn may_outlast(&self, refusal: &Refusal) -> bool {
+        match refusal {
+            Refusal::DeadlinePassed | Refusal::Unavailable { .. } | Refusal::NotLeader { .. } => true,
+            Refusal::Busy(_) => self.doubt.is_some(),
+            _ => false,
+        }
+    }
+}
+
+fn change_head(request: &mut Request, change: impl FnOnce(&mut CommandHead)) {
+    if let Request::Write { command, .. } = request
+        && let Some((mut head, payload)) = CommandHead::split(command)
+    {
+        change(&mut head);
+        *command = head.join(payload);
+    }
+}

@@ -1,0 +1,81 @@
+//! Calls that say where shards end, and what holds for a range.
+
+use super::cluster::{misfit, reply};
+use super::{Call, Client};
+use crate::error::ClusterError;
+use crate::meta::{Change, Question, RangePin, Reply};
+use floe_shard::{KeyRange, ShardId};
+
+impl Client {
+    /// Makes `key` the first key of a shard. Done once that shard has a leader, and at once if there is one already.
+    /// A split that the cluster has noted goes on after the deadline, and outlasts crashes.
+    ///
+    /// # Errors
+    /// The key lies within a [pin](Client::pin) that forbids splits, or the state machine can't split.
+    pub async fn split(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.split_all(&[key]).await
+    }
+
+    /// [`Client::split`] on this thread.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn split_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.split_all_blocking(&[key])
+    }
+
+    /// [`Client::split`] for several keys, which is faster than one after another.
+    ///
+    /// # Errors
+    /// As there; then none of the keys is taken.
+    pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
+        self.ask_to_split(keys).await.map(|shards| self.atlas().learn_encoded(&shards))
+    }
+
+    /// [`Client::split_all`] on this thread.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
+        self.ask_to_split(keys).wait().map(|shards| self.atlas().learn_encoded(&shards))
+    }
+
+    fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<Vec<Vec<u8>>, ClusterError> {
+        let keys = keys.iter().map(|key| key.as_ref().to_vec()).collect();
+        self.ask(&Question::Split(keys), |answer| match reply(answer) {
+            Ok(Reply::Ranges(_, shards)) => Ok(shards),
+            Ok(_) => Err(misfit()),
+            Err(ClusterError::Unanswered(why)) => {
+                Err(ClusterError::Unanswered(format!("a split is still under way, or {why}")))
+            }
+            Err(error) => Err(error),
+        })
+    }
+
+    /// The shards and their ranges in order of their keys, as far as this client knows them. It hears of a split within
+    /// a few seconds. Asks nobody.
+    pub fn shards(&self) -> Vec<(ShardId, KeyRange)> {
+        let map = self.atlas().map();
+        map.iter()
+            .filter(|shard| shard.epoch.range > 0)
+            .map(|shard| (shard.shard, shard.range.clone()))
+            .collect()
+    }
+
+    /// Sets rules for a range, in place of those that the same range had. Both of its ends become boundaries of shards.
+    /// Done once the cluster has noted the pin; splits and moves follow. [`Client::cluster`] lists the pins.
+    ///
+    /// ```no_run
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// client.pin(floe::RangePin::prefix("accounts/").no_split().replication(5)).wait()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn pin(&self, pin: RangePin) -> Call<(), ClusterError> {
+        self.change(Change::Pin(pin))
+    }
+
+    /// Removes the pin that begins at `start`, if there is one. Its boundaries stay.
+    pub fn unpin(&self, start: impl AsRef<[u8]>) -> Call<(), ClusterError> {
+        self.change(Change::Unpin(start.as_ref().to_vec()))
+    }
+}

@@ -1,0 +1,58 @@
+//! The setting `boundaries`: keys between commas, in which `\xNN` stands for any byte.
+
+use super::Settings;
+use floe_raft::ConfigError;
+use floe_shard::KEY_BYTES_MAX;
+use std::collections::BTreeSet;
+
+/// What the boundaries may take of the boot record.
+const BYTES_MAX: usize = 48 << 10;
+
+impl Settings {
+    /// Has a new cluster's shards begin at these keys, in place of [`Config::shards`](super::Config::shards). Give the
+    /// same keys to all founders, and at each later start.
+    ///
+    /// ```
+    /// let settings = floe::Settings::from(floe::Config::embedded("data")).with_boundaries(&["orders/", "users/"]);
+    /// assert_eq!(settings.get("boundaries")?, "orders/,users/");
+    /// # Ok::<(), floe::ConfigError>(())
+    /// ```
+    #[must_use]
+    pub fn with_boundaries(mut self, keys: &[impl AsRef<[u8]>]) -> Self {
+        let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b",\\\"".contains(byte);
+        let written =
+            |byte: &u8| if is_plain(byte) { char::from(*byte).into() } else { format!("\\x{byte:02x}") };
+        let keys =
+            Vec::from_iter(keys.iter().map(|key| key.as_ref().iter().map(written).collect::<String>()));
+        self.boundaries = (!keys.is_empty()).then(|| keys.join(","));
+        self
+    }
+
+    /// The boundaries, ascending.
+    pub(crate) fn boundaries(&self) -> Result<Vec<Vec<u8>>, ConfigError> {
+        let refuse = |reason| ConfigError { field: "boundaries", reason };
+        let no_key = |text| {
+            refuse(format!("\"{text}\" is no key: it needs 1 to {KEY_BYTES_MAX} bytes, and \\ begins \\xNN"))
+        };
+        let texts = self.boundaries.iter().flat_map(|list| list.split(',')).map(str::trim);
+        let keys: BTreeSet<_> =
+            texts.map(|text| key(text).ok_or_else(|| no_key(text))).collect::<Result<_, _>>()?;
+        match keys.iter().map(|key| 4 + key.len()).sum() {
+            ..=BYTES_MAX => Ok(keys.into_iter().collect()),
+            bytes => Err(refuse(format!(
+                "they take {bytes} bytes of {BYTES_MAX}; make further ones with `floe split`"
+            ))),
+        }
+    }
+}
+
+fn key(text: &str) -> Option<Vec<u8>> {
+    let mut parts = text.split('\\');
+    let mut key = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.strip_prefix('x')?.split_at_checked(2)?;
+        key.push(u8::from_str_radix(digits, 16).ok()?);
+        key.extend(rest.as_bytes());
+    }
+    (1..=KEY_BYTES_MAX).contains(&key.len()).then_some(key)
+}

@@ -1,0 +1,124 @@
+//! The two halves of a store that has split, and conditions that filters decide.
+
+use super::*;
+use floe_shard::Split;
+
+fn key(number: u64) -> String {
+    format!("k{number:05}")
+}
+
+/// Puts rows of 1,000 bytes that don't compress.
+fn fill(store: &mut LsmStore, index: u64, numbers: impl Iterator<Item = u64>) {
+    let (mut batch, mut random) = (WriteBatch::new(), Random::new(index));
+    for number in numbers {
+        batch.put(key(number), Vec::from_iter((0..125).flat_map(|_| random.below(u64::MAX).to_le_bytes())));
+    }
+    apply(store, index, &payload(&batch));
+}
+
+/// Splits at the key with this number. Returns the child, and the heads of parent and child.
+fn split(parent: &mut LsmStore, number: u64) -> (Box<dyn StateMachine>, [DumpHead; 2]) {
+    let order = Split { shard: shard(), range_epoch: 1, child: ShardId(2), key: key(number).into() };
+    let heads = order.halves(&head(9).descriptor).unwrap().map(|descriptor| DumpHead {
+        shard: descriptor.shard,
+        descriptor,
+        ..head(9)
+    });
+    let child = parent.split(order.child, &heads[1].descriptor.range).unwrap();
+    parent.shrink(&heads[0].descriptor.range);
+    (child, heads)
+}
+
+fn count(store: &dyn StateMachine, range: &KeyRange) -> usize {
+    let (start, end) = Default::default();
+    let all = Query::Scan { start, end, limit: 0, bytes_max: 1 << 30, reverse: false, view: None };
+    rows(store.view().unwrap().read(&all, range).unwrap()).len()
+}
+
+#[test]
+fn each_half_counts_sends_and_keeps_only_its_own_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    // Without their janitor nobody compacts.
+    let (first, _) = stores(dir.path());
+    let mut parent = LsmStore::new(shard(), &first);
+    fill(&mut parent, 1, (0..4000).filter(|number| number % 10 > 0));
+    let (rows, staging) = (saved(parent.dump()), parent.stage_in_batches_of(1_500_000));
+    parent.restore(&staged(staging, &head(1), &rows, 4096).unwrap()).unwrap();
+    fill(&mut parent, 2, (0..4000).step_by(10));
+    let (mut child, heads) = split(&mut parent, 1000);
+    let mut results = floe_shard::Results::default();
+    results.note(
+        floe_shard::Stamp { handle: 1, number: 2, lowest_open: 2 },
+        &floe_shard::Answer::Written { version: 3 },
+    );
+    let of_child = saved(child.flush_with(&heads[1], results.encode()).unwrap());
+    let of_parent = saved(parent.flush_with(&heads[0], results.encode()).unwrap());
+    drop((parent, child, first));
+
+    let (second, _) = stores(dir.path());
+    for (head, dump, rows) in [(&heads[0], of_parent, 1000), (&heads[1], of_child, 3000)] {
+        let (mut half, range) = (LsmStore::new(head.shard, &second), &head.descriptor.range);
+        half.restore(&dump).unwrap();
+        assert_eq!(half.newer_results(), Some(results.encode()));
+        let mut sampled = 0;
+        half.rows().unwrap()(&mut |key, bytes| sampled += if range.contains(key) { bytes } else { 0 })
+            .unwrap();
+        for bytes in [half.size_bytes(), saved(half.dump()).len() as u64, sampled] {
+            assert!((950 * rows..1100 * rows).contains(&bytes), "{bytes} bytes for {rows} rows");
+        }
+        while half.compact_now() {}
+        assert_eq!(count(&half, range), rows as usize);
+        let (_, tree) = super::super::dump_format::tree_of(&dump).unwrap();
+        let files = std::fs::read_dir(dir.path().join(format!("store/t{tree}/tables"))).unwrap();
+        let on_disk: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+        assert!(on_disk < 1500 * rows, "{on_disk} bytes of files for {rows} rows");
+    }
+}
+
+/// How many of its five rows a parent has whose flush failed before the split, when its child has flushed.
+fn left_to_the_parent() -> usize {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let mut parent = LsmStore::new(shard(), &stores);
+    fill(&mut parent, 1, 0..10);
+    drop(parent.flush(&head(1)));
+    let (mut child, heads) = split(&mut parent, 5);
+    saved(child.flush(&heads[1]).unwrap());
+    parent.flush_ended();
+    count(&parent, &heads[0].descriptor.range)
+}
+
+#[test]
+fn each_half_notes_its_own_flushes() {
+    assert_eq!(left_to_the_parent(), 5);
+}
+
+#[test]
+#[cfg(feature = "planted")]
+fn a_planted_shared_note_of_flushes_loses_rows() {
+    floe_raft::plant(Some(floe_raft::Planted::HalvesShareFlush));
+    assert_eq!(left_to_the_parent(), 0);
+}
+
+#[test]
+fn an_insert_of_an_absent_key_rarely_waits_for_the_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    fill(&mut store, 1, (0..12_000).step_by(2));
+    saved(store.flush(&head(1)).unwrap());
+    // So much is deleted that the tree is written anew, with filters in parts.
+    apply(&mut store, 2, &payload(WriteBatch::new().delete_range(key(4000), "")));
+    saved(store.flush(&head(2)).unwrap());
+    for numbers in [0..2000, 2000..4000] {
+        let mut waits = 0;
+        for number in numbers {
+            let insert = payload(WriteBatch::new().if_absent(key(number)).put(key(number), "new"));
+            let (result, has_waited) = apply(&mut store, 3 + number, &insert);
+            assert_eq!(result == CommandResult::Written, number % 2 == 1, "{number}");
+            waits += u64::from(has_waited) * (number % 2);
+        }
+        assert!(waits < 50, "{waits} of 1,000 waited");
+        while store.compact_now() {}
+    }
+}

@@ -1,0 +1,93 @@
+//! The trees of a shard that has split. The child's tree begins as a copy of the parent's by hard links, since tables
+//! never change. Each half then drops the tables that lie wholly in the other one. Merges leave out the other half's
+//! rows, and a tree of which they are a third is written anew.
+
+use super::{CURRENT, META_KEY, NEWEST, Step, TABLES, Tables, Tree, TreeResources, current_for, stored};
+use floe_shard::Descriptor;
+use lsm_tree::AbstractTree;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+/// No tree is written anew to get rid of less.
+const FOREIGN_BYTES_MIN: u64 = 256 << 10;
+
+/// A shard's range, in keys as they are stored.
+#[derive(Clone, PartialEq, Eq)]
+pub(in crate::store) struct Kept(pub(super) Vec<u8>, pub(super) Vec<u8>);
+
+impl Kept {
+    /// Whether the range has no key from `first` to `last`, both included.
+    pub(super) fn excludes(&self, first: &[u8], last: &[u8]) -> bool {
+        last < &self.0[..] || first >= &self.1[..]
+    }
+
+    /// Whether all rows from `first` to `last` may go.
+    pub(in crate::store) fn spares(&self, first: &[u8], last: &[u8]) -> bool {
+        self.excludes(first, last) && last != META_KEY
+    }
+}
+
+impl Tables {
+    fn foreign_bytes(&self) -> u64 {
+        self.outlines.values().map(|outline| outline.foreign_bytes).sum()
+    }
+
+    /// Bytes on disk of the rows within the shard's range.
+    pub(in crate::store) fn own_bytes(&self) -> u64 {
+        self.bytes - self.foreign_bytes()
+    }
+
+    pub(super) fn are_largely_foreign(&self) -> bool {
+        self.foreign_bytes() > FOREIGN_BYTES_MIN.max(self.bytes / 3)
+    }
+}
+
+impl Tree {
+    /// Makes a durable tree with the same tables, in a directory that doesn't exist.
+    pub(in crate::store) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+        let fail = |error: io::Error| format!("copying {} to {}: {error}", self.dir.display(), dir.display());
+        fs::create_dir_all(dir.join(TABLES)).map_err(fail)?;
+        self.changes.take_turn()?;
+        let (number, tables) = (self.tree.current_version().id(), self.tables());
+        let list = format!("v{number}");
+        let copied = fs::copy(self.dir.join(&list), dir.join(&list));
+        self.changes.give_turn_back();
+        copied.map_err(fail)?;
+        for name in tables.numbers().map(|number| format!("{TABLES}/{number}")) {
+            fs::hard_link(self.dir.join(&name), dir.join(&name)).map_err(fail)?;
+        }
+        fs::write(dir.join(CURRENT), current_for(dir, number)?).map_err(fail)?;
+        // The flush that follows makes a list and a `current` of its own durable, before anything names the tree.
+        for dir in [dir.join(TABLES), dir.join("..")] {
+            File::open(dir).and_then(|dir| dir.sync_all()).map_err(fail)?;
+        }
+        Self::load(dir, shared)
+    }
+
+    /// The tree's newest flush has this descriptor, so no restart needs rows outside of its range.
+    pub(in crate::store) fn keep_to(&self, Descriptor { range, epoch, .. }: &Descriptor) {
+        let end = if range.end.is_empty() { META_KEY.to_vec() } else { stored(&range.end).into() };
+        let kept = (epoch.range > 1).then(|| Kept(stored(&range.start).into(), end));
+        if std::mem::replace(&mut *self.changes.kept.lock(), kept.clone()) != kept {
+            self.is_trimmed.store(false, Ordering::Relaxed);
+            self.publish();
+        }
+    }
+
+    /// Drops tables that lie wholly outside of the range; `None` if there are none.
+    pub(super) fn maybe_drop_foreign(&self) -> Option<Result<Step, String>> {
+        let tables = self.tables();
+        let (kept, mut ranges) =
+            (tables.kept.as_ref()?, tables.runs.iter().flatten().map(|table| &table.metadata.key_range));
+        let spare = ranges.find(|keys| kept.spares(keys.min(), keys.max()))?;
+        let side = if **spare.max() < *kept.0 { &[][..]..&kept.0[..] } else { &kept.1[..]..&META_KEY[..] };
+        let Some(_alone) = self.merging.try_write() else { return Some(Ok(Step::Blocked)) };
+        Some(self.merge(|| {
+            self.tree.drop_range(side)?;
+            // The library would keep the former list, and so the files, until its next merge.
+            self.tree.get_version_history_lock().maintenance(&self.dir, NEWEST)
+        }))
+    }
+}

@@ -1,0 +1,172 @@
+//! [`Batch`]: a command with its additions, as the built-in stores judge it.
+//!
+//! In the archive an addition is a put whose value is the amount, an i64. A list behind the archive says which puts
+//! these are. No archive ends with its last four bytes, so a reader that knows no additions refuses the command.
+//!
+//! ```text
+//! archive | places among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{CommandError, CommandView, ConditionView, EffectView, with_command};
+use crate::descriptor::KeyRange;
+use crate::query::Versioned;
+
+/// Most additions in one batch.
+pub const ADDITIONS_MAX: usize = 1024;
+const MARKER: [u8; 4] = [0xFF; 4];
+
+/// A command of the built-in stores, read in place.
+pub struct Batch<'a> {
+    /// Its conditions and effects. [`Sums::value`] says what a put writes.
+    pub command: &'a CommandView,
+    places: &'a [[u8; 4]],
+}
+
+/// What the additions of a batch come to: each one's place among the effects, its sum, and that in decimal.
+#[derive(Clone, Debug, Default)]
+pub struct Sums(Vec<(usize, i64, String)>);
+
+impl Sums {
+    /// The value that the put at this place writes.
+    #[inline]
+    pub fn value<'a>(&'a self, place: usize, archived: &'a [u8]) -> &'a [u8] {
+        self.0.binary_search_by_key(&place, |sum| sum.0).map_or(archived, |at| self.0[at].2.as_bytes())
+    }
+
+    /// The sums for the caller, each a little-endian i64.
+    pub fn reply(&self) -> Bytes {
+        self.0.iter().flat_map(|sum| sum.1.to_le_bytes()).collect()
+    }
+}
+
+/// What follows the archive of a batch with additions at these places.
+pub(super) fn list_of(places: &[u32]) -> Vec<u8> {
+    places
+        .iter()
+        .chain([&(places.len() as u32)])
+        .flat_map(|number| number.to_le_bytes())
+        .chain(MARKER)
+        .collect()
+}
+
+fn split_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
+    let Some(rest) = payload.strip_suffix(&MARKER) else { return Some((payload, &[])) };
+    let (rest, count) = rest.split_last_chunk()?;
+    let count = Some(u32::from_le_bytes(*count) as usize).filter(|&count| count <= ADDITIONS_MAX)?;
+    let (archive, places) = rest.split_at(rest.len().checked_sub(4 * count)?);
+    Some((archive, places.as_chunks().0))
+}
+
+/// [`with_command`] for payloads that may have additions.
+///
+/// # Errors
+/// As there.
+pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Result<T, CommandError> {
+    let (archive, places) = split_list(payload).ok_or(CommandError::Malformed)?;
+    with_command(archive, |command| {
+        let batch = Batch { command, places };
+        let is_sound = batch.additions().count() == places.len()
+            && batch.additions().is_sorted_by(|one, next| one.0 < next.0);
+        is_sound.then(|| read(&batch)).ok_or(CommandError::Malformed)
+    })?
+}
+
+impl Batch<'_> {
+    /// Place, key and amount of each addition.
+    fn additions(&self) -> impl Iterator<Item = (usize, &[u8], i64)> {
+        self.places.iter().filter_map(|place| {
+            let place = u32::from_le_bytes(*place) as usize;
+            let EffectView::Put { key, value } = self.command.effects.get().get(place)? else { return None };
+            Some((place, key.get(), i64::from_le_bytes(value.get().try_into().ok()?)))
+        })
+    }
+
+    /// The keys whose rows [`Batch::judge`] needs: those of the conditions, then those of the additions.
+    pub fn keys_read(&self) -> impl Iterator<Item = &[u8]> {
+        let conditions = self.command.conditions.iter().map(|condition| match condition {
+            ConditionView::Equals { key, .. }
+            | ConditionView::Absent { key }
+            | ConditionView::Version { key, .. } => key.get(),
+        });
+        conditions.chain(self.additions().map(|(_, key, _)| key))
+    }
+
+    /// The smallest range that has everything that the batch touches. It has no end if the batch deletes up to its
+    /// shard's end.
+    pub fn span(&self) -> KeyRange {
+        // An end is a key, and whether that is included.
+        let effects = self.command.effects.iter().map(|effect| match effect {
+            EffectView::Put { key, .. } | EffectView::Delete { key } => (key.get(), (key.get(), true)),
+            EffectView::DeleteRange { start, end } => (start.get(), (end.get(), false)),
+        });
+        let spans = self.keys_read().map(|key| (key, (key, true))).chain(effects);
+        let widest = spans.reduce(|one, other| {
+            (one.0.min(other.0), std::cmp::max_by_key(one.1, other.1, |end| (end.0.is_empty(), *end)))
+        });
+        let (start, (end, is_included)) = widest.unwrap_or_default();
+        KeyRange {
+            start: Bytes::copy_from_slice(start),
+            end: end.iter().copied().chain(is_included.then_some(0)).collect(),
+        }
+    }
+
+    /// Judges the conditions and works out the additions. `rows` are those of [`Batch::keys_read`].
+    ///
+    /// # Errors
+    /// The number of the condition that fails. An addition fails as one more condition, behind the batch's own.
+    pub fn judge(&self, mut rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, u32> {
+        let conditions = &self.command.conditions;
+        match conditions.iter().zip(&mut rows).position(|(condition, row)| !holds(condition, row)) {
+            Some(failed) => Err(failed as u32),
+            None if self.places.is_empty() => Ok(Sums::default()),
+            None => self.sum_up(rows).map_err(|failed| (conditions.len() + failed) as u32),
+        }
+    }
+
+    /// Each addition sees the effects before it.
+    fn sum_up(&self, rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, usize> {
+        let numbers = rows.map(|row| row.map_or(Some(0), |row| number(&row.value)));
+        let mut counters: BTreeMap<&[u8], Option<i64>> =
+            self.additions().map(|(_, key, _)| key).zip(numbers).collect();
+        let (mut sums, mut additions) = (Vec::new(), self.additions().peekable());
+        for (place, effect) in self.command.effects.iter().enumerate() {
+            if let Some((_, key, amount)) = additions.next_if(|addition| addition.0 == place) {
+                let sum = counters[key].and_then(|before| before.checked_add(amount)).ok_or(sums.len())?;
+                counters.insert(key, Some(sum));
+                sums.push((place, sum, sum.to_string()));
+                continue;
+            }
+            match effect {
+                EffectView::Put { key, value } => {
+                    _ = counters.entry(key).and_modify(|it| *it = number(value))
+                }
+                EffectView::Delete { key } => _ = counters.entry(key).and_modify(|it| *it = Some(0)),
+                EffectView::DeleteRange { start, end } => {
+                    let covered = counters
+                        .range_mut(start.get()..)
+                        .take_while(|(key, _)| end.is_empty() || **key < end.get());
+                    covered.for_each(|(_, counter)| *counter = Some(0));
+                }
+            }
+        }
+        Ok(Sums(sums))
+    }
+}
+
+fn number(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+fn holds(condition: &ConditionView, row: Option<Versioned>) -> bool {
+    match condition {
+        ConditionView::Equals { value, .. } => row.is_some_and(|found| found.value == value.get()),
+        ConditionView::Absent { .. } => row.is_none(),
+        ConditionView::Version { version, .. } => {
+            row.is_some_and(|found| found.version == version.to_native())
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! What stands in front of a state machine's payload. Numbers are little-endian.
+//!
+//! ```text
+//! 0  u64: bits 0 to 61 the range epoch | bit 62: the caller wants a reply | bit 63: a stamp follows
+//! 8  stamp: handle u128 | number u64 | lowest open number u64
+//! ```
+//! A command with either bit has version 2. All others have version 1, which every release applies.
+
+use bytes::Bytes;
+
+use crate::cursor::Cursor;
+
+const WANTS_REPLY: u64 = 1 << 62;
+const STAMPED: u64 = 1 << 63;
+
+/// Marks all copies of a write that counts once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stamp {
+    /// The random id of the handle that sends the write.
+    pub handle: u128,
+    /// Rises with each write of the handle, and keeps up with its clock.
+    pub number: u64,
+    /// The handle waits for no write with a lower number.
+    pub lowest_open: u64,
+}
+
+/// The head of a command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CommandHead {
+    /// The caller has chosen the shard by a descriptor with this range epoch.
+    pub range_epoch: u64,
+    /// Whether the answer is to carry [`StateMachine::reply`](crate::StateMachine::reply).
+    pub wants_reply: bool,
+    /// Is there if the write counts once.
+    pub stamp: Option<Stamp>,
+}
+
+impl CommandHead {
+    /// The newest version of commands.
+    pub const VERSION_MAX: u8 = 2;
+
+    /// A command's head and its payload; `None` if it is too short.
+    #[inline]
+    pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
+        let mut cursor = Cursor::new(command);
+        let word = cursor.u64()?;
+        let (range_epoch, wants_reply) = (word & (WANTS_REPLY - 1), word & WANTS_REPLY != 0);
+        let mut head = Self { range_epoch, wants_reply, stamp: None };
+        if word & STAMPED != 0 {
+            let handle = u128::from_le_bytes(cursor.array()?);
+            head.stamp = Some(Stamp { handle, number: cursor.u64()?, lowest_open: cursor.u64()? });
+        }
+        Some((head, cursor.rest()))
+    }
+
+    /// The command with this head and that payload.
+    pub fn join(self, payload: &[u8]) -> Bytes {
+        let mut command = Vec::with_capacity(8 + size_of::<Stamp>() + payload.len());
+        command.extend(self.word().to_le_bytes());
+        if let Some(Stamp { handle, number, lowest_open }) = self.stamp {
+            command.extend(handle.to_le_bytes());
+            command.extend([number, lowest_open].map(u64::to_le_bytes).as_flattened());
+        }
+        command.extend_from_slice(payload);
+        command.into()
+    }
+
+    pub(super) fn word(self) -> u64 {
+        self.range_epoch | if self.wants_reply { WANTS_REPLY } else { 0 } | self.stamp.map_or(0, |_| STAMPED)
+    }
+
+    /// The version that a replica must know to apply a command.
+    pub fn version_of(command: &[u8]) -> u8 {
+        let is_plain = Cursor::new(command).u64().is_none_or(|word| word < WANTS_REPLY);
+        if is_plain { super::COMMAND_VERSION } else { Self::VERSION_MAX }
+    }
+}

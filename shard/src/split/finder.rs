@@ -1,0 +1,240 @@
+//! Finds the key at which a shard should split. Only leaders look.
+//!
+//! - *By size:* a job finds the middle of the shard's [rows](crate::StateMachine::rows).
+//! - *By load:* some requests are sampled. A key must part the first samples of a window evenly, and the last ones,
+//!   too. So a shard doesn't split for one hot key, nor behind a writer whose keys ascend. The key must not part any
+//!   sampled command.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use floe_raft::Nanos;
+
+use crate::command::split_head;
+use crate::descriptor::KeyRange;
+use crate::group::Replica;
+use crate::ids::ShardId;
+use crate::machine::{JobDone, QueryResult, Rows};
+use crate::multi_raft::MultiRaft;
+use crate::query::{Query, Row};
+use crate::request::Request;
+
+/// Samples that are kept of a window's beginning, and as many of its end.
+const KEPT: usize = 64;
+/// Samples in a window of a shard that is just too busy.
+const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
+/// Keys among which the middle of a shard is chosen, roughly.
+const CANDIDATES: u64 = 4096;
+/// A machine without files is dumped whole, so it splits at this part of the size.
+const IN_MEMORY_PART: u64 = 8;
+
+/// When shards split by themselves. A limit of 0 means never.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SplitLimits {
+    /// The size of a shard whose machine has files. Others split at an eighth of it.
+    pub bytes: u64,
+    /// Requests to a shard's leader within a window.
+    pub requests: u64,
+    /// The length of that window.
+    pub window_ns: Nanos,
+}
+
+#[derive(Default)]
+pub(crate) struct Finder {
+    limits: SplitLimits,
+    /// One of this many requests is sampled; 0 = none.
+    stride: u64,
+    /// Picks them without a period that callers could fall in with.
+    dice: u64,
+    window_began: Nanos,
+    samples: BTreeMap<ShardId, Samples>,
+    findings: BTreeMap<ShardId, Finding>,
+}
+
+#[derive(Default)]
+struct Samples {
+    count: u64,
+    first: Vec<KeyRange>,
+    last: VecDeque<KeyRange>,
+}
+
+/// What was found under one range epoch. It counts until the window ends.
+struct Finding {
+    range_epoch: u64,
+    key: Option<Bytes>,
+    /// The job that still looks.
+    job: Option<u64>,
+}
+
+impl Finder {
+    pub(crate) fn key_for(&self, replica: &Replica) -> Option<&[u8]> {
+        self.finding(replica)?.key.as_deref().filter(|_| replica.raft.is_leader())
+    }
+
+    fn finding(&self, replica: &Replica) -> Option<&Finding> {
+        self.findings
+            .get(&replica.shard)
+            .filter(|finding| finding.range_epoch == replica.descriptor.epoch.range)
+    }
+
+    #[inline]
+    pub(crate) fn maybe_sample(&mut self, replica: &Replica, request: &Request) {
+        self.dice = self.dice.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
+        if self.stride > 0 && self.dice.checked_mul(self.stride).is_some() && replica.raft.is_leader() {
+            self.sample(replica, request);
+        }
+    }
+
+    fn sample(&mut self, replica: &Replica, request: &Request) {
+        let span = match request {
+            Request::Write { command, .. } => {
+                split_head(command).and_then(|(_, payload)| replica.machine.span(payload))
+            }
+            Request::Read { query: Query::Get { key } | Query::Scan { start: key, .. }, .. } => {
+                Some(KeyRange { start: Bytes::copy_from_slice(key), end: [key, &[0][..]].concat().into() })
+            }
+            _ => None,
+        };
+        let Some(span) = span else { return };
+        let samples = self.samples.entry(replica.shard).or_default();
+        samples.count += 1;
+        if samples.first.len() < KEPT {
+            samples.first.push(span);
+        } else {
+            samples.last.truncate(KEPT - 1);
+            samples.last.push_front(span);
+        }
+    }
+
+    pub(crate) fn on_middle(&mut self, shard: ShardId, job: u64, done: Result<JobDone, String>) {
+        let Some(finding) = self.findings.get_mut(&shard).filter(|finding| finding.job == Some(job)) else {
+            return;
+        };
+        finding.job = None;
+        if let Ok(JobDone::Read(QueryResult::Rows(mut rows, _))) = done {
+            finding.key = rows.pop().map(|row| row.key);
+        }
+    }
+}
+
+impl Samples {
+    /// The key that parts them most evenly, if it leaves a quarter or more on each side.
+    fn even_key(mut self, range: &KeyRange) -> Option<Bytes> {
+        let parts = [&self.first[..], self.last.make_contiguous()];
+        let all = || parts.into_iter().flatten();
+        let smaller_side = |key: &Bytes| {
+            let sides = parts.map(|part| {
+                let within = || part.iter().filter(|span| range.contains(&span.start));
+                within()
+                    .filter(|span| span.start < key)
+                    .count()
+                    .min(within().filter(|span| span.start >= key).count())
+            });
+            sides[0].min(sides[1])
+        };
+        let keys = all().map(|span| &span.start).filter(|key| !all().any(|span| span.is_parted_by(key)));
+        keys.max_by_key(|key| smaller_side(key)).filter(|key| smaller_side(key) >= KEPT / 4).cloned()
+    }
+}
+
+/// The key with half of the range's bytes below it. `None` if they are far less than `size`, or all in one row.
+fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, String> {
+    let (mut candidates, mut passed) = (BTreeMap::<Bytes, u64>::new(), 0);
+    rows(&mut |key, bytes| {
+        passed += if range.contains(key) { bytes } else { 0 };
+        if passed > size / CANDIDATES {
+            *candidates.entry(Bytes::copy_from_slice(key)).or_default() += std::mem::take(&mut passed);
+        }
+    })?;
+    let total: u64 = candidates.values().sum();
+    let below = candidates
+        .into_iter()
+        .scan(0, |below, (key, bytes)| Some((std::mem::replace(below, *below + bytes), key)));
+    let nearest = below.skip(1).min_by_key(|(below, _)| below.abs_diff(total / 2));
+    Ok(nearest.map(|(_, key)| key).filter(|_| total >= size / 4 * 3))
+}
+
+impl MultiRaft {
+    /// Looks for shards that are led here and should split. [`MultiRaft::glances`] shows what was found. Call it
+    /// several times per window. O(shards of this core).
+    pub fn look_for_splits(&mut self, now: Nanos, limits: SplitLimits) {
+        let finder = &mut self.splits.finder;
+        if finder.limits != limits {
+            let stride = if limits.requests == 0 { 0 } else { (limits.requests / BUSY_SAMPLES).max(1) };
+            *finder = Finder { limits, stride, window_began: now, ..Finder::default() };
+        }
+        if now >= finder.window_began + limits.window_ns {
+            self.end_window(now);
+        }
+        let Self { splits, slots, replicas, jobs, next_output, .. } = self;
+        for replica in
+            slots.range(ShardId(1)..).take_while(|_| limits.bytes > 0).map(|(_, &slot)| &replicas[slot])
+        {
+            let most = limits.bytes / if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
+            let is_due = replica.raft.is_leader()
+                && replica.work.splitting.is_none()
+                && splits.finder.finding(replica).is_none()
+                && replica.machine.size_bytes() >= most;
+            if is_due && let Some(rows) = replica.machine.rows() {
+                let range = replica.descriptor.range.clone();
+                let as_rows =
+                    |key: Option<Bytes>| QueryResult::Rows(Vec::from_iter(key.map(Row::place)), false);
+                let job = Box::new(move || middle(rows, &range, most).map(as_rows).map(JobDone::Read));
+                let job = Some(jobs.find_middle(replica.shard, job, next_output));
+                let finding = Finding { range_epoch: replica.descriptor.epoch.range, key: None, job };
+                splits.finder.findings.insert(replica.shard, finding);
+            }
+        }
+    }
+
+    fn end_window(&mut self, now: Nanos) {
+        let finder = &mut self.splits.finder;
+        finder.window_began = now;
+        finder.findings.retain(|_, finding| finding.job.is_some());
+        for (shard, samples) in std::mem::take(&mut finder.samples) {
+            if samples.count.saturating_mul(finder.stride) >= finder.limits.requests
+                && let Some(descriptor) = self.slots.get(&shard).map(|&slot| &self.replicas[slot].descriptor)
+                && let key @ Some(_) = samples.even_key(&descriptor.range)
+            {
+                finder
+                    .findings
+                    .insert(shard, Finding { range_epoch: descriptor.epoch.range, key, job: None });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn even_key(span: impl Fn(u8) -> (u8, u8)) -> Option<Bytes> {
+        let mut all = (0..2 * KEPT as u8)
+            .map(span)
+            .map(|(first, last)| KeyRange { start: vec![first].into(), end: vec![last, 0].into() });
+        Samples { count: 0, first: all.by_ref().take(KEPT).collect(), last: all.collect() }
+            .even_key(&KeyRange::all())
+    }
+
+    #[test]
+    fn a_busy_shard_splits_only_where_that_halves_its_load() {
+        assert_eq!(even_key(|at| (at % 16, at % 16)).unwrap(), vec![8]);
+        assert_eq!(even_key(|at| if at % 8 == 0 { (at, at) } else { (50, 50) }), None, "one hot key");
+        assert_eq!(even_key(|at| (at, at)), None, "keys that ascend");
+        assert_eq!(even_key(|at| (at % 16, at % 16 + 3)), None, "batches across every key");
+    }
+
+    #[test]
+    fn the_middle_goes_by_bytes_within_the_range() {
+        let of = |sizes: &'static [u64], size| {
+            let rows: Rows = Box::new(move |see| {
+                (0..).zip(sizes).for_each(|(key, bytes)| see(&[key], *bytes));
+                Ok(())
+            });
+            middle(rows, &KeyRange { start: vec![1].into(), end: Bytes::new() }, size).unwrap()
+        };
+        assert_eq!(of(&[900, 10, 10, 10, 20, 50], 100).unwrap(), vec![5]);
+        assert_eq!(of(&[900, 10, 10], 100), None, "most is another shard's");
+        assert_eq!(of(&[0, 100], 100), None, "one row");
+    }
+}

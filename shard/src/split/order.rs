@@ -1,0 +1,139 @@
+//! The entries of a split, and when a leader proposes them. Both are of kind `Admin`, version 2.
+//!
+//! ```text
+//! Prepare:  no bytes
+//! Split:    parent u64 | range epoch u64 | child u64 | key           numbers are little-endian
+//! ```
+//!
+//! The child's callers wait for its first flush. `Prepare` has all replicas flush ahead, so that this one is small.
+
+use bytes::Bytes;
+use floe_raft::{Entry, EntryKind, Nanos};
+
+use crate::cursor::Cursor;
+use crate::descriptor::{Descriptor, KeyRange};
+use crate::group::Replica;
+use crate::ids::{Epoch, ShardId};
+use crate::multi_raft::MultiRaft;
+
+pub(crate) const SPLIT_VERSION: u8 = 2;
+/// A shard with more than this in memory flushes before it splits.
+const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
+/// Each flush ahead has less to write than the one before, unless writers are faster than the disk.
+const PREPARES_MAX: u8 = 3;
+/// How long a split waits for flushes, and for followers that are sent a dump.
+const PATIENCE_NS: Nanos = 5_000_000_000;
+
+/// An order to split. It has an effect only under its range epoch. So it may be proposed again and again, and its
+/// child's id still goes to one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Split {
+    /// The parent.
+    pub shard: ShardId,
+    /// The parent's range epoch that the order was made for.
+    pub range_epoch: u64,
+    /// The child's id, which no other order has.
+    pub child: ShardId,
+    /// The child's first key.
+    pub key: Bytes,
+}
+
+/// A split that a leader is about to propose.
+pub(crate) struct SplitOrder {
+    split: Split,
+    prepares: u8,
+    patient_until: Nanos,
+}
+
+impl Split {
+    /// The split that an entry holds, if it holds one.
+    pub fn of(entry: &Entry) -> Option<Self> {
+        let mut cursor = Some(Cursor::new(&entry.data)).filter(|_| is_of_split(entry))?;
+        let (shard, range_epoch, child) = (ShardId(cursor.u64()?), cursor.u64()?, ShardId(cursor.u64()?));
+        Some(Self { shard, range_epoch, child, key: Bytes::copy_from_slice(cursor.rest()) })
+    }
+
+    fn encode(&self) -> Bytes {
+        [[self.shard.0, self.range_epoch, self.child.0].map(u64::to_le_bytes).as_flattened(), &self.key]
+            .concat()
+            .into()
+    }
+
+    /// The descriptors of parent and child after the split; `None` if it has no effect on a shard with this one.
+    pub fn halves(&self, before: &Descriptor) -> Option<[Descriptor; 2]> {
+        let fits = (before.shard, before.epoch.range) == (self.shard, self.range_epoch)
+            && ShardId::META < self.shard
+            && self.shard < self.child
+            && before.range.is_parted_by(&self.key);
+        let epoch = Epoch { range: before.epoch.range + 1, ..before.epoch };
+        let lower = KeyRange { start: before.range.start.clone(), end: self.key.clone() };
+        let upper = KeyRange { start: self.key.clone(), end: before.range.end.clone() };
+        let child = Descriptor { shard: self.child, range: upper, epoch, feature_level: 0, ..before.clone() };
+        fits.then(|| [Descriptor { range: lower, epoch, ..before.clone() }, child])
+    }
+}
+
+pub(super) fn is_of_split(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Admin && entry.version == SPLIT_VERSION
+}
+
+impl Replica {
+    /// Whether a split is in the log and not applied, or applied and not finished.
+    pub(crate) fn is_splitting(&self) -> bool {
+        self.work.splitting.is_some() || self.has_unapplied(SPLIT_VERSION)
+    }
+
+    /// A shard does one thing at a time.
+    fn may_split(&self) -> bool {
+        self.applied.term == self.raft.term()
+            && self.raft.membership_index() <= self.applied.index
+            && !self.descriptor.is_joint()
+            && !self.is_splitting()
+    }
+}
+
+impl MultiRaft {
+    /// Has the shard's replica propose a split as soon as it may. Does nothing if it doesn't lead, so repeat the order
+    /// until the range epoch has risen. The machines of all replicas must [split](crate::StateMachine::split).
+    pub fn order_split(&mut self, now: Nanos, split: Split) {
+        self.advance_clock(now);
+        let Some(slot) = self.running(split.shard) else { return };
+        let replica = &mut self.replicas[slot];
+        if replica.raft.is_leader()
+            && replica.work.split_order.is_none()
+            && replica.descriptor.epoch.range == split.range_epoch
+        {
+            let patient_until = self.now.saturating_add(PATIENCE_NS);
+            replica.work.split_order = Some(Box::new(SplitOrder { split, prepares: 0, patient_until }));
+            self.watched.insert(slot);
+            self.check_split(slot);
+        }
+    }
+
+    /// Proposes the next entry of the replica's split, if that is due. Called with each beat, and after each dump.
+    pub(crate) fn check_split(&mut self, slot: usize) {
+        let replica = &self.replicas[slot];
+        let Some(order) = &replica.work.split_order else { return };
+        if !replica.takes_part()
+            || !replica.raft.is_leader()
+            || order.split.halves(&replica.descriptor).is_none()
+        {
+            self.replicas[slot].work.split_order = None;
+            return;
+        }
+        let is_patient = self.now < order.patient_until;
+        let is_occupied = replica.dumping.is_under_way() || !replica.work.outgoing.is_empty();
+        if is_patient && is_occupied || !replica.may_split() || self.awaits_meta(slot) {
+            return;
+        }
+        let prepares = is_patient
+            && order.prepares < PREPARES_MAX
+            && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;
+        let data = if prepares { Bytes::new() } else { order.split.encode() };
+        let replica = &mut self.replicas[slot];
+        if replica.raft.propose(self.now, EntryKind::Admin, SPLIT_VERSION, data).is_ok() {
+            replica.work.split_order.iter_mut().for_each(|order| order.prepares += u8::from(prepares));
+            self.touch(slot);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Which shard was split from which, and where. A child's history begins with its parent's `Split`.
+
+use super::RaftSafety;
+use crate::checker::Violation;
+use floe_raft::{Entry, Index, Term};
+use floe_shard::{ShardId, Split};
+use std::collections::BTreeMap;
+
+#[derive(Debug, Default)]
+pub(super) struct Lineage {
+    /// The index of the split that made the shard; 0 if it was founded.
+    born_at: Index,
+    /// Splits in anybody's log that may yet have an effect.
+    open: BTreeMap<(Index, Term), Split>,
+    children: BTreeMap<Index, ShardId>,
+}
+
+impl Lineage {
+    pub(super) fn note(&mut self, entry: &Entry) {
+        let split =
+            Split::of(entry).filter(|split| self.children.values().all(|child| *child != split.child));
+        self.open.extend(split.map(|split| ((entry.mark.index, entry.mark.term), split)));
+    }
+}
+
+impl RaftSafety {
+    /// Splits whose children aren't born, each with its index and whether it is committed.
+    pub fn open_splits(&self) -> Vec<(Index, Split, bool)> {
+        let open = self.shards.values().flat_map(|shard| &shard.lineage.open);
+        let is_committed =
+            |shard, index, term| self.committed(shard, index).is_some_and(|it| it.term == term);
+        open.map(|(&(index, term), split)| (index, split.clone(), is_committed(split.shard, index, term)))
+            .collect()
+    }
+
+    /// The split that is committed at this index has an effect.
+    pub fn bear(&mut self, index: Index, split: &Split) {
+        let parent = self.shards.entry(split.shard).or_default();
+        parent.lineage.open.retain(|_, other| other != split);
+        parent.lineage.children.insert(index, split.child);
+        let entry = parent.committed[&index];
+        let child = self.shards.entry(split.child).or_default();
+        assert_eq!(
+            std::mem::replace(&mut child.lineage.born_at, index),
+            0,
+            "two shards have the id {}",
+            split.child
+        );
+        child.committed.insert(index, entry);
+    }
+
+    /// The shards that were split from this one, by the index of their splits.
+    pub fn children(&self, shard: ShardId) -> BTreeMap<Index, ShardId> {
+        self.shards.get(&shard).map(|shard| shard.lineage.children.clone()).unwrap_or_default()
+    }
+
+    /// The shard and all that come from it.
+    pub fn family(&self, shard: ShardId) -> Vec<ShardId> {
+        self.children(shard).into_values().flat_map(|child| self.family(child)).chain([shard]).collect()
+    }
+
+    /// Whether a replica that has applied this much stands just where its shard was split off.
+    ///
+    /// # Errors
+    /// It stands before that, so it would give its keys versions that they have had.
+    pub fn is_at_birth(&self, shard: ShardId, applied: Index) -> Result<bool, Violation> {
+        let born_at = self.shards.get(&shard).map_or(0, |shard| shard.lineage.born_at);
+        if (1..born_at).contains(&applied) {
+            return Err(Violation::new(
+                "no version twice",
+                format!("{shard} was born at {born_at}, and stands at {applied}"),
+            ));
+        }
+        Ok(born_at > 0 && applied == born_at)
+    }
+}

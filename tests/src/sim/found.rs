@@ -1,0 +1,50 @@
+//! Counts of what happened in a run.
+
+/// What processes found and did, to see that the rare paths are taken.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+pub struct Found {
+    /// Starts of processes.
+    pub starts: u64,
+    /// Cores that found a torn tail.
+    pub torn_tails: u64,
+    /// Replicas that came from streams of another core count.
+    pub rehomed: u64,
+    /// Transferred dumps installed.
+    pub installs: u64,
+    /// Cores that failed because of their disk.
+    pub failed_cores: u64,
+    /// Nodes that are gone for good: they refused their damaged disks, or were lost or drained.
+    pub condemned: u64,
+    /// Reads that clients did without the core, under a lease.
+    pub reads_here: u64,
+    /// Changes of a running node's settings.
+    pub tunings: u64,
+    /// Nodes that joined.
+    pub joins: u64,
+    /// Nodes that were drained.
+    pub drains: u64,
+    /// Moves that were ordered.
+    pub moves: u64,
+    /// Splits that were committed.
+    pub splits: u64,
+    /// Copies of writes that count once, sent after a doubt.
+    pub second_copies: u64,
+}
+
+impl std::ops::AddAssign for Found {
+    fn add_assign(&mut self, other: Self) {
+        self.starts += other.starts;
+        self.torn_tails += other.torn_tails;
+        self.rehomed += other.rehomed;
+        self.installs += other.installs;
+        self.failed_cores += other.failed_cores;
+        self.condemned += other.condemned;
+        self.reads_here += other.reads_here;
+        self.tunings += other.tunings;
+        self.joins += other.joins;
+        self.drains += other.drains;
+        self.moves += other.moves;
+        self.splits += other.splits;
+        self.second_copies += other.second_copies;
+    }
+}

@@ -1,0 +1,191 @@
+//! Shards that split: by an operator's hand, by size and by load. Callers crowd around each split, and nodes crash in
+//! the middle of it.
+//!
+//! Checked here: no dump gets past a split before the child has committed an entry; a child's versions go on behind the
+//! split; and after healing all splits end, and every node knows all ranges.
+
+use crate::checker::Violation;
+use crate::sim::clock::{MS, SEC};
+use crate::sim::cluster::{BURSTS, Cluster, Event, PROBES};
+use crate::sim::disk::Crash;
+use crate::sim::elastic::OPERATOR;
+use crate::sim::node::Node;
+use floe::dumps::dump_shard;
+use floe::meta::{Change, Question};
+use floe_raft::Index;
+use floe_shard::{Descriptor, ShardId, Split, open_dump};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The operator asks for no split once there were so many.
+const SPLITS_MAX: u64 = 8;
+/// Calls that come when a split has entered a log.
+const CROWD: u32 = 16;
+
+/// What the simulator knows of splits.
+#[derive(Default)]
+pub(crate) struct Splits {
+    /// Children whose split was seen in some log.
+    proposed: BTreeSet<ShardId>,
+    /// Committed splits whose child has committed nothing.
+    unfinished: Vec<(Index, Split)>,
+    /// Dumps that were looked at meanwhile, by node and incarnation.
+    dumps_seen: BTreeSet<(usize, u64, String)>,
+    crowd: u32,
+}
+
+impl Cluster {
+    /// The operator asks for some boundaries, and will again. Clients hear of earlier ones late.
+    pub(crate) fn ask_for_splits(&mut self) {
+        self.clients.remap(&self.shards);
+        if self.faults_on && self.found.splits < SPLITS_MAX {
+            let keys = (0..*self.random.pick(&[1, 1, 3]))
+                .map(|_| self.random.below(self.clients.keys().into()) as u32);
+            let keys = Vec::from_iter(keys);
+            self.split_at(&keys);
+        }
+        let after = self.random.between(100 * MS, 2 * SEC);
+        self.queue.after(after, Event::AskForSplits);
+    }
+
+    /// Asks once for boundaries just before these keys, whatever comes of it.
+    pub fn split_at(&mut self, keys: &[u32]) {
+        let keys = keys.iter().map(|&key| self.clients.boundary_at(key).to_vec()).collect();
+        self.ask_steward(OPERATOR, Question::Split(keys));
+    }
+
+    /// One of the calls around a split.
+    pub(crate) fn crowd_in(&mut self, node: usize, key: u32) {
+        self.splits.crowd += 1;
+        let (now, client) = (self.now(), BURSTS.midpoint(PROBES) + self.splits.crowd);
+        if self.random.percent(50) {
+            let call = self.clients.get(now, client, key);
+            self.ask_core(client, node, call);
+        } else {
+            let call = self.clients.begin_in_burst(now, client);
+            self.send_call(client, node, call);
+        }
+    }
+
+    /// Follows the splits in all logs, after a step of a node.
+    pub(crate) fn follow_splits(&mut self, node: usize) -> Result<(), Violation> {
+        for (index, split, is_committed) in self.safety.open_splits() {
+            let at =
+                self.shards.iter().position(|known| known.shard == split.shard).expect("a parent was born");
+            let Some([parent, child]) = split.halves(&self.shards[at]) else { continue };
+            let keys = self.clients.keys_of_shard(&child);
+            if self.splits.proposed.insert(child.shard) && self.faults_on && !keys.is_empty() {
+                for _ in 0..CROWD {
+                    let after = self.random.skewed(self.plan.disk.latency_ns);
+                    self.queue.after(after, Event::Crowd(node, keys.start));
+                }
+            }
+            if is_committed {
+                let replicas = self.descriptor(split.shard).replicas;
+                let shards = Arc::make_mut(&mut self.shards);
+                shards[at] = parent;
+                shards.push(Descriptor { replicas, ..child });
+                self.on_split(index, split);
+            }
+        }
+        self.splits
+            .unfinished
+            .retain(|(index, split)| self.safety.committed(split.child, index + 1).is_none());
+        self.check_dumps(node)
+    }
+
+    fn on_split(&mut self, index: Index, split: Split) {
+        self.trace
+            .note(self.queue.now(), &[28, split.child.0], || format!("committed at {index}: {split:?}"));
+        self.safety.bear(index, &split);
+        self.splits.unfinished.push((index, split));
+        self.found.splits += 1;
+        if self.faults_on && self.random.percent(50) {
+            let after = self.random.skewed(2 * self.plan.disk.latency_ns);
+            self.queue.after(after, Event::AmidSplit);
+        }
+    }
+
+    /// Nodes that were away come back, and may need a dump, while others go.
+    pub(crate) fn strike_amid_split(&mut self) {
+        for node in (0..self.nodes.len()).filter(|_| self.faults_on).collect::<Vec<_>>() {
+            if self.nodes[node].process.is_none() {
+                self.queue.after(0, Event::Restart(node, self.nodes[node].incarnation));
+            } else if self.random.percent(40) {
+                let (crash, lasts) =
+                    (*self.random.pick(&[Crash::Process, Crash::Power]), self.random.between(MS, SEC));
+                self.crash_node(node, crash, lasts);
+                self.nodes[node].cores_next = self.random.between(1, 3) as u16;
+            }
+        }
+    }
+
+    fn check_dumps(&mut self, node: usize) -> Result<(), Violation> {
+        let Node { id, incarnation, ref disk, .. } = self.nodes[node];
+        for (index, split) in &self.splits.unfinished {
+            let is_parents =
+                |path: &String| path.strip_prefix("dump/").and_then(dump_shard) == Some(split.shard);
+            for path in disk.listing().into_iter().map(|(path, _)| path).filter(is_parents) {
+                if self.splits.dumps_seen.insert((node, incarnation, path.clone()))
+                    && disk
+                        .content(&path)
+                        .and_then(|dump| open_dump(&dump).ok())
+                        .is_some_and(|(head, _)| head.mark.index >= *index)
+                {
+                    return Err(Violation::new(
+                        "unfinished split",
+                        format!("{path} on {id} is from after {split:?}"),
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns splits by size and by load off, and waits until all others have ended and every node knows of them.
+    ///
+    /// # Errors
+    /// What is left after a minute.
+    pub fn demand_end_of_splits(&mut self) -> Result<(), Violation> {
+        let (end, mut calm) = (self.now() + 60 * SEC, 0);
+        // The operator's last question may be under way for a second.
+        while self.plan.splits && calm < 15 {
+            self.run_for(100 * MS)?;
+            calm = match self.splits_left() {
+                None => calm + 1,
+                Some(what) if self.now() >= end => return Err(Violation::new("liveness", what)),
+                Some(_) => 0,
+            };
+        }
+        self.clients.remap(&self.shards);
+        Ok(())
+    }
+
+    fn splits_left(&mut self) -> Option<String> {
+        let Some(registry) = self.elastic.registry.clone() else {
+            return Some("there is no registry".into());
+        };
+        let mut policy = registry.policy.clone();
+        (policy.split_bytes, policy.split_load) = (0, 0);
+        if policy != registry.policy {
+            self.ask_for(Change::Policy(policy));
+            return Some("the policy can't be changed".into());
+        }
+        if let Some(split) =
+            registry.splits().next().or(self.splits.unfinished.first().map(|(_, split)| split.clone()))
+        {
+            return Some(format!(
+                "{split:?} doesn't end:\n{}\n{}",
+                self.describe(split.shard),
+                self.describe(split.child)
+            ));
+        }
+        let mut maps = self
+            .nodes
+            .iter()
+            .filter(|node| !node.is_condemned)
+            .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.atlas.map())));
+        let lacking = maps.find(|(_, map)| self.shards.iter().any(|shard| map.lacks(shard)));
+        lacking.map(|(node, map)| format!("{node} lacks ranges: {map:?}"))
+    }
+}

@@ -1,0 +1,75 @@
+//! Counters, and what an errand makes of the answers to a write that counts once.
+
+use crate::elastic::small;
+use crate::processes::temp_dir;
+use floe::access::atlas::Atlas;
+use floe::access::errand::{Aim, Errand};
+use floe::access::once::Handle;
+use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
+use floe_shard::{Answer, CommandHead, Refusal, Request, Split, UnknownReason, encode, pre_split};
+
+#[test]
+fn additions_see_the_effects_before_them_and_fail_as_conditions() {
+    let dir = temp_dir();
+    let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
+    let (client, batch) = (engine.client(), WriteBatch::new);
+    let write = |batch: &WriteBatch| client.write_with_sums(batch).wait().unwrap();
+    assert_eq!(
+        write(batch().add("a", 2).put("b", "40").add("b", 2).add("a", -5).put("text", "x")).sums,
+        [2, 42, -3]
+    );
+    assert_eq!(write(batch().add("b", 1).delete_range("b", "c").add("b", 1).add("a", 0)).sums, [43, 1, -3]);
+    for (key, amount) in [("text", 1), ("a", i64::MIN)] {
+        let failed = write(batch().if_absent("z").add("b", 1).add(key, amount));
+        assert_eq!((failed.outcome, failed.sums), (WriteOutcome::ConditionFailed { condition: 2 }, vec![]));
+        assert!(matches!(client.add_blocking(key, amount), Err(WriteError::Refused(_))));
+    }
+    let mut most = batch();
+    (0..ADDITIONS_MAX).for_each(|_| _ = most.add("b", 1));
+    assert!(matches!(client.exactly_once().write_blocking(&most), Ok(WriteOutcome::Written { .. })));
+    assert!(matches!(client.write_blocking(most.add("b", 1)), Err(WriteError::Invalid(_))));
+    assert_eq!(client.get_blocking("b").unwrap().unwrap(), "1025");
+}
+
+fn errand(batch: &WriteBatch) -> Errand {
+    Errand::new(
+        Request::Write { shard: ShardId(1), command: encode(batch, 1).unwrap() },
+        Aim::UpTo(Bytes::new()),
+        u64::MAX,
+    )
+}
+
+#[test]
+fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
+    let (atlas, handle, mut errand) =
+        (Atlas::default(), Handle::new(7), errand(WriteBatch::new().add("a", 1)));
+    errand.count_once(handle.open(10).unwrap());
+    let forgotten = |horizon| Answer::Refused(Refusal::Forgotten { horizon });
+    errand.on_answer(0, forgotten(500), &atlas).unwrap();
+    let (Request::Write { command, .. }, _) = errand.copy(|| 0) else { panic!() };
+    assert_eq!(CommandHead::split(&command).unwrap().0.stamp.unwrap().number, 501);
+    let doubt = Answer::Unknown(UnknownReason::Disconnected);
+    errand.on_answer(0, doubt.clone(), &atlas).unwrap();
+    assert_eq!(errand.on_answer(0, forgotten(900), &atlas), Err(doubt));
+    assert_eq!(Vec::from_iter(std::iter::from_fn(|| handle.open(0))).len(), 1023, "beside the errand's");
+}
+
+#[test]
+fn a_delete_up_to_the_end_of_a_shard_is_not_cut_short_by_a_split() {
+    let shards = pre_split(&[NodeId(1)], 1, 1);
+    let halves = Split { shard: ShardId(1), range_epoch: 1, child: ShardId(2), key: "m".into() }
+        .halves(&shards[0])
+        .unwrap();
+    let atlas = Atlas::new(&shards);
+    atlas.learn(&halves[1..]);
+    assert!(atlas.has_gaps());
+    for (start, routed) in
+        [("a", Err(Answer::Refused(Refusal::SpansShards { boundary: "m".into() }))), ("n", Ok(ShardId(2)))]
+    {
+        let mut errand = errand(WriteBatch::new().delete_range(start, ""));
+        let refusal = Refusal::WrongEpoch { descriptor: Box::new(halves[0].clone()) };
+        assert_eq!(errand.on_answer(0, Answer::Refused(refusal), &atlas), Ok(0));
+        assert_eq!(errand.reroute(&atlas).map(|()| errand.copy(|| 0).0.shard()), routed);
+    }
+    assert!(!atlas.has_gaps());
+}

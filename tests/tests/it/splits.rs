@@ -1,0 +1,196 @@
+//! Shards of real nodes split: by hand, by size and by load.
+
+use crate::elastic::{address, await_cluster, await_rest, join, small};
+use crate::elastic_commands::said;
+use crate::processes::{GUARD, temp_dir};
+use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
+use floe::{
+    Bytes, Client, Config, Engine, KeyRange, Mark, Query, RangePin, ScanOptions, Settings, Store, WriteBatch,
+    WriteError,
+};
+use floe_shard::MemoryStore;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+fn founder(dir: &Path) -> Config {
+    small(Config { listen: Some(address()), cores: 2, ..Config::embedded(dir.join("1")) })
+}
+
+fn remote(engine: &Engine) -> Client {
+    Client::connect(&[engine.address().unwrap()]).unwrap().with_timeout(GUARD)
+}
+
+fn key(number: usize) -> String {
+    format!("table/{number:04}")
+}
+
+/// Writes rows of 4,000 bytes that don't compress.
+fn fill(client: &Client, rows: usize) {
+    let value = |row: usize| {
+        Vec::from_iter(
+            (0..500).flat_map(|at| (row * 500 + at).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()),
+        )
+    };
+    let calls = Vec::from_iter((0..rows).map(|row| client.put(key(row), value(row))));
+    calls.into_iter().for_each(|call| assert_eq!(call.wait().err(), None));
+}
+
+fn assert_whole(client: &Client, rows: usize) {
+    let keys =
+        |options| Vec::from_iter(client.scan_blocking(options).unwrap().into_iter().map(|row| row.key));
+    assert_eq!(keys(ScanOptions::default()), Vec::from_iter((0..rows).map(key)));
+    assert_eq!(keys(ScanOptions::default().reverse()), Vec::from_iter((0..rows).rev().map(key)));
+}
+
+fn starts(client: &Client) -> Vec<Bytes> {
+    client.shards().into_iter().map(|(_, range)| range.start).collect()
+}
+
+#[test]
+fn a_lone_node_splits_by_hand_amid_a_scan_and_restarts_with_other_cores() {
+    for store in [Config::embedded("").store, Store::Memory] {
+        let dir = temp_dir();
+        let open = |cores| {
+            Engine::open(small(Config { cores, store: store.clone(), ..Config::embedded(dir.path()) }))
+                .unwrap()
+        };
+        let engine = open(2);
+        let client = engine.client();
+        fill(&client, 600);
+        let before = client.put_blocking(key(599), "old").unwrap();
+        let mut pages = client.pages(ScanOptions::default());
+        let mut rows = pages.next_blocking().unwrap().unwrap();
+        client.split_all_blocking(&[key(400), key(100), key(500), key(100)]).unwrap();
+        assert!(client.put_blocking(key(599), "new").unwrap() > before, "versions go on rising");
+        rows.extend(std::iter::from_fn(|| pages.next_blocking()).flat_map(Result::unwrap));
+        assert_eq!((rows.len(), &rows[599].value.value[..]), (600, &b"old"[..]), "one snapshot");
+        drop(engine);
+
+        let engine = open(3);
+        assert_whole(&engine.client(), 600);
+        engine.client().split_blocking(key(400)).unwrap();
+        assert_eq!(starts(&engine.client()), [String::new(), key(100), key(400), key(500)]);
+    }
+}
+
+#[test]
+fn remote_clients_with_old_maps_are_rerouted_or_told_the_boundary() {
+    let dir = temp_dir();
+    let engine = Engine::open(founder(dir.path())).unwrap();
+    fill(&engine.client(), 30);
+    let stale = [(); 5].map(|()| remote(&engine));
+    engine.client().split_all_blocking(&[key(10), key(20)]).unwrap();
+    stale[0].put_blocking(key(25), "moved").unwrap();
+    assert_eq!(stale[1].get_blocking(key(25)).unwrap().unwrap(), "moved");
+    let parted = stale[2].write_blocking(WriteBatch::new().delete(key(15)).delete(key(25)));
+    assert_eq!(parted, Err(WriteError::SpansShards { boundary: key(20).into() }));
+    assert_eq!(
+        stale[3]
+            .exactly_once()
+            .write_with_sums(WriteBatch::new().delete(key(15)).add(key(15), 7))
+            .wait()
+            .unwrap()
+            .sums,
+        [7]
+    );
+    assert_whole(&stale[4], 30);
+}
+
+#[test]
+fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
+    let dir = temp_dir();
+    let first = Engine::open(founder(dir.path())).unwrap();
+    said(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
+    let second = join(dir.path(), "2", &first);
+    fill(&remote(&second), 1500);
+    await_cluster(&first.client(), |it| {
+        it.shards >= 8 && it.is_settled && it.nodes.iter().all(|node| node.replicas >= 3)
+    });
+    let cores =
+        [&first, &second].into_iter().flat_map(|node| node.status().shards).map(|replica| replica.core);
+    assert_eq!(BTreeSet::from_iter(cores).len(), 2);
+    assert_whole(&second.client(), 1500);
+    assert!(await_rest(&first.client(), 2).shards <= 16, "halves count only their own rows");
+}
+
+#[test]
+fn a_node_that_was_away_gets_the_shards_whose_birth_it_has_missed() {
+    let dir = temp_dir();
+    let forgetful = |config| Config { flush_log_bytes: 64 << 10, log_bytes_max: 64 << 10, ..small(config) };
+    let first = Engine::open(forgetful(founder(dir.path()))).unwrap();
+    let at = first.address().unwrap().to_owned();
+    let joining = |name| forgetful(Config::joining(dir.path().join(name), address(), &[&at]));
+    let away = joining("3");
+    let (second, third) = (Engine::open(joining("2")).unwrap(), Engine::open(away.clone()).unwrap());
+    await_rest(&first.client(), 3);
+    drop(third);
+    first.client().split_blocking(key(200)).unwrap();
+    (0..4).for_each(|_| fill(&first.client(), 300));
+    drop(second);
+    let third = Engine::open(away).unwrap();
+    third.client().put_blocking(key(299), "needs a majority").unwrap();
+    assert_whole(&third.client().with_consistency(floe::Consistency::LinearizableLocal), 300);
+    assert!(third.metrics().dumps_installed >= 2);
+}
+
+#[test]
+fn a_cluster_begins_with_its_boundaries_and_commands_split_and_pin() {
+    let dir = temp_dir();
+    let open = |keys: &[&str]| Engine::open_tuned(Settings::from(founder(dir.path())).with_boundaries(keys));
+    drop(open(&["users/", "a, \\b"]).unwrap());
+    assert!(open(&["users/", "other"]).err().unwrap().to_string().contains("was founded with"));
+    assert!(open(&["a", ""]).err().unwrap().to_string().contains("boundaries: \"\" is no key"));
+    let first = open(&["a, \\b", "users/"]).unwrap();
+    let second = join(dir.path(), "2", &first);
+    assert_eq!(starts(&second.client()), ["", "a, \\b", "users/"]);
+    let says = |line| said(second.address().unwrap(), line);
+    assert_eq!(says("pin users/ --no-split --timeout 60"), "pinned: \"users/\"..\"users0\" (no split)\n");
+    let refused = first.client().split_blocking("users/m").unwrap_err();
+    assert!(refused.to_string().contains("lies within the pin"), "{refused}");
+    assert!(says("split users0 x").ends_with(": \"x\"..\"\"\n"));
+    assert!(says("explain 3").contains("within the pin"));
+    assert_eq!([says("add x 5"), says("add x -7"), says("get x")], ["5\n", "-2\n", "-2\n"]);
+    assert_eq!(says("pin users/ --remove"), "no range is pinned\n");
+    assert!(
+        first.client().split_blocking("").is_err()
+            && first.client().pin(RangePin::range("b", "a")).wait().is_err()
+    );
+}
+
+/// A machine that has only what the first release asked for.
+struct Plain(MemoryStore);
+
+impl StateMachine for Plain {
+    fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
+        self.0.check(payload, range)
+    }
+    fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
+        self.0.apply(at, payload, range)
+    }
+    fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
+        self.0.read(query, range)
+    }
+    fn dump(&self) -> Box<dyn Dump> {
+        self.0.dump()
+    }
+    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+        self.0.restore(dump)
+    }
+    fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+    fn state_hash(&self) -> u64 {
+        self.0.state_hash()
+    }
+}
+
+#[test]
+fn a_machine_of_the_first_release_is_never_split_and_has_writes_that_count_once() {
+    let dir = temp_dir();
+    let engine =
+        Engine::open_with(founder(dir.path()), Arc::new(|_| Box::new(Plain(MemoryStore::new())))).unwrap();
+    let refused = engine.client().split_blocking("m").unwrap_err();
+    assert!(refused.to_string().contains("lacks `split`"), "{refused}");
+    engine.client().exactly_once().put_blocking("m", "once").unwrap();
+}
