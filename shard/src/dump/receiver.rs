@@ -342,8 +342,8 @@ impl MultiRaft {
         if before > 0 {
             self.remove_dump(slot, before);
         }
-        if self.replicas[slot].has_split() && !self.wedged && !self.is_benched(slot) {
-            // A voter that missed its shard's birth may campaign from now on.
+        if !self.wedged && !self.is_benched(slot) {
+            // A replica that was created empty may campaign from now on, even if the dump is from before a split.
             self.set_slot_wedged(slot, false);
         }
         self.stats.installs += 1;

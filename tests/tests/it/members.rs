@@ -98,3 +98,31 @@ fn a_founder_that_never_reported_is_drained() -> Result<(), Violation> {
     assert_eq!((cluster.found.joins, cluster.found.drains), (1, 1));
     Ok(())
 }
+
+/// The order that creates a learner tells of the split. The dump that feeds it is older, and doesn't.
+#[test]
+fn replicas_that_were_fed_from_before_a_split_can_campaign() {
+    let plan = |seed: u64| {
+        // Seeds of this kind split only by hand.
+        let mut plan = Plan { shards: 1, replication: 1, ..Plan::quiet(seed * 60 - 1, 3) };
+        (plan.meta, plan.splits) = (Meta::Idle, true);
+        plan
+    };
+    on_plans(plan, |cluster| {
+        let parent = shard(cluster);
+        load(cluster, 100)?;
+        // The dump for this learner serves the later ones, too.
+        make(cluster, 2, Seat::Learner)?;
+        cluster.run_for(SEC)?;
+        make(cluster, 2, Seat::Vacant)?;
+        cluster.split_at(&[cluster.clients.keys() / 2]);
+        assert!(cluster.run_until(5 * SEC, |cluster| cluster.shards.len() > 1)?, "nothing was split");
+        for seat in [Seat::Learner, Seat::Voter] {
+            make(cluster, 2, seat)?;
+            make(cluster, 3, seat)?;
+        }
+        cluster.crash_node(0, Crash::Process, 60 * SEC);
+        assert!(cluster.run_until(3 * SEC, |cluster| cluster.leader(parent).is_some())?, "nobody leads");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
