@@ -64,7 +64,7 @@ type Addition = (u16, i64, Duration);
 pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
-    let mut nodes = Nodes::start(&floe, home.path(), NODES, 1, Store::Lsm)?;
+    let mut nodes = Nodes::start(&floe, home.path(), NODES, "shards = 1", Store::Lsm)?;
     let client = nodes.client_of_fixed_shards()?.with_timeout(DEADLINE).exactly_once();
     let (&CounterOptions { workers, counters, kills, .. }, began) = (options, Instant::now());
     let mut all = add_under_kills(options, &client, &mut nodes)?;

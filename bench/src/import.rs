@@ -67,7 +67,8 @@ struct Report {
 pub fn run(options: &ImportOptions) -> Result<bool, BenchError> {
     let floe = Floe::find(options.floe.as_deref())?;
     let home = Home::new(options.output.dir.as_deref(), false)?;
-    let rows = Rows::new(options.seed, options.rows);
+    let mut rows = Rows::new(options.seed, options.rows);
+    rows.padding = options.padding;
     let file = home.path().join("rows.tsv");
     let out = File::create(&file).map_err(BenchError::file(&file))?;
     let bytes = rows.write(&mut BufWriter::new(out)).map_err(BenchError::file(&file))?;
@@ -87,12 +88,18 @@ fn measure(
     rows: &Rows,
     bytes: u64,
 ) -> Result<Report, BenchError> {
-    let mut nodes = Nodes::start(floe, dir, NODES, options.shards, options.store)?;
+    let shards = match options.shards {
+        shards @ 2.. if options.fit_shards => Rows::boundaries(shards),
+        shards => format!("shards = {shards}"),
+    };
+    let mut nodes = Nodes::start(floe, dir, NODES, &shards, options.store)?;
     let Imported { kills, took, memory_peak, log_peak } = import(&mut nodes, floe, dir, options.kill_every)?;
     if options.kill_every > 0.0 && kills < NODES {
         return Err(BenchError::TooFewKills { kills, nodes: NODES });
     }
-    let leads = nodes.client()?.cluster().wait()?.nodes.iter().map(|node| node.leads).collect();
+    // An earlier build can't tell.
+    let leads =
+        nodes.client()?.cluster().wait().iter().flat_map(|it| &it.nodes).map(|node| node.leads).collect();
     (1..=NODES).try_for_each(|node| nodes.kill(node))?;
     let begun = Instant::now();
     nodes.restart(1..=NODES)?;

@@ -22,6 +22,7 @@ mod error;
 mod home;
 mod idle;
 mod import;
+mod inserts;
 mod load;
 mod lsm;
 mod measure;
@@ -59,6 +60,7 @@ fn main() -> ExitCode {
         Benchmark::Elastic(options) => elastic::run(&options),
         Benchmark::Split(options) => split::run(&options),
         Benchmark::Counters(options) => counters::run(&options),
+        Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
     };
     match measured {

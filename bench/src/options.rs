@@ -75,6 +75,8 @@ pub enum Benchmark {
     Split(crate::split::SplitOptions),
     /// Counters that are added to exactly once while nodes are killed
     Counters(crate::counters::CounterOptions),
+    /// Inserts of new keys into one shard, with and without `if_absent`
+    Inserts(crate::inserts::InsertOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
     Idle(IdleOptions),
 }
@@ -110,6 +112,12 @@ pub struct ImportOptions {
     /// Number of rows; they have 109 bytes on average
     #[arg(long, default_value_t = 700_000, value_parser = clap::value_parser!(u32).range(1..=1 << 28))]
     pub rows: u32,
+    /// Bytes that each row has in addition
+    #[arg(long, default_value_t = 0)]
+    pub padding: u16,
+    /// Give the shards equal parts of the rows, by `boundaries`. Evenly by their first bytes, a third have all rows
+    #[arg(long)]
+    pub fit_shards: bool,
     /// Seed of the rows; another seed makes other rows
     #[arg(long, default_value_t = 1)]
     pub seed: u64,

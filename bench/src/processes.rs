@@ -46,12 +46,12 @@ pub struct Nodes<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Writes their settings and starts them.
+    /// Writes their settings and starts them. `shards` is the line that says what the first shards are.
     pub fn start(
         floe: &'a Floe,
         dir: &'a Path,
         count: usize,
-        shards: u32,
+        shards: &str,
         store: Store,
     ) -> Result<Self, BenchError> {
         let addresses = free_ports(count)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -109,14 +109,13 @@ impl<'a> Nodes<'a> {
         self.dir.join(format!("node-{node}.{ending}"))
     }
 
-    fn settings(&self, node: usize, shards: u32, store: Store) -> String {
+    fn settings(&self, node: usize, shards: &str, store: Store) -> String {
         let data = self.data(node);
         let kind = match store {
             Store::Memory => "memory",
             Store::Lsm => "lsm",
         };
-        let mut text =
-            format!("node = {node}\nshards = {shards}\ndir = {data:?}\n[store]\nkind = \"{kind}\"\n");
+        let mut text = format!("node = {node}\n{shards}\ndir = {data:?}\n[store]\nkind = \"{kind}\"\n");
         for (number, address) in (1..).zip(&self.addresses) {
             text += &format!("[[members]]\nnode = {number}\naddress = \"{address}\"\n");
         }

@@ -1,5 +1,5 @@
 //! `floe-bench split`: shards of three processes are split, one after another, while a remote client reads and writes
-//! at a fixed rate. Probes ask without a break for a key on each side of the boundary, and note their longest waits.
+//! at a fixed rate. Probes ask again and again for a key on each side of the boundary, and note their longest waits.
 //!
 //! Disks stall now and then by themselves. So after each split the probes go on for as long again.
 
@@ -19,8 +19,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const PROBES: [&str; 4] = ["write, key moves", "read, key moves", "write, key stays", "read, key stays"];
-/// Between two calls of a probe.
-const PAUSE: Duration = Duration::from_millis(1);
+/// Between two calls of a probe. A wait may be longer by this much than a probe finds.
+const PAUSE: Duration = Duration::from_millis(3);
 
 /// What `split` runs with.
 #[derive(Args, Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct SplitOptions {
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..=1_000_000))]
     megabytes: u32,
     /// Operations per second beside the probes, nine reads to one write
-    #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
     /// The command `floe` [default: the one beside this program]
     #[arg(long, value_name = "PATH")]
@@ -70,8 +70,8 @@ type Longest = [Duration; PROBES.len()];
 pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
-    let nodes = Nodes::start(&floe, home.path(), 3, 1, Store::Lsm)?;
-    let (client, &SplitOptions { splits, megabytes, rate, .. }) = (nodes.client()?, options);
+    let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
+    let (client, &SplitOptions { splits, megabytes, rate, .. }) = (nodes.client()?.exactly_once(), options);
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
     let rounds = traffic.during(rate, || split_all(&client, splits)).0?;
     traffic.verify();

@@ -240,10 +240,11 @@ fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
 }
 
 #[test]
-fn shards_split_under_load_and_counters_stay_exact_under_kills() {
+fn splits_counters_and_inserts_are_measured_and_verified() {
     for (line, says) in [
-        ("split --splits 3 --megabytes 2 --rate 200", "3 splits; 0 failed"),
+        ("split --splits 3 --megabytes 2 --rate 200", "0 lost, 0 wrong"),
         ("counters --kills 3 --kill-every 0.5 --workers 16", ": exact"),
+        ("inserts --rows 100", "\n0 conditions"),
     ] {
         let (ok, text) = run(&Vec::from_iter(line.split(' ')));
         assert!(ok && text.contains(says), "{text}");

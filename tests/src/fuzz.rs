@@ -20,8 +20,11 @@ use floe_checker::history::{History, Model};
 use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Consistency, Query, Request};
+use floe_shard::{
+    Answer, KeyRange, MemoryStore, Results, Stamp, StateMachine, encode_dump_with, open_dump_with, pre_split,
+    split_head,
+};
 use floe_shard::{COMMAND_HEAD_BYTES, Descriptor, DumpHead};
-use floe_shard::{check_limits, encode_dump, open_dump, pre_split, split_head, with_command};
 use rkyv::util::AlignedVec;
 use std::time::Duration;
 
@@ -192,7 +195,7 @@ fn a_boot_record() -> BootRecord {
         store_uuid: 3,
         boot_epoch: 4,
         settled: true,
-        founding: Founding { members: vec![NodeId(2)], shards: 4, replication: 1, boundaries: Vec::new() },
+        founding: Founding { members: vec![NodeId(2)], shards: 2, replication: 1, boundaries: vec![vec![7]] },
         stage: Stage::Founded,
         sets,
     }
@@ -200,8 +203,8 @@ fn a_boot_record() -> BootRecord {
 
 /// A dump, or the descriptor of a shard. A dump's checksum is kept: whatever is changed of one must be found.
 pub fn dump(bytes: &[u8]) {
-    if let Ok((head, body)) = open_dump(&Bytes::copy_from_slice(bytes)) {
-        assert_eq!(encode_dump(&head, &body), bytes, "a changed dump was accepted");
+    if let Ok((head, results, body)) = open_dump_with(&Bytes::copy_from_slice(bytes)) {
+        assert_eq!(encode_dump_with(&head, &results.encode(), &body), bytes, "a changed dump was accepted");
     }
     if let Ok(descriptor) = Descriptor::decode(bytes) {
         assert_eq!(
@@ -220,14 +223,18 @@ fn a_dump() -> Vec<u8> {
     let descriptor = a_descriptor();
     let membership = descriptor.membership();
     let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 9), descriptor, membership };
-    encode_dump(&head, &Bytes::from_static(b"any body"))
+    let mut results = Results::default();
+    results.note(Stamp { handle: 1, number: 3, lowest_open: 2 }, &Answer::Written { version: 8 });
+    encode_dump_with(&head, &results.encode(), &Bytes::from_static(b"any body"))
 }
 
 /// A command of the built-in state machine, as a caller or a log holds it.
 pub fn command(bytes: &[u8]) {
     let bytes = aligned(bytes);
     if let Some((_, payload)) = split_head(&bytes) {
-        let _ = with_command(payload, |command| check_limits(command).is_ok());
+        let (mut store, all) = (MemoryStore::new(), KeyRange::all());
+        let _ =
+            (store.check(payload, &all), store.span(payload), store.apply(Mark::new(1, 2), payload, &all));
     }
 }
 
@@ -237,7 +244,10 @@ fn commands() -> Vec<Vec<u8>> {
     batch.put("a", "value").delete("b").delete_range("c", "d");
     let bytes = floe_shard::encode(&batch, 1).expect("a small batch");
     assert!(bytes.len() > COMMAND_HEAD_BYTES);
-    vec![bytes.to_vec()]
+    vec![
+        bytes.to_vec(),
+        floe_shard::encode(batch.add("c", 7).add("b", -1), 1).expect("a small batch").to_vec(),
+    ]
 }
 
 /// A node's settings.

@@ -22,12 +22,25 @@ const TEXT_BYTES: std::ops::Range<u32> = 58..119;
 pub struct Rows {
     seed: u64,
     count: u32,
+    /// Bytes of text that each row has in addition.
+    pub padding: u16,
 }
 
 impl Rows {
     /// So many rows, others for each seed.
     pub fn new(seed: u64, count: u32) -> Self {
-        Self { seed: mix(seed), count }
+        Self { seed: mix(seed), count, padding: 0 }
+    }
+
+    /// The setting that gives so many shards equal parts of the keys.
+    pub fn boundaries(shards: u32) -> String {
+        let key = |shard: usize| {
+            String::from_iter(
+                [12_usize, 6, 0]
+                    .map(|shift| char::from(DIGITS[((shard << 18) / shards as usize) >> shift & 63])),
+            )
+        };
+        format!("boundaries = \"{}\"", Vec::from_iter((1..shards as usize).map(key)).join(","))
     }
 
     /// What a row's key stands for: different for each number, as `mix` is a bijection.
@@ -43,7 +56,8 @@ impl Rows {
         line.extend((0..KEY_LEN).map(|place| DIGITS[digit(place)]));
         write!(line, "\t{number}\t").expect("a Vec takes everything");
         let mut random = Random::new(id);
-        let len = TEXT_BYTES.start + random.below(TEXT_BYTES.end - TEXT_BYTES.start);
+        let len =
+            u32::from(self.padding) + TEXT_BYTES.start + random.below(TEXT_BYTES.end - TEXT_BYTES.start);
         line.extend((0..len).map(|_| TEXT[random.below(TEXT.len() as u32) as usize]));
         line.push(b'\n');
     }

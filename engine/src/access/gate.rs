@@ -64,6 +64,7 @@ impl Gate {
 pub struct Arrival {
     at: Nanos,
     writes: u64,
+    is_write: bool,
 }
 
 /// The core's side.
@@ -87,11 +88,14 @@ impl Gatekeeper {
     /// The core takes a request in.
     pub fn on_request(&mut self, now: Nanos, is_write: bool) -> Arrival {
         self.arrived += u64::from(is_write);
-        Arrival { at: now, writes: self.arrived }
+        Arrival { at: now, writes: self.arrived, is_write }
     }
 
-    /// A write was done.
+    /// A request was done. Only writes count.
     pub fn on_written(&mut self, now: Nanos, arrival: Arrival) {
+        if !arrival.is_write {
+            return;
+        }
         let took_ns = now - arrival.at;
         self.passed = self.passed.max(arrival.writes);
         self.fastest_write_ns = Some(self.fastest_write_ns.map_or(took_ns, |fastest| fastest.min(took_ns)));

@@ -271,9 +271,10 @@ impl CoreHost {
         let now = clock::now();
         for (id, answer) in &self.effects.answers {
             match (answer, self.requests.arrival(*id)) {
-                (Answer::Written { .. } | Answer::ConditionFailed { .. }, Some(arrival)) => {
-                    self.gatekeeper.on_written(now, arrival)
-                }
+                (
+                    Answer::Written { .. } | Answer::ConditionFailed { .. } | Answer::Value(_),
+                    Some(arrival),
+                ) => self.gatekeeper.on_written(now, arrival),
                 (Answer::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)), _) => {
                     self.gatekeeper.on_bound_reached(now)
                 }

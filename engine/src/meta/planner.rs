@@ -183,10 +183,7 @@ impl<'a> Planner<'a> {
     }
 
     fn pin(&self, shard: &Listing) -> Option<&'a RangePin> {
-        let (pins, range) = (&self.registry.pins, &shard.descriptor.range);
-        pins[..pins.partition_point(|pin| pin.start <= range.start)]
-            .last()
-            .filter(|pin| pin.covers(range) && !shard.is_meta())
+        self.registry.pin_of(&shard.descriptor.range).filter(|_| !shard.is_meta())
     }
 
     /// A label that the shard's pin asks for, and that the node lacks.

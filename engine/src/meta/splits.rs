@@ -9,7 +9,7 @@ use super::directory::Directory;
 use super::question::Reply;
 use super::range_pin::RangePin;
 use super::registry::{Balance, Registry, SplitRecord, Standing};
-use floe_shard::{Descriptor, KEY_BYTES_MAX};
+use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange};
 use std::collections::BTreeSet;
 
 /// Orders under way at a time.
@@ -32,6 +32,13 @@ impl Registry {
                 "no shard can split before node {node} has run this release: start it, or drain it"
             )),
         })
+    }
+
+    /// The pin that a range lies within.
+    pub(crate) fn pin_of(&self, range: &KeyRange) -> Option<&RangePin> {
+        self.pins[..self.pins.partition_point(|pin| pin.start <= range.start)]
+            .last()
+            .filter(|pin| pin.covers(range))
     }
 
     fn pin_against(&self, key: &[u8]) -> Option<&RangePin> {

@@ -92,12 +92,12 @@ impl Running {
             return;
         }
         agent.looked_at = Some(now);
-        if let Some(policy) =
-            board.registry().as_ref().map(|registry| &registry.policy).filter(|_| board.setup.can_split)
-        {
+        if let Some(registry) = board.registry().filter(|_| board.setup.can_split) {
             let window_ns = LOAD_WINDOW * board.setup.interval_ns;
-            let requests = u64::from(policy.split_load) * (window_ns / 1_000_000) / 1000;
-            self.multi.look_for_splits(now, SplitLimits { bytes: policy.split_bytes, requests, window_ns });
+            let requests = u64::from(registry.policy.split_load) * (window_ns / 1_000_000) / 1000;
+            let limits = SplitLimits { bytes: registry.policy.split_bytes, requests, window_ns };
+            self.multi
+                .look_for_splits(now, limits, |range| registry.pin_of(range).is_none_or(|pin| pin.may_split));
         }
         let (mut news, mut replicas) = (Vec::new(), 0);
         for glance in self.multi.glances() {

@@ -449,9 +449,7 @@ impl Running {
         match message {
             CoreMessage::Settled => self.settling.core_settled(&mut effects.disk),
             CoreMessage::Boot(record) => self.on_stage(now, record, effects),
-            CoreMessage::Half(parcel) => {
-                parcel.0.lock().take().into_iter().for_each(|half| self.multi.adopt(now, *half))
-            }
+            CoreMessage::Half(parcel) => self.adopt(now, parcel),
             CoreMessage::SplitFinished { parent, child } => self.multi.finish_split(*parent, *child),
         }
     }

@@ -38,6 +38,17 @@ impl Running {
         self.config.cells.atlas.learn(&ranges);
     }
 
+    /// Takes the half that a parent's core has sent.
+    pub(crate) fn adopt(&mut self, now: Nanos, parcel: &Parcel) {
+        let Some(half) = parcel.0.lock().take() else { return };
+        let shard = half.shard();
+        self.multi.adopt(now, *half);
+        if self.multi.raft(shard).is_some() {
+            tracing::info!(core = %self.config.me, %shard, "a shard was split off");
+            self.config.metrics.leaders.lock().entry(shard).or_default();
+        }
+    }
+
     /// Creates a voter that another replica counts on, once it is clear that no replica here is going to split it off.
     fn on_missed(&mut self, now: Nanos, descriptor: Descriptor, is_ordered: bool) {
         let Some(board) = self.config.board.as_ref().filter(|_| self.founders.is_decided()) else { return };

@@ -157,7 +157,12 @@ fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, Stri
 impl MultiRaft {
     /// Looks for shards that are led here and should split. [`MultiRaft::glances`] shows what was found. Call it
     /// several times per window. O(shards of this core).
-    pub fn look_for_splits(&mut self, now: Nanos, limits: SplitLimits) {
+    pub fn look_for_splits(
+        &mut self,
+        now: Nanos,
+        limits: SplitLimits,
+        may_split: impl Fn(&KeyRange) -> bool,
+    ) {
         let finder = &mut self.splits.finder;
         if finder.limits != limits {
             let stride = if limits.requests == 0 { 0 } else { (limits.requests / BUSY_SAMPLES).max(1) };
@@ -174,7 +179,8 @@ impl MultiRaft {
             let is_due = replica.raft.is_leader()
                 && replica.work.splitting.is_none()
                 && splits.finder.finding(replica).is_none()
-                && replica.machine.size_bytes() >= most;
+                && replica.machine.size_bytes() >= most
+                && may_split(&replica.descriptor.range);
             if is_due && let Some(rows) = replica.machine.rows() {
                 let range = replica.descriptor.range.clone();
                 let as_rows =

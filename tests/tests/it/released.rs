@@ -2,7 +2,7 @@
 //! there. (The API of the library: `engine/tests/released_api.rs`.)
 //!
 //! `tests/released/` was written by that release, commit 9cf9372: the directories by `tests/examples/fixture.rs`, the
-//! lists by its command.
+//! lists by its command. `floemet1.tar.gz` is a node of commit 6200137, whose meta shard knew no splits.
 
 use crate::processes::{Process, floe, temp_dir};
 use floe::{Config, Engine, Member, NodeId, ScanOptions, Store};
@@ -49,9 +49,9 @@ fn rows(engine: &Engine) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-fn unpacked() -> tempfile::TempDir {
+fn unpacked(name: &str) -> tempfile::TempDir {
     let dir = temp_dir();
-    let archive = released("directories.tar.gz");
+    let archive = released(name);
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().unwrap();
     assert!(unpacked.success());
     dir
@@ -59,7 +59,7 @@ fn unpacked() -> tempfile::TempDir {
 
 #[test]
 fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
-    let dir = unpacked();
+    let dir = unpacked("directories.tar.gz");
     let mut engines = open_cluster(&dir.path().join("cluster"));
     let newcomer = crate::elastic::join(dir.path(), "newcomer", &engines[0]);
     let client = newcomer.client();
@@ -69,16 +69,34 @@ fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
         (floe::Balance::Off, 0),
         "nothing moves unasked"
     );
+    assert_eq!(cluster.policy.split_bytes, 0, "nothing splits unasked");
+    client.split_blocking([0x50]).unwrap();
     crate::elastic::drain(&client, engines.remove(0));
-    assert_eq!(newcomer.status().shards.len(), 4);
+    assert_eq!(newcomer.status().shards.len(), 5);
     engines.remove(0).shutdown();
     let expected = std::fs::read_to_string(dir.path().join("cluster/rows.tsv")).unwrap();
     assert!(rows(&newcomer).iter().eq(expected.lines()));
 }
 
 #[test]
+fn a_registry_from_before_splits_keeps_its_settings() {
+    let dir = unpacked("floemet1.tar.gz");
+    for shards in [5, 6] {
+        let engine = Engine::open(config(Config::embedded(dir.path().join("node-1")))).unwrap();
+        let client = engine.client().with_timeout(crate::processes::GUARD);
+        client.split_blocking([b'a', shards]).unwrap();
+        let floe::ClusterStatus { policy, shards: listed, .. } = client.cluster().wait().unwrap();
+        assert_eq!(
+            (policy.dead_after.as_secs(), policy.move_bytes_per_second, listed),
+            (77, 9 << 20, shards.into())
+        );
+        assert_eq!(client.get_blocking("ice").unwrap().unwrap(), "floe");
+    }
+}
+
+#[test]
 fn directories_of_the_first_release_open_whole() {
-    let dir = unpacked();
+    let dir = unpacked("directories.tar.gz");
     for kind in ["tables", "memory", "cluster"] {
         let dir = dir.path().join(kind);
         let expected = std::fs::read_to_string(dir.join("rows.tsv")).unwrap();

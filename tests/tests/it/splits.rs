@@ -12,6 +12,7 @@ use floe_shard::MemoryStore;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 fn founder(dir: &Path) -> Config {
     small(Config { listen: Some(address()), cores: 2, ..Config::embedded(dir.join("1")) })
@@ -115,9 +116,23 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
 }
 
 #[test]
-fn a_node_that_was_away_gets_the_shards_whose_birth_it_has_missed() {
+fn a_voter_that_missed_the_birth_of_its_shard_is_created_for_a_quiet_leader() {
+    miss_a_birth(false);
+}
+
+#[test]
+fn a_voter_that_missed_the_birth_of_its_shard_is_created_to_make_a_majority() {
+    miss_a_birth(true);
+}
+
+fn miss_a_birth(is_needed: bool) {
     let dir = temp_dir();
-    let forgetful = |config| Config { flush_log_bytes: 64 << 10, log_bytes_max: 64 << 10, ..small(config) };
+    let forgetful = |config| Config {
+        flush_log_bytes: 64 << 10,
+        log_bytes_max: 64 << 10,
+        quiet_after: Duration::from_millis(50),
+        ..small(config)
+    };
     let first = Engine::open(forgetful(founder(dir.path()))).unwrap();
     let at = first.address().unwrap().to_owned();
     let joining = |name| forgetful(Config::joining(dir.path().join(name), address(), &[&at]));
@@ -127,11 +142,12 @@ fn a_node_that_was_away_gets_the_shards_whose_birth_it_has_missed() {
     drop(third);
     first.client().split_blocking(key(200)).unwrap();
     (0..4).for_each(|_| fill(&first.client(), 300));
-    drop(second);
+    let _second = (!is_needed).then_some(second);
+    std::thread::sleep(Duration::from_millis(500));
     let third = Engine::open(away).unwrap();
+    await_cluster(&first.client(), |_| third.metrics().dumps_installed >= 2);
     third.client().put_blocking(key(299), "needs a majority").unwrap();
     assert_whole(&third.client().with_consistency(floe::Consistency::LinearizableLocal), 300);
-    assert!(third.metrics().dumps_installed >= 2);
 }
 
 #[test]

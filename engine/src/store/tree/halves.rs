@@ -56,7 +56,10 @@ impl Tree {
         self.changes.give_turn_back();
         copied.map_err(fail)?;
         for name in tables.numbers().map(|number| format!("{TABLES}/{number}")) {
-            fs::hard_link(self.dir.join(&name), dir.join(&name)).map_err(fail)?;
+            let (from, to) = (self.dir.join(&name), dir.join(&name));
+            // Not every file system has links.
+            let copy = |_| fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_all());
+            fs::hard_link(&from, &to).or_else(copy).map_err(fail)?;
         }
         fs::write(dir.join(CURRENT), current_for(dir, number)?).map_err(fail)?;
         // The flush that follows makes a list and a `current` of its own durable, before anything names the tree.

@@ -66,6 +66,9 @@ struct Options {
     /// Give up on a planted bug after so many seeds.
     #[arg(long, default_value_t = 500)]
     planted_seeds: u64,
+    /// The table of an earlier hunt: each bug is first tried with the seed that found it there.
+    #[arg(long, value_name = "FILE")]
+    planted_before: Option<std::path::PathBuf>,
     #[command(flatten)]
     change: Change,
 }

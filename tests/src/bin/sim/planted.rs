@@ -3,7 +3,7 @@
 
 use crate::Options;
 use crate::change::Change;
-use crate::runs::run_all;
+use crate::runs::{Finished, run_all};
 use floe_tests::sim::plan::Bug;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -42,6 +42,13 @@ pub fn run_planted(options: &Options) -> ExitCode {
         eprintln!("build with `--features planted` to plant bugs");
         return ExitCode::FAILURE;
     }
+    let before = match options.planted_before.as_ref().map(std::fs::read_to_string).transpose() {
+        Ok(table) => table.unwrap_or_default(),
+        Err(error) => {
+            eprintln!("--planted-before: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
     println!("{:<24} {:>8} {:>10}  found by", "planted bug", "seeds", "seconds");
     let mut missed = 0;
     for bug in Bug::ALL.into_iter().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
@@ -52,13 +59,9 @@ pub fn run_planted(options: &Options) -> ExitCode {
             splits: SPLITS.contains(&bug),
             ..options.change.clone()
         };
-        let plans = (0..options.planted_seeds).map(|seed| change.plan(seed)).collect();
-        let mut all = (1..=options.planted_seeds).zip(run_all(options.jobs, plans));
-        let found = all.find_map(|(runs, finished)| {
-            let (property, _) = finished.failure().filter(|(property, _)| !WEAK.contains(&&**property))?;
-            // A seed that fails anyway says nothing of the bug.
-            passes_without(&change, finished.seed).then_some((runs, finished.seed, property))
-        });
+        let found = seed_in(&before, bug)
+            .and_then(|seed| find_again(&change, seed))
+            .or_else(|| search(options, &change));
         let seconds = started.elapsed().as_secs_f64();
         let name = format!("{bug:?}");
         match found {
@@ -74,6 +77,33 @@ pub fn run_planted(options: &Options) -> ExitCode {
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// The seed that a table of this hunt has for a bug.
+fn seed_in(table: &str, bug: Bug) -> Option<u64> {
+    let line = table.lines().find(|line| line.starts_with(&format!("{bug:?} ")))?;
+    line.rsplit_once("(seed ")?.1.strip_suffix(')')?.parse().ok()
+}
+
+/// Runs a seed with the bug and without it, side by side.
+fn find_again(change: &Change, seed: u64) -> Option<(u64, u64, String)> {
+    let planted = run_all(1, vec![change.plan(seed)]);
+    let passes = passes_without(change, seed);
+    Some((1, seed, broken_in(&planted.recv().ok()?).filter(|_| passes)?))
+}
+
+/// How many seeds it took, the one that found the bug, and the property.
+fn search(options: &Options, change: &Change) -> Option<(u64, u64, String)> {
+    let plans = (0..options.planted_seeds).map(|seed| change.plan(seed)).collect();
+    (1..=options.planted_seeds).zip(run_all(options.jobs, plans)).find_map(|(runs, finished)| {
+        let property = broken_in(&finished)?;
+        passes_without(change, finished.seed).then_some((runs, finished.seed, property))
+    })
+}
+
+fn broken_in(finished: &Finished) -> Option<String> {
+    finished.failure().map(|(property, _)| property).filter(|property| !WEAK.contains(&&**property))
+}
+
+/// A seed that fails anyway says nothing of the bug.
 fn passes_without(change: &Change, seed: u64) -> bool {
     let plan = Change { bug: None, ..change.clone() }.plan(seed);
     run_all(1, vec![plan]).recv().is_ok_and(|finished| finished.failure().is_none())

@@ -1,0 +1,89 @@
+//! `floe-bench inserts`: a remote client writes new keys into one shard of three processes, whose rows lie in tables.
+//! Rounds with `if_absent` take turns with rounds without it.
+
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::options::{Output, Store};
+use crate::processes::{Floe, Nodes};
+use crate::report::{Head, whole, write_json};
+use clap::{Args, value_parser};
+use floe::{Client, WriteBatch, WriteOutcome};
+use serde::Serialize;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Instant;
+
+const ROUNDS: u64 = 3;
+const UNDER_WAY: usize = 64;
+
+/// What `inserts` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct InsertOptions {
+    /// Rows of 128 bytes in each round; four times as many are written before the first one
+    #[arg(long, default_value_t = 20_000, value_parser = value_parser!(u32).range(1..))]
+    rows: u32,
+    /// The command `floe` [default: the one beside this program]
+    #[arg(long, value_name = "PATH")]
+    floe: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    /// Writes per second in each round: without the condition, and with it.
+    rounds: Vec<[f64; 2]>,
+    /// Conditions that were judged wrongly.
+    wrong: u64,
+}
+
+/// Runs it. False if a condition was judged wrongly.
+pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
+    let (floe, home) =
+        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
+    let (client, rows, mut rounds, mut wrong) = (nodes.client()?, u64::from(options.rows), Vec::new(), 0);
+    insert(&client, 0..4 * rows, false)?;
+    for round in 0..ROUNDS {
+        let mut rate = |if_absent: bool| {
+            let (first, began) = ((4 + 2 * round + u64::from(if_absent)) * rows, Instant::now());
+            wrong += rows - insert(&client, first..first + rows, if_absent)?;
+            Ok::<_, BenchError>(rows as f64 / began.elapsed().as_secs_f64())
+        };
+        let [plain, if_absent] = [rate(false)?, rate(true)?];
+        println!("{} writes per second, and {} with if_absent", whole(plain), whole(if_absent));
+        rounds.push([plain, if_absent]);
+    }
+    wrong += insert(&client, 0..rows.div_ceil(10), true)?;
+    println!("{wrong} conditions were judged wrongly");
+    drop(nodes);
+    write_json(
+        &Report { head: Head::new("inserts", home.path()), rounds, wrong },
+        options.output.json.as_deref(),
+    )?;
+    home.close(wrong > 0);
+    Ok(wrong == 0)
+}
+
+/// Returns how many of the rows were written.
+fn insert(client: &Client, rows: Range<u64>, if_absent: bool) -> Result<u64, BenchError> {
+    let mut calls = rows.map(|row| {
+        let (key, mut batch) = (row.reverse_bits().to_be_bytes(), WriteBatch::new());
+        if if_absent {
+            batch.if_absent(&key);
+        }
+        client.write(batch.put(&key, key.repeat(16)))
+    });
+    let (mut under_way, mut written) = (VecDeque::from_iter(calls.by_ref().take(UNDER_WAY)), 0);
+    while let Some(call) = under_way.pop_front() {
+        let outcome = call
+            .wait()
+            .map_err(|error| BenchError::Command { said: format!("an insert has failed: {error}") })?;
+        written += u64::from(matches!(outcome, WriteOutcome::Written { .. }));
+        under_way.extend(calls.next());
+    }
+    Ok(written)
+}
