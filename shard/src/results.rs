@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Part, Planted, is_planted};
 
 use crate::command::Stamp;
 use crate::cursor::Cursor;
@@ -84,6 +84,16 @@ impl Handle {
     }
 }
 
+impl Part for Results {
+    fn empty() -> &'static Self {
+        const { &Self { handles: BTreeMap::new(), horizon: 0, bytes: 0 } }
+    }
+
+    fn is_empty(&self) -> bool {
+        self == Self::empty()
+    }
+}
+
 impl Results {
     /// What came of an earlier copy of the write.
     pub fn get(&self, stamp: Stamp) -> Option<Answer> {
@@ -129,7 +139,7 @@ impl Results {
 
     /// The table as bytes.
     pub fn encode(&self) -> Bytes {
-        if *self == Self::default() {
+        if self.is_empty() {
             return Bytes::new();
         }
         let mut out = Vec::with_capacity(8 + self.bytes);

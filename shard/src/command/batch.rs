@@ -37,6 +37,10 @@ impl Sums {
         self.0.binary_search_by_key(&place, |sum| sum.0).map_or(archived, |at| self.0[at].2.as_bytes())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The sums for the caller, each a little-endian i64.
     pub fn reply(&self) -> Bytes {
         self.0.iter().flat_map(|sum| sum.1.to_le_bytes()).collect()

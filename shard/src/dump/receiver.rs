@@ -296,7 +296,7 @@ impl MultiRaft {
         replica.apply_to = mark.index;
         replica.work.fetching = None;
         replica.applied = mark;
-        replica.results = results;
+        *replica.results = results;
         // A leader sends a dump from after a split only once that is finished.
         replica.work.splitting = None;
         self.splits.on_descriptor(&head.descriptor);

@@ -265,7 +265,7 @@ impl Replica {
         let before =
             splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
         let (mark, descriptor, results) = before
-            .map_or((mark, &self.descriptor, &self.results), |it| (it.mark, &it.descriptor, &it.results));
+            .map_or((mark, &self.descriptor, &*self.results), |it| (it.mark, &it.descriptor, &it.results));
         let results = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { results.encode() };
         let head = DumpHead {
             shard: self.shard,

@@ -20,7 +20,7 @@ use crate::results::Results;
 use crate::split::SPLIT_VERSION;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, WriteId, is_planted};
-use std::num::NonZeroU64;
+use std::num::{NonZero, NonZeroU64};
 use std::sync::Arc;
 
 /// Ids of writes with this bit are this crate's own. Raft never gets that far.
@@ -87,7 +87,7 @@ pub(crate) struct Replica {
     pub(crate) raft: Raft,
     pub(crate) machine: Box<dyn StateMachine>,
     /// The part of the state that the machine knows nothing of.
-    pub(crate) results: Results,
+    pub(crate) results: Lazy<Results>,
     /// The descriptor that is in force at `applied`.
     pub(crate) descriptor: Descriptor,
     /// Where the machine's state stands.
@@ -105,7 +105,7 @@ pub(crate) struct Replica {
     pub(crate) routes_since: Index,
     /// When the shard was last written or read; `None` = never since this replica leads. See
     /// `leadership/quiescence.rs`.
-    pub(crate) active_at: Option<Nanos>,
+    pub(crate) active_at: Option<NonZero<Nanos>>,
     /// `active_at` is the time of a read, and nothing had happened for a while before.
     pub(crate) read_once: bool,
     /// While the replica is quiet: the core whose leader it relies on, or its own core, if it leads.
@@ -159,7 +159,7 @@ impl Replica {
             generation_next: state.generation + 1,
             raft,
             machine,
-            results: Results::default(),
+            results: Lazy::default(),
             descriptor,
             lifecycle: Lifecycle::Running,
             own_write_next: 0,

@@ -24,6 +24,7 @@ use crate::ids::{CoreAddr, ShardId};
 use crate::multi_raft::MultiRaft;
 use floe_raft::{Nanos, Planted, ReplicaId, is_planted};
 use std::collections::BTreeMap;
+use std::num::NonZero;
 use std::sync::Arc;
 
 /// How many replicas are quiet, by the core that leads them; never 0. [`Replica::quiet_on`] says which they are.
@@ -247,19 +248,19 @@ impl MultiRaft {
 
 impl Replica {
     fn was_active(&self, now: Nanos, patience: Nanos) -> bool {
-        self.active_at.is_some_and(|at| now.saturating_sub(at) < patience)
+        self.active_at.is_some_and(|at| now.saturating_sub(at.get()) < patience)
     }
 
     /// Somebody has read the shard. Only the second read within a while keeps the group awake: whoever reads all
     /// shards one after the other, as an export does, would otherwise have thousands of groups beat at once.
     pub(crate) fn note_read(&mut self, now: Nanos, patience: Nanos) {
         self.read_once = !self.was_active(now, patience);
-        self.active_at = Some(now);
+        self.active_at = NonZero::new(now);
     }
 
     /// Something was written.
     pub(crate) fn note_write(&mut self, now: Nanos) {
-        (self.read_once, self.active_at) = (false, Some(now));
+        (self.read_once, self.active_at) = (false, NonZero::new(now));
     }
 
     /// Whether something is under way that Raft doesn't know of.
@@ -278,5 +279,6 @@ impl Replica {
     /// Gives back memory that a quiet replica doesn't need.
     pub(crate) fn shrink(&mut self) {
         self.work.give_back();
+        self.results.give_back();
     }
 }

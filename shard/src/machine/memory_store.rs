@@ -46,7 +46,7 @@ pub struct MemoryStore {
     bytes: u64,
     hash: u64,
     /// What the last batch has added up.
-    sums: Sums,
+    sums: Option<Box<Sums>>,
 }
 
 impl MemoryStore {
@@ -110,7 +110,7 @@ impl MemoryStore {
                 EffectView::DeleteRange { start, end } => self.delete_range(start, end, range),
             }
         }
-        self.sums = sums;
+        self.sums = (!sums.is_empty()).then(|| Box::new(sums));
         CommandResult::Written
     }
 
@@ -216,7 +216,7 @@ impl StateMachine for MemoryStore {
     }
 
     fn reply(&self) -> Bytes {
-        self.sums.reply()
+        self.sums.as_deref().map(Sums::reply).unwrap_or_default()
     }
 }
 

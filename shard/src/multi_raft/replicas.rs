@@ -67,7 +67,7 @@ impl MultiRaft {
 
     /// Gives a replica that was just restored the results that were saved with its state.
     pub fn restore_results(&mut self, shard: ShardId, results: Results) {
-        self.replicas[self.slots[&shard]].results = results;
+        *self.replicas[self.slots[&shard]].results = results;
     }
 
     pub(crate) fn add(

@@ -70,7 +70,7 @@ impl MultiRaft {
         (replica.lifecycle, replica.work.is_unborn) = (Lifecycle::Booting, true);
         replica.head_starts = if is_heir { HEIR_STARTS } else { 0 };
         if !is_planted(Planted::ResultsNotInherited) {
-            replica.results = results;
+            *replica.results = results;
         }
         self.booting += 1;
         self.elections.add_starter(slot);
