@@ -216,17 +216,20 @@ fn overwrite_without_room(driver: Driver) {
     let engine = Engine::open(config()).unwrap();
     let client = engine.client().with_timeout(GUARD);
     client.put_blocking("first", "value").unwrap();
-    // Until nothing is written by itself: the log's end is sealed.
+    // Until nothing is written by itself: the meta shard is founded, and the log's end is sealed.
+    crate::elastic::await_rest(&client, 1);
     thread::sleep(Duration::from_millis(200));
     for segment in fs::read_dir(Path::new(mount.path()).join("data/wal/00000001")).unwrap() {
         let segment = segment.unwrap().path();
         assert!(run("fallocate", &["--dig-holes", segment.to_str().unwrap()]), "{segment:?}");
     }
-    let used = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
-    let used = String::from_utf8(used.stdout).unwrap().lines().last().unwrap().trim().to_owned();
+    let used = || {
+        let said = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
+        String::from_utf8(said.stdout).unwrap().lines().last().unwrap().trim().to_owned()
+    };
     let resize = |bytes: &str| run("mount", &["-o", &format!("remount,size={bytes}"), mount.path()]);
     // The node looks at a disk with so much room only once a second.
-    assert!(resize(&used));
+    assert!((0..20).any(|_| resize(&used())), "the node doesn't stop writing");
     let second = client.put("second", "value");
     // Longer than the first attempts that find no room.
     thread::sleep(Duration::from_millis(500));

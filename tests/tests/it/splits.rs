@@ -116,6 +116,23 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
 }
 
 #[test]
+fn a_busy_shard_splits_amid_its_load_and_one_hot_key_splits_nothing() {
+    let dir = temp_dir();
+    let node = Engine::open(founder(dir.path())).unwrap();
+    let client = node.client();
+    client.split_blocking("table/").unwrap();
+    said(node.address().unwrap(), "balance --split-load 20 --timeout 60");
+    await_cluster(&client, |it| {
+        let calls = (0..100).flat_map(|row| [client.put("hot", "1"), client.put(key(row * 37 % 100), "1")]);
+        Vec::from_iter(calls).into_iter().for_each(|call| assert_eq!(call.wait().err(), None));
+        it.shards > 2 && starts(&client).len() > 2
+    });
+    let starts = starts(&client);
+    assert_eq!(starts[..2], ["", "table/"]);
+    assert!(starts.iter().any(|start| *start > key(15) && *start < key(85)), "{starts:?}");
+}
+
+#[test]
 fn a_voter_that_missed_the_birth_of_its_shard_is_created_for_a_quiet_leader() {
     miss_a_birth(false);
 }
