@@ -145,6 +145,8 @@ fn every_reason_to_refuse_is_named() {
     assert_eq!(refused(Hello { target_core: 2, ..good }), RefusalCode::NoSuchCore);
     assert_eq!(refused(Hello { store_uuid: 109, ..good }), RefusalCode::DuplicateStore);
     assert!(matches!(ask(acceptor.address(), &good), HelloReply::Accepted(_)));
+    // The acceptor notes the store after its answer.
+    await_accepted(&mailboxes[0]);
     assert_eq!(refused(Hello { node: NodeId(2), ..good }), RefusalCode::DuplicateStore);
     assert_eq!(refused(Hello { store_uuid: 77, ..good }), RefusalCode::OtherStore);
     mailboxes[1].close();
