@@ -151,12 +151,19 @@ impl MultiRaft {
             Glance {
                 descriptor: &replica.descriptor,
                 leads_in,
-                knows_leader: replica.raft.leader().is_some(),
+                knows_leader: replica.raft.leader().is_some() && !self.is_forsaken(replica),
                 bytes: leads_in.map_or(0, |_| replica.machine.size_bytes()),
                 percent: percent_fed(replica).unwrap_or(0),
                 split_at: self.splits.finder.key_for(replica),
             }
         })
+    }
+
+    /// Whether the replica hasn't heard its leader for long. Only a campaign makes Raft forget a leader, and a learner
+    /// makes none.
+    fn is_forsaken(&self, Replica { raft, .. }: &Replica) -> bool {
+        let patience = floe_raft::LATE_MAX * self.config.raft.election_timeout_max_ns;
+        !raft.is_quiet() && raft.leader_heard_at().is_some_and(|at| self.now.saturating_sub(at) > patience)
     }
 }
 

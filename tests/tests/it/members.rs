@@ -126,3 +126,23 @@ fn replicas_that_were_fed_from_before_a_split_can_campaign() {
         heal_and_judge(cluster).map(|_| ())
     });
 }
+
+/// A learner never campaigns, so nothing makes it forget its leader. It would keep its node from being drained.
+#[test]
+fn a_learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
+    let cluster = &mut Cluster::new(Plan { shards: 1, meta: Meta::Idle, ..Plan::quiet(1, 4) });
+    let of = shard(cluster);
+    cluster.run_for(2 * SEC)?;
+    make(cluster, 4, Seat::Learner)?;
+    cluster.run_for(SEC)?;
+    cluster.isolate(3, false, false, 4 * SEC);
+    make(cluster, 4, Seat::Vacant)?;
+    // The next leader owes it no farewell.
+    cluster.run_for(SEC)?;
+    (0..3).for_each(|node| cluster.crash_node(node, Crash::Process, MS));
+    let is_gone =
+        |cluster: &mut Cluster| cluster.multis().filter(|(_, it)| it.raft(of).is_some()).count() == 3;
+    cluster.run_for(4 * SEC)?;
+    assert!(cluster.run_until(10 * SEC, is_gone)?, "the learner is still there");
+    Ok(())
+}
