@@ -31,3 +31,12 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} gets no answer from the meta shard, which repairs and moves replicas"
+      - alert: FloeCertificateExpires
+        expr: floe_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days: renew it"
+      - alert: FloeTlsFilesUnusable
+        expr: floe_tls_files_unusable > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} can't use its new files for TLS; `floe status` says why"

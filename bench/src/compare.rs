@@ -34,7 +34,7 @@ const FIGURES: [(&str, &str, Kind); 7] = [
 const TROUBLES: [&str; 6] = ["elections", "errors", "unknown", "unserved", "lost", "wrong"];
 /// Fields of a report or a phase that say what was measured.
 const CIRCUMSTANCES: &str = "machine settings driver store nodes replicas cores shards payload_bytes keys \
-    concurrency client_threads mode offered_per_second route remote_clients distribution";
+    concurrency client_threads mode offered_per_second route remote_clients tls distribution";
 /// Tails are assumed to be so much noisier than other figures.
 const TAIL_NOISE: f64 = 3.0;
 

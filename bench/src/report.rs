@@ -157,6 +157,9 @@ pub struct PhaseReport {
     pub route: Route,
     /// Clients that connected over TCP, with `--remote`.
     pub remote_clients: Option<u16>,
+    /// Whether all connections had TLS. Reports of older builds have no such field, so `false` is left out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
     /// Length of the measured part.
     pub seconds: f64,
     /// Operations done in it.
@@ -238,6 +241,7 @@ impl PhaseReport {
             offered_per_second: options.rate.filter(|_| options.mode == Mode::Open),
             route: options.setup.route,
             remote_clients: options.setup.remote_clients(),
+            tls: options.setup.tls,
             seconds,
             ops,
             ops_per_second: ratio(ops, seconds).unwrap_or(0.0),

@@ -44,6 +44,14 @@ fn more_remote_clients_than_a_node_serves_by_default_get_their_values() {
 }
 
 #[test]
+fn with_tls_nodes_and_remote_clients_get_their_values() {
+    let line = "cluster --tls --remote --phases mixed --concurrency 16 --seconds 1 --warmup 0";
+    let (report, _) = report_of("tls", line, &[]);
+    assert_eq!(report["phases"][0]["tls"], true);
+    assert_eq!(report["after_reopen"]["verified"], 500);
+}
+
+#[test]
 fn an_overload_says_what_it_offered_and_loses_nothing() {
     let (report, text) = report_of("overload", "overload --concurrency 2,4 --seconds 1 --warmup 0", &[]);
     let number = |path: &str| report.pointer(path).and_then(serde_json::Value::as_f64).unwrap();

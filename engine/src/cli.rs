@@ -1,4 +1,5 @@
-//! Parts of the command `floe` that other programs can use, too: its settings file, and rows as lines.
+//! Parts of the command `floe` that other programs can use, too: its settings file, rows as lines, and its CA.
 
+pub mod authority;
 pub mod config_file;
 pub mod rows;

@@ -18,7 +18,7 @@ pub mod scan;
 
 pub use self::call::Call;
 pub use self::counting::Receipt;
-use self::remote::{ConnectError, Remote};
+use self::remote::{ConnectError, Connector, Remote};
 use self::scan::{Collected, Pages, ScanOptions};
 use crate::access::NodeAccess;
 use crate::access::atlas::Atlas;
@@ -28,6 +28,7 @@ use crate::access::mailbox::{Slot, Wait};
 use crate::access::once::Handle;
 use crate::clock;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
+use crate::tls::Tls;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES};
@@ -39,7 +40,6 @@ use floe_shard::{
     CommandError, KEY_BYTES_MAX, NodeId, ShardId, WriteBatch, encode, encode_delete, encode_put,
 };
 use std::future::Future;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,9 +51,6 @@ pub(crate) enum Backend {
     /// Nodes in other processes.
     Remote(Arc<Remote>),
 }
-
-/// Default deadline of a remote client's calls.
-const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handle to a node or a cluster; cheap to clone, usable from any thread.
 #[derive(Clone)]
@@ -89,13 +86,16 @@ impl Client {
     /// # Errors
     /// No endpoint answers. The error gives the reason for each.
     pub fn connect(endpoints: &[impl AsRef<str>]) -> Result<Self, ConnectError> {
-        let endpoints: Vec<_> = endpoints.iter().map(|endpoint| endpoint.as_ref().to_owned()).collect();
-        Self::connect_as(&endpoints, true)
+        Connector::default().connect(endpoints)
     }
 
-    pub(crate) fn connect_as(endpoints: &[String], for_rows: bool) -> Result<Self, ConnectError> {
-        let remote = Remote::connect(endpoints, for_rows)?;
-        Ok(Self::new(Backend::Remote(Arc::new(remote)), REMOTE_TIMEOUT))
+    /// [`Client::connect`] by mutual TLS. The client talks only to nodes with a certificate of the CA. Calls that the
+    /// role in its own certificate doesn't allow fail as `Denied`.
+    ///
+    /// # Errors
+    /// The files can't be used, or no endpoint answers and takes the certificate.
+    pub fn connect_with(endpoints: &[impl AsRef<str>], tls: &Tls) -> Result<Self, ConnectError> {
+        Connector::with_tls(tls)?.connect(endpoints)
     }
 
     /// The same client with another deadline, counted from each call.

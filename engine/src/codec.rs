@@ -56,8 +56,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
-/// 2.
-pub const PROTOCOL_VERSION: u16 = 4;
+/// 2. Version 5 has the refusals that come with TLS.
+pub const PROTOCOL_VERSION: u16 = 5;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
@@ -145,6 +145,9 @@ pub enum CodecError {
     /// The parts of the metadata contradict each other.
     #[error("frame is inconsistent: {0}")]
     Inconsistent(&'static str),
+    /// The records around the frames are damaged, or the other end isn't trusted any more.
+    #[error("TLS: {0}")]
+    Tls(#[from] crate::tls::TlsError),
 }
 
 /// What a frame carries.

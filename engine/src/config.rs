@@ -6,6 +6,7 @@
 mod boundaries;
 mod settings;
 mod table;
+mod tls;
 mod value;
 
 pub use crate::seam::tuning::WalSettings;

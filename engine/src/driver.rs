@@ -28,6 +28,7 @@ use crate::access::mailbox::Mailbox;
 pub use crate::config::Driver;
 use crate::metrics::CoreMetrics;
 use crate::seam::{Effects, Event};
+use crate::tls::Keyring;
 use crate::transport::{HelloIdentity, PeerStores};
 use crate::worker::Worker;
 use floe_raft::Nanos;
@@ -64,6 +65,8 @@ pub struct CoreSetup {
     pub identity: Arc<OnceLock<HelloIdentity>>,
     /// Which stores the peers have.
     pub stores: Arc<PeerStores>,
+    /// The node's TLS, if it has any.
+    pub keyring: Option<Arc<Keyring>>,
     /// Where events go, with the core's number.
     pub events: Sender<(u16, Event)>,
     /// The core's metrics, where dropped frames are counted.

@@ -9,6 +9,7 @@ use self::liaison::Liaison;
 use self::parts::Parts;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
+use crate::client::remote::Connector;
 use crate::client::{Backend, Client};
 use crate::clock::{self, random};
 use crate::codec::NodeStatus;
@@ -24,6 +25,7 @@ use crate::open_files;
 use crate::seam::{Event, Failure, StartReport};
 use crate::space::{self, Needs};
 use crate::store::{Janitor, LsmStore, Stores};
+use crate::tls::{Keyring, TlsStatus};
 use crate::transport::gateway::Gateway;
 use crate::transport::{Acceptor, HelloIdentity, Inquirer, PeerStores};
 use crate::tuning::Tuner;
@@ -33,7 +35,6 @@ use floe_shard::{MemoryStore, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
-
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::TcpListener;
 use std::path::Path;
@@ -49,6 +50,7 @@ pub struct Engine {
     metrics: Vec<Arc<CoreMetrics>>,
     report: StartReport,
     tuner: Arc<Tuner>,
+    keyring: Option<Arc<Keyring>>,
     /// Serves remote clients, from when the node has started until it stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
     /// Cleans up behind the durable stores; outlives the cores.
@@ -111,9 +113,10 @@ impl Engine {
         settings.config.clients_max = open_files::clients_served(&settings.config);
         let config = &settings.config;
         probe::check(probe::needs(config.driver))?;
+        let keyring = settings.keyring()?;
         let lock = lock_dir(&config.dir)?;
         space::release_spare(&config.dir);
-        let listener = listen(config)?;
+        let listener = listen(config, keyring.as_deref())?;
         let (machines, janitor) = match machines {
             Some(machines) => (machines, None),
             None => own_machines(&settings)?,
@@ -122,7 +125,7 @@ impl Engine {
         let empty = machines(ShardId(1));
         let kind = empty.kind_name();
         let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
-        let entry = entry::enter(&mut settings, listener.as_ref(), &*empty)?;
+        let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
         let tuner =
@@ -154,6 +157,7 @@ impl Engine {
             metrics,
             report: StartReport::default(),
             tuner,
+            keyring: entry.keyring,
             gateway: Mutex::default(),
             janitor: Mutex::new(janitor),
             running: Mutex::new(running),
@@ -197,6 +201,7 @@ impl Engine {
             self.shared.clone(),
             self.metrics.clone(),
             self.tuner.clone(),
+            self.keyring.clone(),
         );
         *self.gateway.get_mut() = Some(gateway.clone());
         if let Some((listener, board)) = listener.zip(self.shared.board.as_ref()) {
@@ -206,13 +211,22 @@ impl Engine {
                 board.setup.founding.members.iter().copied().filter(|&node| node != config.node).collect();
             let listed =
                 board.members().into_iter().filter(|(node, _)| board.setup.listed.contains_key(node));
-            let mailboxes = self.mailboxes.clone();
-            let inquirer = Inquirer::start(own.clone(), listed.collect(), stores.clone());
+            let (mailboxes, keyring) = (self.mailboxes.clone(), self.keyring.clone());
+            let inquirer = Inquirer::start(own.clone(), listed.collect(), stores.clone(), keyring.clone());
             let running = self.running.get_mut();
             running.inquirer = Some(inquirer.map_err(OpenError::Spawn)?);
-            let acceptor = Acceptor::start(listener, own, known, mailboxes, Some(gateway.clone()), stores);
+            let acceptor = Acceptor::start(
+                listener,
+                own,
+                known,
+                mailboxes,
+                Some(gateway.clone()),
+                stores,
+                keyring.clone(),
+            );
             running.acceptor = Some(acceptor.map_err(OpenError::Spawn)?);
-            running.liaison = Some(Liaison::start(config, board, gateway).map_err(OpenError::Spawn)?);
+            let liaison = Liaison::start(config, board, gateway, Connector { keyring });
+            running.liaison = Some(liaison.map_err(OpenError::Spawn)?);
         }
         Ok(())
     }
@@ -303,6 +317,17 @@ impl Engine {
     /// nodes of a new cluster, or it came to an existing cluster with an empty directory.
     pub fn notice(&self) -> Option<Notice> {
         self.gateway()?.notice()
+    }
+
+    /// How the node's TLS stands, and when its certificate expires; `None` if it has no TLS, or was stopped.
+    pub fn tls_status(&self) -> Option<TlsStatus> {
+        self.gateway()?.tls_status()
+    }
+
+    /// The node's certificate, for the command's own server of metrics.
+    #[doc(hidden)]
+    pub fn keyring(&self) -> Option<Arc<Keyring>> {
+        self.keyring.clone()
     }
 
     fn gateway(&self) -> Option<Arc<Gateway>> {
@@ -401,10 +426,16 @@ fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<Janitor>)
     Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(janitor)))
 }
 
-fn listen(config: &Config) -> Result<Option<TcpListener>, OpenError> {
+fn listen(config: &Config, keyring: Option<&Keyring>) -> Result<Option<TcpListener>, OpenError> {
     let Some(address) = config.listen_address() else { return Ok(None) };
     let listener = TcpListener::bind(address)
         .map_err(|source| OpenError::Listen { address: address.to_owned(), source })?;
+    let is_private = listener.local_addr().is_ok_and(|bound| bound.ip().to_canonical().is_loopback());
+    if !is_private && !keyring.is_some_and(Keyring::is_required) {
+        let remedy =
+            if keyring.is_some() { "tls.required = true ends" } else { "tls.ca, tls.cert and tls.key end" };
+        tracing::warn!("anybody who reaches {address} may read, write and delete everything: {remedy} that");
+    }
     Ok(Some(listener))
 }
 

@@ -47,6 +47,9 @@ pub enum OpenError {
     /// The node has an empty directory, and no cluster has taken it in.
     #[error("can't join the cluster: {0}")]
     Join(String),
+    /// The files for TLS can't be used.
+    #[error("TLS: {0}")]
+    Tls(#[from] crate::tls::TlsError),
     /// A core could not recover. The text names the file and says what to do.
     #[error("{0}")]
     Start(#[from] crate::seam::Failure),
@@ -59,6 +62,9 @@ pub enum ClusterError {
     /// Surely not done: the cluster refuses.
     #[error("{0}")]
     Refused(String),
+    /// Surely not done: the role of the client's certificate lacks what the text names.
+    #[error("denied: {0}")]
+    Denied(String),
     /// Surely not done: the cluster can't change yet.
     #[error("the cluster has no meta shard: {0}")]
     NoMetaShard(String),
@@ -75,6 +81,7 @@ impl ClusterError {
                 Self::NoMetaShard("a node runs an older release; upgrade all nodes".into())
             }
             Answer::Refused(Refusal::Unavailable { reason }) => Self::Unanswered(reason),
+            Answer::Refused(Refusal::Denied { reason }) => Self::Denied(reason),
             Answer::Refused(Refusal::Busy(reason)) => Self::Unanswered(reason.to_string()),
             _ => Self::Unanswered(
                 "the meta shard has no leader in reach; it needs a majority of its nodes".into(),
@@ -127,6 +134,9 @@ pub enum WriteError {
     /// members isn't possible.
     #[error("refused: {0}")]
     Refused(String),
+    /// Surely not done: the role of the client's certificate lacks what the text names.
+    #[error("denied: {0}")]
+    Denied(String),
     /// Not known: the write may have been done, or may yet be.
     #[error("the outcome is unknown ({0}): the write may have been done, or may yet be")]
     OutcomeUnknown(UnknownReason),
@@ -142,6 +152,7 @@ impl WriteError {
         match refusal {
             Refusal::Busy(reason) => Self::Busy(reason),
             Refusal::DeadlinePassed => Self::TimedOut,
+            Refusal::Denied { reason } => Self::Denied(reason),
             Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
             Refusal::SpansShards { boundary } => Self::SpansShards { boundary },
             other if is_final(&other) => Self::Refused(explain(&other)),
@@ -175,6 +186,9 @@ pub enum ReadError {
     /// full. To go on in a new snapshot, ask [`Pages`](crate::Pages) for the next page again.
     #[error("the snapshot that the scan reads is gone; the rows that follow are from a newer one")]
     SnapshotGone,
+    /// Trying again won't help: the role of the client's certificate lacks what the text names.
+    #[error("denied: {0}")]
+    Denied(String),
     /// The node can't serve.
     #[error("unavailable: {0}")]
     Unavailable(String),
@@ -196,6 +210,7 @@ impl ReadError {
         match refusal {
             Refusal::Busy(reason) => Self::Busy(reason),
             Refusal::DeadlinePassed => Self::TimedOut,
+            Refusal::Denied { reason } => Self::Denied(reason),
             Refusal::TooStale { age } => Self::TooStale(age),
             Refusal::ViewGone => Self::SnapshotGone,
             Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
@@ -222,6 +237,9 @@ pub enum TransferError {
     /// say.
     #[error("refused: {0}")]
     Refused(String),
+    /// The leadership stays where it is: the role of the client's certificate lacks what the text names.
+    #[error("denied: {0}")]
+    Denied(String),
     /// Not known: leadership may have moved, or may yet. Asking again is harmless.
     #[error("the outcome is unknown ({0}): leadership may have moved, or may yet")]
     OutcomeUnknown(UnknownReason),
@@ -232,6 +250,7 @@ impl TransferError {
         match refusal {
             Refusal::Busy(reason) => Self::Busy(reason),
             Refusal::DeadlinePassed => Self::TimedOut,
+            Refusal::Denied { reason } => Self::Denied(reason),
             other if is_final(&other) => Self::Refused(explain(&other)),
             other => Self::Unavailable(explain(&other)),
         }

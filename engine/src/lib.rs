@@ -18,7 +18,7 @@
 //! ```
 //!
 //! The same call opens a node that joins a cluster ([`Config::joining`]), or one of a list of founders
-//! ([`Config::member`]).
+//! ([`Config::member`]). With [`Config::tls`] and [`Client::connect_with`] only those with a certificate get in.
 //!
 //! A [`Client`] works on any thread and any async runtime; every call is a plain future, and can block instead. Keys
 //! and values are `&x` of anything that holds bytes, or an owned `Vec<u8>`, `String` or [`Bytes`]: [`Data`].
@@ -61,6 +61,7 @@ pub mod driver;
 pub mod engine;
 #[doc(hidden)]
 pub mod error;
+mod key_text;
 mod machine_kind;
 #[doc(hidden)]
 pub mod meta;
@@ -74,6 +75,8 @@ pub mod space;
 #[doc(hidden)]
 pub mod store;
 mod sys;
+#[doc(hidden)]
+pub mod tls;
 #[doc(hidden)]
 pub mod transport;
 mod tuning;
@@ -94,6 +97,7 @@ pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, W
 pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin};
 pub use metrics::Metrics;
 pub use seam::StartReport;
+pub use tls::{Tls, TlsError, TlsStatus};
 pub use tuning::{SettingSource, SettingStatus};
 pub use worker::MachineFactory;
 

@@ -35,19 +35,27 @@
 //! the acceptor's. So both logs have the reason of a refusal, whichever end refuses, and a connection counts only when
 //! both ends have agreed.
 //!
-//! Invariants: nothing that a stranger sends makes a parser panic or allocate; a silent stranger holds a place
-//! for [`HELLO_TIMEOUT`] at the most.
+//! With TLS a handshake comes first, on the same port, and everything else travels in its records (`channel.rs`). The
+//! node in a hello must be the one that the sender's certificate names. Where `tls.required` is off, a node takes plain
+//! text, too, and sends it to a node that doesn't answer its handshake.
+//!
+//! Invariants: nothing that a stranger sends makes a parser panic, or allocate more than a record of TLS and a chain of
+//! certificates; a stranger holds a place for [`HELLO_TIMEOUT`] per step at the most, and keeps nobody out
+//! (`lobby.rs`).
 
 mod acceptor;
+mod channel;
 mod dialer;
 pub mod gateway;
 mod inquirer;
+mod lobby;
 mod peer_stores;
 mod roster;
 #[cfg(test)]
 mod tests;
 
 pub use acceptor::Acceptor;
+pub(crate) use channel::Channel;
 pub(crate) use dialer::connect;
 pub use dialer::{DialError, DialSetup, Dialer};
 pub use inquirer::Inquirer;
@@ -57,18 +65,18 @@ pub use roster::{Objection, Roster, judge_by_registry};
 use crate::access::mailbox::PeerSocket;
 use crate::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};
 use floe_shard::{CoreAddr, NodeId};
-use std::io::{self, Read};
-use std::net::TcpStream;
-use std::os::fd::OwnedFd;
-use std::time::{Duration, Instant};
+use std::io;
+use std::time::Duration;
 
 /// Bytes of a hello.
 pub const HELLO_LEN: usize = 80;
 /// Bytes of a reply to a hello.
 pub const REPLY_LEN: usize = 256;
-/// For how long a hello or a reply is waited for, as a whole.
+/// For how long a handshake, a hello or a reply is waited for, as a whole.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The stack of a thread that exchanges hellos. The key exchange of TLS keeps large tables on it.
+const STACK_BYTES: usize = 512 << 10;
 /// A node that claims more cores than this isn't believed, because other nodes connect to each of them.
 const CORES_MAX: u16 = 1024;
 const HELLO_MAGIC: [u8; 8] = *b"FLOEHELO";
@@ -150,6 +158,8 @@ pub enum RefusalCode {
     OwnOlderCopy = 12,
     /// Another node or core was expected at the other end.
     Misfit = 13,
+    /// The sender has come without TLS, or its certificate isn't that of who it says it is.
+    Tls = 14,
 }
 
 impl RefusalCode {
@@ -168,6 +178,7 @@ impl RefusalCode {
             11 => Self::OlderCopy,
             12 => Self::OwnOlderCopy,
             13 => Self::Misfit,
+            14 => Self::Tls,
             _ => return None,
         })
     }
@@ -243,6 +254,11 @@ impl Hello {
         self.protocol_max >= 4
     }
 
+    /// The code under which the sender can read a refusal that is about TLS.
+    fn code_for_tls(&self) -> RefusalCode {
+        if self.protocol_max >= 5 { RefusalCode::Tls } else { RefusalCode::Version }
+    }
+
     /// The hello of a client; `cluster` 0 = whichever answers.
     pub fn of_client(cluster: u128) -> Self {
         Self {
@@ -268,10 +284,17 @@ impl Hello {
     }
 
     /// The connection that this hello came in on, for the core that it is meant for.
-    fn connection(&self, socket: OwnedFd) -> PeerSocket {
+    fn connection(&self, channel: Channel) -> io::Result<PeerSocket> {
+        let (socket, cipher) = channel.hand_over()?;
         let peer = CoreAddr { node: self.node, core: self.core };
         // Protocol version 2 has pieces.
-        PeerSocket { socket, peer, cores: self.cores, takes_pieces: self.protocol_max >= 2 }
+        Ok(PeerSocket {
+            socket: socket.into(),
+            cipher,
+            peer,
+            cores: self.cores,
+            takes_pieces: self.protocol_max >= 2,
+        })
     }
 
     /// The newest protocol version that both sides speak.
@@ -394,37 +417,4 @@ impl HelloReply {
         let text = text.ok_or(HelloError::Field("length of the text"))?;
         Ok(Self::Refused { code, text: String::from_utf8_lossy(text).into_owned() })
     }
-}
-
-/// Reads exactly `N` bytes within `limit`, however slowly they trickle in.
-fn read_within<const N: usize>(socket: &TcpStream, limit: Duration) -> io::Result<[u8; N]> {
-    let until = Instant::now() + limit;
-    let mut bytes = [0; N];
-    let mut have = 0;
-    let mut socket = socket;
-    while have < N {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "no whole hello within the time limit"));
-        }
-        socket.set_read_timeout(Some(left))?;
-        match socket.read(&mut bytes[have..]) {
-            Ok(0) => {
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed before a whole hello"));
-            }
-            Ok(n) => have += n,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(bytes)
-}
-
-/// Prepares a socket for its core: takes off the time limits of the hello.
-fn hand_over(socket: TcpStream) -> io::Result<OwnedFd> {
-    socket.set_read_timeout(None)?;
-    socket.set_write_timeout(None)?;
-    socket.set_nodelay(true)?;
-    Ok(socket.into())
 }

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use floe::{access, clock, codec, config, metrics, open_files, seam, transport};
+use floe::{access, clock, codec, config, metrics, open_files, seam, tls, transport};
 use src::{driver, sys};
 
 #[allow(dead_code, unused_imports, reason = "a test has no use for all of it")]
@@ -164,6 +164,7 @@ fn start(dir: &Path, options: Options, script: impl Script + Send + 'static) -> 
         peers: options.peers,
         identity: Arc::new(OnceLock::from(identity(options.node))),
         stores: stores.clone(),
+        keyring: None,
         events: sender,
         metrics: metrics.clone(),
         pin: None,
@@ -175,7 +176,8 @@ fn start(dir: &Path, options: Options, script: impl Script + Send + 'static) -> 
     let thread = Some(spawn(options.driver, setup).unwrap());
     mailbox.control(Control::Connect);
     let acceptor = options.listener.map(|listener| {
-        Acceptor::start(listener, identity(options.node), known, vec![mailbox.clone()], None, stores).unwrap()
+        Acceptor::start(listener, identity(options.node), known, vec![mailbox.clone()], None, stores, None)
+            .unwrap()
     });
     Node { mailbox, events, metrics, thread, _acceptor: acceptor, _stores_dir: stores_dir }
 }

@@ -331,6 +331,11 @@ pub enum Refusal {
         /// First key of the second shard.
         boundary: Bytes,
     },
+    /// The client's certificate doesn't allow the request. Only the node where it came in says this.
+    Denied {
+        /// What is missing.
+        reason: String,
+    },
 }
 
 /// Which bound made a request be refused.

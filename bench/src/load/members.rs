@@ -4,7 +4,10 @@ use crate::error::BenchError;
 use crate::load::shift::Site;
 use crate::options::{Route, Setup};
 use crate::progress::Progress;
-use floe::{Client, Engine, Member, NodeId, Settings, ShardId};
+use floe::cli::authority::{Authority, DAY_S};
+use floe::remote::Connector;
+use floe::tls::Holder;
+use floe::{Client, Engine, Member, NodeId, Settings, ShardId, Tls};
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -29,6 +32,8 @@ pub struct Places {
     members: Vec<Member>,
     /// The settings that all nodes share.
     shared: Settings,
+    /// With TLS: the files of each node, and then those of the clients.
+    tls: Vec<Tls>,
 }
 
 impl Places {
@@ -47,6 +52,11 @@ impl Places {
             dirs: (1..=nodes).map(|node| dir.join(format!("node-{node}"))).collect(),
             members: (1..).zip(&ports).map(member).collect(),
             shared: options.settings()?,
+            tls: if options.tls {
+                certify(dir, nodes).map_err(|said| BenchError::Command { said })?
+            } else {
+                Vec::new()
+            },
         })
     }
 
@@ -59,9 +69,12 @@ impl Places {
     fn connect(&self, count: u16) -> Result<Vec<Client>, BenchError> {
         let addresses: Vec<_> = self.members.iter().map(|member| &member.address).collect();
         let progress = Progress::new("connecting", u64::from(count));
+        let connector = self.tls.last().map(Connector::with_tls).transpose();
+        let connector =
+            connector.map_err(|source| BenchError::Connect { number: 1, source })?.unwrap_or_default();
         let connect = |number| {
             progress.at(u64::from(number), || format!("{number} of {count} clients"));
-            Client::connect(&addresses).map_err(|source| BenchError::Connect { number, source })
+            connector.connect(&addresses).map_err(|source| BenchError::Connect { number, source })
         };
         (1..=count).map(connect).collect()
     }
@@ -74,8 +87,20 @@ impl Places {
         config.node = node_id(place);
         config.cluster = CLUSTER_ID;
         config.members = self.members.clone();
-        settings
+        match self.tls.get(place) {
+            Some(files) => settings.with_tls(files.clone()),
+            None => settings,
+        }
     }
+}
+
+/// Makes a CA below `dir`, a certificate for each node, and one for the clients.
+fn certify(dir: &Path, nodes: u8) -> Result<Vec<Tls>, String> {
+    const LASTS_S: i64 = 365 * DAY_S;
+    let authority = Authority::create(&dir.join("certs"), LASTS_S)?;
+    let holders = (0..usize::from(nodes)).map(node_id).map(Holder::Node);
+    let holders = holders.chain([Holder::Client { name: "bench".into(), role: None }]);
+    holders.map(|holder| authority.issue(&holder, &[], LASTS_S)).collect()
 }
 
 /// Makes room for both ends of a connection between each client and each node.

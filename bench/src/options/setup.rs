@@ -47,6 +47,9 @@ pub struct Setup {
     /// Remote clients, each with connections of its own; a caller uses them in turn
     #[arg(long, default_value_t = 1, requires = "remote", value_parser = clap::value_parser!(u16).range(1..=4000))]
     pub clients: u16,
+    /// Connect nodes and remote clients by mutual TLS, with a CA that is made for the run
+    #[arg(long)]
+    pub tls: bool,
     /// Threads that drive the callers [default: a quarter of the processors, at least 1]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub client_threads: Option<u16>,
@@ -78,6 +81,7 @@ fn setting(text: &str) -> Result<(String, String), String> {
     match name {
         "cluster" | "node" | "listen" => Err(format!("the benchmark chooses `{name}` itself")),
         "dir" | "driver" | "cores" | "shards" | "timeout" => Err(format!("use --{name}")),
+        "tls.ca" | "tls.cert" | "tls.key" => Err("use --tls".into()),
         "replication" => Err("use --replicas".into()),
         "store.kind" => Err("use --store".into()),
         _ => match Settings::default().set(name, value) {

@@ -64,7 +64,7 @@ impl Door {
             return Err(io::Error::other("the node serves no more clients"));
         }
         self.sockets.add(session.socket.as_fd(), session.number)?;
-        news.arrived.push(Guest { session, reader: FrameReader::default(), on_frame });
+        news.arrived.push(Guest { reader: FrameReader::new(session.cipher.clone()), session, on_frame });
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use super::gate::Gate;
 use crate::clock;
 use crate::seam::CoreMessage;
 use crate::seam::tuning::CoreTuning;
+use crate::tls::Cipher;
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, UnknownReason};
@@ -41,6 +42,8 @@ pub struct Post {
 pub struct PeerSocket {
     /// The connection.
     pub socket: OwnedFd,
+    /// Its TLS, if it has any.
+    pub cipher: Option<Cipher>,
     /// Who is at the other end.
     pub peer: CoreAddr,
     /// How many cores the peer's node has.

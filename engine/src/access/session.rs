@@ -11,6 +11,7 @@ use crate::clock;
 use crate::codec::Info;
 use crate::codec::frames::FrameWriter;
 use crate::sys::{self, poll::Interest};
+use crate::tls::Cipher;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, BusyReason, Refusal};
@@ -35,6 +36,7 @@ pub(crate) struct Session {
     pub(crate) number: u64,
     /// It doesn't block.
     pub(super) socket: TcpStream,
+    pub(crate) cipher: Option<Cipher>,
     door: Arc<Door>,
     heard_at: AtomicU64,
     state: Mutex<State>,
@@ -91,13 +93,13 @@ impl State {
 }
 
 impl Session {
-    pub(crate) fn new(number: u64, socket: TcpStream, door: Arc<Door>) -> Arc<Self> {
+    pub(crate) fn new(number: u64, socket: TcpStream, cipher: Option<Cipher>, door: Arc<Door>) -> Arc<Self> {
         let state = Mutex::new(State {
             answers: Vec::new(),
             replies: Vec::new(),
             waiting_bytes: 0,
             leaving_bytes: 0,
-            writer: Some(FrameWriter::default()),
+            writer: Some(FrameWriter::new(cipher.clone())),
             interest: Interest::READ,
             is_called: false,
             requests: 0,
@@ -105,7 +107,7 @@ impl Session {
             questions: 0,
             is_closed: false,
         });
-        Arc::new(Self { number, socket, door, heard_at: AtomicU64::new(clock::now()), state })
+        Arc::new(Self { number, socket, cipher, door, heard_at: AtomicU64::new(clock::now()), state })
     }
 
     /// Counts a request in, or says why not.

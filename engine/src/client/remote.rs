@@ -16,26 +16,27 @@
 //! counts only if it comes from where the request was sent last; callers are woken without any lock held.
 
 mod carrier;
+mod connector;
 mod link;
+mod plain;
 mod routes;
-mod tune;
 
-pub(crate) use link::ask_question;
-pub use link::{ConnectError, ask_cluster, ask_map, ask_notice, ask_status, ask_to_forget_store};
-pub use tune::{ask_settings, ask_to_tune};
+pub use connector::Connector;
+pub use link::ConnectError;
+pub use plain::{
+    ask_cluster, ask_map, ask_notice, ask_settings, ask_status, ask_to_forget_store, ask_to_tune,
+    connect_to_administer,
+};
 
 use self::carrier::Carrier;
 use self::routes::{Pending, Place, Table};
 use crate::access::atlas::Atlas;
 use crate::access::dispatch::Way;
 use crate::access::mailbox::Slot;
-use crate::client::Client;
 use crate::clock;
 use crate::codec::MapInfo;
 use crate::sys::poll::Doorbell;
-
 use floe_raft::Nanos;
-
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
@@ -63,32 +64,28 @@ struct Inner {
     /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
     /// client.
     for_rows: bool,
-}
-
-/// Connects a client that administers the cluster. It can change members and leaders even while a node serves as many
-/// clients as it may. It can read and write rows only while the node has room for one more client. Otherwise it is like
-/// a client of [`Client::connect`].
-///
-/// # Errors
-/// As [`Client::connect`].
-pub fn connect_to_administer(endpoints: &[String]) -> Result<Client, ConnectError> {
-    Client::connect_as(endpoints, false)
+    connector: Connector,
 }
 
 impl Remote {
     /// Connects. Returns when a node has told where the shards are.
-    pub(crate) fn connect(endpoints: &[String], for_rows: bool) -> Result<Self, ConnectError> {
+    fn connect(
+        connector: Connector,
+        endpoints: &[impl AsRef<str>],
+        for_rows: bool,
+    ) -> Result<Self, ConnectError> {
         if endpoints.is_empty() {
             return Err(ConnectError::NoEndpoints);
         }
         let mut table = Table::default();
-        endpoints.iter().for_each(|endpoint| table.add_link(endpoint.clone()));
+        endpoints.iter().for_each(|endpoint| table.add_link(endpoint.as_ref().into()));
         let inner = Arc::new(Inner {
             table: Mutex::new(table),
             bell: Doorbell::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
             atlas: Atlas::default(),
             for_rows,
+            connector,
         });
         // From here on, an error drops `remote`, which ends the thread.
         let remote = Self(inner);

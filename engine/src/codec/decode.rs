@@ -356,6 +356,7 @@ impl<'a> Columns<'a> {
             Row::Unavailable => Refusal::Unavailable { reason: self.text()? },
             Row::TooStale { age_ns } => Refusal::TooStale { age: age_of(age_ns.to_native()) },
             Row::Forgotten { horizon } => Refusal::Forgotten { horizon: horizon.to_native() },
+            Row::Denied => Refusal::Denied { reason: self.text()? },
             Row::ViewGone => Refusal::ViewGone,
             Row::BadChange => Refusal::BadChange { reason: self.text()? },
             Row::NotAMember { node } => Refusal::NotAMember { node: NodeId(node.to_native()) },

@@ -94,7 +94,8 @@ fn message_bytes(message: &PeerMessage) -> usize {
             Answer::Refused(
                 Refusal::BadCommand { reason }
                 | Refusal::Unavailable { reason }
-                | Refusal::BadChange { reason },
+                | Refusal::BadChange { reason }
+                | Refusal::Denied { reason },
             ) => payload(reason.len()),
             _ => 0,
         },
@@ -386,6 +387,10 @@ impl<'a> Gather<'a> {
                 WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
             }
             Refusal::Forgotten { horizon } => WireAnswer::Forgotten { horizon: *horizon },
+            Refusal::Denied { reason } => {
+                self.text(reason);
+                WireAnswer::Denied
+            }
             Refusal::ViewGone => WireAnswer::ViewGone,
             Refusal::BadChange { reason } => {
                 self.text(reason);

@@ -3,6 +3,7 @@
 
 use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, Info};
 use crate::sys;
+use crate::tls::Cipher;
 use bytes::{Buf, Bytes};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use rkyv::util::AlignedVec;
@@ -36,6 +37,7 @@ pub(crate) enum FrameError {
 /// What was received of the next frame.
 #[derive(Default)]
 pub(crate) struct FrameReader {
+    cipher: Option<Cipher>,
     header: [u8; HEADER_LEN],
     header_have: usize,
     /// Present once the header is complete. It grows with the bytes that came, not with the announced length.
@@ -43,6 +45,10 @@ pub(crate) struct FrameReader {
 }
 
 impl FrameReader {
+    pub(crate) fn new(cipher: Option<Cipher>) -> Self {
+        Self { cipher, ..Self::default() }
+    }
+
     /// Reads once through `buffer`, and adds the frames that are complete to `frames`, also before an error. Returns
     /// how many bytes came; 0 = the socket has none.
     pub(crate) fn read(
@@ -54,11 +60,18 @@ impl FrameReader {
         loop {
             return match socket.read(buffer) {
                 Ok(0) => Err(FrameError::Closed),
-                Ok(got) => Ok(self.feed(&buffer[..got], frames).map(|()| got)?),
+                Ok(got) => Ok(self.open(&buffer[..got], frames).map(|()| got)?),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
                 Err(error) => Err(FrameError::Io(error)),
             };
+        }
+    }
+
+    fn open(&mut self, received: &[u8], frames: &mut Vec<Frame>) -> Result<(), CodecError> {
+        match self.cipher.clone() {
+            Some(cipher) => cipher.open(received, |opened| self.feed(opened, frames)),
+            None => self.feed(received, frames),
         }
     }
 
@@ -98,22 +111,30 @@ impl FrameReader {
 }
 
 /// Frames that the socket has yet to take.
-#[derive(Default)]
-pub(crate) struct FrameWriter(VecDeque<Bytes>);
+pub(crate) struct FrameWriter {
+    parts: VecDeque<Bytes>,
+    cipher: Option<Cipher>,
+    /// Records that the socket has yet to take. They hold what came before `parts`.
+    sealed: Bytes,
+}
 
 impl FrameWriter {
+    pub(crate) fn new(cipher: Option<Cipher>) -> Self {
+        Self { parts: VecDeque::new(), cipher, sealed: Bytes::new() }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.parts.is_empty() && self.sealed.is_empty()
     }
 
     /// Adds one frame with all messages, and one for each info.
     pub(crate) fn push(&mut self, messages: Vec<PeerMessage>, infos: &[Info]) {
         if !messages.is_empty() {
-            self.0.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
+            self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
         }
         for info in infos {
             match codec::encode_info(info) {
-                Some(bytes) => self.0.push_back(bytes.into()),
+                Some(bytes) => self.parts.push_back(bytes.into()),
                 None => tracing::error!("what a client asked for doesn't fit into a frame"),
             }
         }
@@ -124,23 +145,38 @@ impl FrameWriter {
     pub(crate) fn write(&mut self, socket: &TcpStream) -> bool {
         let mut has_moved = false;
         while !self.is_empty() {
-            match sys::send_parts(socket.as_fd(), self.0.iter()) {
-                Ok(mut sent) => {
-                    has_moved = true;
-                    while let Some(part) = self.0.pop_front_if(|part| part.len() <= sent) {
-                        sent -= part.len();
-                    }
-                    self.0.front_mut().into_iter().for_each(|part| part.advance(sent));
-                }
+            match self.send_some(socket) {
+                Ok(()) => has_moved = true,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
                 Err(error) => {
                     tracing::debug!(%error, "a connection between a client and a node is gone");
-                    self.0.clear();
+                    self.parts.clear();
+                    self.sealed.clear();
                     sys::shutdown(socket.as_fd());
                 }
             }
         }
         has_moved
+    }
+
+    fn send_some(&mut self, socket: &TcpStream) -> io::Result<()> {
+        let Some(cipher) = &self.cipher else {
+            return sys::send_parts(socket.as_fd(), self.parts.iter()).map(|sent| self.advance(sent));
+        };
+        if self.sealed.is_empty() {
+            let taken;
+            (taken, self.sealed) =
+                cipher.seal(self.parts.iter().map(|part| &part[..])).map_err(io::Error::other)?;
+            self.advance(taken);
+        }
+        sys::send_parts(socket.as_fd(), [&self.sealed].into_iter()).map(|sent| self.sealed.advance(sent))
+    }
+
+    fn advance(&mut self, mut bytes: usize) {
+        while let Some(part) = self.parts.pop_front_if(|part| part.len() <= bytes) {
+            bytes -= part.len();
+        }
+        self.parts.front_mut().into_iter().for_each(|part| part.advance(bytes));
     }
 }
 

@@ -192,7 +192,7 @@ impl Prng {
     }
 
     fn answer(&mut self) -> Answer {
-        let refusal = match self.below(22) {
+        let refusal = match self.below(23) {
             0 => return Answer::Written { version: self.number() },
             1 => return Answer::ConditionFailed { condition: self.next() as u32 },
             2 => return Answer::Value(None),
@@ -240,6 +240,7 @@ impl Prng {
             15 => Refusal::DeadlinePassed,
             16 => Refusal::Unavailable { reason: self.text() },
             20 => Refusal::ViewGone,
+            21 => Refusal::Denied { reason: self.text() },
             17 => Refusal::BadChange { reason: self.text() },
             18 => Refusal::TooStale { age: None },
             19 => Refusal::TooStale { age: Some(Duration::from_nanos(self.number().min(u64::MAX - 1))) },

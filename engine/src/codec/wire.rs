@@ -278,6 +278,8 @@ pub(super) enum WireAnswer {
     Forgotten {
         horizon: u64,
     },
+    /// Only over TLS.
+    Denied,
 }
 
 /// Takes two payloads (start and end of the range) and `places` replicas.

@@ -1,6 +1,7 @@
 //! The setting `boundaries`: keys between commas, in which `\xNN` stands for any byte.
 
 use super::Settings;
+use crate::key_text;
 use floe_raft::ConfigError;
 use floe_shard::KEY_BYTES_MAX;
 use std::collections::BTreeSet;
@@ -36,7 +37,7 @@ impl Settings {
         };
         let texts = self.boundaries.iter().flat_map(|list| list.split(',')).map(str::trim);
         let keys: BTreeSet<_> =
-            texts.map(|text| key(text).ok_or_else(|| no_key(text))).collect::<Result<_, _>>()?;
+            texts.map(|text| key_text::parse(text).ok_or_else(|| no_key(text))).collect::<Result<_, _>>()?;
         match keys.iter().map(|key| 4 + key.len()).sum() {
             ..=BYTES_MAX => Ok(keys.into_iter().collect()),
             bytes => Err(refuse(format!(
@@ -44,15 +45,4 @@ impl Settings {
             ))),
         }
     }
-}
-
-fn key(text: &str) -> Option<Vec<u8>> {
-    let mut parts = text.split('\\');
-    let mut key = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.strip_prefix('x')?.split_at_checked(2)?;
-        key.push(u8::from_str_radix(digits, 16).ok()?);
-        key.extend(rest.as_bytes());
-    }
-    (1..=KEY_BYTES_MAX).contains(&key.len()).then_some(key)
 }

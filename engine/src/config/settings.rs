@@ -1,14 +1,15 @@
 //! All settings of a node, by the names of its file.
 
 use super::table::TABLE;
+use super::tls::TlsSettings;
 use super::value::{Value, nanos};
 use super::{Config, LsmSettings, Store, Unit, WalSettings};
 use crate::seam::tuning::CoreTuning;
 use floe_raft::ConfigError;
 use std::ops::RangeInclusive;
 
-/// All settings of a node: a [`Config`], and those of batching and compaction that have only a name. Names and values
-/// are those of the file that `floe config` prints, without quotes.
+/// All settings of a node: a [`Config`], and those of batching, compaction and TLS that have only a name. Names and
+/// values are those of the file that `floe config` prints, without quotes.
 ///
 /// ```
 /// let mut settings = floe::Settings::from(floe::Config::embedded("data"));
@@ -28,6 +29,7 @@ pub struct Settings {
     pub(crate) advertise: Option<String>,
     pub(super) labels: Option<String>,
     pub(super) boundaries: Option<String>,
+    pub(super) tls: TlsSettings,
     /// Takes the settings of tables while the store has none.
     unused_lsm: LsmSettings,
 }
@@ -78,6 +80,7 @@ impl From<Config> for Settings {
             advertise: None,
             labels: None,
             boundaries: None,
+            tls: TlsSettings::default(),
             unused_lsm: LsmSettings::default(),
         }
     }
@@ -126,6 +129,7 @@ impl Settings {
         TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
         self.config.validate_relations()?;
         self.validate_card()?;
+        self.validate_tls()?;
         self.boundaries()?;
         self.core_tuning().shard.validate().map_err(rename_field)
     }
@@ -319,12 +323,12 @@ mod tests {
     fn other_value(setting: &Setting) -> String {
         let number = (setting.field)(&mut Settings::default()).number().unwrap_or(1);
         let numbers = [number + 1, number * 2, number / 2].map(|number| setting.unit.print(number));
-        let texts = ["true", "false", "glommio", "memory", "h:1", "1s", "a=b"].map(String::from);
+        let texts = ["true", "false", "glommio", "memory", "h:1", "1s", "a=b", "read"].map(String::from);
         let is_valid = |value: &String| {
             let mut settings = Settings::default();
             *value != setting.default_value()
                 && settings.set(setting.name, value).is_ok()
-                && settings.validate().is_ok()
+                && (settings.validate().is_ok() || setting.name.starts_with("tls."))
         };
         numbers.into_iter().chain(texts).find(is_valid).expect(setting.name)
     }

@@ -98,6 +98,20 @@ table! {
     /// half of it on, slow followers must catch up by dumps. At all of it, writes are refused as busy.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
+    /// The file with the CAs that peers and clients must have their certificates from, and with the lists of revoked
+    /// ones. "auto" = no TLS. `floe cert` makes all three files; they may be replaced while the node runs.
+    "tls.ca": [tls.ca], Text, 0..=ANY, AtStart;
+    /// The file with this node's certificate, which names its number. "auto" = no TLS.
+    "tls.cert": [tls.cert], Text, 0..=ANY, AtStart;
+    /// The file with this node's private key. "auto" = no TLS.
+    "tls.key": [tls.key], Text, 0..=ANY, AtStart;
+    /// Whether a node with TLS refuses plain text. Turn it off only while a running cluster changes to TLS: anybody who
+    /// reaches the node may then read and write.
+    "tls.required": [tls.is_required], Switch, 0..=ANY, AtStart;
+    /// The role of clients whose certificates name none: "admin", "write", "read", one for a prefix as "read:orders/",
+    /// or "none".
+    "tls.default_role": [tls.default_role], Text, 0..=ANY, AtStart;
+
     /// Entries in one message to a follower. More cost less per entry, but the first one arrives later.
     "raft.append_entries_max": [core.limits.append_entries_max], Count, 1..=1 << 20, Live;
     /// Bytes in one message to a follower; one entry always fits. More cost less per entry, but the first one arrives

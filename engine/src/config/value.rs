@@ -2,6 +2,7 @@
 
 use super::{Driver, Store};
 use crate::seam::boot_record::cluster_text;
+use crate::tls::Role;
 use floe_shard::NodeId;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -169,6 +170,17 @@ impl Value for PathBuf {
 
     fn text(&self, _: Unit) -> String {
         self.to_string_lossy().into_owned()
+    }
+}
+
+impl Value for Role {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        *self = text.parse()?;
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        self.to_string()
     }
 }
 

@@ -2,11 +2,12 @@
 //!
 //! Small frames come through one buffer, many with one receive. Each body is copied into memory of its own, so that a
 //! few bytes that are kept for long don't keep all other frames of the buffer. The missing rest of a big body is
-//! received right into its place.
+//! received right into its place, unless it comes in records of TLS.
 //!
 //! Long frames arrive cut, and others come between their pieces (`send_queue.rs`): two frames are under way at most.
 
 use crate::codec::{self, CodecError, FrameHead, HEADER_LEN, PIECE_BYTES, PeerHead};
+use crate::tls::Cipher;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
@@ -29,6 +30,7 @@ pub(super) struct Assembler {
     piece_left: usize,
     /// Empty while it is lent.
     buffer: AlignedVec,
+    cipher: Option<Cipher>,
 }
 
 /// What was received of one frame.
@@ -87,10 +89,10 @@ impl Partial {
 }
 
 impl Assembler {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(cipher: Option<Cipher>) -> Self {
         let mut buffer = AlignedVec::with_capacity(BUFFER_BYTES);
         buffer.resize(BUFFER_BYTES, 0);
-        Self { plain: Partial::default(), cut: Partial::default(), piece_left: 0, buffer }
+        Self { plain: Partial::default(), cut: Partial::default(), piece_left: 0, buffer, cipher }
     }
 
     /// The frame that the next bytes belong to, and how many of them at the most.
@@ -103,8 +105,9 @@ impl Assembler {
 
     /// Memory for what comes next; to be brought back with [`Assembler::take_back`].
     pub(super) fn lend(&mut self) -> Landing {
+        let is_plain = self.cipher.is_none();
         let (frame, most) = self.current();
-        if let Some(body) = &mut frame.body {
+        if is_plain && let Some(body) = &mut frame.body {
             let len = body.missing().min(most);
             if len >= BUFFER_BYTES {
                 let mut buffer = std::mem::take(&mut body.bytes);
@@ -128,7 +131,10 @@ impl Assembler {
     ) -> Result<(), CodecError> {
         let Landing { mut buffer, from, whole } = landing;
         if !whole {
-            let result = self.feed(&buffer[..got], each);
+            let result = match self.cipher.clone() {
+                Some(cipher) => cipher.open(&buffer[..got], |opened| self.feed(opened, each)),
+                None => self.feed(&buffer[..got], each),
+            };
             self.buffer = buffer;
             return result;
         }
@@ -187,7 +193,7 @@ mod tests {
 
     /// Gives the stream in pieces of at most `piece` bytes; returns the bodies.
     fn assemble(mut stream: &[u8], piece: usize) -> Result<Vec<Bytes>, CodecError> {
-        let mut assembler = Assembler::new();
+        let mut assembler = Assembler::new(None);
         let mut bodies = Vec::new();
         while !stream.is_empty() {
             let mut landing = assembler.lend();
@@ -202,7 +208,7 @@ mod tests {
 
     /// What leaves a queue into which the frames were put.
     fn sent(frames: &[OutFrame], cuts: bool) -> Vec<u8> {
-        let mut queue = SendQueue::new(usize::MAX, cuts);
+        let mut queue = SendQueue::new(usize::MAX, cuts, None);
         frames.iter().for_each(|frame| assert!(queue.push(frame.clone(), false)));
         let mut stream = Vec::new();
         while !queue.is_empty() {

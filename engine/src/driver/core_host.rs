@@ -16,6 +16,7 @@ use crate::clock;
 use crate::metrics::CoreMetrics;
 use crate::seam::tuning::CoreTuning;
 use crate::seam::{Effects, Event, Input};
+use crate::tls::Keyring;
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
 use crate::worker::Worker;
 use floe_raft::Nanos;
@@ -65,6 +66,7 @@ pub(super) struct CoreHost {
     peers: Vec<(NodeId, String)>,
     identity: Arc<OnceLock<HelloIdentity>>,
     stores: Arc<PeerStores>,
+    keyring: Option<Arc<Keyring>>,
     metrics: Arc<CoreMetrics>,
     /// When the turn under way began.
     turn_began: Option<Nanos>,
@@ -95,6 +97,7 @@ impl CoreHost {
             peers: setup.peers,
             identity: setup.identity,
             stores: setup.stores,
+            keyring: setup.keyring,
             metrics: setup.metrics,
             turn_began: None,
             stopped: false,
@@ -204,6 +207,7 @@ impl CoreHost {
                 core: self.me.core,
                 own: own.clone(),
                 stores: Arc::clone(&self.stores),
+                keyring: self.keyring.clone(),
                 mailbox: Arc::clone(&self.mailbox),
             });
             match dialer {

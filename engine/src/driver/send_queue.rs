@@ -3,11 +3,17 @@
 //! At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout, and beats that came after it would
 //! cost its leader the leadership. So long frames leave cut into pieces, with urgent frames between them, and the
 //! kernel's own queue is kept short ([`sys::watch_connection`](crate::sys::watch_connection)).
+//!
+//! With TLS, bytes are sealed only when they are the next ones to leave: nothing can overtake a record.
 
 use crate::codec::{self, PIECE_BYTES};
 use crate::seam::OutFrame;
+use crate::tls::Cipher;
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
+
+/// Parts that are looked at for one call of the cipher.
+const SEALED_PARTS_MAX: usize = 256;
 
 /// A part of a frame, or of a piece of one.
 struct Part {
@@ -33,12 +39,26 @@ pub(super) struct SendQueue {
     bytes_max: usize,
     /// The peer understands pieces. Else an urgent frame waits for the end of a long one.
     cuts: bool,
+    cipher: Option<Cipher>,
+    /// Records that the socket has yet to take. What they hold counts as sent for the lines.
+    sealed: Bytes,
 }
 
 impl SendQueue {
-    pub(super) fn new(bytes_max: usize, cuts: bool) -> Self {
+    pub(super) fn new(bytes_max: usize, cuts: bool, cipher: Option<Cipher>) -> Self {
         let (urgent, others, lent) = (VecDeque::new(), VecDeque::new(), VecDeque::new());
-        Self { urgent, others, is_midway: false, lent, urgent_bytes: 0, other_bytes: 0, bytes_max, cuts }
+        Self {
+            urgent,
+            others,
+            is_midway: false,
+            lent,
+            urgent_bytes: 0,
+            other_bytes: 0,
+            bytes_max,
+            cuts,
+            cipher,
+            sealed: Bytes::new(),
+        }
     }
 
     /// Queues a frame; false if it would exceed the bound of its line. Urgent frames aren't cut, because the pieces of
@@ -70,8 +90,29 @@ impl SendQueue {
         }
     }
 
-    /// The parts to send next, `most` of them at the most. [`SendQueue::on_sent`] follows.
+    /// The parts to send next, `most` of them at the most. [`SendQueue::on_sent`] follows. If the cipher lets nothing
+    /// pass any more there are none, and a send of nothing ends the connection.
     pub(super) fn lend(&mut self, most: usize) -> impl Iterator<Item = Bytes> {
+        match self.cipher.clone() {
+            None => self.pick(most),
+            Some(cipher) if self.sealed.is_empty() => self.seal(&cipher),
+            Some(_) => {}
+        }
+        let sealed = Some(self.sealed.clone()).filter(|sealed| !sealed.is_empty());
+        self.lent.iter().map(|part| part.bytes.clone()).chain(sealed)
+    }
+
+    fn seal(&mut self, cipher: &Cipher) {
+        self.pick(SEALED_PARTS_MAX);
+        let sealed = cipher.seal(self.lent.iter().map(|part| &part.bytes[..]));
+        let taken;
+        (taken, self.sealed) =
+            sealed.inspect_err(|error| tracing::warn!(%error, "connection closed")).unwrap_or_default();
+        self.advance(taken);
+    }
+
+    /// Lends the next parts of the lines.
+    fn pick(&mut self, most: usize) {
         assert!(self.lent.is_empty(), "one send at a time");
         let mut is_midway = self.is_midway;
         while is_midway && self.lent.len() < most {
@@ -83,11 +124,15 @@ impl SendQueue {
             let count = line.len().min(most - self.lent.len());
             self.lent.extend(line.drain(..count));
         }
-        self.lent.iter().map(|part| part.bytes.clone())
     }
 
     /// `sent` bytes of the lent parts have left.
-    pub(super) fn on_sent(&mut self, mut sent: usize) {
+    pub(super) fn on_sent(&mut self, sent: usize) {
+        if self.cipher.is_some() { self.sealed.advance(sent) } else { self.advance(sent) }
+    }
+
+    /// Drops the first bytes of the lent parts, and puts the others back into their lines.
+    fn advance(&mut self, mut sent: usize) {
         while sent > 0 {
             let part = self.lent.front_mut().expect("no more is sent than was lent");
             let gone = sent.min(part.bytes.len());
@@ -108,7 +153,7 @@ impl SendQueue {
 
     /// Whether nothing waits and nothing is being sent.
     pub(super) fn is_empty(&self) -> bool {
-        self.urgent_bytes + self.other_bytes == 0
+        self.urgent_bytes + self.other_bytes + self.sealed.len() == 0
     }
 }
 
@@ -140,7 +185,7 @@ mod tests {
             [(0, "NOW,TOO,one,two,"), (1, "ne,NOW,TOO,two,"), (4, "NOW,TOO,two,"), (7, ",NOW,TOO,")]
         {
             for most in [1, 2, 100] {
-                let mut queue = SendQueue::new(1000, true);
+                let mut queue = SendQueue::new(1000, true, None);
                 assert!(queue.push(frame("one,"), false) && queue.push(frame("two,"), false));
                 send(&mut queue, sent_before, most);
                 assert!(queue.push(frame("NOW,"), true));
@@ -155,7 +200,7 @@ mod tests {
 
     #[test]
     fn what_fills_one_line_keeps_nothing_out_of_the_other() {
-        let mut queue = SendQueue::new(10, true);
+        let mut queue = SendQueue::new(10, true, None);
         assert!(queue.push(frame("longer than that"), false), "one always fits");
         let _ = queue.lend(100);
         assert!(!queue.push(frame("no"), false), "what is being sent counts");

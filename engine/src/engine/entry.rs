@@ -2,17 +2,19 @@
 //! to join.
 //!
 //! A node that joins notes a new store id in `join.floe`, and asks any member for a number. After a crash it asks again
-//! with the same id, and gets the same number. The file goes once the boot record has the id.
+//! with the same id, and gets the same number. The file goes once the boot record has the id. With TLS it
+//! gets only the number that its certificate names.
 
 use super::notes::{self, COPY, JOIN};
 use super::random;
-use crate::client::remote::ask_question;
+use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::{Config, Settings};
 use crate::error::{ClusterError, OpenError};
 use crate::meta::{Balance, Board, BoardSetup, Card, Change, Policy, Question, Registry, Reply};
 use crate::seam::Failure;
 use crate::seam::boot_record::{BootRecord, Founding};
+use crate::tls::Keyring;
 use floe_raft::ConfigError;
 use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
 use std::io::ErrorKind;
@@ -32,6 +34,8 @@ pub(super) struct Entry {
     /// The id of the store if the directory is new.
     pub new_store: u128,
     pub board: Arc<Board>,
+    /// The node's TLS, with a certificate that names its number.
+    pub keyring: Option<Arc<Keyring>>,
 }
 
 /// Finds the node's place. A node that joins gets its `node`, `cluster` and `shards` here.
@@ -39,6 +43,7 @@ pub(super) fn enter(
     settings: &mut Settings,
     listener: Option<&TcpListener>,
     empty: &dyn StateMachine,
+    keyring: Option<Arc<Keyring>>,
 ) -> Result<Entry, OpenError> {
     let (machine, boundaries) = (empty.kind_name(), settings.boundaries()?);
     let address = listener.map(|listener| address(settings, listener)).transpose()?;
@@ -51,7 +56,7 @@ pub(super) fn enter(
         let founding;
         (config.node, config.cluster, founding) = match boot_record(config)? {
             Some(record) => (record.node, record.cluster, record.founding),
-            None => place_in(copy.insert(join(config, &mut card, machine)?), card.store)?,
+            None => place_in(copy.insert(join(config, &mut card, machine, keyring.clone())?), card.store)?,
         };
         config.shards = founding.shards;
         founding
@@ -62,6 +67,7 @@ pub(super) fn enter(
         }
         Founding { boundaries, ..config.founding() }
     };
+    keyring.iter().try_for_each(|keyring| keyring.check_node(config.node))?;
     let policy = match config.listed().count() {
         0 if listener.is_some() => {
             Policy { split_load: SPLIT_LOAD, ..Policy::new(Balance::Full, config.replication as u32) }
@@ -81,7 +87,7 @@ pub(super) fn enter(
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
-    Ok(Entry { founding, new_store, board: Board::new(setup, copy) })
+    Ok(Entry { founding, new_store, board: Board::new(setup, copy), keyring })
 }
 
 /// Where others reach this node.
@@ -130,23 +136,32 @@ fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
 }
 
 /// Asks for a number until the configuration's `timeout` is over. Returns a registry that has the card's store.
-fn join(config: &Config, card: &mut Card, machine: &str) -> Result<Registry, OpenError> {
+fn join(
+    config: &Config,
+    card: &mut Card,
+    machine: &str,
+    keyring: Option<Arc<Keyring>>,
+) -> Result<Registry, OpenError> {
     let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
     match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
         Some(noted) => card.store = noted,
         None => notes::write(&config.dir, JOIN, &crate::meta::pack(&card.store)).map_err(unwritable)?,
     }
+    card.node = keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
+    let connector = Connector { keyring };
     let (question, began) = (Question::Change(Change::Join(card.clone(), machine.into())), clock::now());
     loop {
         let mut reasons = Vec::new();
         for seed in config.seeds() {
-            match ask_question(seed, &question, ASK_LIMIT) {
+            match connector.ask_question(seed, &question, ASK_LIMIT) {
                 Ok(Reply::Changed(registry)) => {
                     notes::write(&config.dir, COPY, &crate::meta::pack(&registry)).map_err(unwritable)?;
                     return Ok(registry);
                 }
                 Ok(_) => reasons.push(format!("{seed}: the answer doesn't fit the question")),
-                Err(ClusterError::Refused(why)) => return Err(OpenError::Join(why)),
+                Err(ClusterError::Refused(why) | ClusterError::Denied(why)) => {
+                    return Err(OpenError::Join(why));
+                }
                 Err(error) => reasons.push(format!("{seed}: {error}")),
             }
         }

@@ -6,7 +6,7 @@
 
 use super::notes::{self, COPY};
 use crate::access::dispatch::Way;
-use crate::client::remote::ask_question;
+use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::Config;
 use crate::meta::{self, Board, NodeRecord, Question, Reply};
@@ -32,13 +32,18 @@ pub(super) struct Liaison {
 }
 
 impl Liaison {
-    pub fn start(config: &Config, board: &Arc<Board>, gateway: Arc<Gateway>) -> io::Result<Self> {
+    pub fn start(
+        config: &Config,
+        board: &Arc<Board>,
+        gateway: Arc<Gateway>,
+        connector: Connector,
+    ) -> io::Result<Self> {
         let thread = |job| thread::Builder::new().name(format!("floe-{}-{job}", config.node));
         let ((swaps, swapping), (follows, following)) = (channel(), channel());
         let (shared, seeds) = (board.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
         thread("swap").spawn(move || {
             for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
-                swap(&shared, &seeds, round);
+                swap(&connector, &shared, &seeds, round);
             }
         })?;
         let (board, dir) = (board.clone(), config.dir.clone());
@@ -96,7 +101,7 @@ impl Saved {
     }
 }
 
-fn swap(board: &Board, seeds: &[String], round: usize) {
+fn swap(connector: &Connector, board: &Board, seeds: &[String], round: usize) {
     let (setup, connected) = (&board.setup, board.pins().connected.clone());
     // Nodes in `members` know each other.
     let is_apart =
@@ -114,7 +119,8 @@ fn swap(board: &Board, seeds: &[String], round: usize) {
     }
     for address in addresses {
         let (cards, copy) = board.show();
-        if let Ok(Reply::Swap(cards, copy)) = ask_question(address, &Question::Swap(cards, copy), SWAP_EVERY)
+        if let Ok(Reply::Swap(cards, copy)) =
+            connector.ask_question(address, &Question::Swap(cards, copy), SWAP_EVERY)
         {
             board.see(cards, copy);
         }

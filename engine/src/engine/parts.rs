@@ -8,7 +8,6 @@ use crate::config::{Config, Settings};
 use crate::driver::CoreSetup;
 use crate::metrics::CoreMetrics;
 use crate::seam::Event;
-
 use crate::seam::tuning::CoreTuning;
 use crate::space::DiskSpace;
 use crate::transport::{HelloIdentity, PeerStores};
@@ -81,6 +80,7 @@ impl Parts {
             peers: self.entry.board.members().into_iter().collect(),
             identity: self.identity.clone(),
             stores: self.stores.clone(),
+            keyring: self.entry.keyring.clone(),
             events,
             metrics: self.metrics[at].clone(),
             pin: config.pin_cores.then_some(at),

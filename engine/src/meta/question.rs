@@ -28,7 +28,7 @@ const RANGE_EPOCH: u64 = 1;
 /// What a node says of itself.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Card {
-    /// Its number; 0 while it joins.
+    /// Its number. While it joins, that is the one which its certificate names, or 0.
     pub node: u64,
     /// Its data directory.
     pub store: u128,

@@ -302,6 +302,13 @@ impl Steward {
         }
         let node = draft.nodes.last().and_then(|last| last.card.node.checked_add(1));
         let node = node.filter(|_| draft.nodes.len() < NODES_MAX).ok_or("the cluster has no number left")?;
+        if ![0, node].contains(&card.node) {
+            return Err(format!(
+                "the next node gets number {node}, but this one's certificate is of node {}: `floe cert node {node}` \
+                 makes the right one",
+                card.node
+            ));
+        }
         draft.nodes.push(NodeRecord { card: Card { node, ..checked(card)? }, standing: Standing::Active });
         // Its report follows; until then its machine counts as one like the others.
         draft.can_split.insert(node, true);

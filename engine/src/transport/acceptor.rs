@@ -1,26 +1,28 @@
 //! The accepting side: one listening port and one thread per node, and a short-lived thread per hello.
 
+use super::channel::{Channel, ChannelError};
+use super::lobby::{Lobby, SEATS, Seat};
 use super::{
-    HELLO_TIMEOUT, Hello, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode, hand_over,
-    read_within,
+    HELLO_TIMEOUT, Hello, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode, STACK_BYTES,
 };
 use crate::access::mailbox::{Control, Mailbox};
 use crate::open_files;
 use crate::seam::boot_record::cluster_text;
 use crate::sys;
 use crate::sys::poll::{self, Interest};
-use crate::transport::gateway::Gateway;
+use crate::tls::{Holder, Keyring};
+use crate::transport::gateway::{Gateway, Permit};
 use floe_shard::NodeId;
-use std::io::{self, Write};
+use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// Hellos that are waited for at a time. Further connections are closed at once.
-const HELLOS_MAX: usize = 64;
+/// How often the files for TLS are looked at.
+const REFRESH_EVERY: Duration = Duration::from_millis(500);
 const STOP_POLL: Duration = Duration::from_millis(100);
 
 /// Accepts connections for all cores of a node. Stops when dropped.
@@ -36,15 +38,16 @@ struct AcceptorState {
     mailboxes: Vec<Arc<Mailbox>>,
     gateway: Option<Arc<Gateway>>,
     stores: Arc<PeerStores>,
+    keyring: Option<Arc<Keyring>>,
     stop: AtomicBool,
-    hellos: AtomicUsize,
+    lobby: Arc<Lobby>,
 }
 
 impl Acceptor {
     /// Starts accepting. `own` is this node, `known` are the nodes that may connect, `mailboxes` those of this node's
-    /// cores, in order; `gateway` serves clients, without it they are refused; `stores` are those of the peers.
-    /// `listener` must not have been bound with SO_REUSEPORT (std's never is), or two nodes could share a port without
-    /// noticing.
+    /// cores, in order; `gateway` serves clients, without it they are refused; `stores` are those of the peers;
+    /// `keyring` is its TLS. `listener` must not have been bound with SO_REUSEPORT (std's never is), or two nodes could
+    /// share a port without noticing.
     ///
     /// # Errors
     /// If the thread can't be started.
@@ -55,6 +58,7 @@ impl Acceptor {
         mailboxes: Vec<Arc<Mailbox>>,
         gateway: Option<Arc<Gateway>>,
         stores: Arc<PeerStores>,
+        keyring: Option<Arc<Keyring>>,
     ) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         sys::bound_segments(listener.as_fd())?;
@@ -65,7 +69,8 @@ impl Acceptor {
             gateway,
             stores,
             stop: AtomicBool::new(false),
-            hellos: AtomicUsize::new(0),
+            keyring,
+            lobby: Arc::default(),
             own,
         });
         let thread = std::thread::Builder::new().name(format!("floe-{}-accept", shared.own.node)).spawn({
@@ -98,7 +103,12 @@ impl Drop for Acceptor {
 }
 
 fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
+    let mut refresh_at = Instant::now();
     while !shared.stop.load(Ordering::Acquire) {
+        if let Some(keyring) = shared.keyring.as_ref().filter(|_| Instant::now() >= refresh_at) {
+            keyring.refresh();
+            refresh_at = Instant::now() + REFRESH_EVERY;
+        }
         match poll::wait([(listener.as_fd(), Interest::READ)], STOP_POLL).map(|ready| ready[0]) {
             Ok(false) => continue,
             Ok(true) => {}
@@ -109,7 +119,7 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
             }
         }
         match listener.accept() {
-            Ok((socket, from)) => maybe_greet(socket, from, shared),
+            Ok((socket, from)) => maybe_greet(Arc::new(socket), from, shared),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
                 // The connection stays in the backlog, so don't spin.
@@ -122,67 +132,106 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
     }
 }
 
-/// Gives the connection a thread for its hello, unless too many wait already.
-fn maybe_greet(socket: TcpStream, from: SocketAddr, shared: &Arc<AcceptorState>) {
-    if shared.hellos.fetch_add(1, Ordering::AcqRel) >= HELLOS_MAX {
-        shared.hellos.fetch_sub(1, Ordering::AcqRel);
-        tracing::warn!(%from, "connection closed: {HELLOS_MAX} others have yet to say hello");
-        return;
-    }
-    let thread = std::thread::Builder::new().name("floe-hello".into()).stack_size(256 << 10).spawn({
+/// Gives the connection a thread for its hello, unless too many have one already.
+fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorState>) {
+    let Some(seat) = shared.lobby.enter(&socket, from.ip()) else {
+        return tracing::warn!(%from, "connection closed: {SEATS} others wait for the answer to their hello");
+    };
+    let thread = std::thread::Builder::new().name("floe-hello".into()).stack_size(STACK_BYTES).spawn({
         let shared = Arc::clone(shared);
-        move || {
-            let greeted = greet(socket, &shared);
-            shared.hellos.fetch_sub(1, Ordering::AcqRel);
-            if let Err(reason) = greeted {
-                tracing::warn!(%from, reason, "connection closed");
-            }
+        move || match greet(socket, &seat, &shared) {
+            Ok(()) => {}
+            // A command that ended early, a probe that only looks whether somebody listens, or a stranger who has lost
+            // its seat.
+            Err(Failure::Channel(ChannelError::Io(error)))
+                if error.kind() == io::ErrorKind::UnexpectedEof => {}
+            Err(reason) => tracing::warn!(%from, %reason, "connection closed"),
         }
     });
     if let Err(error) = thread {
-        shared.hellos.fetch_sub(1, Ordering::AcqRel);
         tracing::warn!(%from, %error, "connection closed: no thread for its hello");
     }
 }
 
-/// Exchanges hellos. A core's socket goes to the core that it asks for, a client's to the gateway. The error is for
-/// the log.
-fn greet(mut socket: TcpStream, shared: &AcceptorState) -> Result<(), String> {
-    let io = |what: &str, error: io::Error| format!("{what}: {error}");
-    socket.set_nonblocking(false).map_err(|e| io("socket", e))?;
-    socket.set_write_timeout(Some(HELLO_TIMEOUT)).map_err(|e| io("socket", e))?;
-    let bytes = match read_within(&socket, HELLO_TIMEOUT) {
-        // A command that ended early, or a probe that only looks whether somebody listens.
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
-        read => read.map_err(|e| io("reading a hello", e))?,
-    };
-    let hello = Hello::parse(&bytes).map_err(|e| e.to_string())?;
-    let judged = shared.judge(&hello);
-    let own = match judged {
-        Ok(own) => own,
+/// Why a connection isn't taken.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Exchanges hellos. A core's connection goes to the core that it asks for, a client's to the gateway.
+fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<(), Failure> {
+    let mut channel = Channel::new(socket).map_err(ChannelError::Io)?;
+    let holder = shared.maybe_shake_hands(&mut channel)?;
+    let hello =
+        Hello::parse(&channel.read(HELLO_TIMEOUT)?).map_err(|error| Failure::Refused(error.to_string()))?;
+    seat.keep();
+    // Who the sender is comes first: a hello that is judged may have lasting effects.
+    let permit = shared.permit(&hello, holder).map_err(|text| (hello.code_for_tls(), text));
+    let (own, permit) = match permit.and_then(|permit| Ok((shared.judge(&hello)?, permit))) {
+        Ok(taken) => taken,
         Err((code, text)) => {
             shared.maybe_leave_peers();
-            let reply = HelloReply::Refused { code, text: text.clone() }.encode();
-            socket.write_all(&reply).map_err(|e| io(&text, e))?;
-            return Err(format!("{} core {} ({:?}) refused: {text}", hello.node, hello.core, hello.kind));
+            // The log gets the reason even if the other end is gone.
+            let _ = channel.write(&HelloReply::Refused { code, text: text.clone() }.encode());
+            let Hello { node, core, kind, .. } = hello;
+            return Err(Failure::Refused(format!("{node} core {core} ({kind:?}) refused: {text}")));
         }
     };
-    let reply = HelloReply::Accepted(own).encode();
-    socket.write_all(&reply).map_err(|e| io("answering a hello", e))?;
+    channel.write(&HelloReply::Accepted(own).encode())?;
     if own.has_last_word(&hello) {
-        shared.hear_last_word(&hello, &socket)?;
+        shared.hear_last_word(&hello, &mut channel).map_err(Failure::Refused)?;
     }
-    let socket = hand_over(socket).map_err(|e| io("socket", e))?;
     if hello.kind == HelloKind::Client {
-        return shared.gateway.as_ref().map_or(Ok(()), |gateway| gateway.serve(socket.into(), &hello));
+        let served = shared.gateway.as_ref().map(|gateway| gateway.serve(channel, &hello, permit));
+        return served.unwrap_or(Ok(())).map_err(Failure::Refused);
     }
-    shared.stores.note(&hello).map_err(|(_, text)| text)?;
-    let mailbox = &shared.mailboxes[usize::from(hello.target_core)];
-    mailbox.control(Control::Accepted(hello.connection(socket)));
+    let connection = hello.connection(channel).map_err(ChannelError::Io)?;
+    shared.stores.note(&hello).map_err(|(_, text)| Failure::Refused(text))?;
+    shared.mailboxes[usize::from(hello.target_core)].control(Control::Accepted(connection));
     Ok(())
 }
 
 impl AcceptorState {
+    /// Runs the handshake if the other end begins one. Returns whom its certificate names.
+    fn maybe_shake_hands(&self, channel: &mut Channel) -> Result<Option<Holder>, Failure> {
+        if !channel.begins_with_tls().map_err(ChannelError::Io)? {
+            return Ok(None);
+        }
+        let Some(keyring) = &self.keyring else {
+            let text =
+                format!("{} has no `[tls]` in its settings, but the other end speaks TLS", self.own.node);
+            channel.write(&HelloReply::Refused { code: RefusalCode::Tls, text: text.clone() }.encode())?;
+            channel.linger();
+            return Err(Failure::Refused(text));
+        };
+        let shaken = channel.shake_hands(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
+        if matches!(shaken, Err(ChannelError::Tls(_))) {
+            channel.linger();
+        }
+        Ok(Some(shaken?.holder))
+    }
+
+    /// What the sender of a hello may do, by its certificate; `None` = anything, since it needs none.
+    fn permit(&self, hello: &Hello, holder: Option<Holder>) -> Result<Option<Permit>, String> {
+        let Some(keyring) = &self.keyring else { return Ok(None) };
+        match holder {
+            None if keyring.is_required() => Err(format!(
+                "{} takes only TLS: a command needs --ca, --cert and --key, a program `Client::connect_with`, a node \
+                 `[tls]`",
+                self.own.node
+            )),
+            None => Ok(None),
+            Some(holder) if hello.kind == HelloKind::Core && holder != Holder::Node(hello.node) => {
+                Err(format!("the certificate of {holder} can't speak as node {}", hello.node.0))
+            }
+            Some(holder) => Permit::new(holder, keyring.default_role()).map(Some),
+        }
+    }
+
     /// This node's hello if the sender is accepted, or else why it isn't.
     fn judge(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         let refuse = |code, text: String| Err((code, text));
@@ -243,8 +292,8 @@ impl AcceptorState {
     }
 
     /// Reads what the other end says to this node's hello.
-    fn hear_last_word(&self, hello: &Hello, socket: &TcpStream) -> Result<(), String> {
-        let bytes = read_within(socket, HELLO_TIMEOUT).map_err(|e| format!("reading the last word: {e}"))?;
+    fn hear_last_word(&self, hello: &Hello, channel: &mut Channel) -> Result<(), String> {
+        let bytes = channel.read(HELLO_TIMEOUT).map_err(|e| format!("reading the last word: {e}"))?;
         match HelloReply::parse(&bytes).map_err(|e| e.to_string())? {
             HelloReply::Accepted(_) => Ok(()),
             HelloReply::Refused { code, text } => {

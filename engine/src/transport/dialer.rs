@@ -1,17 +1,17 @@
 //! The connecting side: one thread per core and peer node, asleep while its connections are up. Resolving a name
 //! blocks, so it happens on these threads and never on a core's.
 
+use super::channel::{Channel, ChannelError};
 use super::{
-    HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, Objection, PeerStores, REPLY_LEN, RefusalCode,
-    hand_over, read_within,
+    HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, Objection, PeerStores, RefusalCode, STACK_BYTES,
 };
-use crate::access::mailbox::{Control, Mailbox};
+use crate::access::mailbox::{Control, Mailbox, PeerSocket};
 use crate::seam::boot_record::cluster_text;
+use crate::tls::{Certificate, Holder, Keyring};
 use floe_shard::NodeId;
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
@@ -39,6 +39,8 @@ pub struct DialSetup {
     pub own: HelloIdentity,
     /// The stores of the node's peers.
     pub stores: Arc<PeerStores>,
+    /// The node's TLS, if it has any.
+    pub keyring: Option<Arc<Keyring>>,
     /// The core's mailbox, where sockets go.
     pub mailbox: Arc<Mailbox>,
 }
@@ -57,7 +59,7 @@ impl Dialer {
     pub fn start(setup: DialSetup) -> io::Result<Self> {
         let (lost, commands) = channel();
         let name = format!("floe-{}-c{}-dial-{}", setup.own.node, setup.core, setup.peer);
-        let thread = std::thread::Builder::new().name(name).stack_size(256 << 10);
+        let thread = std::thread::Builder::new().name(name).stack_size(STACK_BYTES);
         thread.spawn(move || DialLoop::new(setup, commands).run())?;
         Ok(Self { lost })
     }
@@ -119,6 +121,20 @@ pub enum DialError {
     Refused(RefusalCode, String),
     /// Something else answers than was expected.
     Wrong(String),
+    /// One end doesn't take the other's certificate, or has no TLS.
+    Tls(String),
+}
+
+impl DialError {
+    /// How the text of [`DialError::Tls`] begins.
+    pub(crate) const TLS: &str = "TLS: ";
+
+    fn during(what: &'static str) -> impl Fn(ChannelError) -> Self {
+        move |error| match error {
+            ChannelError::Io(error) => Self::Io(what, error),
+            other => Self::Tls(other.to_string()),
+        }
+    }
 }
 
 impl std::fmt::Display for DialError {
@@ -127,6 +143,7 @@ impl std::fmt::Display for DialError {
             Self::Io(what, error) => write!(f, "{what}: {error}"),
             Self::Refused(code, text) => write!(f, "refused ({code:?}): {text}"),
             Self::Wrong(text) => f.write_str(text),
+            Self::Tls(text) => write!(f, "{}{text}", Self::TLS),
         }
     }
 }
@@ -197,7 +214,7 @@ impl DialLoop {
             return Err(());
         }
         match result {
-            Ok((socket, hello)) => self.on_connected(core, socket, hello),
+            Ok(connection) => self.on_connected(core, connection),
             Err(DialError::Refused(RefusalCode::NoSuchCore, _)) if core != 0 => {
                 // The peer has fewer cores: core 0 exists and tells how many.
                 self.targets.remove(&core);
@@ -214,45 +231,43 @@ impl DialLoop {
         Ok(())
     }
 
-    fn on_connected(&mut self, core: u16, socket: OwnedFd, hello: Hello) {
+    fn on_connected(&mut self, core: u16, connection: PeerSocket) {
         self.complaints = Complaints::default();
         let now = Instant::now();
-        if hello.cores == self.setup.own.cores {
+        if connection.cores == self.setup.own.cores {
             let own = self.setup.core;
             self.targets.retain(|other, target| *other == own || target.due.is_none());
             self.want(own, now);
         } else {
-            self.targets.retain(|other, target| *other < hello.cores || target.due.is_none());
-            (0..hello.cores).for_each(|other| self.want(other, now));
+            self.targets.retain(|other, target| *other < connection.cores || target.due.is_none());
+            (0..connection.cores).for_each(|other| self.want(other, now));
         }
         if let Some(target) = self.targets.get_mut(&core) {
             target.due = None;
             target.connected_at = now;
-            self.setup.mailbox.control(Control::Accepted(hello.connection(socket)));
+            self.setup.mailbox.control(Control::Accepted(connection));
         }
     }
 
     /// Exchanges hellos, checks that the right peer has answered, and tells it the verdict.
-    fn connect(&self, core: u16) -> Result<(OwnedFd, Hello), DialError> {
+    fn connect(&self, core: u16) -> Result<PeerSocket, DialError> {
         let DialSetup { peer, ref address, ref stores, .. } = self.setup;
         let own = stores.introduce(self.setup.own.hello(self.setup.core, core), peer);
-        let connected = connect(address, &own);
+        let connected = connect(address, &own, self.setup.keyring.as_deref());
         if let Err(DialError::Refused(code, text)) = &connected {
             stores.refused(peer, *code, text);
         }
-        let taken = connected.and_then(|(socket, hello)| {
+        let taken = connected.and_then(|(channel, hello)| {
             let verdict = self.check(&own, &hello).and_then(|()| stores.note(&hello));
-            let mut socket = TcpStream::from(socket);
             if own.has_last_word(&hello) {
                 let word = match &verdict {
                     Ok(()) => HelloReply::Accepted(own),
                     Err((code, text)) => HelloReply::Refused { code: *code, text: text.clone() },
                 };
-                socket
-                    .write_all(&word.encode())
-                    .map_err(|error| DialError::Io("having the last word", error))?;
+                channel.write(&word.encode()).map_err(DialError::during("having the last word"))?;
             }
-            verdict.map(|()| (socket.into(), hello)).map_err(|(_, text)| DialError::Wrong(text))
+            verdict.map_err(|(_, text)| DialError::Wrong(text))?;
+            hello.connection(channel).map_err(|error| DialError::Io("socket", error))
         });
         if stores.is_older_copy() {
             self.setup.mailbox.control(Control::LeavePeers);
@@ -282,27 +297,60 @@ impl DialLoop {
     }
 }
 
-/// Connects and says hello. Returns the socket and the other end's hello, if that accepts.
-pub(crate) fn connect(address: &str, own: &Hello) -> Result<(OwnedFd, Hello), DialError> {
-    let mut socket = open(address)?;
-    let io = |what| move |error| DialError::Io(what, error);
-    socket.set_write_timeout(Some(HELLO_TIMEOUT)).map_err(io("socket"))?;
-    socket.write_all(&own.encode()).map_err(io("sending a hello"))?;
-    let bytes: [u8; REPLY_LEN] =
-        read_within(&socket, HELLO_TIMEOUT).map_err(io("waiting for the answer to a hello"))?;
+/// Connects and says hello. Returns the channel and the other end's hello, if that accepts.
+pub(crate) fn connect(
+    address: &str,
+    own: &Hello,
+    keyring: Option<&Keyring>,
+) -> Result<(Channel, Hello), DialError> {
+    let (mut channel, holder) = match keyring {
+        Some(keyring) => open_with_tls(address, keyring)?,
+        None => (open(address)?, None),
+    };
+    channel.write(&own.encode()).map_err(DialError::during("sending a hello"))?;
+    let bytes =
+        channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the answer to a hello"))?;
     match HelloReply::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))? {
+        HelloReply::Refused { code: RefusalCode::Tls, text } => Err(DialError::Tls(text)),
         HelloReply::Refused { code, text } => Err(DialError::Refused(code, text)),
-        HelloReply::Accepted(hello) => Ok((hand_over(socket).map_err(io("socket"))?, hello)),
+        HelloReply::Accepted(hello) => match holder.filter(|holder| *holder != Holder::Node(hello.node)) {
+            Some(holder) => Err(DialError::Tls(format!(
+                "the certificate of {holder} can't speak as node {}",
+                hello.node.0
+            ))),
+            None => Ok((channel, hello)),
+        },
+    }
+}
+
+/// Connects and shakes hands. Returns whom the other end's certificate names, unless it has no TLS and needs none.
+fn open_with_tls(address: &str, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
+    let mut channel = open(address)?;
+    let shaken =
+        keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.shake_hands(keyring, cipher));
+    // An older build just closes the connection.
+    let is_closed =
+        |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
+    match shaken {
+        Ok(Certificate { holder: holder @ Holder::Node(_), .. }) => Ok((channel, Some(holder))),
+        Ok(Certificate { holder, .. }) => Err(DialError::Tls(format!("{holder} answers there, and no node"))),
+        Err(ChannelError::NoTls) if !keyring.is_required() => Ok((open(address)?, None)),
+        Err(ChannelError::Io(error)) if !keyring.is_required() && is_closed(&error) => {
+            Ok((open(address)?, None))
+        }
+        Err(error) => Err(DialError::during("shaking hands for TLS, which older releases lack")(error)),
     }
 }
 
 /// Tries every address that the name stands for.
-fn open(address: &str) -> Result<TcpStream, DialError> {
+fn open(address: &str) -> Result<Channel, DialError> {
     let all = address.to_socket_addrs().map_err(|error| DialError::Io("resolving the name", error))?;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for one in all {
         match TcpStream::connect_timeout(&one, CONNECT_TIMEOUT) {
-            Ok(socket) => return Ok(socket),
+            Ok(socket) => {
+                return Channel::new(Arc::new(socket)).map_err(|error| DialError::Io("socket", error));
+            }
             Err(error) => last = error,
         }
     }
@@ -316,7 +364,7 @@ mod tests {
     #[test]
     fn a_peer_that_is_away_is_worth_a_warning_only_if_it_stays_away() {
         let begun = Instant::now();
-        let refused = || DialError::Io("connecting", io::ErrorKind::ConnectionRefused.into());
+        let refused = || DialError::Io("connecting", ErrorKind::ConnectionRefused.into());
         let mut complaints = Complaints::default();
         assert_eq!(complaints.add(&refused(), begun), None);
         assert_eq!(complaints.add(&refused(), begun + AWAY_AFTER / 2), None, "it may just be starting");

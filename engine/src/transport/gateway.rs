@@ -3,16 +3,19 @@
 //! Clients that come for rows are spread over the cores' desks (`access/desk.rs`). All others are served at the front
 //! desk, which has a thread, so that `floe status` is answered while a core hangs. A client may ask any node for
 //! anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything but requests and questions
-//! ends its session, and is named in the log.
+//! ends its session, and is named in the log. Over TLS, the client's certificate says what it may ask for
+//! (`gateway/permit.rs`).
 //!
 //! A node has [`crate::Config::clients_max`] sessions, and a few spare ones for those who look after the cluster. These
 //! see how things stand and may change members, but get no rows.
 
 mod cluster;
+mod permit;
 mod pool;
 mod requests;
 mod status;
 
+pub(crate) use self::permit::Permit;
 use self::pool::Pool;
 use crate::access::NodeAccess;
 use crate::access::desk::Door;
@@ -25,7 +28,8 @@ use crate::machine_kind;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
 use crate::sys;
-use crate::transport::{Hello, HelloIdentity, PeerStores};
+use crate::tls::Keyring;
+use crate::transport::{Channel, Hello, HelloIdentity, PeerStores};
 use crate::tuning::Tuner;
 use floe_raft::Nanos;
 use floe_shard::peer::ALL_OTHERS;
@@ -34,7 +38,6 @@ use floe_shard::{NodeId, ShardMap};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +64,7 @@ pub struct Gateway {
     shared: Arc<NodeAccess>,
     metrics: Vec<Arc<CoreMetrics>>,
     tuner: Arc<Tuner>,
+    keyring: Option<Arc<Keyring>>,
     /// Whether commands are batches, whose keys can be read here.
     takes_batches: bool,
     sessions_max: usize,
@@ -92,6 +96,8 @@ struct Visit {
     session: Arc<Session>,
     is_spare: bool,
     knows_splits: bool,
+    /// `None` = the client has come without TLS, and may do anything.
+    permit: Option<Permit>,
 }
 
 impl Visit {
@@ -126,6 +132,7 @@ impl Gateway {
         shared: Arc<NodeAccess>,
         metrics: Vec<Arc<CoreMetrics>>,
         tuner: Arc<Tuner>,
+        keyring: Option<Arc<Keyring>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             takes_batches: shared
@@ -139,6 +146,7 @@ impl Gateway {
             shared,
             metrics,
             tuner,
+            keyring,
             sessions_max: config.clients_max,
             sessions: Mutex::default(),
             readers: Pool::new("floe-reader", READERS_PER_CORE * usize::from(config.cores)),
@@ -168,8 +176,14 @@ impl Gateway {
     ///
     /// # Errors
     /// Why it isn't served.
-    pub(crate) fn serve(self: &Arc<Self>, socket: TcpStream, hello: &Hello) -> Result<(), String> {
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        channel: Channel,
+        hello: &Hello,
+        permit: Option<Permit>,
+    ) -> Result<(), String> {
         let io = |error: io::Error| format!("{error}{}", open_files::note(&error));
+        let (socket, cipher) = channel.hand_over().map_err(io)?;
         sys::watch_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true)).map_err(io)?;
         let mut sessions = self.sessions.lock();
         let is_spare = sessions.full.len() >= self.sessions_max;
@@ -186,7 +200,7 @@ impl Gateway {
             spare().min_by_key(|other| other.heard_at()).into_iter().for_each(|silent| silent.close());
         }
         sessions.opened += 1;
-        let session = Session::new(sessions.opened, socket, Arc::clone(&door));
+        let session = Session::new(sessions.opened, socket, cipher, Arc::clone(&door));
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
@@ -195,6 +209,7 @@ impl Gateway {
             session: Arc::clone(&session),
             is_spare,
             knows_splits: hello.knows_splits(),
+            permit,
         };
         door.enter(session, Box::new(move |frame| visit.on_frame(frame))).map_err(io)
     }

@@ -2,7 +2,8 @@
 //! because their lists of members differ, neither would ever hear of the other.
 
 use super::dialer::connect;
-use super::{DialError, HelloIdentity, PeerStores, RefusalCode};
+use super::{DialError, HelloIdentity, PeerStores, RefusalCode, STACK_BYTES};
+use crate::tls::Keyring;
 use floe_shard::NodeId;
 use std::io;
 use std::sync::Arc;
@@ -27,17 +28,26 @@ impl Inquirer {
         own: HelloIdentity,
         mut peers: Vec<(NodeId, String)>,
         stores: Arc<PeerStores>,
+        keyring: Option<Arc<Keyring>>,
     ) -> io::Result<Self> {
         let (stop, stopped) = channel();
         peers.retain(|(peer, _)| *peer < own.node);
         let thread = std::thread::Builder::new().name(format!("floe-{}-inquire", own.node));
-        thread.stack_size(256 << 10).spawn(move || run(&own, &peers, &stores, &stopped))?;
+        thread
+            .stack_size(STACK_BYTES)
+            .spawn(move || run(&own, &peers, &stores, keyring.as_deref(), &stopped))?;
         Ok(Self { _stop: stop })
     }
 }
 
 /// Asks until every peer has connected, or the node stops.
-fn run(own: &HelloIdentity, peers: &[(NodeId, String)], stores: &PeerStores, stopped: &Receiver<()>) {
+fn run(
+    own: &HelloIdentity,
+    peers: &[(NodeId, String)],
+    stores: &PeerStores,
+    keyring: Option<&Keyring>,
+    stopped: &Receiver<()>,
+) {
     let mut wait = FIRST_AFTER;
     while stopped.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
         let missing: Vec<_> = peers.iter().filter(|(peer, _)| !stores.has_met(*peer)).collect();
@@ -46,12 +56,15 @@ fn run(own: &HelloIdentity, peers: &[(NodeId, String)], stores: &PeerStores, sto
         }
         for (peer, address) in missing {
             let hello = stores.introduce(own.hello(0, 0), *peer);
-            match connect(address, &hello) {
+            match connect(address, &hello, keyring) {
                 // The peer knows this node, and will connect.
                 Err(DialError::Refused(RefusalCode::WrongDirection, _)) => {}
                 Err(DialError::Refused(code, text)) => {
                     tracing::warn!(%peer, address, reason = text, "this peer refuses to connect");
                     stores.refused(*peer, code, &text);
+                }
+                Err(error @ DialError::Tls(_)) => {
+                    tracing::warn!(%peer, address, %error, "no connection with this peer")
                 }
                 Err(DialError::Io(..) | DialError::Wrong(_)) | Ok(_) => {}
             }

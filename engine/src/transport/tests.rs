@@ -1,8 +1,9 @@
 use super::*;
 use crate::access::mailbox::{Control, Mailbox};
 use std::io::Write;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
+use std::time::Instant;
 
 const GUARD: Duration = Duration::from_secs(30);
 
@@ -35,7 +36,7 @@ fn acceptor(cores: u16, known: &[u64]) -> (Accepting, Vec<Arc<Mailbox>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [stores, stores_of_1] = dirs.each_ref().map(|dir| Arc::new(PeerStores::open(dir.path()).unwrap()));
-    let started = Acceptor::start(listener, identity(9, cores), known, mailboxes.clone(), None, stores);
+    let started = Acceptor::start(listener, identity(9, cores), known, mailboxes.clone(), None, stores, None);
     (Accepting { acceptor: started.unwrap(), stores_of_1, _dirs: dirs }, mailboxes)
 }
 
@@ -47,7 +48,7 @@ fn say(to: SocketAddr, bytes: &[u8]) -> TcpStream {
 
 fn ask(to: SocketAddr, hello: &Hello) -> HelloReply {
     let socket = say(to, &hello.encode());
-    HelloReply::parse(&read_within(&socket, GUARD).unwrap()).unwrap()
+    HelloReply::parse(&Channel::new(Arc::new(socket)).unwrap().read(GUARD).unwrap()).unwrap()
 }
 
 fn await_accepted(mailbox: &Mailbox) -> PeerSocket {
@@ -170,6 +171,7 @@ fn dial_knowing(
         core,
         own: identity(1, cores),
         stores,
+        keyring: None,
         mailbox: Arc::clone(&mailbox),
     });
     (dialer.unwrap(), mailbox)

@@ -9,7 +9,7 @@
 use super::Tuner;
 use crate::codec::notice::NODE;
 use bytes::Bytes;
-use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
+use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Versioned};
 use rkyv::rancor::{Error, Panic, ResultExt};
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -73,6 +73,7 @@ pub(crate) fn question(changes: &[(&str, &str)], is_trial: bool) -> Request {
 pub(crate) fn reply(answer: &Answer) -> Reply {
     let archive = match answer {
         Answer::Value(Some(Versioned { value, .. })) => archive_in(value),
+        Answer::Refused(Refusal::Denied { reason }) => return Err(format!("denied: {reason}")),
         _ => None,
     };
     let archive = archive.ok_or(
@@ -121,7 +122,6 @@ mod tests {
     use super::*;
     use crate::codec::notice::{self, Notice};
     use crate::config::Settings;
-    use floe_shard::Refusal;
 
     #[test]
     fn the_answers_of_older_nodes_are_told_as_such() {

@@ -42,6 +42,7 @@ mod slow_network;
 mod splits;
 mod swarm;
 mod tidy;
+mod tls;
 mod tuning;
 mod upgrade;
 mod watching;

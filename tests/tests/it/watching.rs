@@ -1,7 +1,8 @@
 //! What watches a node: the names under which it serves its numbers, and the files in `docs/` that use them.
 
 use crate::processes::{Process, all_metrics, floe, temp_dir};
-use floe::Client;
+use crate::tls::Ca;
+use floe::{Client, Tls};
 use floe_tests::ports::free_ports;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,11 @@ fn served() -> String {
     let (dir, ports) = (temp_dir(), free_ports(2));
     let [address, metrics] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
     let (data, file) = (dir.path().join("data"), dir.path().join("node.toml"));
-    let text = format!("dir = {data:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n");
+    // With TLS a node serves more.
+    let authority = Ca::new();
+    let Tls { ca, cert, key, .. } = authority.node(1);
+    let tls = format!("[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n");
+    let text = format!("dir = {data:?}\n{tls}[[members]]\nnode = 1\naddress = \"{address}\"\n");
     std::fs::write(&file, text).unwrap();
     let unit = docs("floe.service");
     let started = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/floe ")).unwrap();
@@ -33,7 +38,7 @@ fn served() -> String {
     };
     let mut node = Process::start(floe().env("RUST_LOG", "error").args(started.split(' ').map(own)));
     node.await_line("serves on");
-    let client = Client::connect(&[&address]).unwrap();
+    let client = Client::connect_with(&[&address], &authority.client("app", None)).unwrap();
     for row in 0..5_u8 {
         client.put_blocking([row], "value").unwrap();
     }

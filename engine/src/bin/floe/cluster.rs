@@ -4,11 +4,12 @@
 use crate::Failure;
 use crate::bytes::Form;
 use clap::Args;
-use floe::remote::connect_to_administer;
+use floe::remote::Connector;
 use floe::rows::{Format, escape, line};
-use floe::{Client, KEY_BYTES_MAX, ReadError, Row, ScanOptions, VALUE_BYTES_MAX, WriteError};
+use floe::{Client, KEY_BYTES_MAX, ReadError, Row, ScanOptions, Tls, VALUE_BYTES_MAX, WriteError};
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The cluster to talk to, and how long to wait for it.
@@ -27,6 +28,15 @@ pub struct Cluster {
     /// Give up on a request after this many seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds, value_name = "SECONDS")]
     pub timeout: f64,
+    /// For TLS: the file with the CA that the nodes have their certificates from.
+    #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
+    ca: Option<OsString>,
+    /// For TLS: the file with this client's certificate.
+    #[arg(long, env = "FLOE_CERT", hide_env_values = true, value_name = "FILE")]
+    cert: Option<OsString>,
+    /// For TLS: the file with this client's private key.
+    #[arg(long = "key", alias = "tls-key", env = "FLOE_KEY", hide_env_values = true, value_name = "FILE")]
+    tls_key: Option<OsString>,
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
@@ -60,15 +70,32 @@ impl Cluster {
         Ok(&self.endpoints)
     }
 
+    /// How the nodes are reached. A variable that is empty counts as one that isn't set.
+    pub fn connector(&self) -> Result<Connector, String> {
+        let files =
+            [&self.ca, &self.cert, &self.tls_key].map(|file| file.as_ref().filter(|name| !name.is_empty()));
+        let missing = match files.map(|file| file.map(PathBuf::from)) {
+            [None, None, None] => return Ok(Connector::default()),
+            [Some(ca), Some(cert), Some(key)] => {
+                return Connector::with_tls(&Tls::new(ca, cert, key)).map_err(|error| error.to_string());
+            }
+            [None, ..] => "--ca or FLOE_CA",
+            [_, None, _] => "--cert or FLOE_CERT",
+            [.., None] => "--key (--tls-key for `floe import`) or FLOE_KEY",
+        };
+        Err(format!("TLS needs three files, and one is missing: {missing}"))
+    }
+
     /// Connects.
     pub fn client(&self) -> Result<Client, String> {
-        let client = Client::connect(self.named()?).map_err(|error| error.to_string())?;
+        let client = self.connector()?.connect(self.named()?).map_err(|error| error.to_string())?;
         Ok(client.with_timeout(self.limit()))
     }
 
     /// Connects to change members. That works even while the nodes serve as many clients as they may.
     pub fn administer(&self) -> Result<Client, String> {
-        let client = connect_to_administer(self.named()?).map_err(|error| error.to_string())?;
+        let client =
+            self.connector()?.connect_to_administer(self.named()?).map_err(|error| error.to_string())?;
         Ok(client.with_timeout(self.limit()))
     }
 }

@@ -192,7 +192,10 @@ fn page(pages: &mut Pages, patience: Duration) -> Option<Result<Vec<Row>, ReadEr
     loop {
         match pages.next_blocking()? {
             Err(error @ ReadError::SnapshotGone) => eprintln!("{error}"),
-            Err(error) if since.elapsed() < patience && !matches!(error, ReadError::Invalid(_)) => {
+            Err(error)
+                if since.elapsed() < patience
+                    && !matches!(error, ReadError::Invalid(_) | ReadError::Denied(_)) =>
+            {
                 tracing::debug!(%error, "reading a page again");
                 std::thread::sleep(RETRY_AFTER);
             }

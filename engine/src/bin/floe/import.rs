@@ -11,6 +11,7 @@ mod source;
 use crate::Failure;
 use crate::cluster::Cluster;
 use crate::formats::Format;
+use crate::status::first_map;
 use clap::Args;
 use encoding_rs::Encoding;
 use floe::Client;
@@ -40,7 +41,9 @@ use std::time::{Duration, Instant};
 /// Rows that can't be imported are skipped and listed with their line numbers at the end; the exit status is 1 then.
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 backup.ndjson.zst           # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  jq -c .events[] all.json | floe import --endpoints 127.0.0.1:7401 --key id -"
+    after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 backup.ndjson.zst           # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  jq -c .events[] all.json | floe import --endpoints 127.0.0.1:7401 --key id -",
+    // `--key` is a column here.
+    mut_arg("tls_key", |arg| arg.long("tls-key").alias(None))
 )]
 pub struct ImportArgs {
     #[command(flatten)]
@@ -171,7 +174,7 @@ fn note(args: &ImportArgs) -> Result<Option<Note>, String> {
         "format": args.format.map(|format| format!("{format:?}")), "key": args.key, "value": args.value,
         "escaped": args.escaped, "header": args.header, "encoding": args.encoding.map(Encoding::name),
     });
-    let note = Note::new(&args.file, request, args.cluster.named()?, args.cluster.limit());
+    let note = Note::new(&args.file, request, first_map(&args.cluster, args.cluster.limit()).ok());
     match &note {
         None => eprintln!("progress can be noted nowhere: if this import is cut, the next one begins anew"),
         Some(note) if note.path().parent() != args.file.parent() => {

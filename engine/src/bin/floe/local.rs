@@ -1,12 +1,13 @@
 //! `floe local`: a cluster on one machine, to try things with. Each node is a process, so that it can be killed.
 
+mod certs;
 mod resize;
 
 use crate::Failure;
 use crate::signals::{StopSignals, terminate};
 use clap::{Args, ValueEnum};
 use floe::config_file;
-use floe::{Config, LsmSettings, Member, NodeId, Store};
+use floe::{Config, LsmSettings, Member, NodeId, Settings, Store, Tls};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -46,6 +47,9 @@ pub struct LocalArgs {
     /// Where a new cluster keeps its state: `lsm` in tables on disk, `memory` in memory with a dump from time to time.
     #[arg(long, value_enum, default_value_t = StoreKind::Lsm)]
     store: StoreKind,
+    /// Let only those in who have a certificate. DIR/certs gets a CA, and certificates for the nodes and one client.
+    #[arg(long)]
+    tls: bool,
     /// Run one more node, which joins the cluster that runs in DIR. From its next start on the cluster runs it, too.
     #[arg(long, conflicts_with = "drain")]
     add: bool,
@@ -85,7 +89,7 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     let files = files_in(&dir);
     let addresses = addresses(&files)?;
     check_ports(&addresses)?;
-    crate::print(&greeting(&addresses))?;
+    crate::print(&greeting(&addresses, admin_of(&dir)?))?;
     Ok(run_nodes(&files, signals)?)
 }
 
@@ -128,7 +132,11 @@ fn run_nodes(files: &Files, signals: StopSignals) -> Result<(), String> {
 fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> {
     let file = file_of(dir, node);
     if file.exists() {
-        let config = config_file::read_settings(&file)?.config;
+        let settings = config_file::read_settings(&file)?;
+        if args.tls && settings.tls().is_none() {
+            return Err(format!("{} belongs to a cluster without TLS: choose another --dir", file.display()));
+        }
+        let config = settings.config;
         if config.members.len() != usize::from(args.nodes) {
             return Err(format!(
                 "{} belongs to a cluster of {} nodes: use --nodes {}, or another --dir",
@@ -151,7 +159,14 @@ fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> 
         StoreKind::Memory => Store::Memory,
     };
     config.validate().map_err(|error| error.to_string())?;
-    write(&file, &config_file::explain(&config))
+    let settings = if args.tls { config.tls(certs::of_node(dir, node)?) } else { Settings::from(config) };
+    write(&file, &config_file::explain_settings(&settings))
+}
+
+/// The files with which a client gets into the cluster in a directory, if `--tls` has founded that.
+fn admin_of(dir: &Path) -> Result<Option<Tls>, String> {
+    let has_tls = config_file::read_settings(&file_of(dir, 1))?.tls().is_some();
+    (has_tls && dir.join("certs").exists()).then(|| certs::of_admin(dir)).transpose()
 }
 
 /// The address of each node.
@@ -174,11 +189,14 @@ fn check_ports(addresses: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-fn greeting(addresses: &[String]) -> String {
+fn greeting(addresses: &[String], admin: Option<Tls>) -> String {
+    let exports = admin.map_or_else(String::new, |Tls { ca, cert, key, .. }| {
+        format!("  export FLOE_CA={ca:?}\n  export FLOE_CERT={cert:?}\n  export FLOE_KEY={key:?}\n")
+    });
     let (nodes, addresses) = (addresses.len(), addresses.join(","));
     format!(
         "{nodes} nodes are starting. Ctrl-C stops all of them. In another terminal:\n  \
-         export FLOE_ENDPOINTS={addresses}\n  floe put greeting hello\n  floe get greeting\n  floe status --watch\n"
+         export FLOE_ENDPOINTS={addresses}\n{exports}  floe put greeting hello\n  floe get greeting\n  floe status --watch\n"
     )
 }
 

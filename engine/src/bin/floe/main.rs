@@ -1,6 +1,7 @@
 //! The command `floe`: runs nodes, and looks after them.
 
 mod bytes;
+mod cert;
 mod cluster;
 mod export;
 mod formats;
@@ -46,7 +47,8 @@ impl From<&str> for Failure {
 ///
 /// To try it: `floe local --dir /tmp/ice` starts three nodes on this machine and says how to talk to them.
 ///
-/// Commands that talk to a cluster need `--endpoints`, or the environment variable FLOE_ENDPOINTS.
+/// Commands that talk to a cluster need `--endpoints`, or the environment variable FLOE_ENDPOINTS. With TLS they
+/// also need `--ca`, `--cert` and `--key`, or FLOE_CA, FLOE_CERT and FLOE_KEY. `floe cert` makes these files.
 ///
 /// To run a real cluster: `floe node --new` on the first machine, and `floe node --join` on each further one.
 /// `floe config` prints all settings with their meaning.
@@ -80,6 +82,7 @@ enum Command {
     Balance(placement::BalanceArgs),
     Evict(members::EvictArgs),
     Admit(members::AdmitArgs),
+    Cert(cert::CertArgs),
     /// Prints the default settings with their meaning, as a file for `floe node --config`.
     Config,
     /// Shows and changes the settings of running nodes.
@@ -126,6 +129,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Balance(args) => placement::balance(&args)?,
         Command::Evict(args) => members::evict(&args)?,
         Command::Admit(args) => members::admit(&args)?,
+        Command::Cert(args) => cert::run(args)?,
         Command::Config => print(&floe::config_file::explain(&floe::config_file::defaults()))?,
         Command::Tune(command) => tune::run(&command)?,
         Command::Wal(command) => return Ok(wal::run(&command)),

@@ -14,7 +14,6 @@ use crate::Failure;
 use crate::cluster::Cluster;
 use crate::status::{Node, ask_nodes};
 use clap::Args;
-use floe::remote::ask_to_forget_store;
 use floe::{Client, ClusterError, MapInfo, MemberChange, NodeId, ReplicaStatus, Seat, ShardId, WriteError};
 use serde_json::{Value, json};
 use std::thread;
@@ -262,6 +261,7 @@ impl<'a> Task<'a> {
                 Ok(()) => look.done += 1,
                 // The next look at the shard shows whether the change was made.
                 Err(WriteError::OutcomeUnknown(_)) => {}
+                Err(error @ WriteError::Denied(_)) => return Err(error.to_string()),
                 Err(error) => look.trouble = format!("shard {shard}: {error}"),
             }
         }
@@ -273,6 +273,7 @@ impl<'a> Task<'a> {
     fn tell_cluster(&self, tell: impl FnOnce(&Client) -> Result<(), ClusterError>) -> Result<(), String> {
         match tell(&self.client.with_timeout(ASK_LIMIT)) {
             Err(ClusterError::Refused(why)) if self.nodes.len() > 1 => Err(why),
+            Err(error @ ClusterError::Denied(_)) => Err(error.to_string()),
             _ => Ok(()),
         }
     }
@@ -323,7 +324,8 @@ impl<'a> Task<'a> {
     /// Asks node `id` to forget the evicted node's store, until it does. It does so once it has applied the eviction.
     fn until_forgotten(&self, id: u64, address: &str) -> Result<(), String> {
         let (begun, mut told) = (Instant::now(), Instant::now());
-        while let Err(reason) = ask_to_forget_store(address, NodeId(self.args.node), ASK_LIMIT) {
+        let connector = self.args.cluster.connector()?;
+        while let Err(reason) = connector.ask_to_forget_store(address, NodeId(self.args.node), ASK_LIMIT) {
             let reason = format!(
                 "node {id} at {address} must run, and accept another directory for node {}: {reason}",
                 self.args.node

@@ -50,6 +50,18 @@ pub struct NodeArgs {
     /// Serve `/metrics` (for Prometheus) and `/health` over HTTP on this address.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
+    /// Serve these two over TLS, with the node's certificate. Who asks for them needs none.
+    #[arg(long, requires = "metrics")]
+    metrics_tls: bool,
+    /// For TLS: the file with the CA that peers and clients have their certificates from; the setting `tls.ca`.
+    #[arg(long, value_name = "FILE")]
+    ca: Option<String>,
+    /// For TLS: the file with this node's certificate; the setting `tls.cert`.
+    #[arg(long, value_name = "FILE")]
+    cert: Option<String>,
+    /// For TLS: the file with this node's private key; the setting `tls.key`.
+    #[arg(long, value_name = "FILE")]
+    key: Option<String>,
     /// Also stop when standard input ends, so that the node ends with the process that started it.
     #[arg(long, hide = true)]
     until_stdin_ends: bool,
@@ -75,10 +87,16 @@ impl NodeArgs {
         } else if names_cluster {
             config.join_at(&self.join);
         }
+        for (name, file) in [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)] {
+            file.iter().try_for_each(|file| settings.set(name, file)).map_err(|error| error.to_string())?;
+        }
         for change in &self.set {
             let (name, value) =
                 change.split_once('=').ok_or_else(|| format!("--set {change}: write NAME=VALUE"))?;
             settings.set(name.trim(), value.trim()).map_err(|error| format!("--set: {error}"))?;
+        }
+        if self.metrics_tls && settings.tls().is_none() {
+            return Err("--metrics-tls needs the node's certificate: set tls.ca, tls.cert and tls.key".into());
         }
         Ok(settings)
     }
@@ -101,7 +119,7 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     let mut engine = Arc::new(engine);
     tell_notices(&engine)?;
     if let Some(listener) = metrics {
-        crate::scrape::start(listener, config.node, &engine)?;
+        crate::scrape::start(listener, config.node, &engine, engine.keyring().filter(|_| args.metrics_tls))?;
     }
     if args.until_stdin_ends {
         stop_with_stdin()?;

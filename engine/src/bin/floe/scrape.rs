@@ -1,8 +1,11 @@
-//! `/metrics` and `/health` over HTTP, for what watches nodes.
+//! `/metrics` and `/health` over HTTP or HTTPS, for what watches nodes.
 
 mod exposition;
 
+use floe::tls::Keyring;
 use floe::{Engine, NodeId, open_files};
+use rustls::{ServerConnection, Stream};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
@@ -26,8 +29,13 @@ pub fn listen(address: &str) -> Result<TcpListener, String> {
         .map_err(|error| format!("can't serve metrics on {address}: {error}; check --metrics"))
 }
 
-/// Serves until the node is gone, each client on a thread of its own.
-pub fn start(listener: TcpListener, node: NodeId, engine: &Arc<Engine>) -> Result<(), String> {
+/// Serves until the node is gone, each client on a thread of its own; over TLS if there is a keyring.
+pub fn start(
+    listener: TcpListener,
+    node: NodeId,
+    engine: &Arc<Engine>,
+    keyring: Option<Arc<Keyring>>,
+) -> Result<(), String> {
     let engine = Arc::downgrade(engine);
     let serve = move || {
         let mut clients: VecDeque<Weak<TcpStream>> = VecDeque::new();
@@ -50,9 +58,10 @@ pub fn start(listener: TcpListener, node: NodeId, engine: &Arc<Engine>) -> Resul
                 let _ = first.shutdown(Shutdown::Both);
             }
             clients.push_back(Arc::downgrade(&client));
-            let engine = engine.clone();
+            let (engine, keyring) = (engine.clone(), keyring.clone());
             let serve_one = move || {
-                if let Err(error) = answer(&client, node, &engine) {
+                if let Err(error) = converse(&client, keyring.as_deref(), |head| answer(head, node, &engine))
+                {
                     tracing::debug!(%error, "a client that asked for metrics is gone");
                 }
             };
@@ -65,14 +74,38 @@ pub fn start(listener: TcpListener, node: NodeId, engine: &Arc<Engine>) -> Resul
     thread.map(drop).map_err(|error| format!("can't start a thread for metrics: {error}"))
 }
 
-/// Answers one request. The engine is held only while it is asked, because a node that stops waits until nobody holds
-/// it.
-fn answer(client: &TcpStream, node: NodeId, engine: &Weak<Engine>) -> io::Result<()> {
-    let head = read_head(&mut Timed { client, until: Instant::now() + LIMIT })?;
+/// Reads one request, and sends what `answer` says to its head.
+fn converse(
+    client: &TcpStream,
+    keyring: Option<&Keyring>,
+    answer: impl FnOnce(&str) -> String,
+) -> io::Result<()> {
+    let until = Cell::new(Instant::now() + LIMIT);
+    let mut client = Timed { client, until: &until };
+    let answer = |head: String| {
+        let said = answer(&head);
+        until.set(Instant::now() + LIMIT);
+        said
+    };
+    let Some(keyring) = keyring else {
+        let said = answer(read_head(&mut client)?);
+        return client.write_all(said.as_bytes());
+    };
+    let mut tls = ServerConnection::new(keyring.accepting_anybody()).map_err(io::Error::other)?;
+    let mut client = Stream::new(&mut tls, &mut client);
+    let said = answer(read_head(&mut client)?);
+    client.write_all(said.as_bytes())?;
+    client.conn.send_close_notify();
+    client.flush()
+}
+
+/// The answer to a request; empty if the node is gone. The engine is held only while it is asked, because a node that
+/// stops waits until nobody holds it.
+fn answer(head: &str, node: NodeId, engine: &Weak<Engine>) -> String {
     let mut words = head.split(' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let path = target.split('?').next().unwrap_or_default();
-    let Some(engine) = engine.upgrade() else { return Ok(()) };
+    let Some(engine) = engine.upgrade() else { return String::new() };
     let (status, body) = match (method, path) {
         ("GET" | "HEAD", "/metrics") => ("200 OK", exposition::metrics(node, &engine)),
         ("GET" | "HEAD", "/health") => health(&engine),
@@ -86,11 +119,11 @@ fn answer(client: &TcpStream, node: NodeId, engine: &Weak<Engine>) -> io::Result
     if method != "HEAD" {
         said += &body;
     }
-    Timed { client, until: Instant::now() + LIMIT }.write_all(said.as_bytes())
+    said
 }
 
 /// Reads all of a request's head. If a part were left, closing would reset the connection before the answer arrives.
-fn read_head(client: &mut Timed<'_>) -> io::Result<String> {
+fn read_head(client: &mut impl Read) -> io::Result<String> {
     let mut head = Vec::new();
     let mut part = [0; 1024];
     while head.len() < HEAD_BYTES_MAX && !head.ends_with(b"\r\n\r\n") && !head.ends_with(b"\n\n") {
@@ -105,12 +138,12 @@ fn read_head(client: &mut Timed<'_>) -> io::Result<String> {
 /// A connection on which all reading, or all writing, ends in time.
 struct Timed<'a> {
     client: &'a TcpStream,
-    until: Instant,
+    until: &'a Cell<Instant>,
 }
 
 impl Timed<'_> {
     fn left(&self) -> io::Result<Option<Duration>> {
-        let left = self.until.saturating_duration_since(Instant::now());
+        let left = self.until.get().saturating_duration_since(Instant::now());
         if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(Some(left)) }
     }
 }
@@ -145,6 +178,9 @@ fn health(engine: &Engine) -> (&'static str, String) {
     }
     if let Some(notice) = engine.notice().filter(|notice| notice.waits) {
         let _ = writeln!(wrong, "{}", notice.text);
+    }
+    if let Some(why) = engine.tls_status().and_then(|tls| tls.refused) {
+        let _ = writeln!(wrong, "nobody can connect by TLS: {why}");
     }
     if counted.disk_full > 0 {
         let (left, taken) = (

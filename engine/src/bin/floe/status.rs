@@ -1,12 +1,12 @@
 //! `floe status`: the state of a cluster's nodes and shards.
 
 pub mod overview;
+mod tls;
 
 use crate::Failure;
 use crate::cluster::Cluster;
 use clap::Args;
-use floe::remote::{ask_cluster, ask_map, ask_notice, ask_status};
-use floe::{Balance, ClusterStatus, MapInfo, NodeStatus, Notice, ReplicaStatus};
+use floe::{Balance, ClusterStatus, MapInfo, NodeStatus, Notice, ReplicaStatus, TlsStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -20,7 +20,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(3);
 /// Moves a terminal's cursor to the upper left corner and clears what is below.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Shows the nodes, which of them leads which shard, and what moves.
+/// Shows the nodes, which of them leads which shard, what moves, and when certificates expire.
 ///
 /// Each node reports its own state. `lag` is how many entries a replica is behind the highest commit index that any of
 /// the shard's replicas knows.
@@ -68,6 +68,8 @@ pub struct Node {
     pub status: Result<NodeStatus, String>,
     /// What the node's operator should know; asked for only if the node has no replicas.
     pub notice: Option<Notice>,
+    /// How its TLS stands, if it has any.
+    tls: Option<TlsStatus>,
 }
 
 impl Node {
@@ -82,17 +84,19 @@ impl Node {
 
 /// Asks a cluster's nodes how they stand, all at once.
 pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Node>), String> {
-    let map = first_map(cluster.named()?, limit)?;
+    let (map, connector) = (first_map(cluster, limit)?, cluster.connector()?);
     let ask = |(id, address): (u64, String)| {
+        let connector = connector.clone();
         thread::spawn(move || {
-            let status = ask_status(&address, limit).map_err(|error| error.reason());
+            let status = connector.ask_status(&address, limit).map_err(|error| error.reason());
             let status = status.and_then(|status| match status.node {
                 other if other != id => Err(format!("node {other} answers at its address")),
                 _ => Ok(status),
             });
             let has_none = status.as_ref().is_ok_and(|status| status.shards.is_empty());
-            let notice = if has_none { ask_notice(&address, limit).ok().flatten() } else { None };
-            Node { id, address, status, notice }
+            let notice = if has_none { connector.ask_notice(&address, limit).ok().flatten() } else { None };
+            let tls = if status.is_ok() { connector.ask_tls(&address, limit).ok().flatten() } else { None };
+            Node { id, address, status, notice, tls }
         })
     };
     let asked: Vec<_> = map.nodes.iter().copied().zip(map.addresses.iter().cloned()).map(ask).collect();
@@ -145,7 +149,10 @@ impl Picture {
             node.status.as_ref().ok().map(|it| it.shards.iter().filter(|it| it.is_leader).count())
         };
         let asked = nodes.iter().max_by_key(leads).ok_or("the cluster has no nodes")?;
-        let cluster = ask_cluster(&asked.address, args.cluster.limit().min(ASK_LIMIT))
+        let cluster = args
+            .cluster
+            .connector()?
+            .ask_cluster(&asked.address, args.cluster.limit().min(ASK_LIMIT))
             .map_err(|error| error.to_string());
         Ok(Self { nodes, shards, replication: map.replication as usize, cluster })
     }
@@ -180,7 +187,9 @@ impl Picture {
                 ));
             }
         }
-        wrong.extend(self.faults());
+        let refused =
+            |node: &Node| Some(format!("node {}: {}", node.id, node.tls.as_ref()?.refused.as_ref()?));
+        wrong.extend(self.nodes.iter().filter_map(refused).chain(self.faults()));
         if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n      ")) }
     }
 
@@ -230,6 +239,10 @@ impl Picture {
                 Ok(status) => write!(out, "{}", node_line(node, status)),
                 Err(reason) => writeln!(out, "{:>5} {:22} DOWN: {reason}", node.id, node.address),
             };
+        }
+        if self.nodes.iter().any(|node| node.tls.is_some()) {
+            let up = self.nodes.iter().filter(|node| node.status.is_ok());
+            out += &format!("\n{}", String::from_iter(up.map(|node| tls::text(node.id, node.tls.as_ref()))));
         }
         let led = self.shards.iter().filter(|shard| shard.leader > 0).count();
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
@@ -284,6 +297,7 @@ impl Picture {
             Ok(status) => json!({
                 "node": node.id, "address": node.address, "up": true,
                 "notice": node.notice.as_ref().map(|notice| &notice.text),
+                "tls": node.tls.as_ref().map(tls::json),
                 "start": status.boot_epoch, "uptime_ms": status.uptime_ms,
                 "cores": status.cores.iter().map(|core| json!({ "runs": core.runs,
                     "log_disk_bytes": core.log_disk_bytes, "log_queued_bytes": core.log_queued_bytes,
@@ -317,10 +331,10 @@ impl Picture {
 }
 
 /// The cluster, as the first endpoint that answers knows it.
-pub fn first_map(endpoints: &[String], limit: Duration) -> Result<MapInfo, String> {
-    let mut reasons = Vec::new();
-    for endpoint in endpoints {
-        match ask_map(endpoint, limit) {
+pub fn first_map(cluster: &Cluster, limit: Duration) -> Result<MapInfo, String> {
+    let (connector, mut reasons) = (cluster.connector()?, Vec::new());
+    for endpoint in cluster.named()? {
+        match connector.ask_map(endpoint, limit) {
             Ok(map) => return Ok(map),
             Err(error) => reasons.push(error.to_string()),
         }
@@ -392,7 +406,7 @@ mod tests {
 
     #[test]
     fn the_verdict_names_what_is_wrong_and_nothing_else() {
-        let node = |id, status| Node { id, address: String::new(), status, notice: None };
+        let node = |id, status| Node { id, address: String::new(), status, notice: None, tls: None };
         let down = || Err("connecting: refused".into());
         let shard = |leader| Shard {
             id: 1,

@@ -4,7 +4,6 @@ use crate::Failure;
 use crate::cluster::Cluster;
 use crate::status::first_map;
 use clap::{Args, Subcommand};
-use floe::remote::{ask_settings, ask_to_tune};
 use floe::{SettingSource, SettingStatus, Settings};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -77,7 +76,7 @@ pub fn run(command: &TuneCommand) -> Result<(), Failure> {
 impl Nodes {
     /// The nodes that are meant, and the others.
     fn find(&self) -> Result<(Addresses, Addresses), String> {
-        let map = first_map(self.cluster.named()?, self.cluster.limit())?;
+        let map = first_map(&self.cluster, self.cluster.limit())?;
         if let Some(node) = self.node.iter().find(|node| !map.nodes.contains(node)) {
             return Err(format!("there is no node {node}; the cluster's nodes are {}", listed(&map.nodes)));
         }
@@ -91,8 +90,9 @@ fn listed(nodes: &[u64]) -> String {
 }
 
 fn show(names: &[String], nodes: &Nodes, json: bool) -> Result<(), Failure> {
+    let connector = nodes.cluster.connector()?;
     let mut replies =
-        Replies::of(&nodes.find()?.0, |address| ask_settings(address, &[], nodes.cluster.limit()));
+        Replies::of(&nodes.find()?.0, |address| connector.ask_settings(address, &[], nodes.cluster.limit()));
     let is_known = |name: &&String| replies.settings.values().flatten().any(|one| one.name.contains(*name));
     if let Some(name) = names.iter().find(|name| !replies.settings.is_empty() && !is_known(name)) {
         return Err(format!("no setting has `{name}` in its name; `floe tune show` lists all").into());
@@ -108,10 +108,11 @@ fn show(names: &[String], nodes: &Nodes, json: bool) -> Result<(), Failure> {
 fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
     let changes: Vec<_> = changes.iter().map(|(name, value)| (&**name, &**value)).collect();
     let ((meant, others), limit) = (nodes.find()?, nodes.cluster.limit());
-    let before = Replies::of(&meant, |address| ask_settings(address, &changes, limit));
+    let connector = nodes.cluster.connector()?;
+    let before = Replies::of(&meant, |address| connector.ask_settings(address, &changes, limit));
     let advice = if before.settings.is_empty() { "" } else { "; --node chooses nodes" };
     before.verdict(&format!("nothing was changed{advice}"))?;
-    let mut after = Replies::of(&meant, |address| ask_to_tune(address, &changes, limit));
+    let mut after = Replies::of(&meant, |address| connector.ask_to_tune(address, &changes, limit));
     for (node, settings) in &after.settings {
         for (old, new) in before.settings[node].iter().zip(settings) {
             if changes.iter().any(|(name, _)| *name == new.name) {
@@ -119,7 +120,9 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
             }
         }
     }
-    after.settings.extend(Replies::of(&others, |address| ask_settings(address, &[], WARN_LIMIT)).settings);
+    after
+        .settings
+        .extend(Replies::of(&others, |address| connector.ask_settings(address, &[], WARN_LIMIT)).settings);
     if let Some((slow, hasty)) = after.misfits() {
         eprintln!(
             "floe: warning: heartbeat_interval of node {slow} isn't below half of election_timeout_min of node \

@@ -6,14 +6,14 @@
 //!
 //! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
 
-use super::link::dial;
 use super::routes::Table;
 use super::{Inner, deliver};
 use crate::clock;
 use crate::codec::Info;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
+use crate::sys;
 use crate::sys::poll::{self, Interest};
-use crate::transport::Hello;
+use crate::transport::{Channel, Hello};
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
 use std::net::TcpStream;
@@ -35,7 +35,7 @@ const GATHER_EACH_NS: Nanos = 1_000;
 const GATHER_MAX_NS: Nanos = MS / 2;
 
 /// What came of an attempt to connect the link with this number.
-type Dialed = (usize, Result<(TcpStream, Hello), String>);
+type Dialed = (usize, Result<(Channel, Hello), String>);
 
 /// An open connection.
 struct Wire {
@@ -78,7 +78,7 @@ impl Carrier {
                 carrier.look_after(at, now);
             }
             while let Ok((at, dialed)) = carrier.dialed.1.try_recv() {
-                let up = dialed.and_then(|(socket, hello)| carrier.on_up(at, socket, &hello, now));
+                let up = dialed.and_then(|(channel, hello)| carrier.on_up(at, channel, &hello, now));
                 up.unwrap_or_else(|reason| carrier.on_down(at, reason));
             }
             carrier.send(now);
@@ -117,7 +117,7 @@ impl Carrier {
             let (inner, dialed) = (Arc::clone(&self.inner), self.dialed.0.clone());
             let attempt = thread::Builder::new().name("floe-dial".into()).spawn(move || {
                 // The client may be gone by then.
-                let _ = dialed.send((at, dial(&address, cluster, inner.for_rows)));
+                let _ = dialed.send((at, inner.connector.dial(&address, cluster, inner.for_rows)));
                 inner.bell.ring();
             });
             if let Err(error) = attempt {
@@ -126,15 +126,18 @@ impl Carrier {
         }
     }
 
-    fn on_up(&mut self, at: usize, socket: TcpStream, hello: &Hello, now: Nanos) -> Result<(), String> {
-        socket.set_nonblocking(true).map_err(|error| error.to_string())?;
+    fn on_up(&mut self, at: usize, channel: Channel, hello: &Hello, now: Nanos) -> Result<(), String> {
+        let (socket, cipher) = channel.hand_over().map_err(|error| error.to_string())?;
+        sys::watch_connection(socket.as_fd())
+            .and_then(|()| socket.set_nonblocking(true))
+            .map_err(|error| error.to_string())?;
         let mut table = self.inner.table.lock();
         if ![0, hello.cluster].contains(&table.cluster) {
             return Err(format!("{} belongs to another cluster", hello.node));
         }
         table.cluster = hello.cluster;
         table.up(at, hello.node);
-        let (reader, writer) = Default::default();
+        let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher));
         self.lines[at].wire = Some(Wire { socket, reader, writer, since: now, moved_at: now });
         Ok(())
     }

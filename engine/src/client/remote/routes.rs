@@ -351,7 +351,7 @@ impl Table {
         late
     }
 
-    /// The reason if no node is in reach because they all serve as many clients as they may.
+    /// The reason if no node is in reach because they all serve as many clients as they may, or TLS fails.
     fn turned_away(&self) -> Option<Refusal> {
         if self.links.iter().any(|link| link.is_up) {
             return None;

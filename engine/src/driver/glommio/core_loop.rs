@@ -1,5 +1,6 @@
 //! The one task in which a core works: take what waits, step the worker once, carry out its effects, park.
 
+use super::super::assembler::Assembler;
 use super::super::background::Background;
 use super::super::core_host::CoreHost;
 use super::super::send_queue::SendQueue;
@@ -100,13 +101,13 @@ impl CoreLoop {
     }
 
     fn connect(&mut self, connection: PeerSocket) {
-        let PeerSocket { socket, peer, cores, takes_pieces } = connection;
+        let PeerSocket { socket, cipher, peer, cores, takes_pieces } = connection;
         // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
         self.disconnect(peer, "replaced by a new connection");
         self.connections_made += 1;
         let (number, inbox) = (self.connections_made, Rc::clone(&self.inbox));
-        let queue = SendQueue::new(self.send_queue_bytes_max, takes_pieces);
-        match Connection::start(socket, peer, number, queue, inbox) {
+        let queue = SendQueue::new(self.send_queue_bytes_max, takes_pieces, cipher.clone());
+        match Connection::start(socket, peer, number, queue, Assembler::new(cipher), inbox) {
             Ok(connection) => {
                 self.connections.insert(peer, connection);
                 self.host.on_connected(peer, cores);

@@ -55,6 +55,7 @@ impl Connection {
         peer: CoreAddr,
         number: u64,
         queue: SendQueue,
+        assembler: Assembler,
         inbox: Rc<Inbox>,
     ) -> io::Result<Self> {
         sys::watch_connection(socket.as_fd())?;
@@ -73,7 +74,7 @@ impl Connection {
             reader: RefCell::new(None),
             dropped: Cell::new(0),
         });
-        let tasks = [spawn_local(read(Rc::clone(&link))), spawn_local(write(Rc::clone(&link)))];
+        let tasks = [spawn_local(read(Rc::clone(&link), assembler)), spawn_local(write(Rc::clone(&link)))];
         Ok(Self { link, _tasks: tasks })
     }
 
@@ -162,7 +163,9 @@ impl Link {
             let parts: Vec<Bytes> = queue.lend(sys::PARTS_MAX).collect();
             let result = sys::send_parts(self.socket(), parts.iter());
             queue.on_sent(*result.as_ref().unwrap_or(&0));
-            result?;
+            if result? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
         }
         Ok(())
     }
@@ -237,8 +240,7 @@ enum ReadError {
     Frame(#[from] CodecError),
 }
 
-async fn read(link: Rc<Link>) {
-    let mut assembler = Assembler::new();
+async fn read(link: Rc<Link>, mut assembler: Assembler) {
     loop {
         link.room().await;
         let result = read_some(&link, &mut assembler).await;

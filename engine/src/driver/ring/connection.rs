@@ -54,7 +54,12 @@ pub(super) enum ConnectionError {
 
 impl Connection {
     /// Takes over a socket after the hellos.
-    pub(super) fn new(socket: OwnedFd, id: ConnectionId, queue: SendQueue) -> io::Result<Self> {
+    pub(super) fn new(
+        socket: OwnedFd,
+        id: ConnectionId,
+        queue: SendQueue,
+        assembler: Assembler,
+    ) -> io::Result<Self> {
         sys::watch_connection(socket.as_fd())?;
         let stream = TcpStream::from(socket);
         stream.set_nodelay(true)?;
@@ -63,7 +68,7 @@ impl Connection {
         Ok(Self {
             id,
             socket: Rc::new(stream.into()),
-            assembler: Assembler::new(),
+            assembler,
             queue,
             parts: Some(Box::default()),
             dropped: 0,

@@ -1,6 +1,6 @@
 //! A core's loop: take what waits, step the worker once, start what it wants, enter the ring.
 
-use super::super::assembler::Landing;
+use super::super::assembler::{Assembler, Landing};
 use super::super::background::Background;
 use super::super::core_host::CoreHost;
 use super::super::send_queue::SendQueue;
@@ -132,13 +132,13 @@ impl CoreLoop {
     }
 
     fn connect(&mut self, connection: PeerSocket) {
-        let PeerSocket { socket, peer, cores, takes_pieces } = connection;
+        let PeerSocket { socket, cipher, peer, cores, takes_pieces } = connection;
         // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
         self.disconnect(peer, "replaced by a new connection");
         self.connections_made += 1;
         let id = ConnectionId { peer, number: self.connections_made };
-        let queue = SendQueue::new(self.send_queue_bytes_max, takes_pieces);
-        match Connection::new(socket, id, queue) {
+        let queue = SendQueue::new(self.send_queue_bytes_max, takes_pieces, cipher.clone());
+        match Connection::new(socket, id, queue, Assembler::new(cipher)) {
             Ok(mut connection) => {
                 connection.receive(&mut self.ring, false);
                 self.connections.insert(peer, connection);

@@ -32,12 +32,18 @@ impl Gateway {
         }
     }
 
-    /// Answers a client's question that isn't to reach the steward.
-    pub(super) fn intercept(&self, request: &Request) -> Option<Answer> {
+    /// Answers a client's question that isn't to reach the steward. `sender` is the node that its certificate names.
+    pub(super) fn intercept(&self, request: &Request, sender: Option<NodeId>) -> Option<Answer> {
         let board = self.shared.board.as_ref()?;
         match Question::of(request)? {
             Question::Swap(cards, copy) => {
-                board.see(cards, copy);
+                // A node that was drained may hear so, but isn't believed any more.
+                if sender
+                    .and_then(|node| board.record_of(node))
+                    .is_none_or(|it| it.standing != Standing::Gone)
+                {
+                    board.see(cards, copy);
+                }
                 let (cards, copy) = board.show();
                 Some(Reply::answer(&Ok(Reply::Swap(cards, copy))))
             }

@@ -3,7 +3,7 @@
 //! Writes go into the mailbox of the core that owns the shard. Reads may need the disk, so all reads of a frame go to
 //! one of the gateway's readers, which tries them under the lease and sends their answers together.
 
-use super::{Gateway, Visit};
+use super::{Gateway, Permit, Visit};
 use crate::access::atlas::Atlas;
 use crate::access::dispatch::{self, Way};
 use crate::access::errand::{Aim, Errand};
@@ -13,6 +13,7 @@ use crate::clock;
 use crate::codec::frames::Frame;
 use crate::codec::{Info, notice};
 use crate::meta;
+use crate::tls;
 use floe_raft::Nanos;
 use floe_shard::KeyRange;
 use floe_shard::peer::{PeerBatch, PeerMessage};
@@ -54,6 +55,12 @@ impl Visit {
             *known = 0;
         }
         self.session.begin_question()?;
+        if let (Info::ForgetStore { .. }, Some(permit)) = (&question, &self.permit)
+            && let Err(refusal) = permit.check_admin()
+        {
+            self.session.reply(Info::Forgotten { refusal });
+            return Ok(());
+        }
         // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
         let is_quick = matches!(question, Info::AskMap { .. });
         let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
@@ -95,12 +102,17 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
+        if let Some(permit) = &self.permit {
+            let checked = permit.check(&request, self.gateway.atlas(), self.gateway.takes_batches);
+            checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
+        }
         let is_question = meta::is_question(&request);
         if is_question {
-            self.gateway.intercept(&request).map_or(Ok(()), Err)?;
+            self.gateway
+                .intercept(&request, self.permit.as_ref().and_then(Permit::node))
+                .map_or(Ok(()), Err)?;
         } else if request.shard() == notice::NODE {
-            let notice = || notice::encode_notice(self.gateway.notice());
-            return Err(self.gateway.tuner.answer(&request).unwrap_or_else(notice));
+            return Err(self.gateway.answer_about_node(&request));
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
@@ -149,6 +161,13 @@ fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answ
 }
 
 impl Gateway {
+    fn answer_about_node(&self, request: &Request) -> Answer {
+        if *request == tls::status::question() {
+            return self.tls_status().map_or(Answer::Value(None), |status| status.answer());
+        }
+        self.tuner.answer(request).unwrap_or_else(|| notice::encode_notice(self.notice()))
+    }
+
     fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,

@@ -8,6 +8,7 @@ use crate::codec::notice::Notice;
 use crate::codec::{CoreStatus, NodeStatus, ReplicaStatus};
 use crate::metrics::{self, CoreMetrics};
 use crate::open_files;
+use crate::tls::TlsStatus;
 use floe_shard::{ReplicaPlace, ReplicaRole, ShardId, ShardStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +24,14 @@ impl Gateway {
         let said = |why| format!("node {} takes no part: {why}", self.node.0);
         let kept_out = self.stores.exclusion(self.node).map(|why| Notice { waits: true, text: said(why) });
         kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
+    }
+
+    /// How the node's TLS stands, if it has any.
+    pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
+        let status = self.keyring.as_ref()?.status();
+        let sessions = self.sessions.lock();
+        let plain = sessions.full.values().chain(sessions.spare.values()).filter(|it| it.cipher.is_none());
+        Some(TlsStatus { plain_clients: plain.count() as u64, ..status })
     }
 
     /// How the node stands. A core that doesn't answer in time counts as one that doesn't run.

@@ -271,7 +271,8 @@ impl Lanes {
         };
         let (now, row) = (Instant::now(), batch.numbers[0]);
         let since = failing.unwrap_or(now);
-        let is_hopeless = matches!(error, WriteError::Invalid(_)) || since + self.patience < now;
+        let is_hopeless =
+            matches!(error, WriteError::Invalid(_) | WriteError::Denied(_)) || since + self.patience < now;
         let again_at = if failing.is_some() { now + RETRY_AFTER } else { now };
         self.lanes[at].state = State::Failed { batch, since, again_at };
         if is_hopeless {

@@ -3,11 +3,10 @@
 //! It lies beside the imported file, as FILE.floe-import; where that can't be written, in the user's folder for such
 //! things.
 
-use floe::remote::ask_map;
+use floe::MapInfo;
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// A place between two records of a file's text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,12 +51,12 @@ pub enum EarlierImport {
 
 impl Note {
     /// One that can be written; `None` if there is no place for it.
-    pub fn new(file: &Path, request: Value, endpoints: &[String], limit: Duration) -> Option<Self> {
+    pub fn new(file: &Path, request: Value, map: Option<MapInfo>) -> Option<Self> {
         let mut beside = file.as_os_str().to_owned();
         beside.push(".floe-import");
         let places = [Some(beside.into()), in_state_folder(file)];
         let path: PathBuf = places.into_iter().flatten().find(|path: &PathBuf| can_be_written(path))?;
-        let addresses = endpoints.iter().find_map(|endpoint| ask_map(endpoint, limit).ok()).map(|map| {
+        let addresses = map.map(|map| {
             let mut addresses = map.addresses;
             addresses.sort();
             addresses

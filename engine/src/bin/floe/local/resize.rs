@@ -1,8 +1,8 @@
 //! `floe local --add` and `--drain`: changes a local cluster that runs in another terminal.
 
-use super::{Files, addresses, check_ports, file_of, files_in, write};
+use super::{Files, addresses, admin_of, certs, check_ports, file_of, files_in, write};
 use crate::Failure;
-use floe::remote::connect_to_administer;
+use floe::remote::Connector;
 use floe::{Balance, Client, config_file};
 use std::path::Path;
 
@@ -11,7 +11,12 @@ fn connect(dir: &Path, files: &Files) -> Result<Client, String> {
     if files.is_empty() {
         return Err(format!("{} has no cluster; {advice}", dir.display()));
     }
-    connect_to_administer(&addresses(files)?).map_err(|error| format!("{error}; {advice}"))
+    let connector =
+        admin_of(dir)?.as_ref().map(Connector::with_tls).transpose().map_err(|error| error.to_string())?;
+    connector
+        .unwrap_or_default()
+        .connect_to_administer(&addresses(files)?)
+        .map_err(|error| format!("{error}; {advice}"))
 }
 
 /// Writes the settings of one more node, and returns them as the only ones to start.
@@ -35,6 +40,9 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
         // A node that founded alone starts like those that have joined it.
         settings.config.join_at(&[&listen]);
         write(&file_of(dir, 1), &config_file::explain_settings(&settings))?;
+    }
+    if settings.tls().is_some() {
+        settings = settings.with_tls(certs::of_node(dir, number)?);
     }
     settings.config.join_at(&others);
     (settings.config.dir, settings.config.listen) = (dir.join(format!("node-{number}")), Some(listen));

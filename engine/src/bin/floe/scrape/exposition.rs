@@ -5,7 +5,7 @@
 //! summaries, whose quantiles cover the whole life of the process.
 
 use floe::metrics::{TURN_BOUNDS_NS, TurnsCounted};
-use floe::{ClusterStatus, Engine, Metrics, NodeId, NodeState};
+use floe::{ClusterStatus, Engine, Metrics, NodeId, NodeState, TlsStatus};
 use hdrhistogram::Histogram;
 use std::fmt::{Display, Write as _};
 
@@ -62,7 +62,22 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let about = "1 if the meta shard's leader has answered this node within five seconds.";
     single(&mut out, "meta_shard_heard", about, "gauge", u8::from(heard.is_some()));
     heard.iter().for_each(|heard| cluster(&mut out, heard));
+    engine.tls_status().iter().for_each(|status| tls(&mut out, status));
     out
+}
+
+fn tls(out: &mut String, status: &TlsStatus) {
+    let about = "When the node's certificate expires, in seconds since 1970.";
+    single(out, "tls_certificate_expiry_timestamp_seconds", about, "gauge", status.expires_at);
+    let about = "1 if the files for TLS have changed and can't be used, so that the ones before stay in use.";
+    single(out, "tls_files_unusable", about, "gauge", u8::from(status.unusable.is_some()));
+    single(
+        out,
+        "tls_plain_clients",
+        "Clients that are connected without TLS.",
+        "gauge",
+        status.plain_clients,
+    );
 }
 
 /// Writes the figures of the whole cluster. Every node serves the same ones.

@@ -1,0 +1,167 @@
+//! `floe cert`: a CA in a directory, and its certificates for nodes and clients.
+
+use crate::Failure;
+use crate::placement::say;
+use clap::{Args, Subcommand, value_parser};
+use floe::NodeId;
+use floe::cli::authority::{Authority, DAY_S};
+use floe::tls::{Certificate, Holder, date};
+use std::path::{Path, PathBuf};
+
+/// How long certificates last unless `--days` says otherwise.
+pub const DAYS: u16 = 365;
+pub const CA_DAYS: u16 = 3650;
+/// What a node's certificate names for HTTPS unless `--host` says otherwise.
+pub const HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
+
+/// Makes a CA, and certificates for nodes and clients.
+///
+/// A node needs ca.crt and its own two files. So does a client. Whoever has ca.key can make any certificate: keep it
+/// away from both.
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  floe cert ca\n  floe cert node 1 2 3\n  floe cert client app --role write:orders/,read:prices/\n  floe cert node 1 --renew\n  floe cert revoke certs/client-app.crt"
+)]
+pub struct CertArgs {
+    /// The directory with the CA and its certificates.
+    #[arg(long, global = true, default_value = "certs")]
+    dir: PathBuf,
+    #[command(subcommand)]
+    command: CertCommand,
+}
+
+#[derive(Subcommand)]
+enum CertCommand {
+    /// Makes a CA: DIR/ca.crt and DIR/ca.key. Give each cluster its own.
+    Ca {
+        /// How long the CA lasts.
+        #[arg(long, default_value_t = CA_DAYS, value_parser = value_parser!(u16).range(1..))]
+        days: u16,
+    },
+    /// Makes certificates for nodes: DIR/node-N.crt and DIR/node-N.key.
+    Node {
+        /// The nodes' numbers. A node that joins gets the number after the highest one that the cluster has had.
+        #[arg(required = true, value_parser = value_parser!(u64).range(1..), value_name = "NODE")]
+        nodes: Vec<u64>,
+        /// Names and IP addresses under which /metrics is asked for over TLS. Peers and clients need none.
+        #[arg(long, value_delimiter = ',', default_values = HOSTS, value_name = "HOST,...")]
+        host: Vec<String>,
+        #[command(flatten)]
+        terms: Terms,
+    },
+    /// Makes a certificate for a client: DIR/client-NAME.crt and DIR/client-NAME.key.
+    Client {
+        /// The name by which refusals and logs call the client.
+        name: String,
+        /// What the client may do: read, write or admin, alone or as read:PREFIX. Write a comma or any other byte of a
+        /// prefix as \xNN [default: the nodes' `tls.default_role`, which is admin unless they say otherwise]
+        #[arg(long, value_name = "ROLE,...")]
+        role: Vec<String>,
+        #[command(flatten)]
+        terms: Terms,
+    },
+    /// Lists certificates as revoked in DIR/ca.crt. That takes effect wherever the new ca.crt replaces the old one.
+    Revoke {
+        /// The certificates' files.
+        #[arg(required_unless_present = "serial")]
+        files: Vec<PathBuf>,
+        /// The serial number of a certificate whose file is gone, in hexadecimal. May be given several times.
+        #[arg(long, value_parser = serial)]
+        serial: Vec<Serial>,
+    },
+    /// Says whose certificates these are, and when they expire.
+    Show {
+        /// The certificates' files.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+    },
+}
+
+#[derive(Args)]
+struct Terms {
+    /// How long the certificate lasts; no longer than the CA.
+    #[arg(long, default_value_t = DAYS, value_parser = value_parser!(u16).range(1..))]
+    days: u16,
+    /// Replace files that exist. The old certificate stays valid, and is kept in DIR/replaced.
+    #[arg(long)]
+    renew: bool,
+}
+
+#[derive(Clone)]
+struct Serial(Vec<u8>);
+
+fn serial(text: &str) -> Result<Serial, String> {
+    let digits: Option<Vec<_>> = text.chars().filter(|&c| c != ':').map(|c| c.to_digit(16)).collect();
+    let digits = digits.filter(|digits| (1..=40).contains(&digits.len()));
+    let digits =
+        digits.ok_or("a serial number has 1 to 40 hexadecimal digits, as `floe cert show` prints it")?;
+    let bytes =
+        digits.rchunks(2).rev().map(|pair| pair.iter().fold(0, |byte, &digit| byte << 4 | digit as u8));
+    Ok(Serial(bytes.skip_while(|&byte| byte == 0).collect()))
+}
+
+pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
+    match command {
+        CertCommand::Ca { days } => {
+            Authority::create(&dir, i64::from(days) * DAY_S)?;
+            show(&dir.join("ca.crt"))
+        }
+        CertCommand::Node { nodes, host, terms } => {
+            issue(&dir, &Vec::from_iter(nodes.into_iter().map(NodeId).map(Holder::Node)), &host, &terms)
+        }
+        CertCommand::Client { name, role, terms } => {
+            let role = (!role.is_empty()).then(|| role.join(","));
+            issue(&dir, &[renewed(&dir, Holder::Client { name, role })], &[], &terms)
+        }
+        CertCommand::Revoke { files, serial } => {
+            let authority = Authority::open(&dir)?;
+            let serials = files.iter().map(|file| authority.serial_of(file));
+            let serials: Result<Vec<_>, _> = serials.chain(serial.into_iter().map(|it| Ok(it.0))).collect();
+            let (count, file) = (authority.revoke(&serials?)?, dir.join("ca.crt"));
+            say(&format!(
+                "{}: {count} revoked in all; copy the file to every node and client",
+                file.display()
+            ))
+        }
+        CertCommand::Show { files } => files.iter().try_for_each(|file| show(file)),
+    }
+}
+
+/// A client that is renewed without a role keeps the one that it has. Otherwise it would get the default, admin.
+fn renewed(dir: &Path, holder: Holder) -> Holder {
+    let before = Certificate::read(&Authority::files_in(dir, &holder).cert);
+    match (holder, before.ok().and_then(|all| all.into_iter().next())) {
+        (
+            Holder::Client { name, role: None },
+            Some(Certificate { holder: Holder::Client { role, .. }, .. }),
+        ) => Holder::Client { name, role },
+        (holder, _) => holder,
+    }
+}
+
+fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Result<(), Failure> {
+    let authority = Authority::open(dir)?;
+    let mut files = holders.iter().map(|holder| Authority::files_in(dir, holder).cert);
+    if let Some(file) = files.find(|file| !terms.renew && file.exists()) {
+        return Err(format!("{} exists already; --renew replaces it", file.display()).into());
+    }
+    holders
+        .iter()
+        .try_for_each(|holder| show(&authority.issue(holder, hosts, i64::from(terms.days) * DAY_S)?.cert))
+}
+
+fn show(file: &Path) -> Result<(), Failure> {
+    for Certificate { holder, serial, expires_at } in Certificate::read(file).map_err(String::from)? {
+        let role = match &holder {
+            Holder::Client { role: Some(role), .. } => format!(" with role {role}"),
+            Holder::Client { role: None, .. } => " with the nodes' default role".into(),
+            _ => String::new(),
+        };
+        say(&format!(
+            "{}: {holder}{role}, valid until {}, serial {serial}",
+            file.display(),
+            date(expires_at)
+        ))?;
+    }
+    Ok(())
+}

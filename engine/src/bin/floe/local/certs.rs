@@ -1,0 +1,31 @@
+//! `floe local --tls`: the CA of a local cluster, in DIR/certs.
+
+use crate::cert::{CA_DAYS, DAYS, HOSTS};
+use floe::cli::authority::{Authority, DAY_S};
+use floe::tls::Holder;
+use floe::{NodeId, Tls};
+use std::path::Path;
+
+/// The files of a node.
+pub(super) fn of_node(dir: &Path, node: u16) -> Result<Tls, String> {
+    files_of(dir, &Holder::Node(NodeId(node.into())))
+}
+
+/// The files of the client that the greeting names.
+pub(super) fn of_admin(dir: &Path) -> Result<Tls, String> {
+    files_of(dir, &Holder::Client { name: "admin".into(), role: Some("admin".into()) })
+}
+
+/// Makes what is missing. Files that exist are used as they are.
+fn files_of(dir: &Path, holder: &Holder) -> Result<Tls, String> {
+    let dir = dir.join("certs");
+    let files = Authority::files_in(&dir, holder);
+    if files.cert.exists() {
+        return Ok(files);
+    }
+    let authority = match files.ca.exists() {
+        true => Authority::open(&dir)?,
+        false => Authority::create(&dir, i64::from(CA_DAYS) * DAY_S)?,
+    };
+    authority.issue(holder, &HOSTS.map(String::from), i64::from(DAYS) * DAY_S)
+}

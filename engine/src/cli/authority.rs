@@ -1,0 +1,259 @@
+//! [`Authority`]: a CA in a directory, as `floe cert` keeps it.
+//!
+//! | file | what |
+//! |---|---|
+//! | `ca.crt` | the CA's certificate, and its list of revoked certificates |
+//! | `ca.key` | the CA's key |
+//! | `node-3.crt`, `node-3.key`, `client-app.crt`, `client-app.key` | what it has issued |
+//! | `replaced/node-3-SERIAL.crt` | certificates that were renewed, so that they can still be revoked |
+//!
+//! Keys are ECDSA on P-256, and only their owner may read their files. Each file is replaced in one step.
+
+use crate::clock::random;
+use crate::tls::pem::{self, Pem};
+use crate::tls::{Certificate, Holder, NODE_NAME, Role, Tls, date, now_s};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
+};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use time::OffsetDateTime;
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
+use zeroize::Zeroizing;
+
+/// Seconds of a day.
+pub const DAY_S: i64 = 24 * 3600;
+/// Certificates are valid this long before they are made, for clocks that are behind.
+const SKEW_S: i64 = 3600;
+const NAME_BYTES_MAX: usize = 64;
+
+/// See the head of this file.
+pub struct Authority {
+    dir: PathBuf,
+    key: Zeroizing<KeyPair>,
+    /// The certificate in `ca.crt` that belongs to the key. There are two while the CA is being replaced.
+    own: Vec<u8>,
+    expires_at: i64,
+    /// Two commands at once would lose one's revocations.
+    _lock: File,
+}
+
+impl Authority {
+    /// Makes a CA that lasts so many seconds.
+    ///
+    /// # Errors
+    /// The directory has a CA already, or can't be written.
+    pub fn create(dir: &Path, lasts_s: i64) -> Result<Self, String> {
+        let (file, key_file) = (dir.join("ca.crt"), dir.join("ca.key"));
+        if let Some(there) = [&file, &key_file].into_iter().find(|path| path.exists()) {
+            return Err(format!("{} exists already: use that CA, or choose another --dir", there.display()));
+        }
+        // Lists of revoked certificates are found by their CA's name, so no two CAs may share one.
+        let holder = Holder::Authority(format!("Floe CA {:016x}", random()));
+        let (key, mut params) = (new_key()?, params(&holder, &[], now_s().saturating_add(lasts_s))?);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let certificate = params.self_signed(&*key).map_err(unmade)?;
+        save(&key_file, &pem::section(pem::KEY, key.serialized_der()), 0o600)?;
+        save(&file, &pem::section(pem::CERTIFICATE, certificate.der()), 0o644)?;
+        Self::open(dir)
+    }
+
+    /// Opens the CA in a directory. Waits while another process has it open.
+    ///
+    /// # Errors
+    /// There is none, or its files don't belong together.
+    pub fn open(dir: &Path) -> Result<Self, String> {
+        let (file, key_file) = (dir.join("ca.crt"), dir.join("ca.key"));
+        let lock = File::open(&key_file).and_then(|lock| lock.lock().map(|()| lock)).map_err(|error| {
+            format!(
+                "can't read {}: {error}; `floe cert ca` makes a CA, and --dir says where it is",
+                key_file.display()
+            )
+        })?;
+        let key =
+            Pem::read("CA's key", &key_file)?.with_key(|key| KeyPair::try_from(key).map(Zeroizing::new))?;
+        let key = key.map_err(|error| format!("{} can't be used: {error}", key_file.display()))?;
+        let is_own = |bytes: &Vec<u8>| {
+            let parsed = parse_x509_certificate(bytes);
+            parsed.is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.public_key_raw())
+        };
+        let own = Pem::read("CA file", &file)?.certificates()?.into_iter().find(is_own);
+        let own =
+            own.ok_or_else(|| format!("{} isn't the key of a CA in {}", key_file.display(), file.display()))?;
+        let expires_at = Certificate::parse(&own)?.expires_at;
+        Ok(Self { dir: dir.to_owned(), key, own, expires_at, _lock: lock })
+    }
+
+    /// Where the files of a holder are in a CA's directory, whether or not they exist.
+    pub fn files_in(dir: &Path, holder: &Holder) -> Tls {
+        let stem = match holder {
+            Holder::Node(node) => format!("node-{}", node.0),
+            Holder::Client { name, .. } => format!("client-{name}"),
+            Holder::Authority(_) => "ca".into(),
+        };
+        Tls::new(dir.join("ca.crt"), dir.join(format!("{stem}.crt")), dir.join(format!("{stem}.key")))
+    }
+
+    /// Makes a new key and a certificate, in place of those that the holder had. It lasts so many seconds, but no
+    /// longer than the CA. A node's certificate names `hosts`, too, for HTTPS.
+    ///
+    /// # Errors
+    /// A name or a role can't be used, the CA has expired, or the directory can't be written.
+    pub fn issue(&self, holder: &Holder, hosts: &[String], lasts_s: i64) -> Result<Tls, String> {
+        let (mut names, mut uses) = (Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]);
+        match holder {
+            Holder::Node(_) => {
+                names.extend([NODE_NAME.into()].into_iter().chain(hosts.iter().cloned()));
+                uses.push(ExtendedKeyUsagePurpose::ServerAuth);
+            }
+            Holder::Client { name, role } => check_client(name, role.as_deref())?,
+            Holder::Authority(_) => return Err("a CA issues no other CA".into()),
+        }
+        if self.expires_at < now_s() {
+            return Err(format!("the CA has expired on {}: make a new one", date(self.expires_at)));
+        }
+        let key = new_key()?;
+        let mut params = params(holder, &names, now_s().saturating_add(lasts_s).min(self.expires_at))?;
+        (params.key_usages, params.extended_key_usages) = (vec![KeyUsagePurpose::DigitalSignature], uses);
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&*key, &self.issuer()?).map_err(unmade)?;
+        let files = Self::files_in(&self.dir, holder);
+        self.keep_replaced(&files.cert)?;
+        save(&files.key, &pem::section(pem::KEY, key.serialized_der()), 0o600)?;
+        save(&files.cert, &pem::section(pem::CERTIFICATE, certificate.der()), 0o644)?;
+        Ok(files)
+    }
+
+    fn issuer(&self) -> Result<Issuer<'static, &KeyPair>, String> {
+        Issuer::from_ca_cert_der(&self.own[..].into(), &*self.key).map_err(unmade)
+    }
+
+    fn keep_replaced(&self, file: &Path) -> Result<(), String> {
+        let (Ok(before), Ok(text)) = (Certificate::read(file), fs::read_to_string(file)) else {
+            return Ok(());
+        };
+        let stem = file.file_stem().unwrap_or_default().to_string_lossy();
+        save(&self.dir.join(format!("replaced/{stem}-{}.crt", before[0].serial)), &text, 0o644)
+    }
+
+    /// The serial number of a certificate that this CA has issued.
+    ///
+    /// # Errors
+    /// The file has no certificate, or one of another CA.
+    pub fn serial_of(&self, file: &Path) -> Result<Vec<u8>, String> {
+        let bytes: Vec<u8> = Pem::read("certificate", file)?.certificates()?.swap_remove(0);
+        let ((_, own), (_, it)) = (
+            parse_x509_certificate(&self.own).map_err(unmade)?,
+            parse_x509_certificate(&bytes).map_err(unmade)?,
+        );
+        if it.issuer() != own.subject() || it.is_ca() {
+            return Err(format!(
+                "{} is no node's or client's of the CA in {}",
+                file.display(),
+                self.dir.display()
+            ));
+        }
+        Ok(it.serial.to_bytes_be())
+    }
+
+    /// Adds serial numbers to the CA's list in `ca.crt`. Returns how many the list has then.
+    ///
+    /// # Errors
+    /// The file can't be read or written.
+    pub fn revoke(&self, serials: &[Vec<u8>]) -> Result<usize, String> {
+        let path = self.dir.join("ca.crt");
+        let (file, (_, own)) =
+            (Pem::read("CA file", &path)?, parse_x509_certificate(&self.own).map_err(unmade)?);
+        let certificates: Vec<Vec<u8>> = file.certificates()?;
+        let mut text: String =
+            certificates.iter().map(|it| pem::section(pem::CERTIFICATE, it).to_string()).collect();
+        let (now, mut revoked) = (moment(now_s())?, BTreeMap::new());
+        for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
+            let (_, list) = parse_x509_crl(&bytes)
+                .map_err(|_| file.fault("has a damaged list of revoked certificates"))?;
+            if list.issuer() == own.subject() {
+                let entries = list.iter_revoked_certificates();
+                revoked
+                    .extend(entries.map(|it| (it.serial().to_bytes_be(), it.revocation_date.to_datetime())));
+            } else {
+                text += &pem::section(pem::REVOKED, &bytes);
+            }
+        }
+        serials.iter().for_each(|serial| _ = revoked.entry(serial.clone()).or_insert(now));
+        let count = revoked.len();
+        let entry = |(serial, revocation_time): (Vec<u8>, _)| RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let key_id = own.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(KeyIdMethod::PreSpecified(id.0.to_vec())),
+            _ => None,
+        });
+        let list = CertificateRevocationListParams {
+            this_update: moment(now_s() - SKEW_S)?,
+            next_update: moment(self.expires_at)?,
+            crl_number: (count as u64).into(),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.into_iter().map(entry).collect(),
+            key_identifier_method: key_id.unwrap_or(KeyIdMethod::Sha256),
+        };
+        text += &pem::section(pem::REVOKED, list.signed_by(&self.issuer()?).map_err(unmade)?.der());
+        save(&path, &text, 0o644).map(|()| count)
+    }
+}
+
+fn check_client(name: &str, role: Option<&str>) -> Result<(), String> {
+    let is_plain = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_plain) {
+        return Err(format!(
+            "{name:?} is no name for a client: use 1 to {NAME_BYTES_MAX} letters, digits and -_.@"
+        ));
+    }
+    role.map_or(Ok(()), |role| role.parse::<Role>().map(drop))
+}
+
+fn new_key() -> Result<Zeroizing<KeyPair>, String> {
+    KeyPair::generate().map(Zeroizing::new).map_err(unmade)
+}
+
+fn params(holder: &Holder, names: &[String], expires_at: i64) -> Result<CertificateParams, String> {
+    let mut params = CertificateParams::new(names).map_err(unmade)?;
+    let (name, unit) = holder.subject();
+    params.distinguished_name = DistinguishedName::new();
+    unit.into_iter().for_each(|unit| params.distinguished_name.push(DnType::OrganizationalUnitName, unit));
+    params.distinguished_name.push(DnType::CommonName, name);
+    (params.not_before, params.not_after) = (moment(now_s().min(expires_at) - SKEW_S)?, moment(expires_at)?);
+    Ok(params)
+}
+
+fn moment(seconds: i64) -> Result<OffsetDateTime, String> {
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(unmade)
+}
+
+fn unmade(error: impl std::fmt::Display) -> String {
+    format!("the certificate can't be made: {error}")
+}
+
+/// Replaces a file in one step, durably.
+fn save(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+    let (dir, new) = (path.parent().unwrap_or(path), path.with_added_extension("new"));
+    let write = || -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        // A leftover would keep its own mode.
+        let _ = fs::remove_file(&new);
+        let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)?;
+        File::open(dir.join("."))?.sync_all()
+    };
+    write().map_err(|error| format!("can't write {}: {error}", path.display()))
+}

@@ -1,0 +1,161 @@
+//! [`Connector`]: every way to reach nodes in other processes, with TLS or without.
+
+use super::Remote;
+use super::link::{ConnectError, no_answer};
+use crate::client::{Backend, Client};
+use crate::codec::notice::{self, Notice};
+use crate::codec::{Info, MapInfo, NodeStatus};
+use crate::error::ClusterError;
+use crate::meta::{ClusterStatus, Question, Reply};
+use crate::tls::{self, Keyring, Tls, TlsStatus};
+use crate::tuning::{SettingStatus, wire};
+use floe_shard::NodeId;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Default deadline of a remote client's calls.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes clients, and asks single nodes about themselves; cheap to clone. The default speaks plain text. Each question
+/// has a connection of its own.
+#[derive(Clone, Debug, Default)]
+pub struct Connector {
+    pub(crate) keyring: Option<Arc<Keyring>>,
+}
+
+impl Connector {
+    /// A connector that speaks only mutual TLS.
+    ///
+    /// # Errors
+    /// The files can't be used.
+    pub fn with_tls(files: &Tls) -> Result<Self, ConnectError> {
+        Ok(Self { keyring: Some(Arc::new(Keyring::of_client(files)?)) })
+    }
+
+    /// Makes a client: see [`Client::connect`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn connect(&self, endpoints: &[impl AsRef<str>]) -> Result<Client, ConnectError> {
+        self.connect_as(endpoints, true)
+    }
+
+    /// Makes a client that administers the cluster. It can change members and leaders even while a node serves as many
+    /// clients as it may. It can read and write rows only while the node has room for one more client.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub fn connect_to_administer(&self, endpoints: &[impl AsRef<str>]) -> Result<Client, ConnectError> {
+        self.connect_as(endpoints, false)
+    }
+
+    fn connect_as(&self, endpoints: &[impl AsRef<str>], for_rows: bool) -> Result<Client, ConnectError> {
+        let remote = Remote::connect(self.clone(), endpoints, for_rows)?;
+        Ok(Client::new(Backend::Remote(Arc::new(remote)), TIMEOUT))
+    }
+
+    /// Asks one node for its status.
+    ///
+    /// # Errors
+    /// The node can't be reached, or doesn't answer within `limit`.
+    pub fn ask_status(&self, endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
+        let told = self.ask(endpoint, &Info::AskStatus, limit)?;
+        let Info::Status(status) = told else { return Err(no_answer(endpoint)) };
+        Ok(status)
+    }
+
+    /// Asks one node who is in its cluster and which shards there are.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_map(&self, endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
+        let told = self.ask(endpoint, &Info::AskMap { known: 0 }, limit)?;
+        let Info::Map(map) = told else { return Err(no_answer(endpoint)) };
+        Ok(map)
+    }
+
+    /// Asks one node how its TLS stands; `None` if it has none.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
+        self.ask_node(endpoint, tls::status::question(), limit).map(TlsStatus::of)
+    }
+
+    /// Asks one node what its operator should know while it has no replicas
+    /// ([`Engine::notice`](crate::Engine::notice)). A node of an older build has nothing to say.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_notice(&self, endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
+        self.ask_node(endpoint, notice::question(), limit).map(notice::decode_notice)
+    }
+
+    /// Asks one node to accept `node` with another store, because `node` has lost its own. Every other node has to be
+    /// asked. Each agrees as soon as none of its replicas counts `node` as a member.
+    ///
+    /// # Errors
+    /// The node can't be reached, doesn't answer within `limit`, or refuses; the text says why.
+    pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
+        match self
+            .ask(endpoint, &Info::ForgetStore { node: node.0 }, limit)
+            .map_err(|error| error.reason())?
+        {
+            Info::Forgotten { refusal } if refusal.is_empty() => Ok(()),
+            Info::Forgotten { refusal } => Err(refusal),
+            _ => Err(no_answer(endpoint).reason()),
+        }
+    }
+
+    /// [`Client::cluster`] through one node. The node waits a second at most for the meta shard to have a leader.
+    ///
+    /// # Errors
+    /// The node can't be reached, or gets no answer from the meta shard.
+    pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
+        match self.ask_question(endpoint, &Question::Status, limit)? {
+            Reply::Status(status) => Ok(status),
+            _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
+        }
+    }
+
+    /// Asks a question about the cluster.
+    pub(crate) fn ask_question(
+        &self,
+        endpoint: &str,
+        question: &Question,
+        limit: Duration,
+    ) -> Result<Reply, ClusterError> {
+        let answer = self.ask_node(endpoint, question.request(), limit);
+        crate::client::cluster::reply(answer.map_err(|error| ClusterError::Unanswered(error.reason()))?)
+    }
+
+    /// Asks one node for its settings, and whether it would take `changes`, which may be none. Changes nothing.
+    ///
+    /// # Errors
+    /// The node would refuse, runs an older release, can't be reached, or doesn't answer within `limit`.
+    pub fn ask_settings(
+        &self,
+        endpoint: &str,
+        changes: &[(&str, &str)],
+        limit: Duration,
+    ) -> Result<Vec<SettingStatus>, String> {
+        let answer = self.ask_node(endpoint, wire::question(changes, true), limit);
+        wire::reply(&answer.map_err(|error| error.reason())?)
+    }
+
+    /// Has one node call [`Engine::tune`](crate::Engine::tune). Returns its settings after that.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_settings`]. A node that doesn't answer may have made the changes; asking again does no harm.
+    pub fn ask_to_tune(
+        &self,
+        endpoint: &str,
+        changes: &[(&str, &str)],
+        limit: Duration,
+    ) -> Result<Vec<SettingStatus>, String> {
+        let answer = self.ask_node(endpoint, wire::question(changes, false), limit);
+        wire::reply(
+            &answer.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?,
+        )
+    }
+}

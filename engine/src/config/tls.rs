@@ -1,0 +1,71 @@
+//! The settings `tls.*`.
+
+use super::{Config, Settings};
+use crate::tls::{Keyring, Role, Tls, TlsError};
+use floe_raft::ConfigError;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The rows `tls.*` of the table explain the fields.
+#[derive(Clone, Debug)]
+pub(super) struct TlsSettings {
+    pub ca: Option<PathBuf>,
+    pub cert: Option<PathBuf>,
+    pub key: Option<PathBuf>,
+    pub is_required: bool,
+    pub default_role: Role,
+}
+
+impl Default for TlsSettings {
+    fn default() -> Self {
+        let default_role = "admin".parse().expect("it is a role");
+        Self { ca: None, cert: None, key: None, is_required: true, default_role }
+    }
+}
+
+impl Config {
+    /// Has the node talk to peers and clients by mutual TLS only. Its certificate must name its number.
+    ///
+    /// ```no_run
+    /// use floe::{Config, Engine, Tls};
+    ///
+    /// let tls = Tls::new("certs/ca.crt", "certs/node-2.crt", "certs/node-2.key");
+    /// let engine = Engine::open_tuned(Config::joining("data", "10.0.0.2:7401", &["10.0.0.1:7401"]).tls(tls))?;
+    /// # Ok::<(), floe::OpenError>(())
+    /// ```
+    #[must_use]
+    pub fn tls(self, files: Tls) -> Settings {
+        Settings::from(self).with_tls(files)
+    }
+}
+
+impl Settings {
+    /// Sets `tls.ca`, `tls.cert` and `tls.key`, as [`Config::tls`] does.
+    #[must_use]
+    pub fn with_tls(mut self, files: Tls) -> Self {
+        (self.tls.ca, self.tls.cert, self.tls.key) = (Some(files.ca), Some(files.cert), Some(files.key));
+        self
+    }
+
+    /// The files for TLS, if all three are set.
+    pub fn tls(&self) -> Option<Tls> {
+        Some(Tls::new(self.tls.ca.as_ref()?, self.tls.cert.as_ref()?, self.tls.key.as_ref()?))
+    }
+
+    pub(super) fn validate_tls(&self) -> Result<(), ConfigError> {
+        let files = [("tls.ca", &self.tls.ca), ("tls.cert", &self.tls.cert), ("tls.key", &self.tls.key)];
+        match files.iter().find(|(_, file)| file.is_none()) {
+            Some((field, _)) if files.iter().any(|(_, file)| file.is_some()) => Err(ConfigError {
+                field,
+                reason: "is missing: TLS needs tls.ca, tls.cert and tls.key".into(),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Loads the files for TLS, if there are any.
+    pub(crate) fn keyring(&self) -> Result<Option<Arc<Keyring>>, TlsError> {
+        let load = |files| Keyring::of_node(&files, self.tls.is_required, self.tls.default_role.clone());
+        self.tls().map(|files| load(files).map(Arc::new)).transpose()
+    }
+}

@@ -1,0 +1,78 @@
+//! Mutual TLS 1.3, by rustls: who is at the other end of a connection, and what it may do.
+//!
+//! A [`Keyring`] holds a process's own certificate and the CAs that it trusts, and follows their files. It makes a
+//! [`Cipher`] for each connection. A cipher turns bytes into records and back, and never touches a socket: the
+//! transport runs the handshake on a hello's thread, and then hands socket and cipher to a core or a desk. The other
+//! end's [`Certificate`] names a node by its number, or a client with its [`Role`].
+//!
+//! Invariants:
+//! - No session is resumed, so every connection has shown a certificate.
+//! - A cipher works only while the CA file in use vouches for its other end.
+//! - A key's file and its decoded bytes are zeroed as soon as the library has the key. No error quotes a file.
+
+mod certificate;
+mod cipher;
+mod keyring;
+mod loaded;
+pub(crate) mod pem;
+mod reasons;
+mod role;
+pub(crate) mod status;
+#[cfg(all(test, feature = "cli"))]
+mod tests;
+
+pub use certificate::{Certificate, Holder, date};
+pub use cipher::Cipher;
+pub use keyring::Keyring;
+pub use role::{Right, Role};
+pub use status::TlsStatus;
+
+use std::path::PathBuf;
+
+/// The DNS name that every node's certificate has, and no client's. Nodes are known by their numbers, since their
+/// addresses may change.
+pub(crate) const NODE_NAME: &str = "floe-node";
+
+/// The PEM files of one end of mutual TLS. `floe cert` makes them. They may be replaced while they are in use: a node
+/// notices that within a second, and a client before its next connection.
+///
+/// ```no_run
+/// use floe::{Client, Tls};
+///
+/// let tls = Tls::new("certs/ca.crt", "certs/client-app.crt", "certs/client-app.key");
+/// let client = Client::connect_with(&["10.0.0.1:7401"], &tls)?;
+/// # Ok::<(), floe::ConnectError>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tls {
+    /// The certificates of the CAs that are trusted, and their lists of revoked certificates.
+    pub ca: PathBuf,
+    /// This end's certificate, followed by those of intermediate CAs.
+    pub cert: PathBuf,
+    /// This end's private key, without a password.
+    pub key: PathBuf,
+}
+
+impl Tls {
+    /// Names the three files. They are read when a node opens or a client connects.
+    pub fn new(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        Self { ca: ca.into(), cert: cert.into(), key: key.into() }
+    }
+}
+
+/// Why files can't be used for TLS, or why a connection over TLS is refused. The text says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TlsError(pub(crate) String);
+
+impl From<TlsError> for String {
+    fn from(error: TlsError) -> Self {
+        error.0
+    }
+}
+
+/// Seconds since 1970.
+pub(crate) fn now_s() -> i64 {
+    (crate::clock::wall() / 1_000_000_000) as i64
+}

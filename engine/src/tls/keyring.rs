@@ -1,0 +1,221 @@
+//! [`Keyring`]: the certificate and the CAs of a node or a client, as their files have them now.
+//!
+//! Files that can't be used change nothing: a new certificate may have come before its key. A new CA file counts for
+//! the connections that exist, too. A certificate that merely expires ends none, since its holder has mostly renewed it
+//! by then, and a broken connection leaves the outcome of writes unknown.
+
+use super::cipher::WeakCipher;
+use super::loaded::{Loaded, node_name};
+use super::{Certificate, Cipher, Holder, Role, Tls, TlsError, TlsStatus, date, now_s, reasons};
+use floe_shard::NodeId;
+use parking_lot::Mutex;
+use rustls::pki_types::UnixTime;
+use rustls::{CertificateError, ClientConnection, ServerConfig, ServerConnection};
+use std::fmt;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+/// How often a node's log says that its certificate expires soon, in seconds.
+const REMIND_EVERY_S: i64 = 24 * 3600;
+
+/// See the head of this file.
+pub struct Keyring {
+    files: Tls,
+    /// `None` for a client.
+    node: Option<NodeId>,
+    is_required: bool,
+    default_role: Role,
+    state: Mutex<State>,
+}
+
+struct State {
+    loaded: Loaded,
+    /// How the files were just before they were loaded.
+    stamps: Stamps,
+    /// Why the files, as they are now, aren't in use.
+    unusable: Option<TlsError>,
+    /// Why other ends refuse this node's certificate, as far as its own CA file tells.
+    refused: Option<TlsError>,
+    /// The connections, each with the time of its handshake.
+    admitted: Vec<(WeakCipher, UnixTime)>,
+    remind_at_s: i64,
+}
+
+/// Of each file: inode, length, and the time of its last change.
+type Stamps = [Option<(u64, u64, i64, i64)>; 3];
+
+fn stamps_of(files: &Tls) -> Stamps {
+    let stamp = |about: std::fs::Metadata| (about.ino(), about.len(), about.ctime(), about.ctime_nsec());
+    [&files.ca, &files.cert, &files.key].map(|path| std::fs::metadata(path).ok().map(stamp))
+}
+
+impl Keyring {
+    /// A client's keyring. Only the nodes judge its certificate: their CA may be another one than the client's.
+    pub(crate) fn of_client(files: &Tls) -> Result<Self, TlsError> {
+        let (stamps, loaded) = (stamps_of(files), Loaded::read(files)?);
+        let state =
+            State { loaded, stamps, unusable: None, refused: None, admitted: Vec::new(), remind_at_s: 0 };
+        let (files, state) = (files.clone(), Mutex::new(state));
+        Ok(Self { files, node: None, is_required: true, default_role: Role::default(), state })
+    }
+
+    /// A node's keyring. Fails if the node's peers wouldn't take its certificate.
+    pub(crate) fn of_node(files: &Tls, is_required: bool, default_role: Role) -> Result<Self, TlsError> {
+        let mut keyring = Self { is_required, default_role, ..Self::of_client(files)? };
+        let holder = keyring.state.get_mut().loaded.own.holder.clone();
+        let Holder::Node(node) = holder else {
+            return Err(keyring.about_own(format!("is of {holder}: a node needs one by `floe cert node`")));
+        };
+        keyring.node = Some(node);
+        let checked = check_own(&keyring.state.get_mut().loaded);
+        checked.map_err(|error| keyring.about_own(reasons::of_certificate(&error)))?;
+        Ok(keyring)
+    }
+
+    fn about_own(&self, what: String) -> TlsError {
+        TlsError(format!("the certificate {} {what}", self.files.cert.display()))
+    }
+
+    /// The node that the certificate names; `None` for a client.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    /// Fails unless the certificate is of this node.
+    pub(crate) fn check_node(&self, node: NodeId) -> Result<(), TlsError> {
+        match self.node.filter(|&named| named != node) {
+            Some(NodeId(named)) => Err(self.about_own(format!(
+                "is of node {named}, but this is node {0}: `floe cert node {0}` makes its own",
+                node.0
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether plain text is refused, in both directions.
+    pub(crate) fn is_required(&self) -> bool {
+        self.is_required
+    }
+
+    /// The role of clients whose certificates name none.
+    pub(crate) fn default_role(&self) -> &Role {
+        &self.default_role
+    }
+
+    /// The cipher of a connection that this end makes. [`Keyring::admit`] follows the handshake.
+    pub(crate) fn dialing(&self) -> Result<Cipher, TlsError> {
+        self.refresh();
+        let config = self.state.lock().loaded.dialing.clone();
+        let tls =
+            ClientConnection::new(config, node_name()).map_err(|error| reasons::of_connection(&error))?;
+        Ok(Cipher::new(tls.into()))
+    }
+
+    /// The cipher of a connection that has come in. [`Keyring::admit`] follows the handshake.
+    pub(crate) fn accepting(&self) -> Result<Cipher, TlsError> {
+        let config = self.state.lock().loaded.accepting.clone();
+        Ok(Cipher::new(ServerConnection::new(config).map_err(|error| reasons::of_connection(&error))?.into()))
+    }
+
+    /// What a server needs to show this node's certificate to clients that have none.
+    pub fn accepting_anybody(&self) -> Arc<ServerConfig> {
+        self.state.lock().loaded.accepting_anybody.clone()
+    }
+
+    /// Tells who is at the other end after a handshake. The connection is judged anew whenever the files change.
+    pub(crate) fn admit(&self, cipher: &Cipher) -> Result<Certificate, TlsError> {
+        let ((chain, accepts), now, mut state) = (cipher.other_end(), UnixTime::now(), self.state.lock());
+        // The files may have changed during the handshake.
+        state.loaded.trust.check(&chain, accepts, now).map_err(|error| reasons::of_connection(&error))?;
+        state.admitted.retain(|(cipher, _)| !cipher.is_gone());
+        state.admitted.push((cipher.downgrade(), now));
+        Certificate::parse(&chain[0])
+    }
+
+    /// Loads the files again if one has changed. Waits for the disk.
+    pub(crate) fn refresh(&self) {
+        let mut state = self.state.lock();
+        let stamps = stamps_of(&self.files);
+        if stamps == state.stamps {
+            state.unusable = None;
+        } else if let Err(error) = self.reload(&mut state, stamps)
+            && state.unusable.replace(error.clone()).as_ref() != Some(&error)
+        {
+            tracing::warn!(%error, "the files for TLS have changed, but the ones before stay in use");
+        }
+        let (status, now) = (state.status(self.is_required), now_s());
+        if self.node.is_some() && status.expires_soon() && now >= state.remind_at_s {
+            state.remind_at_s = now + REMIND_EVERY_S;
+            tracing::warn!(
+                "{}",
+                self.about_own(format!("is valid until {}: renew it", date(status.expires_at)))
+            );
+        }
+    }
+
+    fn reload(&self, state: &mut State, stamps: Stamps) -> Result<(), TlsError> {
+        let loaded = Loaded::read(&self.files)?;
+        state.refused = self.judge_own(&loaded, &state.loaded)?;
+        state.admitted.retain(|(cipher, at)| {
+            let Some(cipher) = cipher.upgrade() else { return false };
+            let (chain, accepts) = cipher.other_end();
+            let checked = loaded.trust.check(&chain, accepts, *at);
+            checked.map_err(|error| cipher.bar(reasons::of_connection(&error))).is_ok()
+        });
+        let Certificate { serial, expires_at, .. } = &loaded.own;
+        tracing::info!(serial, expires = date(*expires_at), "the files for TLS were loaded again");
+        (state.loaded, state.stamps, state.unusable) = (loaded, stamps, None);
+        Ok(())
+    }
+
+    /// Fails if new files would cut this node off by mistake. A CA file is taken although the certificate in use has
+    /// expired or is revoked by it, because it may revoke others, too. The result says so then.
+    fn judge_own(&self, new: &Loaded, old: &Loaded) -> Result<Option<TlsError>, TlsError> {
+        let Some(node) = self.node else { return Ok(None) };
+        if new.own.holder != Holder::Node(node) {
+            return Err(self.about_own(format!("is of {}, but this is node {}", new.own.holder, node.0)));
+        }
+        let Err(error) = check_own(new) else { return Ok(None) };
+        let is_over = matches!(
+            error,
+            rustls::Error::InvalidCertificate(
+                CertificateError::Revoked | CertificateError::ExpiredContext { .. }
+            )
+        );
+        let said = self.about_own(reasons::of_certificate(&error));
+        if is_over && new.chain == old.chain { Ok(Some(said)) } else { Err(said) }
+    }
+
+    /// How this end's TLS stands, without its clients.
+    pub(crate) fn status(&self) -> TlsStatus {
+        self.state.lock().status(self.is_required)
+    }
+}
+
+impl State {
+    fn status(&self, is_required: bool) -> TlsStatus {
+        let Certificate { serial, expires_at, .. } = self.loaded.own.clone();
+        let expired = || format!("the certificate has expired on {}: renew it", date(expires_at));
+        TlsStatus {
+            serial,
+            expires_at,
+            is_required,
+            plain_clients: 0,
+            refused: self.refused.clone().map(String::from).or_else(|| (now_s() > expires_at).then(expired)),
+            unusable: self.unusable.clone().map(String::from),
+        }
+    }
+}
+
+/// A node both accepts and dials.
+fn check_own(loaded: &Loaded) -> Result<(), rustls::Error> {
+    [true, false]
+        .into_iter()
+        .try_for_each(|accepts| loaded.trust.check(&loaded.chain, accepts, UnixTime::now()))
+}
+
+impl fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keyring").field("files", &self.files).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,136 @@
+//! [`Loaded`]: what the three files held at one time, made ready for rustls.
+
+use super::pem::{self, Pem};
+use super::{Certificate, NODE_NAME, Tls, TlsError};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
+
+/// See the head of this file.
+pub(super) struct Loaded {
+    /// This end's certificate. It counts as expired when the first one of its chain is.
+    pub own: Certificate,
+    pub chain: Vec<CertificateDer<'static>>,
+    pub trust: Trust,
+    pub dialing: Arc<ClientConfig>,
+    pub accepting: Arc<ServerConfig>,
+    /// As `accepting`, but the other end needs no certificate.
+    pub accepting_anybody: Arc<ServerConfig>,
+}
+
+/// What the CA file says.
+pub(super) struct Trust {
+    of_dialers: Arc<dyn ClientCertVerifier>,
+    of_acceptors: Arc<WebPkiServerVerifier>,
+}
+
+/// The name that an end which dials asks for.
+pub(super) fn node_name() -> ServerName<'static> {
+    ServerName::try_from(NODE_NAME).expect("it is a DNS name")
+}
+
+impl Loaded {
+    pub fn read(files: &Tls) -> Result<Self, TlsError> {
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        let trust = Trust::read(&Pem::read("CA file", &files.ca)?, &provider)?;
+        let (own, key) = read_own(files)?;
+        let chain = key.cert.clone();
+        let key = Arc::new(SingleCertAndKey::from(key));
+        let mut dialing = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(VERSIONS)
+            .expect("the provider has TLS 1.3")
+            .with_webpki_verifier(trust.of_acceptors.clone())
+            .with_client_cert_resolver(key.clone());
+        dialing.resumption = Resumption::disabled();
+        let accepting = |verifier| {
+            let mut config = ServerConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(VERSIONS)
+                .expect("the provider has TLS 1.3")
+                .with_client_cert_verifier(verifier)
+                .with_cert_resolver(key.clone());
+            (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+            Arc::new(config)
+        };
+        Ok(Self {
+            own,
+            chain,
+            dialing: Arc::new(dialing),
+            accepting: accepting(trust.of_dialers.clone()),
+            accepting_anybody: accepting(WebPkiClientVerifier::no_client_auth()),
+            trust,
+        })
+    }
+}
+
+fn read_own(files: &Tls) -> Result<(Certificate, CertifiedKey), TlsError> {
+    let file = Pem::read("certificate", &files.cert)?;
+    let chain: Vec<CertificateDer<'_>> = file.certificates()?;
+    let parsed: Result<Vec<_>, _> = chain.iter().map(|bytes| Certificate::parse(bytes)).collect();
+    let parsed = parsed.map_err(|why| file.fault(format!("can't be used: {why}")))?;
+    let expires_at = parsed.iter().map(|one| one.expires_at).fold(i64::MAX, i64::min);
+    let key_file = Pem::read("key", &files.key)?;
+    let key = key_file.with_key(aws_lc_rs::sign::any_supported_type)?;
+    let key =
+        key.map_err(|_| key_file.fault("has no key of ECDSA, Ed25519, or RSA with 2,048 bits or more"))?;
+    let key = CertifiedKey::new(chain, key);
+    key.keys_match().map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => {
+            key_file.fault(format!("isn't the key of {}", files.cert.display()))
+        }
+        other => file.fault(format!("can't be used: {other}. It must be of X.509 version 3")),
+    })?;
+    Ok((Certificate { expires_at, ..parsed[0].clone() }, key))
+}
+
+impl Trust {
+    fn read(file: &Pem<'_>, provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
+        let mut roots = RootCertStore::empty();
+        for certificate in file.certificates()? {
+            roots
+                .add(certificate)
+                .map_err(|error| file.fault(format!("has a damaged certificate: {error}")))?;
+        }
+        let (roots, lists): (_, Vec<CertificateRevocationListDer<'_>>) =
+            (Arc::new(roots), file.all(pem::REVOKED)?);
+        let issuers = lists.iter().filter_map(|list| x509_parser::parse_x509_crl(list).ok());
+        let mut seen = BTreeSet::new();
+        // Only the first one would count.
+        if !issuers.map(|(_, list)| list.issuer().as_raw().to_vec()).all(|issuer| seen.insert(issuer)) {
+            return Err(file.fault("has two lists of revoked certificates of one CA: keep the newer one"));
+        }
+        let fail =
+            |error| file.fault(format!("has a list of revoked certificates that can't be used: {error}"));
+        let of_dialers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
+            .with_crls(lists.clone())
+            .allow_unknown_revocation_status()
+            .build();
+        let of_acceptors = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
+            .with_crls(lists)
+            .allow_unknown_revocation_status()
+            .build();
+        Ok(Self { of_dialers: of_dialers.map_err(fail)?, of_acceptors: of_acceptors.map_err(fail)? })
+    }
+
+    /// Checks a chain as a handshake at that time would: of an end that `accepts`, or of one that dials.
+    pub fn check(
+        &self,
+        chain: &[CertificateDer<'_>],
+        accepts: bool,
+        at: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let (own, between) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        match accepts {
+            true => self.of_acceptors.verify_server_cert(own, between, &node_name(), &[], at).map(drop),
+            false => self.of_dialers.verify_client_cert(own, between, at).map(drop),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! PEM files. The parsers of the libraries leave copies of a key in freed memory, and quote lines in their errors. Here
+//! every buffer has its final size from the start and is zeroed at its end.
+
+use super::TlsError;
+use base64ct::{Base64, Encoding};
+use rustls::pki_types::PrivateKeyDer;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use zeroize::Zeroizing;
+
+pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
+pub(crate) const REVOKED: &str = "X509 CRL";
+pub(crate) const KEY: &str = "PRIVATE KEY";
+
+const BEGIN: &str = "-----BEGIN ";
+const END: &str = "-----END ";
+const DASHES: &str = "-----";
+/// Room for some hundred thousand revoked certificates.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// A file's text.
+pub(crate) struct Pem<'a> {
+    path: &'a Path,
+    bytes: Zeroizing<Vec<u8>>,
+}
+
+impl<'a> Pem<'a> {
+    /// Reads a file. `what` it is goes into errors.
+    pub(crate) fn read(what: &str, path: &'a Path) -> Result<Self, TlsError> {
+        if path.to_string_lossy().contains(DASHES) && !path.exists() {
+            return Err(TlsError(format!("the {what} must be given as the name of a file, not as its text")));
+        }
+        let fail = |error| TlsError(format!("can't read the {what} {}: {error}", path.display()));
+        // A pipe would block, and couldn't be read a second time.
+        let about = std::fs::metadata(path).map_err(fail)?;
+        if !about.is_file() || about.len() > FILE_BYTES_MAX {
+            return Err(fail(std::io::Error::other("it must be a plain file of 16 MiB at most")));
+        }
+        let mut bytes = Zeroizing::new(vec![0; about.len() as usize]);
+        File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).map_err(fail)?;
+        Ok(Self { path, bytes })
+    }
+
+    /// An error about this file.
+    pub(crate) fn fault(&self, what: impl std::fmt::Display) -> TlsError {
+        TlsError(format!("{} {what}", self.path.display()))
+    }
+
+    /// The label and the text of each section. Whatever stands between sections is skipped.
+    fn sections(&self) -> Result<Vec<(&str, &str)>, TlsError> {
+        let mut sections = Vec::new();
+        for text in self.bytes.utf8_chunks().flat_map(|chunk| chunk.valid().split(BEGIN).skip(1)) {
+            let section = text.split_once(DASHES).and_then(|(label, rest)| {
+                let (body, end) = rest.split_once(END)?;
+                end.strip_prefix(label)?.starts_with(DASHES).then_some((label, body))
+            });
+            sections.push(section.ok_or_else(|| self.fault("has a section without its end: is it whole?"))?);
+        }
+        Ok(sections)
+    }
+
+    fn decode(&self, body: &str) -> Result<Zeroizing<Vec<u8>>, TlsError> {
+        let mut bytes = Zeroizing::new(Vec::with_capacity(body.len()));
+        bytes.extend(body.bytes().filter(|byte| !byte.is_ascii_whitespace()));
+        let decoded = Base64::decode_in_place(&mut bytes).map(<[u8]>::len);
+        bytes.truncate(decoded.map_err(|_| self.fault("has a section that isn't Base64: is it damaged?"))?);
+        Ok(bytes)
+    }
+
+    /// What the sections with this label hold. It must be nothing secret.
+    pub(crate) fn all<T: From<Vec<u8>>>(&self, label: &str) -> Result<Vec<T>, TlsError> {
+        let bodies = self.sections()?.into_iter().filter(|section| section.0 == label);
+        bodies.map(|(_, body)| Ok(self.decode(body)?.to_vec().into())).collect()
+    }
+
+    /// The certificates, of which there is at least one.
+    pub(crate) fn certificates<T: From<Vec<u8>>>(&self) -> Result<Vec<T>, TlsError> {
+        let all = Some(self.all(CERTIFICATE)?).filter(|all| !all.is_empty());
+        all.ok_or_else(|| self.fault("has no certificate: it needs PEM, as `floe cert` writes it"))
+    }
+
+    /// Lends the first private key.
+    pub(crate) fn with_key<T>(&self, take: impl FnOnce(&PrivateKeyDer<'_>) -> T) -> Result<T, TlsError> {
+        let key = self.sections()?.into_iter().find(|(label, _)| label.ends_with(KEY));
+        let (label, body) =
+            key.ok_or_else(|| self.fault("has no private key: it needs PEM, as `floe cert` writes it"))?;
+        if label.starts_with("ENCRYPTED") || body.contains("Proc-Type:") {
+            return Err(self.fault("has a password: `openssl pkey` writes a key without one"));
+        }
+        let bytes = self.decode(body)?;
+        let key =
+            PrivateKeyDer::try_from(&bytes[..]).map_err(|_| self.fault("has a key of an unknown form"))?;
+        Ok(take(&key))
+    }
+}
+
+/// One section as text.
+#[cfg(feature = "cli")]
+pub(crate) fn section(label: &str, bytes: &[u8]) -> Zeroizing<String> {
+    let mut text = Zeroizing::new(String::with_capacity(2 * (bytes.len() + label.len()) + 64));
+    let mut line = Zeroizing::new([0; 64]);
+    text.extend([BEGIN, label, DASHES, "\n"]);
+    for part in bytes.chunks(48) {
+        text.extend([Base64::encode(part, &mut *line).expect("48 bytes take 64 characters"), "\n"]);
+    }
+    text.extend([END, label, DASHES, "\n"]);
+    text
+}

@@ -1,0 +1,52 @@
+//! The errors of rustls, as sentences that say whose fault it is and what to do.
+
+use super::{NODE_NAME, TlsError, date};
+use rustls::{AlertDescription as Alert, CertificateError, Error};
+
+/// Why a connection has ended.
+pub(super) fn of_connection(error: &Error) -> TlsError {
+    TlsError(match error {
+        Error::InvalidCertificate(_) | Error::InvalidCertRevocationList(_) => {
+            format!("the other end's certificate {}", of_certificate(error))
+        }
+        Error::NoCertificatesPresented => "the other end has shown no certificate".into(),
+        Error::PeerIncompatible(why) => format!("the other end must speak TLS 1.3 ({why:?})"),
+        Error::AlertReceived(alert) => {
+            let why = match alert {
+                Alert::CertificateExpired => "has expired, or isn't valid yet: renew it, or check the clocks",
+                Alert::CertificateRevoked => "was revoked: get a new one",
+                Alert::UnknownCA | Alert::DecryptError => "is of a CA that the other end doesn't trust",
+                Alert::UnsupportedCertificate | Alert::BadCertificate | Alert::CertificateUnknown => {
+                    "isn't made for this use: `floe cert show` says whose it is"
+                }
+                other => return TlsError(format!("the other end has ended the connection ({other:?})")),
+            };
+            format!("this end's certificate is refused, because it {why}")
+        }
+        other => other.to_string(),
+    })
+}
+
+/// What is wrong with a certificate, as the rest of a sentence about it.
+pub(super) fn of_certificate(error: &Error) -> String {
+    let Error::InvalidCertificate(error) = error else { return format!("can't be checked: {error}") };
+    match error {
+        CertificateError::ExpiredContext { not_after, .. } => {
+            format!("has expired on {}: renew it", date(not_after.as_secs() as i64))
+        }
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            format!("isn't valid before {}: check the clocks", date(not_before.as_secs() as i64))
+        }
+        CertificateError::Revoked => "was revoked".into(),
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "is of a CA that the CA file here doesn't have".into()
+        }
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            format!("is no node's: it lacks the DNS name {NODE_NAME}")
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "isn't made for this use: a node's needs serverAuth and clientAuth, a client's clientAuth".into()
+        }
+        other => format!("can't be used: {other}"),
+    }
+}

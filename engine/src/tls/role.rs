@@ -1,0 +1,119 @@
+//! [`Role`]: what a client may do, as its certificate's organisational unit says it: `read:orders/,write:carts/`.
+
+use crate::key_text;
+use floe_shard::KeyRange;
+use std::fmt;
+use std::str::FromStr;
+
+/// Each right includes those before it. A write includes a read because conditions and sums show what a row holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Right {
+    /// Gets and scans.
+    Read,
+    /// Puts, deletes, batches and commands.
+    Write,
+    /// Splits. On all keys, everything that changes the cluster or a node.
+    Admin,
+}
+
+impl fmt::Display for Right {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Admin => "admin",
+        })
+    }
+}
+
+/// Rights, each on all keys or on those with a prefix. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Role {
+    grants: Vec<(Right, KeyRange)>,
+    text: String,
+}
+
+impl Role {
+    /// The ranges on which the role has a right.
+    fn ranges(&self, right: Right) -> impl Iterator<Item = &KeyRange> {
+        self.grants.iter().filter(move |grant| grant.0 >= right).map(|grant| &grant.1)
+    }
+
+    /// Whether the role has a right on a key.
+    pub fn allows_key(&self, right: Right, key: &[u8]) -> bool {
+        self.ranges(right).any(|range| range.contains(key))
+    }
+
+    /// Whether a range lies within one prefix on which the role has a right.
+    pub fn allows(&self, right: Right, keys: &KeyRange) -> bool {
+        self.ranges(right).any(|range| range.covers(keys))
+    }
+}
+
+impl FromStr for Role {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "none" {
+            return Ok(Self::default());
+        }
+        let grants = text.split(',').map(str::trim).map(|part| {
+            grant(part).ok_or_else(|| {
+                format!("{part:?} is no role: write read, write or admin, alone or as read:PREFIX")
+            })
+        });
+        Ok(Self { grants: grants.collect::<Result<_, _>>()?, text: text.into() })
+    }
+}
+
+fn grant(text: &str) -> Option<(Right, KeyRange)> {
+    let (name, keys) = match text.split_once(':') {
+        Some((name, prefix)) => (name, KeyRange::prefix(key_text::parse(prefix)?.into())),
+        None => (text, KeyRange::all()),
+    };
+    let right =
+        [Right::Read, Right::Write, Right::Admin].into_iter().find(|right| right.to_string() == name)?;
+    Some((right, keys))
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.grants.is_empty() { "none" } else { &self.text })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(start: &'static str, end: &'static str) -> KeyRange {
+        KeyRange { start: start.into(), end: end.into() }
+    }
+
+    #[test]
+    fn a_right_holds_within_its_prefix_and_includes_the_lesser_ones() {
+        let role: Role = r"read:a/, write:b\x2c,admin:\xff".parse().unwrap();
+        let most = |key: &[u8]| {
+            [Right::Admin, Right::Write, Right::Read].into_iter().find(|&right| role.allows_key(right, key))
+        };
+        assert_eq!([&b"a"[..], b"a0", b"b", b"b-", b""].map(most), [None; 5]);
+        assert_eq!(
+            [&b"a/"[..], b"b,7", b"\xff\xff"].map(most),
+            [Right::Read, Right::Write, Right::Admin].map(Some)
+        );
+        assert!(
+            role.allows(Right::Read, &range("a/", "a0")) && role.allows(Right::Read, &range("b,", "b,x"))
+        );
+        for outside in [range("a/", ""), range("", "a0"), range("a/", "a0\0"), range("a/", "b,x")] {
+            assert!(!role.allows(Right::Read, &outside), "{outside:?}");
+        }
+    }
+
+    #[test]
+    fn a_slip_of_the_hand_is_no_role() {
+        for text in ["", "raed", "Admin", "read:", "read,", r"write:a\", "node", "none,admin"] {
+            assert!(text.parse::<Role>().unwrap_err().contains("is no role"), "{text}");
+        }
+        assert!(!"none".parse::<Role>().unwrap().allows_key(Right::Read, b"a"));
+    }
+}

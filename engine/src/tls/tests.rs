@@ -1,0 +1,203 @@
+use super::*;
+use crate::cli::authority::{Authority, DAY_S};
+use floe_shard::NodeId;
+use std::fs;
+use tempfile::TempDir;
+
+const YEAR_S: i64 = 365 * DAY_S;
+const NODE: Holder = Holder::Node(NodeId(1));
+
+fn client(name: &str) -> Holder {
+    Holder::Client { name: name.into(), role: None }
+}
+
+/// A CA, and the files of node 1.
+fn certified() -> (TempDir, Authority, Tls) {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::create(dir.path(), YEAR_S).unwrap();
+    let files = authority.issue(&NODE, &[], YEAR_S).unwrap();
+    (dir, authority, files)
+}
+
+fn node(files: &Tls) -> Result<Keyring, TlsError> {
+    Keyring::of_node(files, true, Role::default())
+}
+
+/// What the other end gets of `bytes`, if their records come in pieces of this length.
+fn pass(from: &Cipher, to: &Cipher, mut bytes: &[u8], piece: usize) -> Result<Vec<u8>, TlsError> {
+    let (mut records, mut got) = (from.own_records().to_vec(), Vec::new());
+    while !bytes.is_empty() {
+        let (taken, sealed) = from.seal(bytes.chunks(1000))?;
+        records.extend(sealed);
+        bytes = &bytes[taken..];
+    }
+    for piece in records.chunks(piece) {
+        to.open(piece, |opened| {
+            got.extend(opened);
+            Ok::<_, TlsError>(())
+        })?;
+    }
+    Ok(got)
+}
+
+/// The ciphers of the end that dials and of the one that accepts.
+fn connect(dialer: &Keyring, acceptor: &Keyring) -> Result<(Cipher, Cipher), TlsError> {
+    let (near, far) = (dialer.dialing()?, acceptor.accepting()?);
+    while far.is_handshaking() {
+        pass(&near, &far, &[], 100)?;
+        pass(&far, &near, &[], 100)?;
+    }
+    dialer.admit(&near)?;
+    acceptor.admit(&far)?;
+    Ok((near, far))
+}
+
+#[test]
+fn bytes_come_whole_however_records_are_cut_and_a_changed_bit_is_noticed() {
+    let (_dir, _authority, files) = certified();
+    let keyring = node(&files).unwrap();
+    let (near, far) = connect(&keyring, &keyring).unwrap();
+    let bytes = Vec::from_iter((0..200_000_u32).map(|at| (at % 251) as u8));
+    for piece in [3, 4097, 16 << 10, usize::MAX] {
+        assert!(pass(&near, &far, &bytes, piece).unwrap() == bytes, "pieces of {piece}");
+    }
+    let mut sealed = near.seal([&b"a secret"[..]].into_iter()).unwrap().1.to_vec();
+    assert!(!sealed.windows(6).any(|window| window == b"secret"));
+    sealed[8] ^= 1;
+    assert!(far.open(&sealed, |_| -> Result<(), TlsError> { panic!("it was believed") }).is_err());
+}
+
+#[test]
+fn files_are_read_as_editors_and_other_tools_leave_them() {
+    let (dir, _authority, files) = certified();
+    let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| fs::read_to_string(file).unwrap());
+    let changes: [fn(&str) -> String; 5] = [
+        |text| text.replace('\n', "\r\n"),
+        |text| format!("\u{feff}{text}"),
+        |text| text.trim_end().replace('\n', " "),
+        |text| format!("Bag Attributes\n  friendlyName: é\n{}\n\n", text.replace('\n', " \n  ")),
+        |text| {
+            format!("-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n{text}")
+        },
+    ];
+    for change in changes {
+        for (file, text) in [(&files.ca, &ca), (&files.cert, &cert), (&files.key, &key)] {
+            fs::write(file, change(text)).unwrap();
+        }
+        node(&files).unwrap();
+    }
+    let both = dir.path().join("both.pem");
+    fs::write(&both, format!("{key}{cert}")).unwrap();
+    node(&Tls::new(&files.ca, &both, &both)).unwrap();
+}
+
+#[test]
+fn mistakes_in_the_files_are_named() {
+    let (dir, authority, files) = certified();
+    let Tls { ca, cert, key } = &files;
+    let (other, (_elsewhere, _, foreign)) =
+        (authority.issue(&client("app"), &[], YEAR_S).unwrap(), certified());
+    let expired = authority.issue(&Holder::Node(NodeId(2)), &[], -DAY_S).unwrap();
+    let (text, locked) = (fs::read_to_string(key).unwrap(), dir.path().join("locked.key"));
+    fs::write(&locked, text.replace("PRIVATE", "ENCRYPTED PRIVATE")).unwrap();
+    for (files, names) in [
+        (Tls::new(ca, cert, "nowhere.key"), "can't read the key nowhere.key"),
+        (Tls::new(dir.path(), cert, key), "must be a plain file"),
+        (Tls::new(ca, key, cert), "node-1.key has no certificate"),
+        (Tls::new(ca, cert, cert), "node-1.crt has no private key"),
+        (Tls::new(ca, cert, &other.key), "client-app.key isn't the key of"),
+        (Tls::new(ca, cert, &locked), "has a password"),
+        (Tls::new(ca, cert, &text), "the name of a file, not as its text"),
+        (Tls::new(&foreign.ca, cert, key), "is of a CA that the CA file here doesn't have"),
+        (other.clone(), "is of client \"app\": a node needs"),
+        (expired, "node-2.crt has expired on 2"),
+    ] {
+        let said = node(&files).unwrap_err().0;
+        assert!(said.contains(names) && !said.contains(text.lines().nth(1).unwrap()), "{names}: {said}");
+    }
+    authority.revoke(&[vec![7]]).unwrap();
+    fs::write(ca, fs::read_to_string(ca).unwrap().repeat(2)).unwrap();
+    assert!(node(&files).unwrap_err().0.contains("two lists"));
+}
+
+#[test]
+fn a_damaged_file_causes_no_panic_and_is_never_quoted() {
+    let (_dir, authority, files) = certified();
+    authority.revoke(&[vec![7]]).unwrap();
+    let key = fs::read_to_string(&files.key).unwrap();
+    let (secret, mut refused) = (&key.lines().nth(1).unwrap()[50..], 0);
+    for file in [&files.ca, &files.cert, &files.key] {
+        let whole = fs::read(file).unwrap();
+        for at in (0..whole.len()).step_by(7) {
+            let with = |byte: u8| [&whole[..at], &[byte], &whole[at + 1..]].concat();
+            for damaged in [whole[..at].to_vec(), with(b'A'), with(0xFF)] {
+                fs::write(file, damaged).unwrap();
+                let said = node(&files).err().map(String::from);
+                assert!(!said.as_ref().is_some_and(|said| said.contains(secret)), "{said:?}");
+                refused += usize::from(said.is_some());
+            }
+        }
+        fs::write(file, whole).unwrap();
+    }
+    assert!(refused > 400, "{refused}");
+}
+
+#[test]
+fn a_node_takes_new_files_only_if_it_can_work_with_them() {
+    let (_dir, authority, files) = certified();
+    let keyring = node(&files).unwrap();
+    let (first, (_elsewhere, _, foreign)) = (keyring.status().serial, certified());
+    let issue = |holder: &Holder| authority.issue(holder, &[], YEAR_S).unwrap();
+    let (second, app) = (issue(&Holder::Node(NodeId(2))), issue(&client("app")));
+    for (from, names) in [
+        ([&second.cert, &app.key], "isn't the key of"),
+        ([&second.cert, &second.key], "is of node 2, but this is node 1"),
+        ([&app.cert, &app.key], "is of client"),
+        ([&foreign.cert, &foreign.key], "is of a CA that"),
+    ] {
+        from.into_iter()
+            .zip([&files.cert, &files.key])
+            .for_each(|(from, to)| _ = fs::copy(from, to).unwrap());
+        keyring.refresh();
+        let status = keyring.status();
+        assert!(status.serial == first && status.unusable.as_ref().unwrap().contains(names), "{status:?}");
+        connect(&keyring, &keyring).unwrap();
+    }
+    authority.issue(&NODE, &[], DAY_S).unwrap();
+    keyring.refresh();
+    let status = keyring.status();
+    assert!(status.serial != first && status.unusable.is_none() && status.expires_soon(), "{status:?}");
+}
+
+#[test]
+fn a_revocation_ends_the_connections_of_that_certificate_and_no_others() {
+    let (_dir, authority, files) = certified();
+    let keyring = node(&files).unwrap();
+    let [gone, kept] = ["gone", "kept"].map(|name| authority.issue(&client(name), &[], YEAR_S).unwrap());
+    let connections =
+        [&gone, &kept].map(|files| connect(&Keyring::of_client(files).unwrap(), &keyring).unwrap());
+    authority.revoke(&[authority.serial_of(&gone.cert).unwrap()]).unwrap();
+    // The node's own one, too: that must not keep the list from being used.
+    assert_eq!(authority.revoke(&[authority.serial_of(&files.cert).unwrap()]), Ok(2));
+    keyring.refresh();
+    assert!(keyring.status().refused.unwrap().contains("node-1.crt was revoked"));
+    let [(near, far), (other, its_far)] = &connections;
+    assert!(pass(near, far, b"in", 100).unwrap_err().0.contains("was revoked"));
+    assert!(pass(far, near, b"out", 100).is_err());
+    assert_eq!(pass(other, its_far, b"in", 100).unwrap(), b"in");
+}
+
+#[test]
+fn a_ca_is_replaced_by_way_of_a_file_with_both() {
+    let ((_old, _, old), (_new, authority, new)) = (certified(), certified());
+    let (before, both) =
+        (node(&old).unwrap(), [&old.ca, &new.ca].map(|file| fs::read(file).unwrap()).concat());
+    [&old.ca, &new.ca].into_iter().for_each(|file| fs::write(file, &both).unwrap());
+    authority.revoke(&[vec![7]]).unwrap();
+    let after = node(&new).unwrap();
+    let (near, far) = connect(&before, &after).unwrap();
+    let text = fs::read_to_string(&new.ca).unwrap();
+    fs::write(&new.ca, &text[text.rfind("-----BEGIN CERTIFICATE").unwrap()..]).unwrap();
+    after.refresh();
+    assert!(pass(&near, &far, b"in", 100).unwrap_err().0.contains("is of a CA that"));
+}

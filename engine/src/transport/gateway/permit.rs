@@ -1,0 +1,154 @@
+//! [`Permit`]: what a session over TLS may ask for. The node where a request comes in decides; cores never see roles.
+//!
+//! | request | needs |
+//! |---|---|
+//! | the map, the status of a node or of the cluster | any certificate |
+//! | get, scan | `read` on its keys |
+//! | batch | `write` on the keys of all its conditions and effects |
+//! | command of a custom machine, whose keys can't be read here | `write` on its whole shard |
+//! | split | `admin` on its keys |
+//! | join, swap of registries | a node's certificate, which is good for nothing else here |
+//! | anything else | `admin` on all keys |
+
+use crate::access::atlas::Atlas;
+use crate::codec::notice;
+use crate::meta::{self, Change, Question};
+use crate::tls::{self, Holder, Right, Role};
+use bytes::Bytes;
+use floe_shard::command::{Batch, EffectView};
+use floe_shard::request::{Query, Request};
+use floe_shard::{CommandHead, KeyRange, NodeId, ShardId, with_batch};
+
+/// Bytes of a key that a refusal quotes.
+const QUOTED_BYTES_MAX: usize = 64;
+
+/// See the head of this file.
+pub(crate) struct Permit {
+    holder: Holder,
+    role: Role,
+}
+
+impl Permit {
+    /// The permit that a certificate gives.
+    ///
+    /// # Errors
+    /// It gives none: its organisational unit is no role, or it is a client's without any right.
+    pub(crate) fn new(holder: Holder, default_role: &Role) -> Result<Self, String> {
+        let role = match &holder {
+            Holder::Node(_) => return Ok(Self { holder, role: Role::default() }),
+            Holder::Client { role: Some(role), .. } => {
+                role.parse().map_err(|why| format!("{holder}: {why}"))?
+            }
+            Holder::Client { role: None, .. } => default_role.clone(),
+            Holder::Authority(_) => Role::default(),
+        };
+        if role == Role::default() {
+            return Err(format!("{holder} has no role: `floe cert client --role` gives a certificate one"));
+        }
+        Ok(Self { holder, role })
+    }
+
+    /// The node whose certificate it is.
+    pub(super) fn node(&self) -> Option<NodeId> {
+        if let Holder::Node(node) = self.holder { Some(node) } else { None }
+    }
+
+    /// Says what is missing for a request. With `takes_batches` the keys of commands can be read.
+    pub(super) fn check(&self, request: &Request, atlas: &Atlas, takes_batches: bool) -> Result<(), String> {
+        match request {
+            _ if request.shard() == ShardId::META => self.check_question(request),
+            Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
+            // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
+            Request::Read { query: Query::Scan { start, end, .. }, .. } => {
+                self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
+            }
+            Request::Write { .. } if self.role.allows(Right::Write, &KeyRange::all()) => Ok(()),
+            Request::Write { shard, command } => {
+                let of_batch =
+                    |payload| with_batch(payload, |batch| self.check_batch(batch, *shard, atlas)).ok();
+                let payload =
+                    CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
+                payload
+                    .and_then(of_batch)
+                    .unwrap_or_else(|| self.check_range(Right::Write, &range_of(*shard, atlas)))
+            }
+            Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => self.check_admin(),
+        }
+    }
+
+    fn check_question(&self, request: &Request) -> Result<(), String> {
+        if *request == notice::question() || *request == tls::status::question() {
+            return Ok(());
+        }
+        match Question::of(request).filter(|_| meta::is_question(request)) {
+            Some(Question::Status | Question::Explain(_) | Question::Plan) => Ok(()),
+            Some(Question::Split(keys)) => keys.iter().try_for_each(|key| self.check_key(Right::Admin, key)),
+            Some(Question::Swap(..)) if self.node().is_some() => Ok(()),
+            Some(Question::Change(Change::Join(card, _))) if self.node() == Some(NodeId(card.node)) => Ok(()),
+            Some(
+                Question::Swap(..)
+                | Question::Report(_)
+                | Question::Ranges(_)
+                | Question::Change(Change::Join(..)),
+            ) => {
+                Err(format!("{} can't speak for a node: that takes the node's own certificate", self.holder))
+            }
+            Some(Question::Change(_)) | None => self.check_admin(),
+        }
+    }
+
+    fn check_batch(&self, batch: &Batch<'_>, shard: ShardId, atlas: &Atlas) -> Result<(), String> {
+        batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key))?;
+        batch.command.effects.iter().try_for_each(|effect| match effect {
+            EffectView::Put { key, .. } | EffectView::Delete { key } => self.check_key(Right::Write, key),
+            EffectView::DeleteRange { start, end } => {
+                let end =
+                    if end.is_empty() { range_of(shard, atlas).end } else { Bytes::copy_from_slice(end) };
+                self.check_range(Right::Write, &KeyRange { start: Bytes::copy_from_slice(start), end })
+            }
+        })
+    }
+
+    /// Says what is missing to change the cluster or a node.
+    pub(super) fn check_admin(&self) -> Result<(), String> {
+        self.check_range(Right::Admin, &KeyRange::all())
+    }
+
+    fn check_key(&self, right: Right, key: &[u8]) -> Result<(), String> {
+        if self.role.allows_key(right, key) {
+            Ok(())
+        } else {
+            Err(self.lacks(right, &format!("key {}", quoted(key))))
+        }
+    }
+
+    fn check_range(&self, right: Right, keys: &KeyRange) -> Result<(), String> {
+        match keys {
+            _ if self.role.allows(right, keys) => Ok(()),
+            _ if *keys == KeyRange::all() => Err(self.lacks(right, "all keys")),
+            KeyRange { start, end } => {
+                Err(self.lacks(right, &format!("keys {}..{}", quoted(start), quoted(end))))
+            }
+        }
+    }
+
+    fn lacks(&self, right: Right, keys: &str) -> String {
+        let Self { holder, role } = self;
+        match holder {
+            Holder::Node(_) => format!("{holder} lacks `{right}` on {keys}: use a client's certificate"),
+            _ => format!("{holder} lacks `{right}` on {keys}; its role is `{role}`"),
+        }
+    }
+}
+
+/// A range that has all keys of a shard. Shards only shrink, so an old atlas errs on the safe side.
+fn range_of(shard: ShardId, atlas: &Atlas) -> KeyRange {
+    let map = atlas.map();
+    let parts = map.iter().filter(|known| known.shard == shard).map(|known| known.range.clone());
+    parts.reduce(|first, last| KeyRange { end: last.end, ..first }).unwrap_or(KeyRange::all())
+}
+
+fn quoted(key: &[u8]) -> String {
+    let more = if key.len() > QUOTED_BYTES_MAX { "..." } else { "" };
+    format!("\"{}{more}\"", key[..key.len().min(QUOTED_BYTES_MAX)].escape_ascii())
+}

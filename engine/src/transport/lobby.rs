@@ -1,0 +1,105 @@
+//! [`Lobby`]: the connections that have come in and are yet to be taken or refused. Each has a thread, so they are
+//! bounded.
+//!
+//! Strangers who say half a hello must not keep out those who say a whole one. So in a full lobby a newcomer gets the
+//! seat of a stranger: of the one that has waited longest, among those from the address that has the most seats.
+
+use parking_lot::{Condvar, Mutex};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Shutdown, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub(super) const SEATS: usize = 64;
+/// A stranger keeps its seat for at least this long, so that the connections of a burst don't throw each other out.
+/// Newcomers wait in the kernel meanwhile.
+const GRACE: Duration = Duration::from_millis(50);
+
+/// See the head of this file.
+#[derive(Default)]
+pub(super) struct Lobby {
+    /// By the number of their arrival.
+    guests: Mutex<BTreeMap<u64, Guest>>,
+    left: Condvar,
+}
+
+struct Guest {
+    from: IpAddr,
+    since: Instant,
+    /// `None` once the guest has said its hello, or was thrown out.
+    stranger: Option<Arc<TcpStream>>,
+}
+
+/// A seat. Dropping it frees it.
+pub(super) struct Seat {
+    lobby: Arc<Lobby>,
+    number: u64,
+}
+
+impl Lobby {
+    /// Seats a newcomer; `None` if no seat gets free within a moment.
+    pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<Seat> {
+        let mut guests = self.guests.lock();
+        let is_full = |guests: &mut BTreeMap<u64, Guest>| guests.len() >= SEATS;
+        if is_full(&mut guests)
+            && let Some(number) = least_welcome(&guests)
+        {
+            let due = guests[&number].since + GRACE;
+            if self.left.wait_while_until(&mut guests, is_full, due).timed_out()
+                && let Some(stranger) = guests.get_mut(&number).and_then(|guest| guest.stranger.take())
+            {
+                // Its thread ends at once. An error means that the connection is gone already.
+                let _ = stranger.shutdown(Shutdown::Both);
+            }
+        }
+        self.left.wait_while_for(&mut guests, is_full, 10 * GRACE);
+        if is_full(&mut guests) {
+            return None;
+        }
+        let number = guests.last_key_value().map_or(0, |(last, _)| last + 1);
+        guests.insert(number, Guest { from, since: Instant::now(), stranger: Some(Arc::clone(socket)) });
+        Some(Seat { lobby: Arc::clone(self), number })
+    }
+}
+
+fn least_welcome(guests: &BTreeMap<u64, Guest>) -> Option<u64> {
+    let strangers = || guests.iter().filter(|(_, guest)| guest.stranger.is_some());
+    let seats_of = |from| strangers().filter(|(_, guest)| guest.from == from).count();
+    strangers()
+        .max_by_key(|(number, guest)| (seats_of(guest.from), Reverse(**number)))
+        .map(|(number, _)| *number)
+}
+
+impl Seat {
+    /// The guest has said its hello, and keeps its seat from now on.
+    pub(super) fn keep(&self) {
+        self.lobby.guests.lock().entry(self.number).and_modify(|guest| guest.stranger = None);
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.lobby.guests.lock().remove(&self.number);
+        self.lobby.left.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[test]
+    fn the_oldest_stranger_of_the_address_with_the_most_seats_goes_first() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = Arc::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+        let lobby = Arc::<Lobby>::default();
+        let seats = [1, 2, 2, 2].map(|host| lobby.enter(&socket, [127, 0, 0, host].into()).unwrap());
+        for next in [1, 2, 0, 3] {
+            assert_eq!(least_welcome(&lobby.guests.lock()), Some(seats[next].number));
+            seats[next].keep();
+        }
+        assert_eq!(least_welcome(&lobby.guests.lock()), None);
+    }
+}

@@ -1,0 +1,160 @@
+//! Mutual TLS on real nodes. Every server and every certificate here is made by the test that uses it.
+
+mod commands;
+mod roles;
+mod rollout;
+mod secrets;
+mod wrong_ways;
+
+use crate::elastic::{address, await_rest, drain, next_round, small};
+use crate::processes::{GUARD, temp_dir};
+use floe::cli::authority::{Authority, DAY_S};
+use floe::remote::Connector;
+use floe::tls::{Certificate, Holder};
+use floe::{Client, Config, Consistency, Driver, Engine, Member, NodeId, ScanOptions, Settings, Tls};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+const YEAR_S: i64 = 365 * DAY_S;
+
+/// A CA in a directory, in which nodes have their data, too.
+pub struct Ca {
+    authority: Authority,
+    dir: TempDir,
+}
+
+impl Ca {
+    pub fn new() -> Self {
+        let dir = temp_dir();
+        Self { authority: Authority::create(&dir.path().join("certs"), 2 * YEAR_S).unwrap(), dir }
+    }
+
+    fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub fn node(&self, node: u64) -> Tls {
+        self.authority.issue(&Holder::Node(NodeId(node)), &["127.0.0.1".into()], YEAR_S).unwrap()
+    }
+
+    pub fn client(&self, name: &str, role: Option<&str>) -> Tls {
+        let holder = Holder::Client { name: name.into(), role: role.map(Into::into) };
+        self.authority.issue(&holder, &[], YEAR_S).unwrap()
+    }
+
+    fn revoke(&self, files: &Tls) {
+        self.authority.revoke(&[self.authority.serial_of(&files.cert).unwrap()]).unwrap();
+    }
+
+    /// The settings of a cluster of so many founders.
+    fn settings(&self, nodes: u64) -> Vec<Settings> {
+        let members =
+            Vec::from_iter((1..=nodes).map(|node| Member { node: NodeId(node), address: address() }));
+        let of = |&Member { node, .. }: &Member| {
+            let config = Config::member(self.dir().join(node.to_string()), node, members.clone());
+            patient(Config { shards: 4, ..config }).tls(self.node(node.0))
+        };
+        members.iter().map(of).collect()
+    }
+
+    fn cluster(&self, nodes: u64) -> Vec<Engine> {
+        self.settings(nodes).into_iter().map(|settings| Engine::open_tuned(settings).unwrap()).collect()
+    }
+}
+
+/// Other tests keep the machine busy, which must cost no leader here.
+fn patient(config: Config) -> Config {
+    let (election_timeout_min, election_timeout_max) = (Duration::from_secs(1), Duration::from_secs(2));
+    small(Config { election_timeout_min, election_timeout_max, ..config })
+}
+
+fn connect(engine: &Engine, files: &Tls) -> Client {
+    Client::connect_with(&[engine.address().unwrap()], files).unwrap().with_timeout(GUARD)
+}
+
+/// Asks until there is an answer.
+fn eventually<T, E: std::fmt::Debug>(mut ask: impl FnMut() -> Result<T, E>) -> T {
+    let until = Instant::now() + GUARD;
+    loop {
+        match ask() {
+            Ok(answer) => return answer,
+            Err(error) => assert!(Instant::now() < until, "{error:?}"),
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<T, T> {
+    if is_so(&seen) { Ok(seen) } else { Err(seen) }
+}
+
+#[test]
+fn values_of_any_size_pass_between_both_drivers_and_to_clients() {
+    let ca = Ca::new();
+    let mut all = ca.settings(3);
+    (all[0].config.cores, all[1].config.driver) = (2, Driver::Glommio);
+    let engines = Vec::from_iter(all.into_iter().map(|settings| Engine::open_tuned(settings).unwrap()));
+    let client = connect(&engines[0], &ca.client("app", None)).exactly_once();
+    let value = |len: usize| Vec::from_iter((0..len).map(|at| (at % 251) as u8));
+    let lens = [0, 1, 16 << 10, (64 << 10) + 1, 1_000_000, 8 << 20];
+    let key = |at: usize| [(at * 50) as u8];
+    let calls = Vec::from_iter(lens.iter().enumerate().map(|(at, &len)| client.put(key(at), value(len))));
+    calls.into_iter().for_each(|call| _ = call.wait().unwrap());
+    for engine in &engines {
+        let local = engine.client().with_consistency(Consistency::LinearizableLocal);
+        assert!((0..lens.len()).all(|at| local.get_blocking(key(at)).unwrap().unwrap() == value(lens[at])));
+    }
+    let rows = client.scan_blocking(ScanOptions::default()).unwrap();
+    assert!(rows.iter().map(|row| row.value.value.to_vec()).eq(lens.map(value)));
+}
+
+#[test]
+fn a_node_joins_under_the_number_that_its_certificate_names() {
+    let ca = Ca::new();
+    let founder = Config { listen: Some(address()), shards: 4, ..Config::embedded(ca.dir().join("1")) };
+    let first = Engine::open_tuned(small(founder).tls(ca.node(1))).unwrap();
+    let client = connect(&first, &ca.client("app", None)).exactly_once();
+    next_round(&client, 0);
+    let join = |name: &str, files: Tls| {
+        let config = Config::joining(ca.dir().join(name), address(), &[first.address().unwrap()]);
+        Engine::open_tuned(small(config).tls(files)).map_err(|error| error.to_string())
+    };
+    let early = join("2", ca.node(3)).err().unwrap();
+    assert!(early.contains("the next node gets number 2") && early.contains("`floe cert node 2`"), "{early}");
+    assert_eq!(client.cluster().wait().unwrap().nodes.len(), 1, "nobody was noted");
+    let (second, third) = (join("2", ca.node(2)).unwrap(), join("3", ca.node(3)).unwrap());
+    await_rest(&client, 3);
+    next_round(&second.client().with_consistency(Consistency::LinearizableLocal).exactly_once(), 1);
+    drop(third);
+    assert!(join("3", ca.node(4)).err().unwrap().contains("is of node 4, but this is node 3"));
+    let _again = (join("3", ca.node(3)).unwrap(), join("4", ca.node(4)).unwrap());
+    drain(&client, second);
+    assert!(join("5", ca.node(2)).err().unwrap().contains("the next node gets number 5"));
+    next_round(&client, 2);
+}
+
+#[test]
+fn certificates_are_renewed_while_nodes_and_clients_run() {
+    let ca = Ca::new();
+    let (settings, app) = (ca.settings(2), ca.client("app", None));
+    let open = |at: usize| Engine::open_tuned(settings[at].clone()).unwrap();
+    let (first, second) = (open(0), open(1));
+    let (client, connector) = (connect(&first, &app), Connector::with_tls(&app).unwrap());
+    next_round(&client, 0);
+    let serial_of = |files: &Tls| ca.authority.serial_of(&files.cert).unwrap();
+    let old = [&settings[0].tls().unwrap(), &settings[1].tls().unwrap(), &app].map(serial_of);
+    ca.client("app", None);
+    for (engine, files) in [(&first, ca.node(1)), (&second, ca.node(2))] {
+        let new = Certificate::read(&files.cert).unwrap().remove(0);
+        let told = eventually(|| holds(engine.tls_status().unwrap(), |status| status.serial == new.serial));
+        assert_eq!(told.expires_at, new.expires_at);
+    }
+    next_round(&client, 1);
+    // From here on only the new ones get in, and both nodes are needed for a majority.
+    ca.authority.revoke(&old).unwrap();
+    drop(second);
+    let _second = open(1);
+    next_round(&client.exactly_once(), 2);
+    assert_eq!(connector.ask_tls(first.address().unwrap(), GUARD).unwrap(), first.tls_status());
+}

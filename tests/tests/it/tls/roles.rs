@@ -1,0 +1,215 @@
+//! What a client's certificate lets it do.
+
+use super::wrong_ways::dial;
+use super::{Ca, connect, eventually, holds};
+use crate::elastic::{address, await_rest, drain, small};
+use crate::processes::GUARD;
+use floe::codec::{self, HEADER_LEN};
+use floe::meta::{Card, Change, Question, Reply};
+use floe::remote::Connector;
+use floe::transport::{Hello, REPLY_LEN};
+use floe::{
+    Answer, Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, Refusal,
+    ScanOptions, Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
+};
+use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
+use std::io::{Read, Write};
+use std::sync::Arc;
+
+fn denied<T: std::fmt::Debug>(outcome: Result<T, impl std::fmt::Display>, lacks: &str) {
+    let said = outcome.map_err(|error| error.to_string()).expect_err(lacks);
+    assert!(said.contains(lacks), "{said}");
+}
+
+#[test]
+fn rows_are_read_and_written_within_the_prefixes_of_a_role() {
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    ["a/1", "b/1", "c/1"].into_iter().for_each(|key| _ = engine.client().put_blocking(key, "7").unwrap());
+    let client = connect(&engine, &ca.client("shop", Some("read:a/,write:b/")));
+    assert_eq!(client.scan_blocking(ScanOptions::prefix("a/").reverse()).unwrap().len(), 1);
+    assert_eq!(client.get_blocking("b/1").unwrap().unwrap(), "7");
+    assert_eq!(client.exactly_once().add_blocking("b/1", 1), Ok(8));
+    client
+        .write_blocking(WriteBatch::new().if_absent("b/2").put("b/2", "").delete_range("b/3", "b0"))
+        .unwrap();
+
+    let lacks = "client \"shop\" lacks `write` on key \"a/1\"; its role is `read:a/,write:b/`";
+    assert_eq!(client.put_blocking("a/1", ""), Err(WriteError::Denied(lacks.into())));
+    assert!(
+        matches!(client.get_blocking("c/1"), Err(ReadError::Denied(why)) if why.contains("`read` on key \"c/1\""))
+    );
+    denied(client.exactly_once().add_blocking("c/1", 1), "`write` on key \"c/1\"");
+    denied(client.delete_blocking("a/1"), "`write` on key \"a/1\"");
+    denied(client.scan_blocking(ScanOptions::default()), "`read` on all keys");
+    denied(client.scan_blocking(ScanOptions::range("a/", "")), "`read` on keys \"a/\"..\"\"");
+    denied(client.scan_blocking(ScanOptions::range("a/", "b0")), "`read` on keys \"a/\"..\"b0\"");
+    let batch = |fill: fn(&mut WriteBatch) -> &mut WriteBatch| {
+        client.write_blocking(fill(WriteBatch::new().put("b/9", "")))
+    };
+    denied(batch(|batch| batch.if_equals("c/1", "7")), "`write` on key \"c/1\"");
+    denied(batch(|batch| batch.put("c/1", "")), "`write` on key \"c/1\"");
+    denied(batch(|batch| batch.delete_range("b/", "d")), "`write` on keys \"b/\"..\"d\"");
+    denied(batch(|batch| batch.delete_range("b/", "")), "`write` on keys \"b/\"..\"\\x80");
+    let left = engine.client().scan_blocking(ScanOptions::default()).unwrap();
+    let left = Vec::from_iter(left.iter().map(|row| [&row.key[..], &row.value.value].concat()));
+    assert_eq!(left, ["a/17", "b/18", "b/2", "c/17"].map(str::as_bytes));
+}
+
+#[test]
+fn a_command_of_a_custom_machine_needs_its_whole_shard() {
+    let ca = Ca::new();
+    let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0"]);
+    let machines = Arc::new(|_| Box::new(Opaque(MemoryStore::new())) as Box<_>);
+    let engine = Engine::open_tuned_with(settings, machines).unwrap();
+    let client = connect(&engine, &ca.client("shop", Some("write:a/,write:b/")));
+    client.put_blocking("b/1", "").unwrap();
+    denied(client.put_blocking("a/1", ""), "`write` on keys \"\"..\"b/\"");
+}
+
+/// A machine that the node doesn't know to take batches.
+struct Opaque(MemoryStore);
+
+mod opaque {
+    use super::{Bytes, Opaque};
+    use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
+    use floe::{KeyRange, Mark, Query};
+
+    impl StateMachine for Opaque {
+        fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
+            self.0.check(payload, range)
+        }
+
+        fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
+            self.0.apply(at, payload, range)
+        }
+
+        fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
+            self.0.read(query, range)
+        }
+
+        fn dump(&self) -> Box<dyn Dump> {
+            self.0.dump()
+        }
+
+        fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+            self.0.restore(dump)
+        }
+
+        fn size_bytes(&self) -> u64 {
+            self.0.size_bytes()
+        }
+
+        fn state_hash(&self) -> u64 {
+            self.0.state_hash()
+        }
+    }
+}
+
+#[test]
+fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
+    const LACKS: &str = "lacks `admin` on all keys";
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    let (at, files) = (engine.address().unwrap(), ca.client("shop", Some("write,admin:b/")));
+    let (client, connector) = (connect(&engine, &files), Connector::with_tls(&files).unwrap());
+    client.split_blocking("b/5").unwrap();
+    let (policy, shard) = (client.cluster().wait().unwrap().policy, ShardId(1));
+    assert!(client.explain(shard).wait().is_ok() && connector.ask_status(at, GUARD).is_ok());
+    assert!(connector.ask_notice(at, GUARD).is_ok() && connector.ask_tls(at, GUARD).unwrap().is_some());
+
+    denied(client.split_all_blocking(&["b/6", "c"]), "`admin` on key \"c\"");
+    assert!(matches!(client.set_policy(policy.clone()).wait(), Err(ClusterError::Denied(_))));
+    assert!(matches!(client.transfer_leadership_blocking(shard, NodeId(1)), Err(TransferError::Denied(_))));
+    let changes = [
+        client.drain(NodeId(1)),
+        client.bar(NodeId(1)),
+        client.pin(RangePin::prefix("b/")),
+        client.unpin("b/"),
+    ];
+    changes.into_iter().for_each(|change| denied(change.wait(), LACKS));
+    denied(
+        client.change_members_blocking(shard, &[MemberChange { node: NodeId(1), to: Seat::Vacant }], true),
+        LACKS,
+    );
+    denied(connector.ask_to_tune(at, &[("leases", "false")], GUARD), LACKS);
+    denied(connector.ask_to_forget_store(at, NodeId(2), GUARD), LACKS);
+    assert!(engine.settings().config.leases);
+
+    let admin = ca.client("first-try", None);
+    connect(&engine, &admin).set_policy(policy).wait().unwrap();
+    Connector::with_tls(&admin).unwrap().ask_to_tune(at, &[("leases", "false")], GUARD).unwrap();
+    let node = connect(&engine, &engine.settings().tls().unwrap());
+    denied(node.get_blocking("a"), "node 1 lacks `read` on key \"a\": use a client's certificate");
+    denied(node.drain(NodeId(1)).wait(), LACKS);
+}
+
+#[test]
+fn the_default_role_can_be_narrowed() {
+    let ca = Ca::new();
+    let (mut settings, plain) = (ca.settings(1).remove(0), ca.client("first-try", None));
+    settings.set("tls.default_role", "read").unwrap();
+    let engine = Engine::open_tuned(settings.clone()).unwrap();
+    assert_eq!(connect(&engine, &plain).get_blocking("a"), Ok(None));
+    denied(connect(&engine, &plain).put_blocking("a", ""), "its role is `read`");
+    drop(engine);
+    settings.set("tls.default_role", "none").unwrap();
+    let engine = Engine::open_tuned(settings).unwrap();
+    denied(
+        Client::connect_with(&[engine.address().unwrap()], &plain).map(drop),
+        "client \"first-try\" has no role",
+    );
+    connect(&engine, &ca.client("named", Some("write"))).put_blocking("a", "").unwrap();
+}
+
+/// Asks what no call of a client asks.
+fn ask(engine: &Engine, files: &Tls, question: &Question) -> Answer {
+    let mut stream = dial(engine.address().unwrap(), "floe-node", &files.ca, Some(files));
+    stream.write_all(&Hello::of_client(0).encode()).unwrap();
+    stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
+    let (remaining_ns, request) = (GUARD.as_nanos() as u64, question.request());
+    let messages = vec![PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request }];
+    stream.write_all(&codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat()).unwrap();
+    let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
+    stream.read_exact(&mut header).unwrap();
+    body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
+    stream.read_exact(&mut body).unwrap();
+    match codec::decode(Bytes::from_owner(body)).unwrap().messages.remove(0) {
+        PeerMessage::Answer { answer, .. } => answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn only_members_tell_a_node_where_its_peers_are() {
+    let ca = Ca::new();
+    let founder = Config { listen: Some(address()), ..Config::embedded(ca.dir().join("1")) };
+    let (files, admin) = ([1, 2, 3].map(|node| ca.node(node)), ca.client("admin", Some("admin")));
+    let first = Engine::open_tuned(small(founder).tls(files[0].clone())).unwrap();
+    let [second, third] = [2, 3].map(|node| {
+        let config = Config::joining(ca.dir().join(node.to_string()), address(), &[first.address().unwrap()]);
+        Engine::open_tuned(small(config).tls(files[node - 1].clone())).unwrap()
+    });
+    let mut policy = await_rest(&first.client(), 3).policy;
+    policy.replication = 1;
+    first.client().set_policy(policy).wait().unwrap();
+    drain(&first.client(), third);
+    let cards =
+        |files: &Tls, shown: Vec<Card>| match Reply::of(&ask(&first, files, &Question::Swap(shown, None))) {
+            Some(Ok(Reply::Swap(cards, Some(registry)))) => (cards, registry),
+            other => panic!("{other:?}"),
+        };
+    let is_gone =
+        |(_, registry): &(_, floe::meta::Registry)| registry.nodes[2].standing == floe::meta::Standing::Gone;
+    let registry = eventually(|| holds(cards(&files[2], Vec::new()), is_gone)).1;
+    let moved = Card { boot_epoch: 99, labels: vec!["told=so".into()], ..registry.nodes[1].card.clone() };
+    let is_denied = |answer| matches!(answer, Answer::Refused(Refusal::Denied { .. }));
+    assert!(is_denied(ask(&first, &admin, &Question::Swap(vec![moved.clone()], None))));
+    for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
+        let join = Change::Join(Card { node, store: 77, ..Card::default() }, String::new());
+        assert!(is_denied(ask(&first, files, &Question::Change(join))));
+    }
+    assert!(!cards(&files[2], vec![moved.clone()]).0.contains(&moved), "a drained node was believed");
+    assert!(cards(&files[1], vec![moved.clone()]).0.contains(&moved));
+    drop(second);
+}

@@ -1,0 +1,126 @@
+//! Runs the guide's page on which a cluster changes to TLS, under load.
+//!
+//! Its blocks for the shell are run as they stand. Each block of settings is a round of restarts. Once a block has
+//! exported a client's files, the load changes to a client with these.
+
+use super::commands::{Shell, blocks_of};
+use super::eventually;
+use crate::elastic::address;
+use crate::processes::{GUARD, Process};
+use floe::Client;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+
+const WRITERS: u8 = 4;
+
+struct Cluster {
+    nodes: [Option<Process>; 3],
+    addresses: [String; 3],
+    shell: Shell,
+}
+
+impl Cluster {
+    /// Stops a node if it runs, and starts it with this section in its settings.
+    fn restart(&mut self, node: usize, section: &str) {
+        if let Some(process) = self.nodes[node - 1].take() {
+            process.signal("TERM");
+            assert!(process.rest().1.success());
+        }
+        // Other tests keep the machine busy, which must cost no leader here.
+        let mut text = format!("node = {node}\ndir = \"{node}\"\nshards = 6\n");
+        text += "election_timeout_min = \"2s\"\nelection_timeout_max = \"3s\"\n";
+        for (node, address) in (1..).zip(&self.addresses) {
+            text += &format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
+        }
+        text += &section.replace("node-1", &format!("node-{node}"));
+        std::fs::write(self.shell.dir().join(format!("{node}.toml")), text).unwrap();
+        let mut process = self.shell.start(&format!("floe node --config {node}.toml"));
+        process.await_line("serves on");
+        self.nodes[node - 1] = Some(process);
+    }
+
+    fn await_well(&mut self) {
+        eventually(|| self.shell.try_run("floe status"));
+    }
+}
+
+/// Callers that write and read, and never try a request again.
+struct Load {
+    client: Mutex<Client>,
+    rounds: AtomicU64,
+    failures: Mutex<Vec<String>>,
+    is_over: AtomicBool,
+}
+
+impl Load {
+    fn run(&self, writer: u8) {
+        for round in (0_u64..).take_while(|_| !self.is_over.load(Ordering::Relaxed)) {
+            let (client, value) = (self.client.lock().unwrap().with_timeout(GUARD), round.to_be_bytes());
+            let keys = || (0..=u8::MAX).step_by(16).map(|first| [first, writer]);
+            let puts = Vec::from_iter(keys().map(|key| client.put(key, value)));
+            let mut failed =
+                Vec::from_iter(puts.into_iter().filter_map(|put| Some(put.wait().err()?.to_string())));
+            let gets = Vec::from_iter(keys().map(|key| client.get(key))).into_iter().map(|get| get.wait());
+            failed.extend(
+                gets.filter(|got| *got != Ok(Some(value.to_vec().into()))).map(|got| format!("{got:?}")),
+            );
+            self.failures.lock().unwrap().extend(failed);
+            self.rounds.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn await_progress(&self) {
+        let wanted = self.rounds.load(Ordering::Relaxed) + 5 * u64::from(WRITERS);
+        eventually(|| {
+            (self.rounds.load(Ordering::Relaxed) >= wanted).then_some(()).ok_or("the load stands still")
+        });
+    }
+}
+
+/// Ends the load, also after a panic.
+struct End<'a>(&'a Load);
+
+impl Drop for End<'_> {
+    fn drop(&mut self) {
+        self.0.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_running_cluster_changes_to_tls_without_a_failed_request() {
+    let addresses = [address(), address(), address()];
+    let mut cluster =
+        Cluster { shell: Shell::new(), addresses: addresses.clone(), nodes: Default::default() };
+    cluster.shell.run(&format!("export FLOE_ENDPOINTS={}", addresses.join(",")));
+    (1..=3).for_each(|node| cluster.restart(node, ""));
+    cluster.await_well();
+    let client = Mutex::new(Client::connect(&addresses).unwrap());
+    let load = Load { client, rounds: 0.into(), failures: Mutex::default(), is_over: false.into() };
+    thread::scope(|scope| {
+        let (load, _end) = (&load, End(&load));
+        (0..WRITERS).for_each(|writer| _ = scope.spawn(move || load.run(writer)));
+        for (language, block) in blocks_of("changing-to-tls.md") {
+            match &*language {
+                "toml" => (1..=3).for_each(|node| {
+                    cluster.restart(node, &block);
+                    cluster.await_well();
+                    load.await_progress();
+                }),
+                "sh" => {
+                    cluster.shell.run(&block);
+                    let Some(files) = cluster.shell.client_files() else { continue };
+                    *load.client.lock().unwrap() = Client::connect_with(&addresses, &files).unwrap();
+                }
+                // What `floe status` comes to show, up to the dates.
+                _ => block.lines().map(|line| line.split(" until ").next().unwrap()).for_each(|line| {
+                    eventually(|| super::holds(cluster.shell.run("floe status"), |said| said.contains(line)));
+                }),
+            }
+        }
+    });
+    assert_eq!(load.failures.into_inner().unwrap(), [""; 0], "in {:?} rounds", load.rounds);
+    for address in &addresses {
+        assert!(Client::connect(&[address]).err().expect("it got in").to_string().contains("takes only TLS"));
+    }
+}

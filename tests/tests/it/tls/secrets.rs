@@ -1,0 +1,74 @@
+//! A node's private key is in nothing that the node says, and not in what a core dump would hold.
+
+use super::commands::{Shell, https};
+use super::{eventually, holds};
+use crate::elastic::address;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// A key's secret number: as its file has it, and as that is decoded.
+fn forms_of(key: &Path) -> [Vec<u8>; 2] {
+    // What stands before the 32 bytes of a key on P-256: version 1, and their length.
+    const BEFORE: [u8; 5] = [2, 1, 1, 4, 32];
+    let (text, decoded) = (fs::read_to_string(key).unwrap(), PrivateKeyDer::from_pem_file(key).unwrap());
+    let number = decoded.secret_der().windows(37).find_map(|window| window.strip_prefix(&BEFORE)).unwrap();
+    [text.lines().nth(2).unwrap()[..24].into(), number.into()]
+}
+
+/// All that a child process can write to.
+fn memory_of(process: u32) -> Vec<u8> {
+    let (memory, mut all) = (File::open(format!("/proc/{process}/mem")).unwrap(), Vec::new());
+    for line in fs::read_to_string(format!("/proc/{process}/maps"))
+        .unwrap()
+        .lines()
+        .filter(|line| line.contains(" rw-p "))
+    {
+        let mut bounds = line.split(['-', ' ']).map(|hex| u64::from_str_radix(hex, 16).unwrap());
+        let (start, end, mut page) = (bounds.next().unwrap(), bounds.next().unwrap(), [0; 4096]);
+        for at in (start..end).step_by(page.len()) {
+            // A thread may have ended meanwhile.
+            if memory.read_exact_at(&mut page, at).is_ok() && page != [0; 4096] {
+                all.extend(page);
+            }
+        }
+    }
+    all
+}
+
+fn has(all: &[u8], part: &[u8]) -> bool {
+    all.windows(part.len()).any(|window| window[0] == part[0] && window == part)
+}
+
+#[test]
+fn a_key_is_neither_told_nor_left_in_memory() {
+    let (mut shell, metrics) = (Shell::new(), address());
+    let node = shell.follow_guide(&format!("--metrics {metrics} --metrics-tls"));
+    let [ca, cert, key] =
+        ["ca.crt", "node-1.crt", "node-1.key"].map(|name| shell.dir().join("certs").join(name));
+    let first = forms_of(&key);
+    assert!(!first.iter().any(|form| has(&memory_of(node.id()), form)), "after the start");
+    let mut told = shell.run("floe cert node 1 --renew --days 3");
+    let second = forms_of(&key);
+    eventually(|| holds(shell.run("floe status"), |said| said.contains("RENEW")));
+    // A file that is cut off, on one line, is what parsers like to quote.
+    fs::write(&key, &fs::read_to_string(&key).unwrap().replace('\n', "")[..200]).unwrap();
+    told += &eventually(|| holds(shell.run("floe status"), |said| said.contains("AREN'T IN USE")));
+    told += &(shell.run("floe status --json; floe tune show; cat log") + &https(&metrics, &ca, "/metrics"));
+    told += &shell.try_run("floe get a --cert certs/node-1.crt --key certs/node-1.key").unwrap_err();
+    told += &shell.try_run("FLOE_KEY=$(cat certs/node-1.key) floe get a").unwrap_err();
+    told += &shell.run("FLOE_KEY=$(cat certs/node-1.key) floe get --help");
+    // The node reads a file that it can't use again and again.
+    fs::remove_file(&key).unwrap();
+    eventually(|| holds(shell.run("floe status"), |said| said.contains("can't read the key")));
+    let memory = memory_of(node.id());
+    assert!(has(&memory, &CertificateDer::from_pem_file(cert).unwrap()), "this isn't the node's memory");
+    for (at, form) in first.iter().chain(&second).enumerate() {
+        assert!(!has(told.as_bytes(), form) && !has(&memory, form), "form {at}");
+    }
+    // The library keeps the number of the key in use with its lowest byte first.
+    let [replaced, in_use] = [first, second].map(|[_, number]| Vec::from_iter(number.into_iter().rev()));
+    assert!(has(&memory, &in_use) && !has(&memory, &replaced));
+}

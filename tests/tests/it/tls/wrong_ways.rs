@@ -1,0 +1,275 @@
+//! Wrong ways into a cluster. Each is refused with its reason, and those who belong are served as before.
+
+use super::{Ca, connect, eventually, holds};
+use crate::elastic::{address, next_round, small};
+use crate::processes::{GUARD, temp_dir};
+use floe::cli::authority::DAY_S;
+use floe::tls::Holder;
+use floe::transport::{HELLO_LEN, Hello, HelloIdentity, HelloReply, REPLY_LEN, RefusalCode};
+use floe::{Client, Config, Engine, NodeId, ReadError, Tls};
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+fn own(files: &Tls) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+    (
+        vec![CertificateDer::from_pem_file(&files.cert).unwrap()],
+        PrivateKeyDer::from_pem_file(&files.key).unwrap(),
+    )
+}
+
+/// A client of TLS that has nothing of Floe in it.
+pub fn dial(
+    address: &str,
+    name: &str,
+    ca: &Path,
+    files: Option<&Tls>,
+) -> StreamOwned<ClientConnection, TcpStream> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
+    let config = ClientConfig::builder_with_provider(default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let config = match files.map(own) {
+        Some((chain, key)) => config.with_client_auth_cert(chain, key).unwrap(),
+        None => config.with_no_client_auth(),
+    };
+    let socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(GUARD)).unwrap();
+    StreamOwned::new(
+        ClientConnection::new(Arc::new(config), name.to_owned().try_into().unwrap()).unwrap(),
+        socket,
+    )
+}
+
+fn exchange(stream: &mut (impl Read + Write), hello: &Hello) -> io::Result<HelloReply> {
+    let mut reply = [0; REPLY_LEN];
+    stream.write_all(&hello.encode())?;
+    stream.read_exact(&mut reply)?;
+    Ok(HelloReply::parse(&reply).unwrap())
+}
+
+/// The hello of a node, with a store that it never had.
+fn hello_of(node: u64) -> Hello {
+    HelloIdentity { cluster: 1, node: NodeId(node), store_uuid: 77, boot_epoch: 9, cores: 1 }.hello(0, 0)
+}
+
+/// A cluster that has a round of rows. Its last node is the one that is tried.
+struct Target {
+    engines: Vec<Engine>,
+    app: Tls,
+    ca: Ca,
+}
+
+impl Target {
+    fn new(nodes: u64) -> Self {
+        let ca = Ca::new();
+        let target = Self { engines: ca.cluster(nodes), app: ca.client("app", None), ca };
+        next_round(&target.engines[nodes as usize - 1].client().exactly_once(), 0);
+        target
+    }
+
+    fn address(&self) -> &str {
+        self.engines.last().unwrap().address().unwrap()
+    }
+
+    fn dial(&self, files: Option<&Tls>) -> StreamOwned<ClientConnection, TcpStream> {
+        dial(self.address(), "floe-node", &self.app.ca, files)
+    }
+
+    fn refuses(&self, files: &Tls, why: &str) {
+        let said = Client::connect_with(&[self.address()], files).err().expect("it got in").to_string();
+        assert!(said.contains(why), "{said}");
+    }
+
+    fn refuses_hello(&self, files: &Tls, hello: &Hello, code: RefusalCode, why: &str) {
+        let reply = exchange(&mut self.dial(Some(files)), hello).unwrap();
+        let is_so =
+            matches!(&reply, HelloReply::Refused { code: got, text } if *got == code && text.contains(why));
+        assert!(is_so, "{reply:?}");
+    }
+
+    /// The first half of what begins a handshake.
+    fn half_handshake(&self) -> TcpStream {
+        let (StreamOwned { mut conn, mut sock }, mut first) = (self.dial(None), Vec::new());
+        conn.write_tls(&mut first).unwrap();
+        // In a flood the node may have closed the connection already.
+        let _ = sock.write_all(&first[..first.len() / 2]);
+        sock
+    }
+
+    fn still_serves(self) {
+        next_round(&connect(self.engines.last().unwrap(), &self.app).exactly_once(), 1);
+    }
+}
+
+fn await_end(socket: &mut TcpStream) {
+    let read = socket.read_to_end(&mut Vec::new());
+    assert!(read.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::ConnectionReset), "{read:?}");
+}
+
+#[test]
+fn an_expired_certificate() {
+    let target = Target::new(1);
+    let late = Holder::Client { name: "late".into(), role: None };
+    target.refuses(&target.ca.authority.issue(&late, &[], -DAY_S).unwrap(), "because it has expired");
+    target.still_serves();
+}
+
+#[test]
+fn a_certificate_of_another_ca() {
+    let (target, other) = (Target::new(1), Ca::new());
+    let foreign = other.client("app", None);
+    target.refuses(
+        &Tls::new(&target.app.ca, &foreign.cert, &foreign.key),
+        "a CA that the other end doesn't trust",
+    );
+    target.refuses(
+        &Tls::new(&foreign.ca, &target.app.cert, &target.app.key),
+        "the other end's certificate is of a CA",
+    );
+    target.still_serves();
+}
+
+#[test]
+fn a_client_as_a_node() {
+    let target = Target::new(2);
+    for name in ["app", "node-1"] {
+        let why = format!("the certificate of client {name:?} can't speak as node 1");
+        target.refuses_hello(&target.ca.client(name, Some("admin")), &hello_of(1), RefusalCode::Tls, &why);
+    }
+    let said = poses_as_node(&target.app, 1, &target.app);
+    assert!(said.contains("the other end's certificate isn't made for this use"), "{said}");
+    target.still_serves();
+}
+
+#[test]
+fn a_node_as_another_node() {
+    let target = Target::new(3);
+    let second = target.engines[1].settings().tls().unwrap();
+    target.refuses_hello(
+        &second,
+        &hello_of(1),
+        RefusalCode::Tls,
+        "the certificate of node 2 can't speak as node 1",
+    );
+    // As itself it gets as far as the look at its store.
+    target.refuses_hello(&second, &hello_of(2), RefusalCode::OtherStore, "another store");
+    assert!(
+        poses_as_node(&second, 1, &target.app).contains("the certificate of node 2 can't speak as node 1")
+    );
+    let opened = Engine::open_tuned(Config::embedded(target.ca.dir().join("other")).tls(second));
+    assert!(opened.err().unwrap().to_string().contains("is of node 2, but this is node 1"));
+    target.still_serves();
+}
+
+/// What a client says to a server that shows `files` and answers its hello as `node`.
+fn poses_as_node(files: &Tls, node: u64, client: &Tls) -> String {
+    let (listener, (chain, key)) = (TcpListener::bind("127.0.0.1:0").unwrap(), own(files));
+    let address = listener.local_addr().unwrap().to_string();
+    let config = ServerConfig::builder_with_provider(default_provider().into());
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
+    let server = std::thread::spawn(move || -> io::Result<()> {
+        let mut stream =
+            StreamOwned::new(ServerConnection::new(Arc::new(config)).unwrap(), listener.accept()?.0);
+        stream.read_exact(&mut [0; HELLO_LEN])?;
+        stream.write_all(&HelloReply::Accepted(hello_of(node)).encode())
+    });
+    let said = Client::connect_with(&[address], client).err().expect("it was believed").to_string();
+    // The client may have ended the handshake.
+    let _ = server.join().unwrap();
+    said
+}
+
+#[test]
+fn no_certificate() {
+    let target = Target::new(1);
+    let said = exchange(&mut target.dial(None), &Hello::of_client(0)).unwrap_err().to_string();
+    assert!(said.contains("CertificateRequired"), "{said}");
+    let mut with_one = target.dial(Some(&target.app));
+    assert!(matches!(exchange(&mut with_one, &Hello::of_client(0)), Ok(HelloReply::Accepted(_))));
+    assert_eq!(with_one.conn.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
+    target.still_serves();
+}
+
+#[test]
+fn plain_text_to_a_port_with_tls() {
+    let target = Target::new(2);
+    let said = Client::connect(&[target.address()]).err().unwrap().to_string();
+    assert!(said.contains("takes only TLS: a command needs --ca, --cert and --key"), "{said}");
+    let released = Hello { protocol_max: 1, ..Hello::of_client(0) };
+    for (hello, wanted) in [(hello_of(1), RefusalCode::Tls), (released, RefusalCode::Version)] {
+        let reply = exchange(&mut TcpStream::connect(target.address()).unwrap(), &hello).unwrap();
+        let is_so = matches!(&reply, HelloReply::Refused { code, text } if *code == wanted && text.ends_with("`[tls]`"));
+        assert!(is_so, "{reply:?}");
+    }
+    target.still_serves();
+}
+
+#[test]
+fn tls_to_a_plain_port() {
+    let (ca, dir) = (Ca::new(), temp_dir());
+    let engine =
+        Engine::open(small(Config { listen: Some(address()), ..Config::embedded(dir.path()) })).unwrap();
+    let at = [engine.address().unwrap()];
+    let said = Client::connect_with(&at, &ca.client("app", None)).err().expect("it fell back").to_string();
+    assert!(said.contains("the other end doesn't speak TLS"), "{said}");
+    let joining =
+        Config { timeout: Duration::from_nanos(1), ..Config::joining(ca.dir().join("2"), address(), &at) };
+    let said = Engine::open_tuned(joining.tls(ca.node(2))).err().expect("it fell back").to_string();
+    assert!(said.contains("the other end doesn't speak TLS"), "{said}");
+    next_round(&Client::connect(&at).unwrap().with_timeout(GUARD), 0);
+}
+
+#[test]
+fn half_a_handshake() {
+    let target = Target::new(1);
+    let (mut in_a_record, mut between_records) = (target.half_handshake(), target.dial(None));
+    between_records.conn.write_tls(&mut between_records.sock).unwrap();
+    drop(target.half_handshake());
+    await_end(&mut in_a_record);
+    await_end(&mut between_records.sock);
+    target.still_serves();
+}
+
+#[test]
+fn many_half_handshakes() {
+    let target = Target::new(1);
+    // Three times the seats of the lobby. The client comes while they are all taken, and tries only once.
+    let mut strangers = Vec::from_iter((0..200).map(|_| target.half_handshake()));
+    connect(&target.engines[0], &target.app).put_blocking("among", "strangers").unwrap();
+    strangers.iter_mut().for_each(await_end);
+    target.still_serves();
+}
+
+#[test]
+fn a_revoked_number() {
+    let target = Target::new(3);
+    let (gone, first) = (target.ca.client("gone", None), target.engines[0].settings().tls().unwrap());
+    let connected = connect(&target.engines[2], &gone);
+    connected.put_blocking("before", "it belongs").unwrap();
+    target.ca.revoke(&gone);
+    let is_told = |read: &_| matches!(read, Err(ReadError::Unavailable(why)) if why.contains("was revoked"));
+    drop(eventually(|| {
+        holds(connected.with_timeout(Duration::from_millis(300)).get_blocking("before"), is_told)
+    }));
+    target.refuses(&gone, "because it was revoked");
+
+    target.ca.revoke(&first);
+    eventually(|| holds(target.engines[0].tls_status().unwrap(), |status| status.refused.is_some()));
+    let cut_off = target.engines[0].client().with_timeout(Duration::from_secs(3));
+    drop(eventually(|| holds(cut_off.put_blocking("after", "it is out"), Result::is_err)));
+    let said = exchange(&mut target.dial(Some(&first)), &hello_of(1)).unwrap_err().to_string();
+    assert!(said.contains("CertificateRevoked"), "{said}");
+    target.still_serves();
+}
