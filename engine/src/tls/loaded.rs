@@ -86,7 +86,7 @@ fn read_own(files: &Tls) -> Result<(Certificate, CertifiedKey), TlsError> {
         rustls::Error::InconsistentKeys(_) => {
             key_file.fault(format!("isn't the key of {}", files.cert.display()))
         }
-        other => file.fault(format!("can't be used: {other}. It must be of X.509 version 3")),
+        other => file.fault(format!("is damaged, or not of X.509 version 3 ({other})")),
     })?;
     Ok((Certificate { expires_at, ..parsed[0].clone() }, key))
 }

@@ -46,7 +46,7 @@ impl Role {
 
     /// Whether a range lies within one prefix on which the role has a right.
     pub fn allows(&self, right: Right, keys: &KeyRange) -> bool {
-        self.ranges(right).any(|range| range.covers(keys))
+        self.ranges(right).any(|range| range.contains(&keys.start) && range.covers(keys))
     }
 }
 
@@ -104,7 +104,9 @@ mod tests {
         assert!(
             role.allows(Right::Read, &range("a/", "a0")) && role.allows(Right::Read, &range("b,", "b,x"))
         );
-        for outside in [range("a/", ""), range("", "a0"), range("a/", "a0\0"), range("a/", "b,x")] {
+        for outside in
+            [range("a/", ""), range("", "a0"), range("a/", "a0\0"), range("a/", "b,x"), range("c", "a/5")]
+        {
             assert!(!role.allows(Right::Read, &outside), "{outside:?}");
         }
     }

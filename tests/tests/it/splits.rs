@@ -192,7 +192,7 @@ fn a_cluster_begins_with_its_boundaries_and_commands_split_and_pin() {
 }
 
 /// A machine that has only what the first release asked for.
-struct Plain(MemoryStore);
+pub struct Plain(pub MemoryStore);
 
 impl StateMachine for Plain {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {

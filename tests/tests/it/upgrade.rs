@@ -1,11 +1,12 @@
-//! A cluster of an earlier build is upgraded node by node, and then grows.
+//! A cluster of an earlier build is upgraded node by node, and then grows. Two nodes get TLS on the way.
 //!
 //! `FLOE_BEFORE` names that build's command `floe`. `.ci/run` builds the last release for it.
 
 use crate::elastic::{address, await_rest, join_at, next_round};
 use crate::elastic_commands::said;
 use crate::processes::{GUARD, Process, floe, temp_dir};
-use floe::{Client, Consistency};
+use crate::tls::Ca;
+use floe::{Client, Consistency, Tls};
 use std::process::Command;
 
 #[test]
@@ -16,23 +17,26 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
     let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
     let member = |(node, address)| format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
     let members: String = (1..).zip(&addresses).map(member).collect();
-    let start = |mut command: Command, node: usize| {
+    let start = |mut command: Command, node: usize, tls: &str| {
         let (file, data) = (dir.path().join(format!("{node}.toml")), dir.path().join(node.to_string()));
-        std::fs::write(&file, format!("node = {node}\nshards = 4\ndir = {data:?}\n{members}")).unwrap();
+        std::fs::write(&file, format!("node = {node}\nshards = 4\ndir = {data:?}\n{members}{tls}")).unwrap();
         let mut process = Process::start(command.args(["node", "--config"]).arg(file));
         process.await_line("serves on");
         process
     };
-    let old = [1, 2, 3].map(|node| start(before(), node));
+    let old = [1, 2, 3].map(|node| start(before(), node, ""));
     let connect = || Client::connect(&addresses).unwrap().with_timeout(GUARD);
     next_round(&connect(), 0);
-    let mut upgraded = Vec::new();
+    let (authority, mut upgraded) = (Ca::new(), Vec::new());
     for (node, process) in (1..).zip(old) {
         process.signal("TERM");
         assert!(process.rest().1.success());
         // While the second node is away, a majority takes one node of each build.
         next_round(&connect(), 2 * node - 1);
-        upgraded.push(start(floe(), node.into()));
+        // So node 1 begins handshakes with an earlier build, with this build without TLS, and with its like.
+        let Tls { ca, cert, key, .. } = authority.node(node.into());
+        let tls = format!("[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\nrequired = false\n");
+        upgraded.push(start(floe(), node.into(), if node == 2 { "" } else { &tls }));
         next_round(&connect(), 2 * node);
         // An earlier build would take an addition for a command by a wrong route, and skip it.
         let added =

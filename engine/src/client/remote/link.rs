@@ -49,7 +49,7 @@ fn advice(failures: &[(String, String)]) -> &'static str {
     let any = |is_so: fn(&str) -> bool| failures.iter().any(|(_, reason)| is_so(reason));
     match () {
         () if any(is_full) => "end other clients, or raise `clients_max` in the nodes' configurations",
-        () if any(is_about_tls) => "both ends need TLS and certificates of one CA, or neither",
+        () if any(is_about_tls) => "the node's log has its side of it",
         () => "check that `floe node` runs there and serves on this address",
     }
 }

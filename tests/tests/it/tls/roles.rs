@@ -4,6 +4,7 @@ use super::wrong_ways::dial;
 use super::{Ca, connect, eventually, holds};
 use crate::elastic::{address, await_rest, drain, small};
 use crate::processes::GUARD;
+use crate::splits::Plain;
 use floe::codec::{self, HEADER_LEN};
 use floe::meta::{Card, Change, Question, Reply};
 use floe::remote::Connector;
@@ -60,50 +61,11 @@ fn rows_are_read_and_written_within_the_prefixes_of_a_role() {
 fn a_command_of_a_custom_machine_needs_its_whole_shard() {
     let ca = Ca::new();
     let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0"]);
-    let machines = Arc::new(|_| Box::new(Opaque(MemoryStore::new())) as Box<_>);
+    let machines = Arc::new(|_| Box::new(Plain(MemoryStore::new())) as Box<_>);
     let engine = Engine::open_tuned_with(settings, machines).unwrap();
     let client = connect(&engine, &ca.client("shop", Some("write:a/,write:b/")));
     client.put_blocking("b/1", "").unwrap();
     denied(client.put_blocking("a/1", ""), "`write` on keys \"\"..\"b/\"");
-}
-
-/// A machine that the node doesn't know to take batches.
-struct Opaque(MemoryStore);
-
-mod opaque {
-    use super::{Bytes, Opaque};
-    use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
-    use floe::{KeyRange, Mark, Query};
-
-    impl StateMachine for Opaque {
-        fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
-            self.0.check(payload, range)
-        }
-
-        fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-            self.0.apply(at, payload, range)
-        }
-
-        fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
-            self.0.read(query, range)
-        }
-
-        fn dump(&self) -> Box<dyn Dump> {
-            self.0.dump()
-        }
-
-        fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
-            self.0.restore(dump)
-        }
-
-        fn size_bytes(&self) -> u64 {
-            self.0.size_bytes()
-        }
-
-        fn state_hash(&self) -> u64 {
-            self.0.state_hash()
-        }
-    }
 }
 
 #[test]
