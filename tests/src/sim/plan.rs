@@ -166,6 +166,11 @@ impl FaultKind {
             || matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::Members | Self::Wipe)
     }
 
+    /// Whether every batch of seeds with changing clusters or splits can be expected to draw it.
+    pub fn strikes_amid_changes(self) -> bool {
+        Self::ELASTIC.contains(&self) || !self.may_do_nothing() && !self.damages()
+    }
+
     /// Whether what was acknowledged may be lost with it, and the node for good.
     pub(crate) fn damages(self) -> bool {
         matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::OlderCopy)

@@ -43,6 +43,16 @@ fn every_process_has_the_same_hash_for_a_seed() {
 }
 
 #[test]
+fn a_batch_with_splits_is_not_asked_for_faults_that_it_never_draws() {
+    let missed = |options: &[&str]| {
+        let (_, text) = sim(&[&["--seeds", "1..2", "--ops", "40", "--coverage", "1000"], options].concat());
+        let missed = text.split_once("met less than").expect("one seed meets little").1;
+        ["(Kill, ", "(BitRot, "].map(|kind| missed.contains(kind))
+    };
+    assert_eq!((missed(&[]), missed(&["--splits"])), ([true, true], [true, false]));
+}
+
+#[test]
 fn only_the_chosen_faults_strike() {
     let report = |faults: &str| {
         let (status, text) = sim(&["--seed", "11", "--ops", "60", "--only-faults", faults]);

@@ -110,7 +110,10 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let least = options.coverage.unwrap_or(u64::from(count >= coverage::BATCH_MIN));
-    let rare = totals.faults.rarer_than(least);
+    let mut rare = totals.faults.rarer_than(least);
+    if options.change.elastic || options.change.splits {
+        rare.retain(|(kind, _)| kind.strikes_amid_changes());
+    }
     if !rare.is_empty() {
         println!("met less than {least} times: {rare:?}");
     }
