@@ -140,7 +140,8 @@ pub struct Config {
     /// Size of a shard's in-memory log at which the shard flushes its state. Default 4 MiB.
     pub flush_log_bytes: usize,
     /// Size of a shard's in-memory log from which on slow followers must catch up by a dump. A log that is smaller than
-    /// half of the shard's state is kept for them all the same. Default 32 MiB.
+    /// half of the shard's state is kept for them all the same. A large shard flushes when its log has reached half of
+    /// its state, or this size. Default 128 MiB.
     pub log_bytes_max: usize,
     /// Memory for the logs of all shards of this node; each core has an equal part. From half of it on, slow followers
     /// are fed less, and what only they need is dropped: they catch up by a dump. At all of it, writes are refused as
@@ -176,7 +177,7 @@ impl Config {
             clients_max: 128,
             send_queue_bytes_max: 64 << 20,
             flush_log_bytes: 4 << 20,
-            log_bytes_max: 32 << 20,
+            log_bytes_max: 128 << 20,
             log_memory_bytes: 512 << 20,
             wal: WalSettings::default(),
         }

@@ -92,7 +92,8 @@ table! {
     /// Size of a shard's in-memory log at which the shard flushes its state. More means fewer flushes, but more memory.
     "flush_log_bytes": [config.flush_log_bytes], Bytes, 1..=ANY, Live;
     /// Size of a shard's in-memory log from which on slow followers must catch up by a dump: at least
-    /// `flush_log_bytes`. A log that is smaller than half of the shard's state is kept for them all the same.
+    /// `flush_log_bytes`. A log that is smaller than half of the shard's state is kept for them all the same. A large
+    /// shard flushes at half of its state, or at this size: less takes less memory, but more compaction.
     "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
     /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. From
     /// half of it on, slow followers must catch up by dumps. At all of it, writes are refused as busy.
