@@ -18,7 +18,8 @@ pub(crate) mod pem;
 mod reasons;
 mod role;
 pub(crate) mod status;
-#[cfg(all(test, feature = "cli"))]
+#[cfg(feature = "cli")]
+#[cfg(test)]
 mod tests;
 
 pub use certificate::{Certificate, Holder, date};

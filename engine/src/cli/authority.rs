@@ -221,7 +221,7 @@ fn check_client(name: &str, role: Option<&str>) -> Result<(), String> {
 }
 
 fn new_key() -> Result<Zeroizing<KeyPair>, String> {
-    KeyPair::generate().map(Zeroizing::new).map_err(unmade)
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Zeroizing::new).map_err(unmade)
 }
 
 fn params(holder: &Holder, names: &[String], expires_at: i64) -> Result<CertificateParams, String> {

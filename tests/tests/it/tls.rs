@@ -85,8 +85,8 @@ fn eventually<T, E: std::fmt::Debug>(mut ask: impl FnMut() -> Result<T, E>) -> T
     }
 }
 
-fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<T, T> {
-    if is_so(&seen) { Ok(seen) } else { Err(seen) }
+fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<T, String> {
+    if is_so(&seen) { Ok(seen) } else { Err(format!("{seen:?}")) }
 }
 
 #[test]

@@ -269,7 +269,7 @@ fn a_revoked_number() {
     eventually(|| holds(target.engines[0].tls_status().unwrap(), |status| status.refused.is_some()));
     let cut_off = target.engines[0].client().with_timeout(Duration::from_secs(3));
     drop(eventually(|| holds(cut_off.put_blocking("after", "it is out"), Result::is_err)));
-    let said = exchange(&mut target.dial(Some(&first)), &hello_of(1)).unwrap_err().to_string();
-    assert!(said.contains("CertificateRevoked"), "{said}");
+    let said = || format!("{:?}", exchange(&mut target.dial(Some(&first)), &hello_of(1)));
+    eventually(|| holds(said(), |said| said.contains("CertificateRevoked")));
     target.still_serves();
 }
