@@ -75,7 +75,7 @@ pub const REPLY_LEN: usize = 256;
 /// For how long a handshake, a hello or a reply is waited for, as a whole.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The stack of a thread that exchanges hellos. The key exchange of TLS keeps large tables on it.
+/// The stack of a thread that exchanges hellos. Handshakes of TLS run on it.
 const STACK_BYTES: usize = 512 << 10;
 /// A node that claims more cores than this isn't believed, because other nodes connect to each of them.
 const CORES_MAX: u16 = 1024;

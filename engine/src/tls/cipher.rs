@@ -10,7 +10,7 @@ use std::io::{BufRead, IoSlice, Write};
 use std::sync::{Arc, Weak};
 
 /// Bytes that are sealed at a time. Nothing can overtake them any more, and the other direction waits for them: at
-/// 100 Mbit/s they take 5 ms to send, and some 20 us to seal.
+/// 100 Mbit/s they take 5 ms to send.
 const SEALED_BYTES_MAX: usize = 64 << 10;
 /// What the headers and tags of their records take, and more.
 const OVERHEAD_BYTES: usize = 256;
