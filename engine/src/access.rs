@@ -6,6 +6,7 @@
 //! cores'.
 
 pub mod atlas;
+pub(crate) mod change;
 pub mod desk;
 pub(crate) mod dispatch;
 pub mod errand;

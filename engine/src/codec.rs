@@ -1,5 +1,6 @@
 //! The wire codec. A frame between two cores carries one [`PeerBatch`]: everything that one core has for the other in
-//! one turn. Between a client and a node, a frame carries a batch of requests or answers, or one [`Info`].
+//! one turn. Between a client and a node, a frame carries a batch of requests or answers, one [`Info`], or one
+//! control message.
 //!
 //! ```text
 //! frame = header (32 bytes) + body
@@ -9,7 +10,8 @@
 //!  4  version, 1         2          4  payload length (again)           4
 //!  6  kind (0 = batch,   1          8  metadata: an rkyv archive, its root at its end
 //!     1 = info,
-//!     2 = piece)
+//!     2 = piece,
+//!     3 = control)
 //!  7  flags              1         ..  payloads back to back, each padded with zeros to 8
 //!  8  metadata length    4
 //! 12  payload length     4         The lengths are repeated so that the body can be decoded
@@ -28,20 +30,20 @@
 //!
 //! The driver calls [`parse_header`] and [`check_body`], the worker `encode` and `decode`.
 
+mod archive;
 mod decode;
 mod encode;
 pub(crate) mod frames;
 mod info;
-pub(crate) mod notice;
 mod pieces;
 #[cfg(test)]
 mod tests;
 mod wire;
 
+pub(crate) use archive::{decode_archive, encode_archive};
 pub use decode::decode;
 pub use encode::encode;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
-pub use notice::Notice;
 pub use pieces::{PIECE_BYTES, PeerHead, cut, parse_peer_header};
 
 use bytes::Bytes;
@@ -56,8 +58,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
-/// 2. Version 5 has the refusals that come with TLS.
-pub const PROTOCOL_VERSION: u16 = 5;
+/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames.
+pub const PROTOCOL_VERSION: u16 = 6;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
@@ -66,6 +68,7 @@ const KIND_BATCH: u8 = 0;
 const KIND_INFO: u8 = 1;
 /// Part of a cut frame: `pieces.rs`.
 const KIND_PIECE: u8 = 2;
+const KIND_CONTROL: u8 = 3;
 /// The version that headers state. Frames are the same in both protocol versions.
 const FRAME_VERSION: u16 = 1;
 /// Flags that a receiver must know; none is defined yet.
@@ -152,11 +155,14 @@ pub enum CodecError {
 
 /// What a frame carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub enum FrameKind {
     /// A `PeerBatch`: what one core has for another.
-    Batch,
+    Batch = KIND_BATCH,
     /// An [`Info`]; only between a client and a node.
-    Info,
+    Info = KIND_INFO,
+    /// A control request or its reply; only between a client and a node.
+    Control = KIND_CONTROL,
 }
 
 /// A frame's header, after it was checked.
@@ -192,7 +198,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 pub fn parse_header(header: &[u8; HEADER_LEN]) -> Result<FrameHead, CodecError> {
     match parse_client_header(header)? {
         (head, FrameKind::Batch) => Ok(head),
-        (_, FrameKind::Info) => Err(CodecError::Kind(KIND_INFO)),
+        (_, other) => Err(CodecError::Kind(other as u8)),
     }
 }
 
@@ -214,6 +220,7 @@ pub fn parse_client_header(header: &[u8; HEADER_LEN]) -> Result<(FrameHead, Fram
     let kind = match header[6] {
         KIND_BATCH => FrameKind::Batch,
         KIND_INFO => FrameKind::Info,
+        KIND_CONTROL => FrameKind::Control,
         other => return Err(CodecError::Kind(other)),
     };
     if header[7] & FLAGS_MUST != 0 {

@@ -3,7 +3,7 @@
 
 use floe_raft::ConfigError;
 use floe_shard::CommandError;
-use floe_shard::request::{Answer, BusyReason, Refusal, UnknownReason};
+use floe_shard::request::{BusyReason, Refusal, UnknownReason};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -71,23 +71,6 @@ pub enum ClusterError {
     /// A change may have been made.
     #[error("no answer: {0}")]
     Unanswered(String),
-}
-
-impl ClusterError {
-    /// The error for an answer that has no reply in it.
-    pub(crate) fn instead_of(answer: Answer) -> Self {
-        match answer {
-            Answer::Refused(Refusal::NoSuchShard { .. }) | Answer::Value(_) => {
-                Self::NoMetaShard("a node runs an older release; upgrade all nodes".into())
-            }
-            Answer::Refused(Refusal::Unavailable { reason }) => Self::Unanswered(reason),
-            Answer::Refused(Refusal::Denied { reason }) => Self::Denied(reason),
-            Answer::Refused(Refusal::Busy(reason)) => Self::Unanswered(reason.to_string()),
-            _ => Self::Unanswered(
-                "the meta shard has no leader in reach; it needs a majority of its nodes".into(),
-            ),
-        }
-    }
 }
 
 /// The outcome of a write that was decided.

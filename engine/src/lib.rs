@@ -55,6 +55,7 @@ pub mod clock;
 pub mod codec;
 #[doc(hidden)]
 pub mod config;
+mod control;
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]
@@ -90,15 +91,15 @@ pub use cli::config_file;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
 pub use client::{Call, Client, Receipt};
-pub use codec::{CoreStatus, MapInfo, NodeStatus, Notice, ReplicaStatus};
+pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use config::{Config, Driver, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings};
+pub use control::{Notice, SettingSource, SettingStatus};
 pub use engine::Engine;
 pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, WriteOutcome};
 pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin};
 pub use metrics::Metrics;
 pub use seam::StartReport;
 pub use tls::{Tls, TlsError, TlsStatus};
-pub use tuning::{SettingSource, SettingStatus};
 pub use worker::MachineFactory;
 
 // Paths of the first release, kept for programs that use them.

@@ -12,7 +12,7 @@
 //!
 //! - `registry`: nodes, settings and moves; every node has a copy.
 //! - `directory`: the newest descriptor of each shard that a leader has reported.
-//! - `question`: what nodes and operators ask, and how that travels.
+//! - `question`: what nodes and operators ask.
 //! - `steward`: answers questions, and changes the registry.
 //! - `planner`: finds moves that repair, drain and spread.
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
@@ -37,7 +37,7 @@ mod tests;
 pub use board::{Board, BoardSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub use question::{Card, Change, Question, Reply, Report, ShardReport};
-pub(crate) use question::{is_question, pack, read_of, unpack};
+pub(crate) use question::{pack, pack_behind, unpack, unpack_behind};
 pub use range_pin::RangePin;
 pub use registry::{Balance, NodeRecord, Policy, Registry, Standing};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState};

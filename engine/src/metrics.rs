@@ -1,6 +1,6 @@
 //! The figures that a core counts. Only the core writes them, anybody may read them, and none of them steers anything.
 
-use crate::codec::Notice;
+use crate::control::Notice;
 use floe_shard::{NodeId, ShardId};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;

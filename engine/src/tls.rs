@@ -17,7 +17,7 @@ mod loaded;
 pub(crate) mod pem;
 mod reasons;
 mod role;
-pub(crate) mod status;
+mod status;
 #[cfg(feature = "cli")]
 #[cfg(test)]
 mod tests;

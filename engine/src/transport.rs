@@ -254,6 +254,11 @@ impl Hello {
         self.protocol_max >= 4
     }
 
+    /// Whether the sender takes control requests in frames of their own.
+    pub(crate) fn has_control_frames(&self) -> bool {
+        self.protocol_max >= 6
+    }
+
     /// The code under which the sender can read a refusal that is about TLS.
     fn code_for_tls(&self) -> RefusalCode {
         if self.protocol_max >= 5 { RefusalCode::Tls } else { RefusalCode::Version }

@@ -1,19 +1,19 @@
-//! Changes the settings of a running node, for [`Engine::tune`](crate::Engine::tune) and for remote clients (`wire`).
+//! Changes the settings of a running node, for [`Engine::tune`](crate::Engine::tune) and for remote clients.
 //!
 //! The [`Tuner`] checks a change as a whole, and then hands the new settings to each core and to the stores. It waits
 //! for none of them, so any thread may call it. Nothing is stored: a restart begins with the node's configuration.
 
-pub(crate) mod wire;
-
 use crate::access::mailbox::{Control, Mailbox};
 use crate::config::{Setting, Settings, Store};
+use crate::control::{SettingSource, SettingStatus, Tune};
 use crate::store::Stores;
 use floe_raft::ConfigError;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-pub use wire::{SettingSource, SettingStatus};
+/// Changes in one request: far more than there are settings.
+const CHANGES_MAX: usize = 256;
 
 /// Holds the settings in force.
 pub(crate) struct Tuner {
@@ -36,6 +36,22 @@ impl Tuner {
             Self { at_start: settings.clone(), current: Mutex::new(settings.clone()), mailboxes, stores };
         tuner.hand_on(settings);
         tuner
+    }
+
+    /// Carries out a client's request. Returns the settings in force afterwards, or why the changes are refused.
+    pub(crate) fn serve(&self, tune: &Tune) -> Result<Vec<SettingStatus>, String> {
+        if tune.changes.len() > CHANGES_MAX {
+            return Err(format!("a node takes at most {CHANGES_MAX} changes at once"));
+        }
+        let changes: Vec<_> = tune.changes.iter().map(|(name, value)| (&**name, &**value)).collect();
+        if changes.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+            > floe_shard::KEY_BYTES_MAX
+        {
+            return Err("the changes are too long".into());
+        }
+        let done =
+            if tune.is_trial { self.settings().tuned(&changes).map(drop) } else { self.tune(&changes) };
+        done.map(|()| self.statuses()).map_err(|error| error.to_string())
     }
 
     /// Makes all changes, or none.

@@ -8,7 +8,6 @@
 
 use super::desk::Door;
 use crate::clock;
-use crate::codec::Info;
 use crate::codec::frames::FrameWriter;
 use crate::sys::{self, poll::Interest};
 use crate::tls::Cipher;
@@ -44,7 +43,8 @@ pub(crate) struct Session {
 
 struct State {
     answers: Vec<PeerMessage>,
-    replies: Vec<Info>,
+    /// Encoded frames; `None` = one that was too long.
+    replies: Vec<Option<Vec<u8>>>,
     /// Bytes of rows in `answers`.
     waiting_bytes: usize,
     /// Bytes of rows in `writer`.
@@ -159,9 +159,9 @@ impl Session {
         }
     }
 
-    /// Sends the reply to a question.
-    pub(crate) fn reply(&self, info: Info) {
-        self.state.lock().replies.push(info);
+    /// Sends the encoded reply to a question; `None` = it was too long for a frame.
+    pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
+        self.state.lock().replies.push(frame);
         self.send();
     }
 
@@ -181,7 +181,7 @@ impl Session {
                 }
             }
             MutexGuard::unlocked(&mut state, || {
-                writer.push(answers, &replies);
+                writer.push(answers, replies);
                 writer.write(&self.socket);
             });
             if !writer.is_empty() {

@@ -1,6 +1,9 @@
 //! Calls that look at the cluster and change it. The leader of the meta shard answers them.
 
-use super::{Call, Client};
+use super::{Backend, Call, Client};
+use crate::access::change;
+use crate::access::mailbox::{Slot, Wait};
+use crate::control::{ControlReply, legacy};
 use crate::error::ClusterError;
 use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, Policy, Question, Reply};
 use floe_shard::request::Answer;
@@ -87,7 +90,12 @@ impl Client {
     }
 
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        self.ask(&Question::Change(change), |answer| reply(answer).map(drop))
+        let (slot, deadline) = (Slot::new(), self.deadline());
+        match &self.backend {
+            Backend::Node(shared) => change::start(shared, change, deadline, slot.clone()),
+            Backend::Remote(remote) => change::start(remote, change, deadline, slot.clone()),
+        }
+        Call::new(Ok(Wait { slot, deadline }), |answer| reply(answer).map(drop))
     }
 
     pub(super) fn ask<T>(
@@ -95,15 +103,35 @@ impl Client {
         question: &Question,
         decide: fn(Answer) -> Result<T, ClusterError>,
     ) -> Call<T, ClusterError> {
-        let started =
-            self.post(question.request()).map_err(|why| ClusterError::instead_of(Answer::Refused(why)));
+        let started = self
+            .post(question.request())
+            .map_err(|why| error_of(legacy::decode_meta_reply(Answer::Refused(why))));
         Call::new(started, decide)
     }
 }
 
 /// The reply in an answer.
 pub(super) fn reply(answer: Answer) -> Result<Reply, ClusterError> {
-    Reply::of(&answer).ok_or_else(|| ClusterError::instead_of(answer))?.map_err(ClusterError::Refused)
+    match legacy::decode_meta_reply(answer) {
+        ControlReply::Meta(reply) => Ok(reply),
+        other => Err(error_of(other)),
+    }
+}
+
+/// The error for a reply that isn't the meta shard's.
+pub(super) fn error_of(reply: ControlReply) -> ClusterError {
+    match reply {
+        ControlReply::Refused(reason) => ClusterError::Refused(reason),
+        ControlReply::Denied(reason) => ClusterError::Denied(reason),
+        ControlReply::NoMetaShard => {
+            ClusterError::NoMetaShard("a node runs an older release; upgrade all nodes".into())
+        }
+        ControlReply::Unanswered(reason) => ClusterError::Unanswered(reason),
+        ControlReply::Notice(_)
+        | ControlReply::Tls(_)
+        | ControlReply::Settings(_)
+        | ControlReply::Meta(_) => misfit(),
+    }
 }
 
 pub(super) fn misfit() -> ClusterError {

@@ -21,6 +21,8 @@ pub(crate) enum Frame {
     Batch(PeerBatch),
     /// Something about a node.
     Info(Info),
+    /// The body of a control frame, for `ControlMessage::decode`.
+    Control(AlignedVec),
 }
 
 /// Why no more frames can be read.
@@ -91,6 +93,7 @@ impl FrameReader {
                 frames.push(match kind {
                     FrameKind::Batch => Frame::Batch(codec::decode(Bytes::from_owner(body))?),
                     FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
+                    FrameKind::Control => Frame::Control(body),
                 });
             }
         }
@@ -127,13 +130,17 @@ impl FrameWriter {
         self.parts.is_empty() && self.sealed.is_empty()
     }
 
-    /// Adds one frame with all messages, and one for each info.
-    pub(crate) fn push(&mut self, messages: Vec<PeerMessage>, infos: &[Info]) {
+    /// Adds one frame with all messages, and then frames that are encoded already; `None` = one that was too long.
+    pub(crate) fn push(
+        &mut self,
+        messages: Vec<PeerMessage>,
+        encoded: impl IntoIterator<Item = Option<Vec<u8>>>,
+    ) {
         if !messages.is_empty() {
             self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
         }
-        for info in infos {
-            match codec::encode_info(info) {
+        for frame in encoded {
+            match frame {
                 Some(bytes) => self.parts.push_back(bytes.into()),
                 None => tracing::error!("what a client asked for doesn't fit into a frame"),
             }

@@ -1,8 +1,6 @@
 //! What a client and a node tell each other beside requests and answers: frames of kind 1.
-//!
-//! The body is an [`Info`] as an rkyv archive behind the two lengths that every body begins with; it has no payloads.
 
-use super::{CodecError, FRAME_BYTES_MAX, HEADER_LEN, KIND_INFO, PROLOGUE_LEN, u32_at, write_header};
+use super::{CodecError, FrameKind, decode_archive, encode_archive};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// One message about the node itself. A client asks, a node tells.
@@ -132,20 +130,9 @@ pin! {
     ArchivedReplicaStatus = 120;
 }
 
-/// Encodes one frame; `None` if it would be over [`FRAME_BYTES_MAX`].
+/// Encodes one frame; `None` if it would be over [`FRAME_BYTES_MAX`](super::FRAME_BYTES_MAX).
 pub fn encode_info(info: &Info) -> Option<Vec<u8>> {
-    let empty = vec![0; HEADER_LEN + PROLOGUE_LEN];
-    let mut frame = rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(info, empty)
-        .unwrap_or_else(|never| match never {});
-    let body_len = frame.len() - HEADER_LEN;
-    if body_len > FRAME_BYTES_MAX {
-        return None;
-    }
-    let meta_len = u32::try_from(body_len - PROLOGUE_LEN).expect("bounded right above");
-    frame[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
-    let crc = super::checksum(&frame[HEADER_LEN..]);
-    write_header(&mut frame[..HEADER_LEN], KIND_INFO, meta_len, 0, crc);
-    Some(frame)
+    encode_archive(FrameKind::Info, info)
 }
 
 /// Decodes a body whose checksum was checked, aligned to 8.
@@ -153,21 +140,13 @@ pub fn encode_info(info: &Info) -> Option<Vec<u8>> {
 /// # Errors
 /// Names what is wrong; the connection it came from should be closed.
 pub fn decode_info(body: &[u8]) -> Result<Info, CodecError> {
-    if !(body.as_ptr() as usize).is_multiple_of(8) {
-        return Err(CodecError::Misaligned);
-    }
-    let meta = body.get(PROLOGUE_LEN..).unwrap_or_default();
-    if body.len() < PROLOGUE_LEN || u32_at(body, 0) as usize != meta.len() || u32_at(body, 4) != 0 {
-        return Err(CodecError::Inconsistent("an info has another length than it says"));
-    }
-    rkyv::from_bytes::<Info, rkyv::rancor::Error>(meta)
-        .map_err(|error| CodecError::Metadata(error.to_string()))
+    decode_archive(body)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::{FrameKind, check_body, parse_client_header, parse_header};
+    use crate::codec::{HEADER_LEN, KIND_INFO, check_body, parse_client_header, parse_header};
     use rkyv::util::AlignedVec;
 
     fn infos() -> [Info; 6] {

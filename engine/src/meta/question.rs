@@ -1,19 +1,12 @@
-//! Questions to the steward, and their replies.
+//! Questions to the steward, and their replies. Their archived layouts are part of the protocol.
 //!
-//! A question travels as a read of the meta shard, so it finds the leader as any read does. A read may be tried again,
-//! so a question means the same however often it is asked.
-//!
-//! ```text
-//! key of the read:      | "floemet2" | rkyv archive of `Question`                |
-//! value of the answer:  | "floemet2" | rkyv archive of `Result<Reply, String>`   |
-//! ```
+//! A question may be sent again when its answer is late, so copies of it can arrive at any time. A copy of a
+//! [`Question::ChangeAt`] has no effect once the registry has changed.
 
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus};
 use bytes::Bytes;
-use floe_shard::ShardId;
-use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::{Failure, Panic, ResultExt};
@@ -22,8 +15,6 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 const MAGIC: &[u8] = b"floemet2";
-/// The range epoch of the meta shard. A read of shard 0 under epoch 0 asks a node about itself.
-const RANGE_EPOCH: u64 = 1;
 
 /// What a node says of itself.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +66,8 @@ pub struct ShardReport {
 pub enum Question {
     /// A node reports.
     Report(Report),
-    /// The registry is to change. The reply is a committed registry that has the change.
+    /// The registry is to change, whatever has happened since this was sent. The reply is a committed registry that has
+    /// the change. Nodes join with this; operators use it only with older releases.
     Change(Change),
     /// How does the cluster stand?
     Status,
@@ -89,6 +81,8 @@ pub enum Question {
     Split(Vec<Vec<u8>>),
     /// A node asks another one what that has learned of splits, after the first so many descriptors.
     Ranges(u64),
+    /// The registry is to change if it still has this version. `None` only asks for the version.
+    ChangeAt(Option<u64>, Change),
 }
 
 /// A change of the registry.
@@ -149,52 +143,21 @@ pub enum Reply {
     NotYet,
     /// To [`Question::Swap`].
     Swap(Vec<Card>, Option<Registry>),
-}
-
-impl Question {
-    /// The request that asks this.
-    pub fn request(&self) -> Request {
-        read_of(pack(self))
-    }
-
-    /// The question that a request asks, if it is one that this build knows.
-    pub fn of(request: &Request) -> Option<Self> {
-        let Request::Read { query: Query::Get { key }, .. } = request else { return None };
-        unpack(key)
-    }
-}
-
-impl Reply {
-    /// The answer that carries a reply, or the reason of a refusal.
-    pub fn answer(reply: &Result<Self, String>) -> Answer {
-        Answer::Value(Some(Versioned { version: 1, value: pack(reply) }))
-    }
-
-    /// What an answer carries; `None` if it is another answer.
-    pub fn of(answer: &Answer) -> Option<Result<Self, String>> {
-        let Answer::Value(Some(Versioned { value, .. })) = answer else { return None };
-        unpack(value)
-    }
-}
-
-/// A linearizable read of the meta shard.
-pub(crate) fn read_of(key: Bytes) -> Request {
-    let (query, consistency) = (Query::Get { key }, Consistency::Linearizable);
-    Request::Read { shard: ShardId::META, range_epoch: RANGE_EPOCH, query, consistency }
-}
-
-/// Whether a request has the form of a question.
-pub(crate) fn is_question(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Read { shard: ShardId::META, range_epoch: RANGE_EPOCH, query: Query::Get { .. }, .. }
-    )
+    /// To [`Question::ChangeAt`]: nothing was changed, since the registry has this version.
+    Version(u64),
 }
 
 pub(crate) fn pack(
     value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>,
 ) -> Bytes {
-    [MAGIC, &rkyv::to_bytes::<Panic>(value).always_ok()].concat().into()
+    pack_behind(MAGIC, value)
+}
+
+pub(crate) fn pack_behind(
+    magic: &[u8],
+    value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>,
+) -> Bytes {
+    [magic, &rkyv::to_bytes::<Panic>(value).always_ok()].concat().into()
 }
 
 /// What can be read from an archive that may be anything.
@@ -219,7 +182,7 @@ pub(crate) fn unpack<T: Packed>(bytes: &[u8]) -> Option<T> {
     unpack_behind(MAGIC, bytes)
 }
 
-pub(super) fn unpack_behind<T: Packed>(magic: &[u8], bytes: &[u8]) -> Option<T> {
+pub(crate) fn unpack_behind<T: Packed>(magic: &[u8], bytes: &[u8]) -> Option<T> {
     let mut archive = AlignedVec::<16>::new();
     archive.extend_from_slice(bytes.strip_prefix(magic)?);
     rkyv::from_bytes::<T, Failure>(&archive).ok()

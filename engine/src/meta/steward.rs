@@ -82,6 +82,7 @@ impl Steward {
             Question::Change(change) => {
                 self.change(now, change, draft).map(|()| Reply::Changed(draft.clone()))?
             }
+            Question::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
             Question::Status => Reply::Status(self.planner(now, draft).survey(self.me).0),
             Question::Explain(shard) => {
                 Reply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
@@ -246,6 +247,27 @@ impl Steward {
             }
             draft.moves.push(record);
         }
+    }
+
+    /// Makes a change only in the version of the registry that its sender has seen.
+    fn change_at(
+        &mut self,
+        now: Nanos,
+        seen: Option<u64>,
+        change: &Change,
+        draft: &mut Registry,
+    ) -> Result<Reply, String> {
+        let mut changed = draft.clone();
+        self.change(now, change, &mut changed)?;
+        match seen {
+            // The version rises even if nothing else changes: that voids the copies of all earlier changes.
+            Some(version) if version == draft.version => {
+                *draft = Registry { version: version + 1, ..changed }
+            }
+            Some(_) if changed == *draft => {}
+            _ => return Ok(Reply::Version(draft.version)),
+        }
+        Ok(Reply::Changed(draft.clone()))
     }
 
     fn change(&mut self, now: Nanos, change: &Change, draft: &mut Registry) -> Result<(), String> {

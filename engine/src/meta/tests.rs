@@ -301,3 +301,16 @@ fn a_new_cluster_from_a_list_spreads_once_a_shard_splits_by_itself() {
     play.wish = Some(b"d".to_vec());
     assert_eq!(replicas(&play.run(30)), [1; 4]);
 }
+
+#[test]
+fn a_change_that_finds_nothing_to_do_still_voids_older_ones() {
+    let mut play = Play::new(1, &[""]);
+    let seen = Some(play.registry.version);
+    let mut ask =
+        |seen, change| play.steward.answer(0, &Question::ChangeAt(seen, change), &mut play.registry);
+    assert_eq!(ask(None, Change::Admit(2)).ok(), seen.map(Reply::Version));
+    assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))));
+    assert!(matches!(ask(seen, Change::Drain(2)), Ok(Reply::Version(_))));
+    assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))), "a copy finds its change made");
+    assert_eq!(play.registry.nodes[1].standing, Standing::Active);
+}

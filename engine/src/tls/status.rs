@@ -1,18 +1,7 @@
-//! [`TlsStatus`], and the question for it. The question travels as a read of shard 0, like that for a node's notice. A
-//! node without TLS answers it in another way.
-//!
-//! ```text
-//! key of the read:      | "floetls1" |
-//! value of the answer:  | "floetls1" | rkyv archive of `TlsStatus` |
-//! ```
+//! [`TlsStatus`]: what a node tells of its certificate. The archived layout is part of the protocol.
 
-use floe_shard::ShardId;
-use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
-use rkyv::rancor::{Failure, Panic, ResultExt};
-use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-const MAGIC: &[u8] = b"floetls1";
 /// Seconds before its end from which a certificate is worth a warning.
 const SOON_S: i64 = 14 * 24 * 3600;
 
@@ -34,31 +23,9 @@ pub struct TlsStatus {
     pub unusable: Option<String>,
 }
 
-const _: () = assert!(size_of::<ArchivedTlsStatus>() == 56, "the archived layout is the wire format");
-
 impl TlsStatus {
     /// Whether the certificate expires within 14 days, or has expired.
     pub fn expires_soon(&self) -> bool {
         self.expires_at < super::now_s() + SOON_S
     }
-
-    /// The answer to [`question`].
-    pub(crate) fn answer(&self) -> Answer {
-        let value = [MAGIC, &rkyv::to_bytes::<Panic>(self).always_ok()].concat().into();
-        Answer::Value(Some(Versioned { version: 1, value }))
-    }
-
-    /// What an answer carries; `None` if the node has no TLS.
-    pub(crate) fn of(answer: Answer) -> Option<Self> {
-        let Answer::Value(Some(Versioned { value, .. })) = answer else { return None };
-        let mut archive = AlignedVec::<16>::new();
-        archive.extend_from_slice(value.strip_prefix(MAGIC)?);
-        rkyv::from_bytes::<Self, Failure>(&archive).ok()
-    }
-}
-
-/// Asks a node how its TLS stands.
-pub(crate) fn question() -> Request {
-    let query = Query::Get { key: MAGIC.into() };
-    Request::Read { shard: ShardId::META, range_epoch: 0, query, consistency: Consistency::ANY_AGE }
 }

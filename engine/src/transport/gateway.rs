@@ -10,6 +10,7 @@
 //! see how things stand and may change members, but get no rows.
 
 mod cluster;
+mod control;
 mod permit;
 mod pool;
 mod requests;

@@ -22,7 +22,7 @@
 //! Older builds answer that there is no such shard. They found at their first start, so this answer means "founded".
 
 use crate::codec::checksum;
-use crate::codec::notice::{Notice, question};
+use crate::control::{ControlRequest, Notice, legacy};
 use crate::seam::boot_record::{BootRecord, Founding, Stage};
 use crate::seam::disk::{DiskCalls, DiskErrorKind, DiskResult};
 use crate::seam::{CoreMessage, Effects, Failure};
@@ -203,7 +203,7 @@ impl Running {
                     id: QUESTION,
                     origin: me.node,
                     remaining_ns: TELL_AFTER_NS,
-                    request: question(),
+                    request: legacy::encode_request(&ControlRequest::Notice),
                 };
                 self.batches.entry(peer).or_default().messages.push(question);
             }
@@ -293,7 +293,6 @@ pub(crate) fn found(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::notice::NODE;
     use crate::seam::boot_record::StreamSet;
 
     /// Node 1 of three, in this stage.
@@ -359,7 +358,7 @@ mod tests {
 
     #[test]
     fn an_older_build_has_founded_and_one_with_other_shards_founds_something_else() {
-        let older = Answer::Refused(Refusal::NoSuchShard { shard: NODE });
+        let older = Answer::Refused(Refusal::NoSuchShard { shard: ShardId::META });
         assert_eq!(after(Stage::New, [None, Some(older)]), Some(Stage::Joined));
         let other = |stage| [Some(said(Stage::New, 1)), Some(said(stage, 2))];
         assert_eq!(after(Stage::New, other(Stage::New)), None);

@@ -1,8 +1,8 @@
 //! A core that runs: one turn after another over its replicas, log and requests.
 
 use crate::codec;
-use crate::codec::notice;
-use crate::meta::{self, Steward};
+use crate::control::legacy;
+use crate::meta::Steward;
 use crate::metrics::{add, set};
 use crate::seam::disk::{DiskResult, OpId, OpOwner};
 use crate::seam::{CoreMessage, DisconnectReason, Effects, Event, Failure, Input, OutFrame};
@@ -121,7 +121,7 @@ impl Running {
         for message in batch.messages.drain(..) {
             match message {
                 PeerMessage::Request { id, request, .. }
-                    if request.shard() == notice::NODE && !meta::is_question(&request) =>
+                    if request.shard() == ShardId::META && !legacy::is_question(&request) =>
                 {
                     self.say_word(from, id);
                 }

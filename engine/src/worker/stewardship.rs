@@ -7,6 +7,7 @@
 //! A report is answered without such a read, so that the meta shard can stay quiet. A deposed steward can only tell a
 //! node what was committed once, and nothing that it proposes is committed.
 
+use crate::control::legacy;
 use crate::meta::{self, Change, DIRECTORY_END, DIRECTORY_START, Question, Registry, Reply, Steward};
 use crate::seam::Effects;
 use crate::worker::agent::OWN_REQUEST;
@@ -27,7 +28,7 @@ impl Running {
         pending.place = Place::Submitted;
         if leads && matches!(Question::of(&pending.request), Some(Question::Report(_))) {
             self.ask_steward(now, id, effects);
-        } else if let Err(answer) = self.multi.submit(now, id, meta::read_of(REGISTRY_KEY.into())) {
+        } else if let Err(answer) = self.multi.submit(now, id, legacy::read_of(REGISTRY_KEY.into())) {
             self.on_answer(now, id, answer, None, effects);
         }
     }
@@ -37,7 +38,7 @@ impl Running {
         let Some(pending) = self.requests.get_mut(id) else { return };
         let reply = match Question::of(&pending.request) {
             Some(question) => self.steward_reply(now, &question),
-            None => Some(Err("the meta shard's leader doesn't know this question: upgrade its node".into())),
+            None => Some(Err(legacy::UNKNOWN_QUESTION.into())),
         };
         match reply {
             Some(reply) => self.finish(now, id, Reply::answer(&reply), effects),
@@ -78,6 +79,7 @@ impl Running {
                 | Question::Plan
                 | Question::Split(_)
                 | Question::Change(Change::Move { .. } | Change::Pin(_))
+                | Question::ChangeAt(_, Change::Move { .. } | Change::Pin(_))
         );
         if needs_reports && !steward.is_informed(now, &registry) {
             return None;

@@ -19,6 +19,7 @@ mod files;
 mod founding;
 mod full_disk;
 mod fuzz;
+mod late_changes;
 mod log_space;
 mod loop_disk;
 mod lost_store;

@@ -168,7 +168,7 @@ impl Carrier {
                     self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }
                 drop(table);
-                wire.writer.push(requests, question.as_slice());
+                wire.writer.push(requests, question.as_ref().map(crate::codec::encode_info));
             }
             if wire.writer.write(&wire.socket) {
                 wire.moved_at = now;
@@ -222,7 +222,9 @@ impl Carrier {
                     deliver(done);
                 }
                 Frame::Info(Info::Map(info)) => self.inner.on_map(at, info)?,
-                Frame::Info(_) => return Err("the node's answer doesn't fit the question".into()),
+                Frame::Info(_) | Frame::Control(_) => {
+                    return Err("the node's answer doesn't fit the question".into());
+                }
             }
         }
         read.map(drop).map_err(|error| error.to_string())

@@ -2,13 +2,13 @@
 
 use super::Remote;
 use super::link::{ConnectError, no_answer};
+use crate::client::cluster::error_of;
 use crate::client::{Backend, Client};
-use crate::codec::notice::{self, Notice};
 use crate::codec::{Info, MapInfo, NodeStatus};
+use crate::control::{ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
 use crate::meta::{ClusterStatus, Question, Reply};
-use crate::tls::{self, Keyring, Tls, TlsStatus};
-use crate::tuning::{SettingStatus, wire};
+use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_shard::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,7 +79,9 @@ impl Connector {
     /// # Errors
     /// As [`Connector::ask_status`].
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
-        self.ask_node(endpoint, tls::status::question(), limit).map(TlsStatus::of)
+        let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
+        let ControlReply::Tls(status) = reply else { return Err(no_answer(endpoint)) };
+        Ok(status)
     }
 
     /// Asks one node what its operator should know while it has no replicas
@@ -88,7 +90,9 @@ impl Connector {
     /// # Errors
     /// As [`Connector::ask_status`].
     pub fn ask_notice(&self, endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
-        self.ask_node(endpoint, notice::question(), limit).map(notice::decode_notice)
+        let reply = self.ask_node(endpoint, ControlRequest::Notice, limit)?;
+        let ControlReply::Notice(notice) = reply else { return Err(no_answer(endpoint)) };
+        Ok(notice)
     }
 
     /// Asks one node to accept `node` with another store, because `node` has lost its own. Every other node has to be
@@ -125,8 +129,11 @@ impl Connector {
         question: &Question,
         limit: Duration,
     ) -> Result<Reply, ClusterError> {
-        let answer = self.ask_node(endpoint, question.request(), limit);
-        crate::client::cluster::reply(answer.map_err(|error| ClusterError::Unanswered(error.reason()))?)
+        match self.ask_node(endpoint, ControlRequest::Meta(question.clone()), limit) {
+            Ok(ControlReply::Meta(reply)) => Ok(reply),
+            Ok(other) => Err(error_of(other)),
+            Err(error) => Err(ClusterError::Unanswered(error.reason())),
+        }
     }
 
     /// Asks one node for its settings, and whether it would take `changes`, which may be none. Changes nothing.
@@ -139,8 +146,8 @@ impl Connector {
         changes: &[(&str, &str)],
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, String> {
-        let answer = self.ask_node(endpoint, wire::question(changes, true), limit);
-        wire::reply(&answer.map_err(|error| error.reason())?)
+        let reply = self.ask_node(endpoint, tune(changes, true), limit);
+        settings_in(reply.map_err(|error| error.reason())?)
     }
 
     /// Has one node call [`Engine::tune`](crate::Engine::tune). Returns its settings after that.
@@ -153,9 +160,19 @@ impl Connector {
         changes: &[(&str, &str)],
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, String> {
-        let answer = self.ask_node(endpoint, wire::question(changes, false), limit);
-        wire::reply(
-            &answer.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?,
-        )
+        let reply = self.ask_node(endpoint, tune(changes, false), limit);
+        settings_in(reply.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?)
+    }
+}
+
+fn tune(changes: &[(&str, &str)], is_trial: bool) -> ControlRequest {
+    let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+    ControlRequest::Tune(Tune { changes, is_trial })
+}
+
+fn settings_in(reply: ControlReply) -> Result<Vec<SettingStatus>, String> {
+    match reply {
+        ControlReply::Settings(settings) => Ok(settings),
+        other => Err(error_of(other).to_string()),
     }
 }

@@ -3,11 +3,11 @@
 use super::Connector;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::codec::{self, Info};
+use crate::control::{ControlMessage, ControlReply, ControlRequest, legacy};
 use crate::tls::TlsError;
 use crate::transport::{self, Channel, DialError, Hello, HelloKind, RefusalCode};
 use floe_shard::NodeId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::request::{Answer, Request};
 use std::io;
 use std::time::Duration;
 
@@ -89,38 +89,56 @@ impl Connector {
         Ok((channel, hello))
     }
 
-    /// Sends one request about the node itself.
+    /// Sends one control request, in the encoding that the node knows.
     pub(super) fn ask_node(
         &self,
         endpoint: &str,
-        request: Request,
+        request: ControlRequest,
         limit: Duration,
-    ) -> Result<Answer, ConnectError> {
-        let remaining_ns = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
-        let question = PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request };
-        let question = codec::encode(&PeerBatch { messages: vec![question], ..PeerBatch::default() });
-        let Frame::Batch(mut batch) = self.exchange(endpoint, &question.parts.concat(), limit)? else {
-            return Err(no_answer(endpoint));
+    ) -> Result<ControlReply, ConnectError> {
+        let (id, remaining_ns) = (1, u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
+        let encode = |node: &Hello| {
+            if node.has_control_frames() {
+                return ControlMessage::Request { id, remaining_ns, request: request.clone() }.encode();
+            }
+            let request = legacy::encode_request(&request);
+            let messages = vec![PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request }];
+            Some(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat())
         };
-        match batch.messages.pop() {
-            Some(PeerMessage::Answer { answer, .. }) => Ok(answer),
-            _ => Err(no_answer(endpoint)),
-        }
+        let reply = match self.exchange(endpoint, encode, limit)? {
+            Frame::Control(body) => match ControlMessage::decode(&body) {
+                Ok(ControlMessage::Reply { reply, .. }) => Some(reply),
+                Ok(ControlMessage::Request { .. }) | Err(_) => None,
+            },
+            Frame::Batch(mut batch) => match batch.messages.pop() {
+                Some(PeerMessage::Answer { answer, .. }) => Some(legacy::decode_reply(&request, answer)),
+                _ => None,
+            },
+            Frame::Info(_) => None,
+        };
+        reply.ok_or_else(|| no_answer(endpoint))
     }
 
     pub(super) fn ask(&self, endpoint: &str, question: &Info, limit: Duration) -> Result<Info, ConnectError> {
-        match self.exchange(endpoint, &codec::encode_info(question).unwrap_or_default(), limit)? {
+        match self.exchange(endpoint, |_| codec::encode_info(question), limit)? {
             Frame::Info(info) => Ok(info),
-            Frame::Batch(_) => Err(no_answer(endpoint)),
+            Frame::Batch(_) | Frame::Control(_) => Err(no_answer(endpoint)),
         }
     }
 
-    /// Sends one frame over a connection of its own, and waits for the one that answers it.
-    fn exchange(&self, endpoint: &str, question: &[u8], limit: Duration) -> Result<Frame, ConnectError> {
+    /// Sends one frame over a connection of its own, and waits for the one that answers it. `encode` gets the node's
+    /// hello.
+    fn exchange(
+        &self,
+        endpoint: &str,
+        encode: impl FnOnce(&Hello) -> Option<Vec<u8>>,
+        limit: Duration,
+    ) -> Result<Frame, ConnectError> {
         let fail = |reason: String| ConnectError::NoNode(vec![(endpoint.to_owned(), reason)]);
         let io = |error: io::Error| fail(error.to_string());
-        let (channel, _) = self.dial(endpoint, 0, false).map_err(fail)?;
-        channel.write(question).map_err(|error| fail(error.to_string()))?;
+        let (channel, hello) = self.dial(endpoint, 0, false).map_err(fail)?;
+        let question = encode(&hello).ok_or_else(|| fail("the request is too long".into()))?;
+        channel.write(&question).map_err(|error| fail(error.to_string()))?;
         let (socket, cipher) = channel.hand_over().map_err(io)?;
         socket.set_read_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
         let (mut reader, mut buffer, mut frames) =

@@ -1,14 +1,14 @@
 //! What a node says about its cluster by itself, and what it asks the steward on a client's behalf.
 
 use super::Gateway;
+use crate::access::change;
 use crate::access::mailbox::{Control, Slot, Wait};
 use crate::clock;
-use crate::codec::Info;
-use crate::codec::notice::Notice;
+use crate::codec::{Info, encode_info};
+use crate::control::{ControlReply, Notice};
 use crate::meta::{Balance, Change, Question, Reply, Standing};
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Refusal, Request};
-use floe_shard::{NodeId, ShardId};
+use floe_shard::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -23,35 +23,35 @@ impl Gateway {
         for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Peers(members.clone().into_iter().collect()));
         }
-        let (map, mapped) = (self.map(0), self.sessions.lock().mapped.clone());
+        let (map, mapped) = (encode_info(&Info::Map(self.map(0))), self.sessions.lock().mapped.clone());
         for session in self.all_sessions().iter().filter(|session| mapped.contains(&session.number)) {
             match session.begin_question() {
-                Ok(()) => session.reply(Info::Map(map.clone())),
+                Ok(()) => session.reply(map.clone()),
                 Err(_) => session.close(),
             }
         }
     }
 
     /// Answers a client's question that isn't to reach the steward. `sender` is the node that its certificate names.
-    pub(super) fn intercept(&self, request: &Request, sender: Option<NodeId>) -> Option<Answer> {
+    pub(super) fn intercept(&self, question: &Question, sender: Option<NodeId>) -> Option<ControlReply> {
         let board = self.shared.board.as_ref()?;
-        match Question::of(request)? {
+        match question {
             Question::Swap(cards, copy) => {
                 // A node that was drained may hear so, but isn't believed any more.
                 if sender
                     .and_then(|node| board.record_of(node))
                     .is_none_or(|it| it.standing != Standing::Gone)
                 {
-                    board.see(cards, copy);
+                    board.see(cards.clone(), copy.clone());
                 }
                 let (cards, copy) = board.show();
-                Some(Reply::answer(&Ok(Reply::Swap(cards, copy))))
+                Some(ControlReply::Meta(Reply::Swap(cards, copy)))
             }
-            Question::Report(_) => Some(Reply::answer(&Err("only nodes report".into()))),
+            Question::Report(_) => Some(ControlReply::Refused("only nodes report".into())),
             _ => {
                 let pins = board.pins();
                 let is_unborn = pins.registry.is_none() && !pins.older.is_disjoint(&pins.connected);
-                is_unborn.then_some(Answer::Refused(Refusal::NoSuchShard { shard: ShardId::META }))
+                is_unborn.then_some(ControlReply::NoMetaShard)
             }
         }
     }
@@ -63,9 +63,9 @@ impl Gateway {
         };
         let deadline = clock::now() + EVICT_LIMIT_NS;
         loop {
-            let (request, slot) = (Question::Change(Change::Evict(node.0)).request(), Slot::new());
-            let posted = self.shared.post(request, deadline, deadline, slot.clone());
-            let answer = posted.map_or_else(Answer::Refused, |()| Wait { slot, deadline }.wait());
+            let slot = Slot::new();
+            change::start(&self.shared, Change::Evict(node.0), deadline, slot.clone());
+            let answer = Wait { slot, deadline }.wait();
             let Some(Reply::Changed(registry)) = Reply::of(&answer).transpose()? else {
                 return Err("the meta shard doesn't answer; it needs a majority of its nodes".into());
             };

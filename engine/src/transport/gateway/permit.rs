@@ -11,9 +11,9 @@
 //! | anything else | `admin` on all keys |
 
 use crate::access::atlas::Atlas;
-use crate::codec::notice;
-use crate::meta::{self, Change, Question};
-use crate::tls::{self, Holder, Right, Role};
+use crate::control::ControlRequest;
+use crate::meta::{Change, Question};
+use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
 use floe_shard::command::{Batch, EffectView};
 use floe_shard::request::{Query, Request};
@@ -53,10 +53,9 @@ impl Permit {
         if let Holder::Node(node) = self.holder { Some(node) } else { None }
     }
 
-    /// Says what is missing for a request. With `takes_batches` the keys of commands can be read.
+    /// Says what is missing for a request to a shard. With `takes_batches` the keys of commands can be read.
     pub(super) fn check(&self, request: &Request, atlas: &Atlas, takes_batches: bool) -> Result<(), String> {
         match request {
-            _ if request.shard() == ShardId::META => self.check_question(request),
             Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
             Request::Read { query: Query::Scan { start, end, .. }, .. } => {
@@ -76,24 +75,26 @@ impl Permit {
         }
     }
 
-    fn check_question(&self, request: &Request) -> Result<(), String> {
-        if *request == notice::question() || *request == tls::status::question() {
-            return Ok(());
-        }
-        match Question::of(request).filter(|_| meta::is_question(request)) {
-            Some(Question::Status | Question::Explain(_) | Question::Plan) => Ok(()),
-            Some(Question::Split(keys)) => keys.iter().try_for_each(|key| self.check_key(Right::Admin, key)),
-            Some(Question::Swap(..)) if self.node().is_some() => Ok(()),
-            Some(Question::Change(Change::Join(card, _))) if self.node() == Some(NodeId(card.node)) => Ok(()),
-            Some(
-                Question::Swap(..)
-                | Question::Report(_)
-                | Question::Ranges(_)
-                | Question::Change(Change::Join(..)),
-            ) => {
+    /// Says what is missing for a control request.
+    pub(super) fn check_control(&self, request: &ControlRequest) -> Result<(), String> {
+        let question = match request {
+            ControlRequest::Notice | ControlRequest::Tls => return Ok(()),
+            ControlRequest::Tune(_) => return self.check_admin(),
+            ControlRequest::Meta(question) => question,
+        };
+        match question {
+            Question::Status | Question::Explain(_) | Question::Plan => Ok(()),
+            Question::Split(keys) => keys.iter().try_for_each(|key| self.check_key(Right::Admin, key)),
+            Question::Swap(..) if self.node().is_some() => Ok(()),
+            Question::Change(Change::Join(card, _)) if self.node() == Some(NodeId(card.node)) => Ok(()),
+            Question::Swap(..)
+            | Question::Report(_)
+            | Question::Ranges(_)
+            | Question::Change(Change::Join(..))
+            | Question::ChangeAt(_, Change::Join(..)) => {
                 Err(format!("{} can't speak for a node: that takes the node's own certificate", self.holder))
             }
-            Some(Question::Change(_)) | None => self.check_admin(),
+            Question::Change(_) | Question::ChangeAt(..) => self.check_admin(),
         }
     }
 

@@ -3,7 +3,7 @@
 //! Writes go into the mailbox of the core that owns the shard. Reads may need the disk, so all reads of a frame go to
 //! one of the gateway's readers, which tries them under the lease and sends their answers together.
 
-use super::{Gateway, Permit, Visit};
+use super::{Gateway, Visit};
 use crate::access::atlas::Atlas;
 use crate::access::dispatch::{self, Way};
 use crate::access::errand::{Aim, Errand};
@@ -11,17 +11,15 @@ use crate::access::mailbox::Slot;
 use crate::access::session::{Session, Ticket};
 use crate::clock;
 use crate::codec::frames::Frame;
-use crate::codec::{Info, notice};
-use crate::meta;
-use crate::tls;
+use crate::codec::{Info, encode_info};
 use floe_raft::Nanos;
-use floe_shard::KeyRange;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Query, Refusal, Request};
+use floe_shard::{KeyRange, ShardId};
 use std::sync::{Arc, Weak};
 
 /// No client waits longer; a later deadline would let forgotten requests stay.
-const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
+pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
 /// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
 /// that isn't cut off from the others.
 const PARK_NS: Nanos = 1_000_000_000;
@@ -44,6 +42,7 @@ impl Visit {
         match frame {
             Frame::Batch(batch) => self.on_batch(batch),
             Frame::Info(question) => self.on_question(question),
+            Frame::Control(body) => self.on_control(&body),
         }
     }
 
@@ -58,7 +57,7 @@ impl Visit {
         if let (Info::ForgetStore { .. }, Some(permit)) = (&question, &self.permit)
             && let Err(refusal) = permit.check_admin()
         {
-            self.session.reply(Info::Forgotten { refusal });
+            self.session.reply(encode_info(&Info::Forgotten { refusal }));
             return Ok(());
         }
         // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
@@ -67,7 +66,7 @@ impl Visit {
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
         pool.run(move || match gateway.reply_to(question) {
             Some(reply) => {
-                session.reply(reply);
+                session.reply(encode_info(&reply));
                 let mut sessions = gateway.sessions.lock();
                 if is_quick && sessions.full.contains_key(&session.number) {
                     sessions.mapped.insert(session.number);
@@ -102,17 +101,12 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
-        if let Some(permit) = &self.permit {
+        let is_question = request.shard() == ShardId::META;
+        if is_question {
+            self.answer_legacy_control(&request).map_or(Ok(()), Err)?;
+        } else if let Some(permit) = &self.permit {
             let checked = permit.check(&request, self.gateway.atlas(), self.gateway.takes_batches);
             checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
-        }
-        let is_question = meta::is_question(&request);
-        if is_question {
-            self.gateway
-                .intercept(&request, self.permit.as_ref().and_then(Permit::node))
-                .map_or(Ok(()), Err)?;
-        } else if request.shard() == notice::NODE {
-            return Err(self.gateway.answer_about_node(&request));
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
@@ -161,13 +155,6 @@ fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answ
 }
 
 impl Gateway {
-    fn answer_about_node(&self, request: &Request) -> Answer {
-        if *request == tls::status::question() {
-            return self.tls_status().map_or(Answer::Value(None), |status| status.answer());
-        }
-        self.tuner.answer(request).unwrap_or_else(|| notice::encode_notice(self.notice()))
-    }
-
     fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,
@@ -176,7 +163,7 @@ impl Gateway {
         let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
         let done = move |answer| asker.finish(ticket, unmended(answer, knows_splits, &gateway));
         let shows_keys = match &request {
-            Request::Read { query: Query::Get { .. }, .. } => !meta::is_question(&request),
+            Request::Read { query: Query::Get { .. }, .. } => request.shard() != ShardId::META,
             Request::Write { .. } => self.takes_batches,
             _ => false,
         };

@@ -4,8 +4,8 @@
 use super::Gateway;
 use crate::access::mailbox::{Control, Mailbox};
 use crate::clock;
-use crate::codec::notice::Notice;
 use crate::codec::{CoreStatus, NodeStatus, ReplicaStatus};
+use crate::control::Notice;
 use crate::metrics::{self, CoreMetrics};
 use crate::open_files;
 use crate::tls::TlsStatus;

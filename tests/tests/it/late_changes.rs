@@ -1,0 +1,103 @@
+//! A change of the registry that arrives again later, as it does from the socket of a node that was frozen.
+
+use crate::elastic::{address, await_cluster, await_rest, join, small};
+use crate::processes::{GUARD, temp_dir};
+use bytes::Bytes;
+use floe::codec::{self, FrameKind, HEADER_LEN};
+use floe::transport::{HELLO_LEN, REPLY_LEN};
+use floe::{Balance, Client, Config, Engine, NodeState, RangePin};
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
+
+/// The bytes that a new client sends to the node for these calls.
+fn record(node: &Engine, calls: impl FnOnce(&Client)) -> Vec<u8> {
+    let tap = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (at, mut to) = (tap.local_addr().unwrap(), TcpStream::connect(node.address().unwrap()).unwrap());
+    let recorder = thread::spawn(move || {
+        let (mut from, _) = tap.accept().unwrap();
+        let (mut answers, mut back) = (to.try_clone().unwrap(), from.try_clone().unwrap());
+        thread::spawn(move || io::copy(&mut answers, &mut back));
+        let (mut sent, mut buffer) = (Vec::new(), [0; 4096]);
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            to.write_all(&buffer[..len]).unwrap();
+            sent.extend_from_slice(&buffer[..len]);
+        }
+        to.shutdown(Shutdown::Both).unwrap();
+        sent
+    });
+    calls(&Client::connect(&[at.to_string()]).unwrap().with_timeout(GUARD));
+    recorder.join().unwrap()
+}
+
+/// The number of requests or answers in the next frame; `None` at the end.
+fn messages_in(from: &mut impl Read) -> Option<usize> {
+    let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
+    from.read_exact(&mut header).ok()?;
+    let (head, kind) = codec::parse_client_header(&header).unwrap();
+    body.resize(head.body_len(), 0);
+    from.read_exact(&mut body).unwrap();
+    Some(if kind == FrameKind::Batch {
+        codec::decode(Bytes::from_owner(body)).unwrap().messages.len()
+    } else {
+        0
+    })
+}
+
+/// Sends a client's bytes again, and waits until the node has answered each request.
+fn replay(node: &Engine, sent: &[u8]) {
+    let (hello, mut frames) = sent.split_at(HELLO_LEN);
+    let mut stream = TcpStream::connect(node.address().unwrap()).unwrap();
+    stream.set_read_timeout(Some(GUARD)).unwrap();
+    stream.write_all(hello).unwrap();
+    stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
+    stream.write_all(frames).unwrap();
+    let mut open: usize = std::iter::from_fn(|| messages_in(&mut frames)).sum();
+    assert!(open > 0, "no request went through the tap");
+    while open > 0 {
+        open -= messages_in(&mut stream).unwrap();
+    }
+}
+
+#[test]
+fn late_copies_of_a_policy_and_of_pins_have_no_effect() {
+    let temp = temp_dir();
+    let node =
+        Engine::open(small(Config { listen: Some(address()), ..Config::embedded(temp.path()) })).unwrap();
+    let client = node.client();
+    let wanted = await_rest(&client, 1).policy;
+    client.pin(RangePin::prefix("kept/")).wait().unwrap();
+    let sent = record(&node, |client| {
+        let mut policy = wanted.clone();
+        policy.moves_per_node += 1;
+        client.set_policy(policy).wait().unwrap();
+        client.pin(RangePin::prefix("gone/")).wait().unwrap();
+        client.unpin("kept/").wait().unwrap();
+    });
+    client.set_policy(wanted.clone()).wait().unwrap();
+    client.unpin("gone/").wait().unwrap();
+    client.pin(RangePin::prefix("kept/")).wait().unwrap();
+    replay(&node, &sent);
+    let cluster = client.cluster().wait().unwrap();
+    assert_eq!((cluster.policy, cluster.pins), (wanted, vec![RangePin::prefix("kept/")]));
+}
+
+#[test]
+fn a_cancelled_drain_does_not_come_back() {
+    let temp = temp_dir();
+    let founder = Config { listen: Some(address()), ..Config::embedded(temp.path().join("1")) };
+    let first = Engine::open(small(founder)).unwrap();
+    let client = first.client();
+    let mut policy = await_rest(&client, 1).policy;
+    (policy.balance, policy.replication) = (Balance::Off, 1);
+    client.set_policy(policy).wait().unwrap();
+    // The second node is stopped: the drain of the first one stays under way, and all requests pass the tap.
+    drop(join(temp.path(), "2", &first));
+    await_cluster(&client, |cluster| cluster.node(2).is_some_and(|node| node.state == NodeState::Silent));
+    let sent = record(&first, |client| client.drain(first.node()).wait().unwrap());
+    let state = || client.cluster().wait().unwrap().node(1).unwrap().state;
+    assert_eq!(state(), NodeState::Draining);
+    client.readmit(first.node()).wait().unwrap();
+    replay(&first, &sent);
+    assert_eq!(state(), NodeState::Up);
+}
