@@ -17,6 +17,9 @@ pub mod once;
 pub mod read_cell;
 pub(crate) mod session;
 
+#[cfg(test)]
+mod tests;
+
 use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;

@@ -20,7 +20,7 @@ const DELAY_NS: Nanos = 10 * MS;
 /// Where they are slow, it may take this many times as long as the fastest write did.
 const TIMES_FASTEST: u64 = 4;
 /// Requests that are always let in: fewer would make poor batches.
-const LIMIT_MIN: u64 = 768;
+const LIMIT_MIN: u64 = if cfg!(test) { 2 } else { 768 };
 /// The worker is given at most this many times the limit, overload or not. Further writes wait in the driver's backlog.
 const WORKER_TIMES_LIMIT: u64 = 5;
 /// The core's rate is measured over this time.

@@ -4,6 +4,9 @@
 //! are bounded, too: beyond that, reads get `Busy(Transport)` as their answer, and nothing more is read from the
 //! client.
 //!
+//! Invariant: only the answer to a read of rows is ever replaced. Any other request may have had an effect, which a
+//! refusal would deny.
+//!
 //! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
 
 use super::desk::Door;
@@ -12,8 +15,9 @@ use crate::codec::frames::FrameWriter;
 use crate::sys::{self, poll::Interest};
 use crate::tls::Cipher;
 use floe_raft::Nanos;
+use floe_shard::ShardId;
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, BusyReason, Refusal};
+use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -21,11 +25,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Requests of one session under way.
-const REQUESTS_MAX: usize = 16_384;
+const REQUESTS_MAX: usize = if cfg!(test) { 96 } else { 16_384 };
 /// Bytes of the requests of one session under way.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
+const REQUEST_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 64 << 20 };
 /// Bytes of answers that wait for the client to take them.
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
 /// Questions about the node whose replies have not left. A client has one or two.
 const QUESTIONS_MAX: usize = 16;
 
@@ -67,28 +71,32 @@ struct State {
 pub(crate) struct Ticket {
     id: u64,
     bytes: usize,
+    /// The request changes nothing, so it may be refused after it was served.
+    only_reads: bool,
 }
 
 impl State {
-    fn push(&mut self, id: u64, mut answer: Answer) {
-        let (size, held) = (row_bytes(&answer), self.waiting_bytes + self.leaving_bytes);
-        if size > 0 && held > 0 && held + size > ANSWER_BYTES_MAX {
-            // It was a read, and can be asked again.
-            answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
-        } else {
-            self.waiting_bytes += size;
-        }
+    fn held_bytes(&self) -> usize {
+        self.waiting_bytes + self.leaving_bytes
+    }
+
+    fn push(&mut self, id: u64, answer: Answer) {
+        self.waiting_bytes += row_bytes(&answer);
         self.answers.push(PeerMessage::Answer { id, answer });
     }
 
-    fn finish(&mut self, ticket: Ticket, answer: Answer) {
+    fn finish(&mut self, ticket: Ticket, mut answer: Answer) {
+        let (size, held) = (row_bytes(&answer), self.held_bytes());
+        if ticket.only_reads && size > 0 && held > 0 && held + size > ANSWER_BYTES_MAX {
+            answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
+        }
         self.requests -= 1;
         self.request_bytes -= ticket.bytes;
         self.push(ticket.id, answer);
     }
 
     fn takes_more(&self) -> bool {
-        !self.is_closed && self.answers.len() <= REQUESTS_MAX
+        !self.is_closed && self.answers.len() <= REQUESTS_MAX && self.held_bytes() <= ANSWER_BYTES_MAX
     }
 }
 
@@ -111,7 +119,10 @@ impl Session {
     }
 
     /// Counts a request in, or says why not.
-    pub(crate) fn begin(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
+    pub(crate) fn begin(&self, id: u64, request: &Request) -> Result<Ticket, Refusal> {
+        // A read of the meta shard may carry a change of the registry.
+        let only_reads = matches!(request, Request::Read { shard, .. } if *shard != ShardId::META);
+        let bytes = request.size();
         let mut state = self.state.lock();
         if state.requests >= REQUESTS_MAX {
             return Err(Refusal::Busy(BusyReason::Requests));
@@ -121,7 +132,7 @@ impl Session {
         }
         state.requests += 1;
         state.request_bytes += bytes;
-        Ok(Ticket { id, bytes })
+        Ok(Ticket { id, bytes, only_reads })
     }
 
     /// Answers a request that was counted in. The desk sends the answer.
@@ -232,7 +243,8 @@ impl Session {
     }
 }
 
-/// Bytes that a read brought. Other answers count as 0: they are small, and no more than there are requests.
+/// Bytes that a read brought, or of a write's reply. Other answers count as 0: they are small, and no more than there
+/// are requests.
 fn row_bytes(answer: &Answer) -> usize {
     match answer {
         Answer::Value(Some(value)) => value.value.len(),

@@ -7,7 +7,7 @@ use crate::seam::Input;
 use std::collections::VecDeque;
 
 /// Bytes of the writes that may wait.
-const BYTES_MAX: usize = 64 << 20;
+const BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
 /// See the head of this file.
 #[derive(Default)]

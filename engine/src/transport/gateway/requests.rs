@@ -117,7 +117,7 @@ impl Visit {
         {
             return Err(Answer::Refused(Refusal::Unavailable { reason: self.gateway.too_many() }));
         }
-        let ticket = self.session.begin(id, request.size()).map_err(Answer::Refused)?;
+        let ticket = self.session.begin(id, &request).map_err(Answer::Refused)?;
         Ok(Taken { ticket, request, deadline, knows_splits: self.knows_splits })
     }
 }

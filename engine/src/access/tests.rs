@@ -1,0 +1,200 @@
+//! "Refused means not applied", on the part of a write's way that the simulator doesn't see: a remote client's routes,
+//! its session on the node, the gate, the mailbox and the backlog. Their bounds are small in this crate's tests.
+//!
+//! Two remote clients and a local one send bursts of additions, each to a counter of its own, between reads with large
+//! answers. In the middle of a burst connections are cut, a client is dropped, or the node starts anew. At the end
+//! each counter must agree with what its caller was told.
+//!
+//! A seed fixes the calls and the faults. How the threads interleave is left to the system.
+
+use crate::{Call, Client, Config, Engine, Member, NodeId, WriteError};
+use floe_checker::random::Random;
+use floe_shard::{BusyReason, WriteBatch};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+/// Only a node that hangs takes so long.
+const GUARD: Duration = Duration::from_secs(60);
+const BURSTS: usize = 16;
+
+/// Passes connections on to the node, so that they can be cut.
+struct Relay {
+    address: String,
+    /// `None` once the relay ends.
+    sockets: Arc<Mutex<Option<Vec<Arc<TcpStream>>>>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Relay {
+    fn to(node: String) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let sockets = Arc::new(Mutex::new(Some(Vec::new())));
+        let shared = sockets.clone();
+        let thread = thread::spawn(move || {
+            for near in listener.incoming().flatten().map(Arc::new) {
+                let mut sockets = shared.lock();
+                let Some(sockets) = &mut *sockets else { return };
+                let Ok(far) = TcpStream::connect(&node).map(Arc::new) else { continue };
+                for (from, to) in [(near.clone(), far.clone()), (far, near)] {
+                    to.set_nodelay(true).unwrap();
+                    sockets.push(from.clone());
+                    thread::spawn(move || {
+                        let _ = io::copy(&mut &*from, &mut &*to);
+                        let _ = to.shutdown(Shutdown::Both);
+                    });
+                }
+            }
+        });
+        Self { address, sockets, thread: Some(thread) }
+    }
+
+    fn cut(&self) {
+        let sockets = self.sockets.lock().replace(Vec::new());
+        sockets.into_iter().flatten().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.cut();
+        *self.sockets.lock() = None;
+        drop(TcpStream::connect(&self.address));
+        self.thread.take().unwrap().join().unwrap();
+    }
+}
+
+/// An address that stays free while its node starts anew: the system chooses no port below 32,768 by itself.
+fn free_address(seed: u64) -> String {
+    let first = 20_000 + (u64::from(std::process::id()) * 97 + seed * 13) % 7_000;
+    let mut addresses = (first..first + 1_000).map(|port| format!("127.0.0.1:{port}"));
+    addresses.find(|address| TcpListener::bind(address).is_ok()).unwrap()
+}
+
+type Outcome = Result<(), WriteError>;
+type IsKind = fn(&Outcome) -> bool;
+
+struct Run {
+    random: Random,
+    config: Config,
+    engine: Engine,
+    /// Two ways to the one node, so that a client has routes to choose from.
+    relays: [Relay; 2],
+    remote: [Client; 2],
+    /// Calls under way, by the numbers of their counters.
+    open: Vec<(usize, Call<crate::Receipt, WriteError>)>,
+    begun: usize,
+    told: BTreeMap<usize, Outcome>,
+}
+
+fn connect(relays: &[Relay; 2]) -> Client {
+    Client::connect(&[&relays[0].address, &relays[1].address]).unwrap()
+}
+
+fn counter(number: usize) -> String {
+    format!("counter {number:06}")
+}
+
+impl Run {
+    fn new(seed: u64, dir: &Path) -> Self {
+        let (mut random, listen) = (Random::new(seed), free_address(seed));
+        let relays = [(); 2].map(|()| Relay::to(listen.clone()));
+        let members = vec![Member { node: NodeId(1), address: relays[0].address.clone() }];
+        let mut config = Config { listen: Some(listen), ..Config::member(dir, NodeId(1), members) };
+        (config.cores, config.shards, config.replication, config.timeout) = (1, 1, 1, GUARD);
+        (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (256 << 10, 256 << 10);
+        config.requests_max = *random.pick(&[24, 200, 1_000]);
+        let engine = Engine::open(config.clone()).unwrap();
+        engine.client().put_blocking("large", vec![7; 40 << 10]).unwrap();
+        let remote = [(); 2].map(|()| connect(&relays));
+        Self { random, config, engine, relays, remote, open: Vec::new(), begun: 0, told: BTreeMap::new() }
+    }
+
+    fn begin_calls(&mut self) {
+        let client =
+            self.random.pick(&[&self.engine.client(), &self.remote[0], &self.remote[1]]).with_timeout(GUARD);
+        let client = if self.random.one_in(2) { client.exactly_once() } else { client };
+        let padding = vec![0; *self.random.pick(&[0, 0, 2_000])];
+        for _ in 0..self.random.between(1, 150) {
+            if self.random.one_in(4) {
+                drop(client.get("large"));
+            }
+            let hurried = self.random.one_in(8).then(|| Duration::from_micros(self.random.below(5_000)));
+            let mut batch = WriteBatch::new();
+            batch.add(counter(self.begun), 1).put("padding", &padding);
+            self.open
+                .push((self.begun, client.with_timeout(hurried.unwrap_or(GUARD)).write_with_sums(&batch)));
+            self.begun += 1;
+        }
+    }
+
+    fn end_calls(&mut self, count: usize) {
+        self.told.extend(self.open.drain(..count).map(|(number, call)| (number, call.wait().map(drop))));
+    }
+
+    fn burst(&mut self) {
+        (0..3).for_each(|_| self.begin_calls());
+        let some = self.random.index(self.open.len());
+        self.end_calls(some);
+        self.begin_calls();
+        match self.random.below(10) {
+            0 => self.random.pick(&self.relays).cut(),
+            1 => self.remote[0] = connect(&self.relays),
+            2 => {
+                self.engine.stop();
+                self.begin_calls();
+                self.engine = Engine::open(self.config.clone()).unwrap();
+            }
+            _ => {}
+        }
+        self.begin_calls();
+        self.end_calls(self.open.len());
+    }
+
+    /// A stop finishes what is under way, so no write is applied after the counters were read.
+    fn judge(self, seed: u64) -> Vec<Outcome> {
+        drop(self.remote);
+        self.engine.stop();
+        let engine = Engine::open(self.config).unwrap();
+        for (number, told) in &self.told {
+            let held = engine.client().get_blocking(counter(*number)).unwrap();
+            let agrees = match (told, held.as_deref()) {
+                (Ok(()), held) => held == Some(b"1"),
+                (Err(_), None) => true,
+                (Err(error), Some(held)) => !error.is_surely_not_done() && held == b"1",
+            };
+            assert!(agrees, "seed {seed}: counter {number} holds {held:?}, and its caller was told {told:?}");
+        }
+        self.told.into_values().collect()
+    }
+}
+
+#[test]
+fn a_write_that_is_refused_is_not_applied() {
+    let kinds: [(&str, IsKind); 6] = [
+        ("done", Result::is_ok),
+        ("too many requests", |told| matches!(told, Err(WriteError::Busy(BusyReason::Requests)))),
+        ("too many bytes", |told| matches!(told, Err(WriteError::Busy(BusyReason::Transport)))),
+        ("timed out", |told| matches!(told, Err(WriteError::TimedOut))),
+        ("unavailable", |told| matches!(told, Err(WriteError::Unavailable(_)))),
+        ("unknown", |told| matches!(told, Err(WriteError::OutcomeUnknown(_)))),
+    ];
+    let mut unseen = kinds.to_vec();
+    for seed in 0..40 {
+        let dir = tempfile::tempdir().unwrap();
+        let mut run = Run::new(seed, dir.path());
+        (0..BURSTS).for_each(|_| run.burst());
+        let told = run.judge(seed);
+        unseen.retain(|(_, is_it)| !told.iter().any(is_it));
+        if seed >= 5 && unseen.is_empty() {
+            return;
+        }
+    }
+    panic!("no caller was told {:?}", Vec::from_iter(unseen.iter().map(|(name, _)| name)));
+}
