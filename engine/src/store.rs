@@ -1,7 +1,7 @@
 //! The durable store: a state machine whose rows lie in tables on disk. Memtables above them hold what came since.
 //!
 //! - `lsm_store`: the state machine, on the core;
-//! - `memtable`: rows and deleted ranges in memory, and the node's budget for them;
+//! - `memtable`, `ranges`: rows and deleted ranges in memory, and the node's budget for them;
 //! - `view`: a state at one moment, for readers on any thread;
 //! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
 //! - `flush`, `staging`, `dump_format`: how a memtable or a leader's dump gets into the tables, and what dumps look
@@ -19,6 +19,7 @@ mod gaps;
 mod limiter;
 mod lsm_store;
 mod memtable;
+mod ranges;
 mod staging;
 mod stores;
 mod tree;

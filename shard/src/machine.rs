@@ -20,6 +20,9 @@ pub mod state_machine;
 mod state_view;
 mod stored_key;
 
+#[cfg(test)]
+mod tests;
+
 pub use fetched::Fetched;
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
 pub use row_tree::RowTree;

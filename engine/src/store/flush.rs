@@ -46,7 +46,7 @@ impl TreeFlush {
 impl Dump for TreeFlush {
     fn write(mut self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         self.ingest().map_err(io::Error::other)?;
-        self.sealed.iter().for_each(|sealed| sealed.set_flushed());
+        Sealed::set_flushed(self.sealed.iter());
         self.stores.compact(&self.home);
         self.retired.drain(..).for_each(|home| self.stores.remove(home));
         out.write_all(&self.body)
@@ -60,7 +60,7 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
 
 /// Writes a memtable's rows within `range`, and tombstones for what its ranges cover in the tables, in ascending order.
 fn write(memtable: &Memtable, range: &KeyRange, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
-    let covered = memtable.ranges().iter().flat_map(|(low, high)| {
+    let covered = memtable.ranges().to_vec().into_iter().flat_map(|(low, high)| {
         let (low, high) = (low.to_bytes(), high.as_ref().map(StoredKey::to_bytes));
         let keys = tables.rows(&low, high.as_deref(), false);
         keys.filter_map(|row| match row {

@@ -2,7 +2,8 @@
 //! through deleted rows. So the first row of a queue is found at once, however many were deleted before it.
 //!
 //! A walk through many deleted rows notes where they begin and end ([`Search`]). Such walks are made by scans, and by a
-//! background thread that looks around some of the deleted rows ([`Lookout`]). A deleted range is a gap at once.
+//! background thread that looks around some of the deleted rows ([`Lookout`]). A deleted range is a gap at once,
+//! unless its command deletes more ranges than there is room for.
 //!
 //! Example: rows 1 to 9 of 10 are deleted, and a scan walked from the first to the last. The gap is "from the first key
 //! to 10, since command 9". Command 12 puts row 4: what is left are the gaps before and behind it.
@@ -107,6 +108,12 @@ impl Gaps {
         self.known.store(Arc::new(known));
     }
 
+    /// Forgets all gaps. Scans find them again.
+    fn forget(&self) {
+        let _notes = self.notes.lock();
+        self.known.store(Arc::default());
+    }
+
     /// Begins to search the state after command `at`. `None` if rows were put after that command and not noted.
     pub(super) fn search(self: &Arc<Self>, at: Index) -> Option<Search> {
         let mut notes = self.notes.lock();
@@ -201,6 +208,8 @@ pub(super) struct Deletions {
     lookout: Arc<Lookout>,
     /// The last command that changed something.
     at: Index,
+    /// Ranges that this command has deleted so far.
+    ranges: usize,
     /// Number of deleted rows; it wraps around.
     count: u32,
     to_look_around: Option<StoredKey>,
@@ -209,11 +218,18 @@ pub(super) struct Deletions {
 impl Deletions {
     /// Command `at` begins to change rows.
     pub(super) fn begin(&mut self, at: Index) {
-        self.at = at;
+        (self.at, self.ranges) = (at, 0);
     }
 
-    pub(super) fn on_delete_range(&self, range: Range) {
-        self.gaps.on_delete_range(self.at, range);
+    /// Each change of the gaps copies their list. So a command with very many ranges leaves no gaps: then neither its
+    /// further ranges nor the puts between them change any.
+    pub(super) fn on_delete_range(&mut self, range: Range) {
+        match self.ranges {
+            ..GAPS_MAX => self.gaps.on_delete_range(self.at, range),
+            GAPS_MAX => self.gaps.forget(),
+            _ => {}
+        }
+        self.ranges += 1;
     }
 
     /// The command puts and deletes these rows.

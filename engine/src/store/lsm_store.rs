@@ -190,6 +190,7 @@ impl LsmStore {
     }
 
     fn retire_home(&mut self) {
+        self.origin = None;
         let home = std::mem::replace(&mut self.home, self.stores.new_home());
         if home.tables().is_some() {
             self.retired.push(home);

@@ -8,6 +8,7 @@
 //! key's row counts first. A key without a row is deleted if a range covers it. Otherwise the memtable doesn't know the
 //! key, and older layers must be asked. Ranges are disjoint, ascending, and not empty.
 
+use super::ranges::Ranges;
 use bytes::Bytes;
 use floe_shard::{Pressure, RowTree, StoredKey, Versioned};
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub(super) fn successor(key: &StoredKey) -> StoredKey {
 #[derive(Clone, Default)]
 pub(super) struct Memtable {
     rows: RowTree<Entry>,
-    ranges: Arc<Vec<Range>>,
+    ranges: Ranges,
     bytes: u64,
     /// Rows that say "deleted".
     deleted: u64,
@@ -64,7 +65,7 @@ impl Memtable {
         &self.rows
     }
 
-    pub(super) fn ranges(&self) -> &[Range] {
+    pub(super) fn ranges(&self) -> &Ranges {
         &self.ranges
     }
 
@@ -79,38 +80,27 @@ impl Memtable {
         });
     }
 
-    /// Deletes everything from `low` to `high`, here and in older layers. O(rows of the memtable in that range).
+    /// Deletes everything from `low` to `high`, here and in older layers. O(log n), and as much again for each row
+    /// and range of the memtable that it removes.
     pub(super) fn delete_range(&mut self, low: StoredKey, high: Option<StoredKey>) {
         for (key, old) in self.rows.remove_range(&low, high.as_ref()) {
             self.bytes -= row_bytes(key.len(), &old);
             self.deleted -= u64::from(old.is_none());
         }
-        self.add_range(low, high);
-    }
-
-    /// Adds a range. Ranges that touch become one.
-    fn add_range(&mut self, mut low: StoredKey, mut high: Option<StoredKey>) {
-        let ranges = Arc::make_mut(&mut self.ranges);
-        let from = ranges.partition_point(|(_, end)| end.as_ref().is_some_and(|end| *end < low));
-        let to = ranges.partition_point(|(start, _)| high.as_ref().is_none_or(|high| start <= high));
-        for (start, end) in ranges.drain(from..to.max(from)) {
-            self.bytes -= range_bytes(&start, end.as_ref());
-            low = low.min(start);
-            high = high.zip(end).map(|(one, other)| one.max(other));
-        }
-        self.bytes += range_bytes(&low, high.as_ref());
-        ranges.insert(from, (low, high));
+        let (joined, replaced) = self.ranges.add((low, high));
+        self.bytes += range_bytes(&joined);
+        self.bytes -= replaced.iter().map(range_bytes).sum::<u64>();
     }
 
     /// The entry for a key; `None` = the memtable doesn't know the key.
     pub(super) fn get(&self, key: &StoredKey) -> Option<&Entry> {
-        self.rows.get(key).or_else(|| covering(&self.ranges, key).map(|_| &None))
+        self.rows.get(key).or_else(|| self.ranges.covering(key).map(|_| &None))
     }
 
     /// Lays a newer memtable over this one.
     fn lay_over(&mut self, newer: &Self) {
-        for (low, high) in newer.ranges.iter() {
-            self.delete_range(low.clone(), high.clone());
+        for (low, high) in newer.ranges.to_vec() {
+            self.delete_range(low, high);
         }
         let mut rows = Vec::with_capacity(newer.rows.len());
         newer.rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
@@ -164,7 +154,7 @@ impl Active {
     }
 
     /// How many rows say "deleted", roughly, and the ranges that were deleted.
-    pub(super) fn deletions(&self) -> (u64, &[Range]) {
+    pub(super) fn deletions(&self) -> (u64, &Ranges) {
         let unsorted = self.unsorted.iter().filter(|(_, entry)| entry.is_none()).count() as u64;
         (self.memtable.deleted + unsorted, self.memtable.ranges())
     }
@@ -175,8 +165,8 @@ fn row_bytes(key_len: usize, entry: &Entry) -> u64 {
     (key_len + value) as u64 + OVERHEAD_BYTES
 }
 
-fn range_bytes(low: &StoredKey, high: Option<&StoredKey>) -> u64 {
-    (low.len() + high.map_or(0, StoredKey::len)) as u64 + OVERHEAD_BYTES
+fn range_bytes((low, high): &Range) -> u64 {
+    (low.len() + high.as_ref().map_or(0, StoredKey::len)) as u64 + OVERHEAD_BYTES
 }
 
 /// A row's value, in memory of its own: a small slice never pins the big buffer that a command arrived in.
@@ -201,9 +191,11 @@ impl Sealed {
         self.is_flushed.load(Ordering::Acquire)
     }
 
-    /// The tables that hold all of it are published.
-    pub(super) fn set_flushed(&self) {
-        self.is_flushed.store(true, Ordering::Release);
+    /// The tables that hold all of these are published. The oldest is marked first. A split may come between two
+    /// marks, and lays the unmarked memtables over those tables: an old one without the newer ones would bring old rows
+    /// back.
+    pub(super) fn set_flushed<'a>(newest_first: impl DoubleEndedIterator<Item = &'a Arc<Self>>) {
+        newest_first.rev().for_each(|sealed| sealed.is_flushed.store(true, Ordering::Release));
     }
 
     /// Merges several memtables into one.
@@ -283,7 +275,7 @@ mod tests {
 
     fn ranges(memtable: &Memtable) -> Vec<(Bytes, Option<Bytes>)> {
         let bytes = |key: &StoredKey| key.to_bytes();
-        memtable.ranges().iter().map(|(low, high)| (bytes(low), high.as_ref().map(bytes))).collect()
+        memtable.ranges().to_vec().iter().map(|(low, high)| (bytes(low), high.as_ref().map(bytes))).collect()
     }
 
     #[test]

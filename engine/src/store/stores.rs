@@ -188,7 +188,9 @@ impl Stores {
 
     fn hand_over(&self, task: Task) {
         // Without a receiver the process is about to end: strays wait for the next start.
-        let _ = self.cleanup.lock().as_ref().map(|cleanup| cleanup.send(task));
+        // The task is then dropped here, and may hand over another one. So the lock isn't held meanwhile.
+        let cleanup = self.cleanup.lock().clone();
+        let _ = cleanup.map(|cleanup| cleanup.send(task));
     }
 }
 

@@ -16,8 +16,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+mod disk_space;
 mod failures;
 mod file_calls;
+mod large_batches;
 mod splits;
 mod staging;
 

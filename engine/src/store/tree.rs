@@ -15,6 +15,7 @@
 //! Invariant: published tables hold every ingestion that has returned: they are read from the tree and stored under
 //! one lock.
 
+mod descriptors;
 mod halves;
 mod outline;
 
@@ -22,12 +23,14 @@ pub(super) use halves::Kept;
 
 use super::changes::Changes;
 use super::limiter::{Limiter, Reason, Throttle, Writing};
-use super::memtable::{Budget, Range, covering};
+use super::memtable::Budget;
+use super::ranges::Ranges;
 use crate::config::LsmSettings;
 use crate::open_files;
 use crate::space::Needs;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use descriptors::Descriptors;
 use floe_shard::{StoredKey, Versioned};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
@@ -165,7 +168,7 @@ impl Tree {
         // The library counts from 0 again; a new table must be newer than every old one.
         next.fetch_max(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
         changes.opened(tree.current_version().id());
-        let tables = Arc::new(Tables::of(&tree, dir, None, None));
+        let tables = Arc::new(Tables::of(&tree, dir, None, None, &Descriptors::new(&shared.files)));
         let published = Mutex::new(vec![Arc::downgrade(&tables)]);
         let tables = Arc::new(ArcSwap::new(tables));
         shared.trees.lock().push(Arc::downgrade(&tables));
@@ -282,7 +285,8 @@ impl Tree {
     fn publish(&self) {
         let mut published = self.published.lock();
         let kept = self.changes.kept.lock().clone();
-        let tables = Arc::new(Tables::of(&self.tree, &self.dir, kept, Some(&self.tables())));
+        let before = self.tables();
+        let tables = Arc::new(Tables::of(&self.tree, &self.dir, kept, Some(&before), &before.descriptors));
         published.retain(|tables| tables.strong_count() > 0);
         published.push(Arc::downgrade(&tables));
         self.tables.store(tables);
@@ -326,6 +330,7 @@ pub(super) struct Tables {
     level0_runs: usize,
     /// By the tables' numbers. One that couldn't be read is missing until the next change.
     outlines: BTreeMap<u64, Arc<Outline>>,
+    descriptors: Descriptors,
     kept: Option<Kept>,
     /// The tree's number in the cache.
     tree_id: u64,
@@ -342,7 +347,7 @@ pub(super) type TableValue = Slice;
 pub(super) type TableRow = Result<(StoredKey, Option<TableValue>), String>;
 
 impl Tables {
-    fn of(tree: &AnyTree, dir: &Path, kept: Option<Kept>, before: Option<&Self>) -> Self {
+    fn of(tree: &AnyTree, dir: &Path, kept: Option<Kept>, before: Option<&Self>, open: &Descriptors) -> Self {
         let version = tree.current_version();
         let runs: Vec<Vec<Table>> =
             version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
@@ -360,7 +365,20 @@ impl Tables {
             ))
         };
         let outlines = runs.iter().flatten().filter_map(outline).collect();
-        Self { runs, level0_runs, outlines, kept, tree_id: tree.id(), dir: dir.into(), bytes, keys, deleted }
+        let tree_id = tree.id();
+        let descriptors = open.next(tree_id, runs.iter().flatten().map(Table::id));
+        Self {
+            runs,
+            level0_runs,
+            outlines,
+            descriptors,
+            kept,
+            tree_id,
+            dir: dir.into(),
+            bytes,
+            keys,
+            deleted,
+        }
     }
 
     /// Whether flushes must wait for compaction.
@@ -418,9 +436,9 @@ impl Tables {
 
     /// Bytes that `deleted` more deletions and these deleted ranges would free. This is a guess from the mean size of a
     /// row and the first key of each table. O(tables).
-    pub(super) fn bytes_freed_by(&self, deleted: u64, ranges: &[Range]) -> u64 {
+    pub(super) fn bytes_freed_by(&self, deleted: u64, ranges: &Ranges) -> u64 {
         let tables = self.runs.iter().flatten().map(|table| &table.metadata);
-        let covered = tables.filter(|table| covering(ranges, &users(table.key_range.min())).is_some());
+        let covered = tables.filter(|table| ranges.covering(&users(table.key_range.min())).is_some());
         let covered: u64 = covered.map(|table| table.file_size).sum();
         (covered + self.bytes / self.keys.max(1) * deleted).min(self.bytes)
     }

@@ -7,6 +7,7 @@
 
 use super::gaps::{Gaps, Search};
 use super::memtable::{Entry, Memtable, Range, Sealed, covering, successor};
+use super::ranges::Ranges;
 use super::stores::Home;
 use super::tree::{TableRow, TableValue, Tables};
 use bytes::Bytes;
@@ -111,10 +112,11 @@ impl LsmView {
     /// The layers of the state, from new to old. The gaps come first: they are true of the state as a whole, and so
     /// overrule each of its parts.
     fn layers<'a>(&'a self, known: &'a [Range], bounds: &Range, reverse: bool) -> Vec<Layer<'a>> {
-        let of_memtable = |memtable: &'a Memtable| (memtable.ranges(), Source::Memtable(memtable.rows()));
+        let of_memtable =
+            |memtable: &'a Memtable| (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
         let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).map(of_memtable);
-        let tables = self.tables.as_deref().map(|tables| (&[][..], Source::Tables(tables)));
-        let all = std::iter::once((known, Source::Nothing)).chain(memtables).chain(tables);
+        let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables)));
+        let all = std::iter::once((Empty::Gaps(known), Source::Nothing)).chain(memtables).chain(tables);
         all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
     }
 
@@ -277,9 +279,24 @@ enum Source<'a> {
     Tables(&'a Tables),
 }
 
+/// The ranges in which a layer hides all older ones.
+enum Empty<'a> {
+    Gaps(&'a [Range]),
+    Deleted(&'a Ranges),
+}
+
+impl Empty<'_> {
+    fn covering(&self, key: &StoredKey) -> Option<Range> {
+        match self {
+            Self::Gaps(gaps) => covering(gaps, key).cloned(),
+            Self::Deleted(ranges) => ranges.covering(key),
+        }
+    }
+}
+
 /// Rows, and ranges that are deleted in all older layers.
 struct Layer<'a> {
-    ranges: &'a [Range],
+    ranges: Empty<'a>,
     source: Source<'a>,
     bounds: Range,
     reverse: bool,
@@ -287,7 +304,7 @@ struct Layer<'a> {
 }
 
 impl<'a> Layer<'a> {
-    fn new(ranges: &'a [Range], source: Source<'a>, bounds: Range, reverse: bool) -> Self {
+    fn new(ranges: Empty<'a>, source: Source<'a>, bounds: Range, reverse: bool) -> Self {
         let rows = source.entries(&bounds, reverse).peekable();
         Self { ranges, source, bounds, reverse, rows }
     }
@@ -367,11 +384,11 @@ fn take(layers: &mut [Layer<'_>], key: &StoredKey, looked_at: &mut u64) -> Resul
     let (mut newest, mut range) = (None, None);
     for layer in layers {
         let own = layer.take(key)?;
-        if let Some(range) = range {
+        if let Some(range) = &range {
             *looked_at += layer.pass(range)?;
         } else if newest.is_none() {
             newest = own;
-            range = if newest.is_none() { covering(layer.ranges, key) } else { None };
+            range = if newest.is_none() { layer.ranges.covering(key) } else { None };
         }
     }
     Ok(newest.flatten())

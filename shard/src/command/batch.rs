@@ -7,7 +7,7 @@
 //! archive | places among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -131,29 +131,35 @@ impl Batch<'_> {
         }
     }
 
-    /// Each addition sees the effects before it.
+    /// Each addition sees the effects before it. A counter's row is parsed once, however often it is added to.
     fn sum_up(&self, rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, usize> {
-        let numbers = rows.map(|row| row.map_or(Some(0), |row| number(&row.value)));
-        let mut counters: BTreeMap<&[u8], Option<i64>> =
-            self.additions().map(|(_, key, _)| key).zip(numbers).collect();
+        // A counter that is deleted is taken out, so that no later range passes it again.
+        let mut counters: BTreeMap<&[u8], Option<i64>> = BTreeMap::new();
+        for ((_, key, _), row) in self.additions().zip(rows) {
+            counters.entry(key).or_insert_with(|| row.map_or(Some(0), |row| number(&row.value)));
+        }
+        let keys = BTreeSet::from_iter(counters.keys().copied());
         let (mut sums, mut additions) = (Vec::new(), self.additions().peekable());
         for (place, effect) in self.command.effects.iter().enumerate() {
             if let Some((_, key, amount)) = additions.next_if(|addition| addition.0 == place) {
-                let sum = counters[key].and_then(|before| before.checked_add(amount)).ok_or(sums.len())?;
-                counters.insert(key, Some(sum));
+                let counter = counters.entry(key).or_insert(Some(0));
+                let sum = counter.and_then(|before| before.checked_add(amount)).ok_or(sums.len())?;
+                *counter = Some(sum);
                 sums.push((place, sum, sum.to_string()));
                 continue;
             }
             match effect {
-                EffectView::Put { key, value } => {
-                    _ = counters.entry(key).and_modify(|it| *it = number(value))
+                EffectView::Put { key, value } if keys.contains(key.get()) => {
+                    counters.insert(key, number(value));
                 }
-                EffectView::Delete { key } => _ = counters.entry(key).and_modify(|it| *it = Some(0)),
+                EffectView::Put { .. } => {}
+                EffectView::Delete { key } => _ = counters.remove(key.get()),
                 EffectView::DeleteRange { start, end } => {
-                    let covered = counters
-                        .range_mut(start.get()..)
-                        .take_while(|(key, _)| end.is_empty() || **key < end.get());
-                    covered.for_each(|(_, counter)| *counter = Some(0));
+                    while let Some((&key, _)) = counters.range(start.get()..).next()
+                        && (end.is_empty() || key < end.get())
+                    {
+                        counters.remove(key);
+                    }
                 }
             }
         }

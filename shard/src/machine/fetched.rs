@@ -17,14 +17,15 @@ type Row = Option<Versioned>;
 /// The rows that were read for the command that waits.
 #[derive(Default)]
 pub struct Fetched {
-    /// The keys of its conditions; none if no command waits.
+    /// The keys of its conditions, ascending and each once; none if no command waits.
     wanted: Vec<StoredKey>,
-    found: Arc<OnceLock<Vec<(StoredKey, Row)>>>,
+    /// In the order of `wanted`.
+    found: Arc<OnceLock<Vec<Row>>>,
 }
 
 impl Fetched {
     /// Judges a batch, and returns its sums if it is to be applied now. `in_memory` tells what is known of a key
-    /// without the disk.
+    /// without the disk. O(n log n) for n conditions.
     ///
     /// # Errors
     /// A condition fails. Or the batch is [`CommandResult::Pending`], and has to wait for [`Fetched::job`].
@@ -34,14 +35,19 @@ impl Fetched {
         in_memory: impl Fn(&StoredKey) -> Option<Row>,
     ) -> Result<Sums, CommandResult> {
         let value = |key: StoredKey| {
-            let fetched = || self.found.get()?.iter().find(|(held, _)| *held == key);
-            in_memory(&key).or_else(|| fetched().map(|(_, row)| row.clone()))
+            let fetched = || {
+                let found = self.found.get()?;
+                Some(found[self.wanted.binary_search(&key).ok()?].clone())
+            };
+            in_memory(&key).or_else(fetched)
         };
         let known: Vec<_> = batch.keys_read().map(StoredKey::new).map(value).collect();
         if known.iter().any(Option::is_none) {
             let is_wanted = |known: &Option<Row>| known.is_none() || !is_planted(Planted::FetchedPushedOut);
             let wanted = batch.keys_read().zip(&known).filter(|(_, known)| is_wanted(known));
             self.wanted = wanted.map(|(key, _)| StoredKey::new(key)).collect();
+            self.wanted.sort_unstable();
+            self.wanted.dedup();
             self.found = Arc::default();
             return Err(CommandResult::Pending);
         }
@@ -59,8 +65,7 @@ impl Fetched {
         assert!(!self.wanted.is_empty(), "no command waits");
         let (wanted, found) = (self.wanted.clone(), self.found.clone());
         Box::new(move || {
-            let row = |key: StoredKey| read(&key).map(|row| (key, row));
-            let rows = wanted.into_iter().map(row).collect::<Result<_, _>>()?;
+            let rows = wanted.iter().map(read).collect::<Result<_, _>>()?;
             assert!(found.set(rows).is_ok(), "what a command waits for is read by one job");
             Ok(JobDone::Done)
         })

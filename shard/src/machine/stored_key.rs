@@ -11,7 +11,7 @@ use std::sync::Arc;
 const HEAD_BYTES: usize = 16;
 
 /// A key, ordered as its bytes are.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Eq)]
 pub struct StoredKey {
     /// The first 16 bytes, big-endian, padded with zeros: where two differ they order as the keys do,
     /// because a shorter key is padded with the smallest byte.
@@ -69,11 +69,22 @@ impl Ord for StoredKey {
     /// Half of what inserting a row costs: two numbers, compared in place.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
+        #[cfg(test)]
+        super::tests::count_comparison();
         match (self.head[0].cmp(&other.head[0]), self.head[1].cmp(&other.head[1])) {
             (Ordering::Equal, Ordering::Equal) => self.cmp_rest(other),
             (Ordering::Equal, second) => second,
             (first, _) => first,
         }
+    }
+}
+
+impl PartialEq for StoredKey {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        #[cfg(test)]
+        super::tests::count_comparison();
+        self.head == other.head && self.len == other.len && self.rest == other.rest
     }
 }
 

@@ -10,6 +10,7 @@ mod commands;
 mod conditions;
 mod counting;
 mod deleted_rows;
+mod disk_space;
 mod documents;
 mod elastic;
 mod elastic_commands;

@@ -101,6 +101,25 @@ fn a_planted_shared_note_of_flushes_loses_rows() {
 }
 
 #[test]
+fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let mut parent = LsmStore::new(shard(), &stores);
+    for index in 1..=3 {
+        put(&mut parent, index, "k", &format!("value {index}"));
+        // The flush fails, and leaves its memtable to the next one.
+        drop(parent.flush(&head(index)));
+    }
+    let mut seen = Vec::new();
+    let split_now = |_: &_| {
+        let child = parent.split(ShardId(2), &KeyRange::all()).unwrap();
+        seen.push(child.view().unwrap().get(b"k").unwrap().unwrap().value);
+    };
+    super::super::memtable::Sealed::set_flushed(parent.snapshot().sealed.iter().inspect(split_now));
+    assert_eq!(seen, ["value 3"; 3]);
+}
+
+#[test]
 fn an_insert_of_an_absent_key_rarely_waits_for_the_tables() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());

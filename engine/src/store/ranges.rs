@@ -1,0 +1,86 @@
+//! [`Ranges`]: the key ranges that a memtable has deleted.
+//!
+//! One batch may delete hundreds of thousands of them, in any order, and a view may be taken after each command. So
+//! they lie in a [`RowTree`], as the rows do: adding one takes O(log n), and a copy is a snapshot.
+//!
+//! Invariant: no two ranges overlap or touch, and none is empty.
+
+use super::memtable::{Range, successor};
+use floe_shard::{RowTree, StoredKey};
+
+/// The end of each range, by its start.
+#[derive(Clone, Default)]
+pub(super) struct Ranges(RowTree<Option<StoredKey>>);
+
+impl Ranges {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The range that a key lies in. O(log n).
+    pub(super) fn covering(&self, key: &StoredKey) -> Option<Range> {
+        if self.is_empty() {
+            return None;
+        }
+        let (low, high) = self.0.get(key).map(|high| (key, high)).or_else(|| self.last_below(key))?;
+        high.as_ref().is_none_or(|high| key < high).then(|| (low.clone(), high.clone()))
+    }
+
+    /// The last range that begins below a key.
+    fn last_below(&self, key: &StoredKey) -> Option<(&StoredKey, &Option<StoredKey>)> {
+        let mut last = None;
+        self.0.visit(&StoredKey::new(b""), Some(key), true, &mut |low, high| {
+            last = Some((low, high));
+            false
+        });
+        last
+    }
+
+    /// Adds a range, and joins it with those that it touches. Returns the joined range, and those that it replaces.
+    pub(super) fn add(&mut self, (mut low, mut high): Range) -> (Range, Vec<Range>) {
+        if let Some((start, end)) = self.last_below(&low)
+            && end.as_ref().is_none_or(|end| *end >= low)
+        {
+            low = start.clone();
+        }
+        let replaced = self.0.remove_range(&low, high.as_ref().map(successor).as_ref());
+        if let Some((_, end)) = replaced.last() {
+            high = high.zip(end.clone()).map(|(one, other)| one.max(other));
+        }
+        self.0.insert(low.clone(), high.clone());
+        ((low, high), replaced)
+    }
+
+    /// All ranges, ascending.
+    pub(super) fn to_vec(&self) -> Vec<Range> {
+        let mut all = Vec::with_capacity(self.0.len());
+        self.0.visit(&StoredKey::new(b""), None, false, &mut |low, high| {
+            all.push((low.clone(), high.clone()));
+            true
+        });
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_checker::random::Random;
+
+    #[test]
+    fn ranges_cover_what_was_added_and_never_touch() {
+        let key = |number: usize| StoredKey::new(format!("{number:05}").as_bytes());
+        let (mut random, mut ranges, mut covered) = (Random::new(1), Ranges::default(), [false; 9_000]);
+        for round in 1..=3_000 {
+            let low = random.index(8_000);
+            let high = low + 1 + random.index(if round % 200 == 0 { 400 } else { 3 });
+            covered[low..high].fill(true);
+            ranges.add((key(low), Some(key(high))));
+            if round % 100 == 0 {
+                assert!((0..9_000).all(|at| ranges.covering(&key(at)).is_some() == covered[at]), "{round}");
+                let runs = covered.chunk_by(|one, next| one == next).filter(|run| run[0]).count();
+                assert_eq!(ranges.to_vec().len(), runs);
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! A tree that is removed gives its disk space back: none of its files stays open.
+
+use super::*;
+
+/// The files below a directory that this process has open, deleted ones too.
+fn open_below(dir: &Path) -> Vec<std::path::PathBuf> {
+    let targets = std::fs::read_dir("/proc/self/fd").unwrap().flatten().map(|fd| fd.path().read_link());
+    targets.flatten().filter(|file| file.starts_with(dir)).collect()
+}
+
+/// A store with a row in each of two tables, both of which were read. It has the first tree.
+fn with_open_tables(stores: &Arc<Stores>, tree: &Path) -> LsmStore {
+    let mut store = LsmStore::new(shard(), stores);
+    for (index, key) in [(1, "a"), (2, "b")] {
+        put(&mut store, index, key, "old");
+        saved(store.flush(&head(index)).unwrap());
+        store.flush_ended();
+    }
+    assert_eq!(all_rows(&*store.view().unwrap()).len(), 2);
+    assert_eq!(open_below(tree).len(), 2);
+    store
+}
+
+/// Stores whose threads have ended, so that nobody else holds a tree. What they would drop is dropped at once.
+fn stores_without_threads(dir: &Path) -> (Arc<Stores>, std::path::PathBuf) {
+    (stores(dir).0, dir.canonicalize().unwrap().join("store/t1"))
+}
+
+#[test]
+fn a_shard_that_leaves_keeps_files_open_only_while_a_view_reads_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, tree) = stores_without_threads(dir.path());
+    let mut store = with_open_tables(&stores, &tree);
+    let view = store.view().unwrap();
+    put(&mut store, 3, "c", "new");
+    saved(store.flush(&head(3)).unwrap());
+    assert_eq!(all_rows(&*store.view().unwrap()).len(), 3);
+    store.destroy();
+    assert_eq!(open_below(&tree).len(), 2, "those of the view");
+    drop(view);
+    assert_eq!(open_below(&tree), [""; 0].map(Path::new));
+}
+
+#[test]
+fn a_tree_that_a_snapshot_replaces_keeps_no_file_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, tree) = stores_without_threads(dir.path());
+    let mut store = with_open_tables(&stores, &tree);
+    let (rows, staging) = (saved(store.dump()), store.stage_in_batches_of(1));
+    store.restore(&staged(staging, &head(2), &rows, 50).unwrap()).unwrap();
+    store.installed();
+    assert_eq!(all_rows(&*store.view().unwrap()).len(), 2);
+    assert_eq!(open_below(&tree), [""; 0].map(Path::new));
+}
+
+#[test]
+fn a_child_that_takes_a_snapshot_before_its_first_flush_lets_go_of_its_parents_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, tree) = stores_without_threads(dir.path());
+    let mut parent = with_open_tables(&stores, &tree);
+    let mut child = parent.split(shard(), &KeyRange::all()).unwrap();
+    let (mut stage, rows) = (child.stage(), saved(parent.dump()));
+    stage.take(rows)().unwrap();
+    let Ok(JobDone::Staged(body)) = stage.finish(&head(2))() else { panic!("it isn't staged") };
+    child.restore(&body).unwrap();
+    parent.destroy();
+    assert_eq!(open_below(&tree), [""; 0].map(Path::new));
+}

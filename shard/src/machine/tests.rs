@@ -1,0 +1,85 @@
+//! A batch of n items takes n log n comparisons of keys.
+
+use super::*;
+use crate::command::{COMMAND_HEAD_BYTES, WriteBatch, encode, with_batch};
+use crate::descriptor::KeyRange;
+use bytes::Bytes;
+use floe_raft::Mark;
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+thread_local!(static COMPARISONS: Cell<usize> = const { Cell::new(0) });
+
+pub(super) fn count_comparison() {
+    COMPARISONS.set(COMPARISONS.get() + 1);
+}
+
+/// Adds the item with this number to a batch.
+type Kind = fn(&mut WriteBatch, usize) -> &mut WriteBatch;
+
+fn key(number: usize) -> String {
+    format!("{number:07}")
+}
+
+/// Numbers descend.
+fn batch_of(kind: Kind, items: usize) -> Bytes {
+    let mut batch = WriteBatch::new();
+    (0..items).rev().for_each(|at| _ = kind(&mut batch, at));
+    encode(&batch, 1).unwrap().slice(COMMAND_HEAD_BYTES..)
+}
+
+/// With sixteen times as many items, each may take twice as many comparisons.
+fn assert_n_log_n(name: &str, work: impl Fn(usize)) {
+    let [small, large] = [1_000, 16_000].map(|items| {
+        COMPARISONS.set(0);
+        work(items);
+        COMPARISONS.get() / items
+    });
+    assert!(small > 0 && large <= 2 * small, "{name}: {small} and {large} comparisons for each");
+}
+
+/// Judges a batch of whose keys nothing is in memory, and none exists. Returns how many rows were read.
+fn judge_from_disk(payload: &[u8]) -> usize {
+    let (mut fetched, reads) = (Fetched::default(), Arc::new(AtomicUsize::new(0)));
+    let judge = |fetched: &mut Fetched| with_batch(payload, |batch| fetched.judge(batch, |_| None).err());
+    assert_eq!(judge(&mut fetched), Ok(Some(CommandResult::Pending)));
+    let counted = reads.clone();
+    let job = fetched.job(move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        Ok(None)
+    });
+    assert_eq!((job(), judge(&mut fetched)), (Ok(JobDone::Done), Ok(None)));
+    reads.load(Ordering::Relaxed)
+}
+
+#[test]
+fn conditions_on_rows_from_the_disk_take_n_log_n() {
+    assert_n_log_n("conditions", |items| {
+        assert_eq!(judge_from_disk(&batch_of(|batch, at| batch.if_absent(key(at)), items)), items);
+    });
+}
+
+#[test]
+fn a_row_is_read_once_however_many_conditions_look_at_it() {
+    assert_eq!(judge_from_disk(&batch_of(|batch, at| batch.if_absent(key(at % 3)), 1_000)), 3);
+}
+
+#[test]
+fn each_kind_of_batch_takes_n_log_n_in_the_memory_store() {
+    let kinds: [(&str, Kind); 5] = [
+        ("conditions", |batch, at| batch.if_version(key(2 * at), 1)),
+        ("puts", |batch, at| batch.put(key(2 * at + 1), "")),
+        ("deletes", |batch, at| batch.delete(key(2 * at))),
+        ("range deletes", |batch, at| batch.delete_range(key(2 * at), key(2 * at + 1))),
+        ("growing range deletes", |batch, at| batch.delete_range(key(2 * at), "")),
+    ];
+    for (name, kind) in kinds {
+        assert_n_log_n(name, |items| {
+            let (mut store, all) = (MemoryStore::new(), KeyRange::all());
+            store.apply(Mark::new(1, 1), &batch_of(|batch, at| batch.put(key(2 * at), ""), items), &all);
+            COMPARISONS.set(0);
+            assert_eq!(store.apply(Mark::new(1, 2), &batch_of(kind, items), &all), CommandResult::Written);
+        });
+    }
+}
