@@ -42,7 +42,8 @@ fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
     std::fs::write(&file, "{\"id\": \"a\"}\nnonsense\n\n{\"no\": 1}\n{\"id\": \"\"}\n{\"id\": \"b\"}")
         .unwrap();
     let complaint = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
-    for part in ["line 2: it is no JSON", "line 4: it has no field \"id\"", "line 5: a key needs", "3 lines"]
+    for part in
+        ["line 2: it is no JSON", "line 4: it has no field \"id\"", "line 5: a key needs", "floe: 3 rows"]
     {
         assert!(complaint.contains(part), "{part}: {complaint}");
     }
@@ -198,7 +199,7 @@ fn json_is_imported_as_it_stands_in_the_file() {
 }
 
 /// The rows of a file in an empty cluster, which is left empty, and what the import says; it must succeed.
-fn imported(address: &str, file: &Path, bytes: &[u8], options: &[&str]) -> (String, String) {
+pub fn imported(address: &str, file: &Path, bytes: &[u8], options: &[&str]) -> (String, String) {
     std::fs::write(file, bytes).unwrap();
     let output = run(address, &[&["import", file.to_str().unwrap()], options].concat());
     let said = String::from_utf8(output.stderr).unwrap();
@@ -331,7 +332,7 @@ fn standard_input_is_read_and_what_cannot_be_is_refused_by_name() {
 }
 
 /// Runs a line in a shell, as a user who has copied it.
-fn shell(line: &str) -> (bool, String) {
+pub fn shell(line: &str) -> (bool, String) {
     let output = Command::new("sh").args(["-c", line]).output().unwrap();
     (output.status.success(), String::from_utf8(output.stderr).unwrap())
 }

@@ -1,9 +1,11 @@
 //! `floe import`: a file's rows into a cluster, many at once, and on from where it was cut.
 
 mod form;
+mod grid;
 mod lanes;
 mod load;
 mod note;
+mod packed;
 mod records;
 mod resume;
 mod source;
@@ -41,7 +43,7 @@ use std::time::{Duration, Instant};
 /// Rows that can't be imported are skipped and listed with their line numbers at the end; the exit status is 1 then.
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 backup.ndjson.zst           # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  jq -c .events[] all.json | floe import --endpoints 127.0.0.1:7401 --key id -",
+    after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 rows.ndjson.zst             # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  jq -c .events[] all.json | floe import --endpoints 127.0.0.1:7401 --key id -",
     // `--key` is a column here.
     mut_arg("tls_key", |arg| arg.long("tls-key").alias(None))
 )]
@@ -118,7 +120,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     match load.mark.bad {
         0 => Ok(()),
         bad => Err(Failure::No(format!(
-            "{bad} lines of {name} were not imported: mend them and import them again"
+            "{bad} rows of {name} were not imported: mend them and import them again"
         ))),
     }
 }

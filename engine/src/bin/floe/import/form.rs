@@ -3,6 +3,7 @@
 //! What the command line doesn't say is told by the file's ending and by how the text begins. Where that can mean two
 //! things, nothing is guessed: it is asked for.
 
+use super::grid::Grid;
 use super::records::{Layout, Record, Records, is_spaced};
 use crate::formats::Format;
 use floe::rows::{self, Row, Shape, escape, unescape};
@@ -30,6 +31,8 @@ pub struct Asked {
 #[derive(Clone, Debug)]
 pub struct Form {
     pub layout: Layout,
+    /// Of CSV and TSV.
+    pub grid: Option<Grid>,
     /// Which columns, by number if they have no names in each row. Of CSV it says nothing else.
     shape: Shape,
     is_table: bool,
@@ -134,11 +137,16 @@ impl Form {
             Some(at) => sample[at].number + 1,
             None => sample.first().map_or(0, |first| first.number),
         };
+        let rows = &sample[header.map_or(0, |at| at + 1)..];
+        let widths: Vec<_> = rows.iter().map(|row| row.cells.len()).collect();
+        let grid = (is_table && format != Format::Ndjson)
+            .then(|| Grid::new(layout, header.map(|at| sample[at].cells.len()), &widths));
         let format = if format == Format::Ndjson { rows::Format::Ndjson } else { rows::Format::Tsv };
         let is_tsv = layout == Layout::Lines && format == rows::Format::Tsv;
         let escaped = asked.escaped.unwrap_or(asked.key.is_none());
         let mut form = Self {
             layout,
+            grid,
             is_open: is_tsv && asked.escaped.is_none() && asked.key.is_some() && columns.value.is_some(),
             shape: Shape { format, key: columns.key, value: columns.value, escaped },
             header: header.map(|at| sample[at].line),
@@ -182,11 +190,12 @@ impl Form {
 
     /// Key and value of a record that can be written, or what is wrong with it; `None` if it is no row.
     pub fn row<'a>(&self, record: &Record<'a>) -> Option<Result<Row<'a>, String>> {
-        let is_none = record.number < self.above || is_blank(record.text, self.layout);
+        let is_none = record.number < self.above || record.is_blank();
         (!is_none).then(|| self.columns(record).and_then(check))
     }
 
     fn columns<'a>(&self, record: &Record<'a>) -> Result<Row<'a>, String> {
+        self.grid.map_or(Ok(()), |grid| grid.check(record))?;
         let Layout::Csv { .. } = self.layout else { return self.shape.row(record.text) };
         let cell = |column: &String| {
             let at = number(column).and_then(|number| number.checked_sub(1));
@@ -233,11 +242,12 @@ fn check((key, value): Row<'_>) -> Result<Row<'_>, String> {
     Err(error.to_string())
 }
 
-/// Whether all columns are empty.
-fn is_blank(text: &[u8], layout: Layout) -> bool {
-    let is_between =
-        |byte| matches!(layout, Layout::Csv { separator, .. } if byte == separator || byte == b'"');
-    text.iter().all(|&byte| byte.is_ascii_whitespace() || is_between(byte))
+/// The separator that a first line "sep=;" names. Spreadsheets take and write such a line.
+fn named_separator(text: &[u8]) -> Option<u8> {
+    let (separator, rest) = text.strip_prefix(b"sep=")?.split_first()?;
+    let mut rest = rest.iter().take_while(|byte| **byte != b'\n');
+    rest.all(|byte| byte.is_ascii_whitespace() || byte == separator || b",;".contains(byte))
+        .then_some(*separator)
 }
 
 /// Whether `floe export` writes such rows.
@@ -368,9 +378,8 @@ impl Head<'_> {
 
     /// What stands between the columns of most records, of which there are then as many in each.
     fn separator(&self) -> Option<u8> {
-        // Spreadsheets take and write such a line.
-        if let Some([separator, ..]) = self.text.strip_prefix(b"sep=") {
-            return Some(*separator);
+        if let Some(separator) = named_separator(self.text) {
+            return Some(separator);
         }
         let mut best = (0, 1, None);
         for separator in [b'\t', b';', b',', b'|'] {
@@ -412,10 +421,7 @@ impl Head<'_> {
         {
             let is_cut =
                 !self.is_whole && record.end.offset == self.text.len() as u64 && !self.text.ends_with(b"\n");
-            if is_cut
-                || is_blank(record.text, layout)
-                || (record.number == 0 && record.text.starts_with(b"sep="))
-            {
+            if is_cut || record.is_blank() || (record.number == 0 && named_separator(record.text).is_some()) {
                 continue;
             }
             let text = |cell: &[u8]| String::from_utf8_lossy(cell).trim().to_owned();

@@ -5,6 +5,7 @@
 //! acknowledged (or is bad, and counted).
 
 use super::form::Form;
+use super::grid::Doubt;
 use super::lanes::{GivenUp, Lanes};
 use super::note::{Mark, Note, Place};
 use super::records::{Record, Records};
@@ -12,6 +13,7 @@ use super::records::{Record, Records};
 use indicatif::ProgressBar;
 use std::collections::VecDeque;
 use std::io::BufRead;
+use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
 /// How often the note is written.
@@ -69,7 +71,7 @@ pub struct Load {
     settled: u64,
     saved: Instant,
     /// Which doubts were said.
-    doubted: [bool; 2],
+    doubted: Vec<Discriminant<Doubt>>,
 }
 
 impl Load {
@@ -85,7 +87,7 @@ impl Load {
             pending: VecDeque::new(),
             settled: 0,
             saved: Instant::now(),
-            doubted: [false; 2],
+            doubted: Vec::new(),
         }
     }
 
@@ -109,9 +111,7 @@ impl Load {
     /// A row, a bad one, or none. Waits while too much is under way.
     fn take(&mut self, record: &Record<'_>, form: &Form) -> Result<(), String> {
         if std::str::from_utf8(record.text).is_err() {
-            let doubt =
-                "isn't UTF-8, and taken as it is; --encoding windows-1252 or another one converts the text";
-            self.doubt(0, record.line, doubt);
+            self.doubt(record.line, Doubt::Encoding);
         }
         let number = self.settled + self.pending.len() as u64;
         let (row, fate) = match form.row(record) {
@@ -120,11 +120,10 @@ impl Load {
             Some(Ok(row)) => (Some(row), Fate::Written),
         };
         if row.as_ref().is_some_and(|row| form.keeps_quotes(row)) {
-            self.doubt(
-                1,
-                record.line,
-                "has a column in quotes, which belong to it; --format csv takes them off",
-            );
+            self.doubt(record.line, Doubt::KeptQuotes);
+        }
+        if let Some(doubt) = row.as_ref().and(form.grid).and_then(|grid| grid.doubt(record)) {
+            self.doubt(record.line, doubt);
         }
         self.pending.push_back(Pending { line: record.line, end: record.end, fate });
         if let Some((key, value)) = row {
@@ -187,8 +186,9 @@ impl Load {
     }
 
     /// Says once that a line may mean something else than it is taken for.
-    fn doubt(&mut self, which: usize, line: u64, doubt: &str) {
-        if !std::mem::replace(&mut self.doubted[which], true) {
+    fn doubt(&mut self, line: u64, doubt: Doubt) {
+        if !self.doubted.contains(&discriminant(&doubt)) {
+            self.doubted.push(discriminant(&doubt));
             self.say(&format!("line {line} {doubt}"));
         }
     }

@@ -1,6 +1,7 @@
 //! The records of a text, one after the other, each with the place where the text goes on after it.
 
 use super::note::Place;
+use super::packed::Damaged;
 use crc_fast::{CrcAlgorithm, Digest};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
 use floe::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -59,6 +60,20 @@ impl<'a> Record<'a> {
         let Cells { text, ends, count, .. } = self.cells;
         let end = *ends[..*count].get(at)?;
         text.get(at.checked_sub(1).map_or(0, |before| ends[before])..end)
+    }
+
+    /// How many columns of CSV it has.
+    pub fn width(&self) -> usize {
+        self.cells.count
+    }
+
+    /// Whether all its columns are empty.
+    pub fn is_blank(&self) -> bool {
+        let is_empty = |text: &[u8]| text.trim_ascii().is_empty();
+        match self.width() {
+            0 => is_empty(self.text),
+            _ => (0..).map_while(|at| self.cell(at)).all(is_empty),
+        }
     }
 }
 
@@ -192,10 +207,17 @@ impl<R: BufRead> Records<R> {
 }
 
 fn unreadable(error: std::io::Error) -> String {
+    if error.get_ref().is_some_and(|cause| cause.is::<Damaged>()) {
+        return format!(
+            "reading the file: {error}\n  rows that were already imported may be wrong, in keys and values: import a \
+             sound copy, and look for keys that it doesn't have"
+        );
+    }
     format!("reading the file: {error}")
 }
 
-fn lines(text: &[u8]) -> u64 {
+/// How many line ends a text has.
+pub fn lines(text: &[u8]) -> u64 {
     text.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
@@ -235,6 +257,23 @@ pub fn is_spaced(text: &[u8], separator: u8) -> bool {
         }
     }
     is_spaced
+}
+
+/// Where in a record of CSV text follows a closing quote. The parser would drop the quotes and go on.
+pub fn stray_quote(text: &[u8], separator: u8, is_spaced: bool) -> Option<usize> {
+    if !text.contains(&b'"') {
+        return None;
+    }
+    let mut at = At::Begin;
+    (0..text.len()).find(|&index| {
+        let before = at;
+        at = match text[index] {
+            b' ' if before == At::Begin && !is_spaced => At::Column,
+            byte => before.after(byte, separator),
+        };
+        let mut rest = text[index..].iter().take_while(|byte| **byte != separator);
+        before == At::Quote && at == At::Column && !rest.all(u8::is_ascii_whitespace)
+    })
 }
 
 /// The columns of a record of CSV, without their quotes.

@@ -1,5 +1,6 @@
 //! What is imported, as text: unpacked, in UTF-8, with line ends that Unix knows; or refused by its name.
 
+use super::packed::Packing;
 use super::records::RECORD_BYTES_MAX;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use indicatif::ProgressBar;
@@ -84,15 +85,9 @@ impl Source {
     }
 
     fn unpacked(mut self) -> std::io::Result<Self> {
+        let Some(packing) = Packing::of(&self.head) else { return Ok(self) };
         let text = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
-        if self.head.starts_with(b"\x1f\x8b") {
-            return self.through(flate2::bufread::MultiGzDecoder::new(text), "gzip");
-        }
-        if self.head.starts_with(b"\x28\xb5\x2f\xfd") {
-            return self.through(zstd::Decoder::with_buffer(text)?, "zstd");
-        }
-        self.text = text;
-        Ok(self)
+        self.through(packing.unpack(text)?, packing.told())
     }
 
     /// In UTF-8, or as it is; `None` if it is no text.
@@ -117,7 +112,12 @@ impl Source {
     }
 
     fn with_line_ends(mut self) -> std::io::Result<Self> {
-        if self.head.contains(&b'\n') || !self.head.contains(&b'\r') {
+        // Spreadsheets that end rows with a carriage return write a line feed for a line end within quotes.
+        let unquoted =
+            |byte| self.head.split(|byte| *byte == b'"').step_by(2).any(|part| part.contains(&byte));
+        let has_returns =
+            if self.head.contains(&b'\n') { unquoted(b'\r') } else { self.head.contains(&b'\r') };
+        if unquoted(b'\n') || !has_returns {
             return Ok(self);
         }
         let text = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
@@ -135,12 +135,17 @@ fn unmarked_utf_16(head: &[u8]) -> Option<&'static Encoding> {
     }
 }
 
-/// What a file is that has no rows to import, and what to do.
+/// What a file is that has no rows to import, and what to do. A row may begin with the same letters as such a file.
 fn foreign(head: &[u8]) -> Option<&'static str> {
+    foreign_binary(head).or_else(|| foreign_text(head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head)))
+}
+
+fn foreign_binary(head: &[u8]) -> Option<&'static str> {
     const SPREADSHEET: &str =
         "no text, but a ZIP archive, as XLSX and ODS files are: save the sheet as CSV, or unpack it";
-    const MARKUP: &str = "HTML or XML: save it as CSV, or convert it to one JSON object per line";
-    let kinds: [(&[u8], &str); 19] = [
+    /// Each of these formats has a control character within so many bytes, unless its mark is no text itself.
+    const START_BYTES: usize = 32;
+    let kinds: [(&[u8], &str); 14] = [
         (b"PK\x03\x04", SPREADSHEET),
         (b"\xd0\xcf\x11\xe0", "an old Office file: save the sheet as CSV"),
         (b"PAR1", "a Parquet file: convert it to CSV or to one JSON object per line"),
@@ -148,8 +153,6 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
         (b"Obj\x01", "an Avro file: convert it to one JSON object per line"),
         (b"ORC", "an ORC file: convert it to CSV or to one JSON object per line"),
         (b"SQLite format 3\0", "a SQLite database: export its tables as CSV"),
-        (b"%PDF-", "a PDF: export its data as CSV"),
-        (b"{\\rtf", "a formatted text (RTF): save it as plain text"),
         (b"\xfd7zXZ\0", "packed with xz: unpack it first, or pack it with gzip or zstd"),
         (b"BZh", "packed with bzip2: unpack it first, or pack it with gzip or zstd"),
         (b"7z\xbc\xaf", "a 7z archive: unpack it first"),
@@ -157,20 +160,35 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
         (b"\x89PNG", "a picture"),
         (b"\xff\xfe\0\0", "text in UTF-32: save it as UTF-8"),
         (b"\0\0\xfe\xff", "text in UTF-32: save it as UTF-8"),
+    ];
+    if matches!(head.get(257..265), Some([b'u', b's', b't', b'a', b'r', 0, ..] | b"ustar  \0")) {
+        return Some("a tar archive: unpack it first");
+    }
+    let has_control =
+        head.iter().take(START_BYTES).any(|byte| byte.is_ascii_control() && !b"\t\r\n".contains(byte));
+    let found =
+        kinds.into_iter().find(|(mark, _)| head.starts_with(mark) && (has_control || !mark.is_ascii()));
+    found.map(|(_, kind)| kind)
+}
+
+fn foreign_text(head: &[u8]) -> Option<&'static str> {
+    const MARKUP: &str = "HTML or XML: save it as CSV, or convert it to one JSON object per line";
+    let kinds: [(&[u8], &str); 5] = [
+        (b"%PDF-", "a PDF: export its data as CSV"),
+        (b"{\\rtf", "a formatted text (RTF): save it as plain text"),
         (b"```", "a Markdown code block: leave out its first and its last line"),
         (b"<?xml", MARKUP),
         (b"<!DOCTYPE", MARKUP),
     ];
-    let is_tar = head.get(257..262) == Some(b"ustar");
-    let is_html = head.trim_ascii_start().get(..5).is_some_and(|tag| tag.eq_ignore_ascii_case(b"<html"));
-    let found = kinds
-        .into_iter()
-        .find(|(magic, _)| head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head).starts_with(magic));
-    match found {
-        _ if is_tar => Some("a tar archive: unpack it first"),
-        _ if is_html => Some(MARKUP),
-        found => found.map(|(_, kind)| kind),
+    // As `floe export` writes TSV. The head may end within a line.
+    let mut lines =
+        head.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")).peekable();
+    if lines.peek().is_some() && lines.all(|line| line.iter().filter(|byte| **byte == b'\t').count() == 1) {
+        return None;
     }
+    let is_html = head.trim_ascii_start().get(..5).is_some_and(|tag| tag.eq_ignore_ascii_case(b"<html"));
+    let found = kinds.into_iter().find(|(mark, _)| head.starts_with(mark));
+    found.map(|(_, kind)| kind).or(is_html.then_some(MARKUP))
 }
 
 /// Text in UTF-8 that was in another encoding.
@@ -257,11 +275,42 @@ mod tests {
             (utf_16(&text, u16::to_le_bytes), None, &["UTF-16LE"]),
             (windows, Some(encoding_rs::WINDOWS_1252), &["windows-1252"]),
             (gzip.finish().unwrap(), None, &["gzip", "UTF-16LE"]),
-            (zstd::encode_all(text.as_bytes(), 1).unwrap(), None, &["zstd"]),
+            (zstd::encode_all(text.as_bytes(), 1).unwrap(), None, &["zstd without a checksum"]),
             (text.replace('\n', "\r").into_bytes(), None, &["lines end with carriage returns"]),
         ] {
             assert_eq!(read(&bytes, encoding), Ok((text.clone(), told.to_vec())));
         }
+    }
+
+    #[test]
+    fn files_are_unpacked_as_gzip_and_zstd_unpack_them() {
+        let gzip = |text: &str| {
+            let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            packer.write_all(text.as_bytes()).unwrap();
+            packer.finish().unwrap()
+        };
+        let zstd = |text: &str, window_log| {
+            let mut packer = zstd::Encoder::new(Vec::new(), 1).unwrap();
+            packer.include_checksum(true).unwrap();
+            packer.window_log(window_log).unwrap();
+            packer.write_all(text.as_bytes()).unwrap();
+            packer.finish().unwrap()
+        };
+        let parallel = |text: &str| {
+            let frame = zstd(text, 20);
+            [&b"\x50\x2a\x4d\x18\x04\0\0\0"[..], &(frame.len() as u32).to_le_bytes(), &frame].concat()
+        };
+        let (first, second, both) = ("a\t1\n", "b\t2\n", "a\t1\nb\t2\n");
+        for (name, bytes, told) in [
+            ("zeros behind", [gzip(first), gzip(second), vec![0; 3 << 20]].concat(), "gzip"),
+            ("zeros between", [gzip(first), vec![0; 9], gzip(second)].concat(), "gzip"),
+            ("pzstd", [parallel(first), parallel(second)].concat(), "zstd"),
+            ("--long=31", zstd(both, 31), "zstd"),
+        ] {
+            assert_eq!(read(&bytes, None), Ok((both.into(), vec![told])), "{name}");
+        }
+        let more = [gzip(first), vec![0; 9], second.repeat(9).into()].concat();
+        assert!(read(&more, None).is_err_and(|reason| reason.contains("damaged")), "rows behind the zeros");
     }
 
     #[test]
@@ -271,6 +320,10 @@ mod tests {
             (b"PAR1\0\0", "Parquet"),
             (b"SQLite format 3\0\x01", "SQLite"),
             (b"%PDF-1.7", "PDF"),
+            (b"BZh91AY&SY\x7c\xa5\xdc\x5b\x00\x00", "bzip2"),
+            (b"ORC\n\x06\x12\x04", "ORC"),
+            (&[&[0; 257][..], b"ustar  \0"].concat(), "tar"),
+            (&[&[0; 257][..], b"ustar\x0000"].concat(), "tar"),
             (b"\n<HTML><body>", "HTML"),
             (b"ab\0\xff\xfe\0\x01", "no text"),
         ] {
