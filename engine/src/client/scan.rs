@@ -11,7 +11,7 @@ use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::descriptor::{Descriptor, KeyRange};
 use floe_shard::request::{Answer, Query, Refusal, Request, Rest, Row, UnknownReason};
-use floe_shard::{Data, ViewId};
+use floe_shard::{Data, ShardId, ViewId};
 use std::task::Poll;
 
 /// Bytes of rows that one core answers at once in a scan. The number is odd, which tells the core that a page may end
@@ -144,6 +144,12 @@ impl Pages {
                 return Some(page);
             }
         }
+    }
+
+    /// The shard that was asked last, with its range; `None` before the first page. After an error, this is the shard
+    /// that can't be read.
+    pub fn shard(&self) -> Option<(ShardId, KeyRange)> {
+        self.current.as_ref().map(|descriptor| (descriptor.shard, descriptor.range.clone()))
     }
 
     /// Takes in an answer and returns its page. `None` = the page has only deleted rows, and there is time to read on.
@@ -337,8 +343,8 @@ mod tests {
     use crate::access::NodeAccess;
     use crate::access::mailbox::{Mailbox, Post};
     use crate::access::read_cell::ReadCells;
+    use floe_shard::NodeId;
     use floe_shard::request::Versioned;
-    use floe_shard::{NodeId, ShardId};
     use std::pin::pin;
     use std::sync::Arc;
     use std::task::{Context, Waker};

@@ -16,6 +16,7 @@ mod elastic;
 mod elastic_commands;
 mod engine;
 mod farewell;
+mod file_faults;
 mod files;
 mod founding;
 mod full_disk;

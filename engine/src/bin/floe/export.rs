@@ -1,5 +1,6 @@
 //! `floe export`: all rows of a cluster, or a range of them, as lines.
 
+mod interrupt;
 mod output;
 
 use crate::Failure;
@@ -8,26 +9,29 @@ use crate::cluster::Cluster;
 use crate::formats::Format;
 use clap::Args;
 use floe::rows::{self, escape};
-use floe::{Client, Pages, ReadError, Row, ScanOptions};
+use floe::{Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
 use indicatif::{ProgressBar, ProgressStyle};
-use output::Output;
+use interrupt::Interrupt;
+use output::{Left, Output};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
+type Page = Result<Vec<Row>, ReadError>;
+
 /// Exports rows in order of their keys, one per line. `floe import FILE` reads the file back.
 ///
 /// The rows of one shard are from one consistent snapshot; each shard has a snapshot of its own. If reading a shard
 /// takes more than 30 s, or the node that holds the snapshot stops, the rest is from a newer snapshot, and a message
-/// says so.
+/// says so. So the export of a cluster that takes writes is not one state of that cluster.
 ///
 /// The rows go to NAME.floe-part, which is renamed to NAME when the export is complete. An older file NAME stays until
-/// then. If the export fails, it prints the command that goes on.
+/// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints the command that goes on.
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  floe export --endpoints 127.0.0.1:7401 --output backup.ndjson.zst\n  floe export --endpoints 127.0.0.1:7401 --values > places.tsv   # gives back lines that were imported whole"
+    after_help = "Examples:\n  floe export --endpoints 127.0.0.1:7401 --output rows.ndjson.zst\n  floe export --endpoints 127.0.0.1:7401 --values > places.tsv   # gives back lines that were imported whole"
 )]
 pub struct ExportArgs {
     #[command(flatten)]
@@ -56,34 +60,58 @@ pub struct ExportArgs {
     /// Give up when rows can't be read for this many seconds.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     patience: u64,
+    /// Read each shard from any replica that answers, however far behind it is. This needs no leader and no majority,
+    /// so it saves what surviving nodes have. Acknowledged writes may be missing.
+    #[arg(long)]
+    stale: bool,
+}
+
+/// How far an export is.
+struct Progress {
+    /// The first key that isn't written yet.
+    start: Vec<u8>,
+    rows: u64,
+    /// The range of the shard that can't be read, if that has ended the export.
+    unreadable: Option<KeyRange>,
 }
 
 pub fn run(args: ExportArgs) -> Result<(), Failure> {
-    let client = args.cluster.client()?;
+    // Ctrl-C also ends the program behind a pipe, and nobody knows which rows that one has kept.
+    let interrupt = match Output::is_file(args.output.as_deref()) {
+        true => Interrupt::catch().map_err(|error| format!("can't catch signals: {error}"))?,
+        false => Interrupt::default(),
+    };
+    let consistency = if args.stale { Consistency::ANY_AGE } else { Consistency::Linearizable };
+    let client = args.cluster.client()?.with_consistency(consistency);
     let mut output = Output::open(args.output.as_deref(), args.append)?;
     let bar = ProgressBar::new_spinner();
     bar.set_style(
         ProgressStyle::with_template("{spinner} {pos} rows {per_sec}").expect("a constant that was tried"),
     );
-    let mut start = args.start.clone().map(key).unwrap_or_default();
-    let done = write(&args, &client, &mut output, &mut start, &bar);
+    let start = args.start.clone().map(key).unwrap_or_default();
+    let mut progress = Progress { start, rows: 0, unreadable: None };
+    let done = write(&args, &client, &interrupt, &mut output, &mut progress, &bar);
     bar.finish_and_clear();
-    let (name, rows) = (output.name().to_owned(), bar.position());
+    let name = output.name().to_owned();
     match done {
         Ok(()) => output.finish()?,
-        Err(Failure::Trouble(reason)) => return Err(cut(&reason, &args, output, rows, &start).into()),
+        Err(Failure::Trouble(reason)) => {
+            return Err(format!("{reason}\n  {}", cut(&args, output, &progress)).into());
+        }
         Err(other) => return Err(other),
     }
-    eprintln!("{rows} rows exported to {name}");
+    let doubt = if args.stale { "; with --stale, acknowledged writes may be missing" } else { "" };
+    eprintln!("{} rows exported to {name}{doubt}", progress.rows);
     Ok(())
 }
 
-/// Writes all rows from `start` on, and moves `start` behind each row that is written.
+/// Writes all rows that are still to come, and moves `progress` behind each one.
 fn write(
     args: &ExportArgs,
     client: &Client,
+    interrupt: &Interrupt,
     output: &mut Output,
-    start: &mut Vec<u8>,
+    progress: &mut Progress,
     bar: &ProgressBar,
 ) -> Result<(), Failure> {
     let format = format(args);
@@ -91,9 +119,13 @@ fn write(
         output.write(b"key,value\n")?;
     }
     let end = args.end.clone().map(key).unwrap_or_default();
-    let mut pages = client.pages(ScanOptions::range(start.clone(), end));
-    while let Some(rows) = page(&mut pages, Duration::from_secs(args.patience)) {
-        let rows = rows.map_err(|error| error.to_string())?;
+    let mut pages = client.pages(ScanOptions::range(progress.start.clone(), end));
+    let patience = Duration::from_secs(args.patience);
+    while let Some(rows) = page(&mut pages, patience, interrupt)? {
+        let rows = rows.map_err(|error| {
+            progress.unreadable = pages.shard().map(|(_, range)| range).filter(|_| may_pass(&error));
+            unreadable(&error, &pages)
+        })?;
         for Row { key, value } in &rows {
             let value = &value.value;
             match format {
@@ -104,13 +136,23 @@ fn write(
                     output.write(rows::line(rows::Format::Ndjson, key, value).as_bytes())?
                 }
             }
-            start.clear();
-            start.extend_from_slice(key);
-            start.push(0);
+            progress.start.clear();
+            progress.start.extend_from_slice(key);
+            progress.start.push(0);
+            progress.rows += 1;
         }
-        bar.inc(rows.len() as u64);
+        bar.set_position(progress.rows);
     }
     Ok(())
+}
+
+/// The message for a page that can't be read. It names the shard.
+fn unreadable(error: &ReadError, pages: &Pages) -> String {
+    let Some((shard, KeyRange { start, end })) = pages.shard() else { return error.to_string() };
+    let bound =
+        |key: &[u8], open: &str| if key.is_empty() { open.into() } else { format!("'{}'", escape(key)) };
+    let (start, end) = (bound(&start, "the start"), bound(&end, "the end"));
+    format!("can't read shard {} (keys from {start} to {end}): {error}", shard.0)
 }
 
 /// The format of the output; `None` = the values alone.
@@ -135,43 +177,56 @@ fn csv_line(key: &[u8], value: &[u8]) -> Result<String, String> {
     }
 }
 
-/// The message for an export that ends early: the reason, and how to go on.
-fn cut(reason: &str, args: &ExportArgs, output: Output, rows: u64, start: &[u8]) -> String {
-    let name = output.name().to_owned();
+/// Ends an export early. Returns what it leaves, and how to go on.
+fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
+    let (name, rows) = (output.name().to_owned(), progress.rows);
     let has_rows = rows > 0 || args.append.is_some();
-    let part = output.cut(has_rows);
-    let is_whole = args.output.is_none() && format(args) != Some(Format::Csv);
-    match part {
-        _ if !has_rows => format!("{reason}\n  nothing was exported"),
-        Some(len) => {
-            let command = command(start, Some(len));
+    let can_print_rest = args.output.is_none() && format(args) != Some(Format::Csv);
+    let go_on = |append| command(&progress.start, None, append);
+    let (left, append) = match output.cut(has_rows) {
+        _ if !has_rows => ("nothing was exported".into(), None),
+        Left::Part(len) => {
+            let more = if args.append.is_some() { " more" } else { "" };
+            let held = format!("{rows}{more} rows are in {name}.floe-part");
+            (format!("{held}; this command goes on there:\n  {}", go_on(Some(len))), Some(len))
+        }
+        Left::Printed if can_print_rest => {
+            (format!("{rows} rows were printed; this command prints the rest:\n  {}", go_on(None)), None)
+        }
+        Left::Printed | Left::Nothing => return "start the export again from the beginning".into(),
+    };
+    let without = |command| {
+        format!("if no replica of the shard is left, this command leaves it out:\n  {command}\n  {left}")
+    };
+    match &progress.unreadable {
+        None => left,
+        Some(_) if !args.stale => {
             format!(
-                "{reason}\n  {rows} rows are in {name}.floe-part; this command goes on there:\n  {command}"
+                "`floe status` shows what is missing; without a majority, --stale reads what is left\n  {left}"
             )
         }
-        None if is_whole => {
-            format!(
-                "{reason}\n  {rows} rows were printed; this command prints the rest:\n  {}",
-                command(start, None)
-            )
-        }
-        None => format!("{reason}\n  start the export again from the beginning"),
+        Some(range) if !range.end.is_empty() => without(command(&range.end, None, append)),
+        // The last shard: an empty range completes the output.
+        Some(_) if has_rows => without(command(&progress.start, Some(&progress.start), append)),
+        Some(_) => left,
     }
 }
 
-/// The command as it was typed, but beginning at `start`.
-fn command(start: &[u8], append: Option<u64>) -> String {
+/// The command as it was typed, but beginning at `start`, and ending at `end` if that is given.
+fn command(start: &[u8], end: Option<&[u8]>, append: Option<u64>) -> String {
     let mut words = Vec::new();
     let mut typed = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     while let Some(word) = typed.next() {
         let (name, has_value) = word.split_once('=').map_or((&*word, false), |(name, _)| (name, true));
-        if !matches!(name, "--start" | "--append") {
+        let is_replaced = matches!(name, "--start" | "--append") || (name == "--end" && end.is_some());
+        if !is_replaced {
             words.push(quoted(&word));
         } else if !has_value {
             typed.next();
         }
     }
     words.push(format!("--start={}", quoted(&escape(start))));
+    words.extend(end.map(|end| format!("--end={}", quoted(&escape(end)))));
     words.extend(append.map(|len| format!("--append={len}")));
     words.join(" ")
 }
@@ -187,21 +242,26 @@ fn quoted(word: &str) -> String {
 }
 
 /// The next page. A read changes nothing, so one that fails is tried again until `patience` is over.
-fn page(pages: &mut Pages, patience: Duration) -> Option<Result<Vec<Row>, ReadError>> {
+///
+/// # Errors
+/// A signal has come.
+fn page(pages: &mut Pages, patience: Duration, interrupt: &Interrupt) -> Result<Option<Page>, String> {
     let since = Instant::now();
     loop {
-        match pages.next_blocking()? {
-            Err(error @ ReadError::SnapshotGone) => eprintln!("{error}"),
-            Err(error)
-                if since.elapsed() < patience
-                    && !matches!(error, ReadError::Invalid(_) | ReadError::Denied(_)) =>
-            {
+        match interrupt.wait(pages.next()).map_err(|signal| format!("interrupted by {signal}"))? {
+            Some(Err(error @ ReadError::SnapshotGone)) => eprintln!("{error}"),
+            Some(Err(error)) if since.elapsed() < patience && may_pass(&error) => {
                 tracing::debug!(%error, "reading a page again");
                 std::thread::sleep(RETRY_AFTER);
             }
-            outcome => return Some(outcome),
+            outcome => return Ok(outcome),
         }
     }
+}
+
+/// Whether the fault lies with the cluster, and not with the request.
+fn may_pass(error: &ReadError) -> bool {
+    !matches!(error, ReadError::Invalid(_) | ReadError::Denied(_))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use flate2::write::GzEncoder;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{BufWriter, ErrorKind, Seek, SeekFrom, Write};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 /// The output of one export.
@@ -25,6 +26,16 @@ struct Target {
     file: File,
 }
 
+/// What an export that ends early leaves.
+pub enum Left {
+    /// A part of this many bytes, in which a later export can go on.
+    Part(u64),
+    /// All rows so far, in standard output, a pipe or a device.
+    Printed,
+    /// Nothing that a later export can go on from.
+    Nothing,
+}
+
 enum Packer {
     Plain(Box<dyn Write>),
     Gzip(GzEncoder<Box<dyn Write>>),
@@ -38,7 +49,12 @@ impl Packer {
             |ending: &str| path.extension().is_some_and(|found| found.eq_ignore_ascii_case(ending));
         Ok(match () {
             () if ends_with("gz") => Self::Gzip(GzEncoder::new(sink, flate2::Compression::default())),
-            () if ends_with("zst") => Self::Zstd(zstd::Encoder::new(sink, zstd::DEFAULT_COMPRESSION_LEVEL)?),
+            () if ends_with("zst") => {
+                let mut packer = zstd::Encoder::new(sink, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+                // Without it, damaged data is often unpacked to other bytes, with no error.
+                packer.include_checksum(true)?;
+                Self::Zstd(packer)
+            }
             () => Self::Plain(sink),
         })
     }
@@ -73,6 +89,17 @@ impl Write for Packer {
 }
 
 impl Output {
+    /// Whether the rows go into a regular file, and not to another program or a device.
+    pub fn is_file(path: Option<&Path>) -> bool {
+        match path {
+            Some(path) => path.metadata().ok().is_none_or(|found| found.is_file()),
+            None => {
+                let out = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
+                out.and_then(|out| out.metadata()).is_ok_and(|found| found.is_file())
+            }
+        }
+    }
+
     /// Opens a file, or standard output. With `append`, the export goes on in the part that an earlier one has left;
     /// the number is that part's length in bytes.
     ///
@@ -145,15 +172,17 @@ impl Output {
         })
     }
 
-    /// Ends the export early. Returns the length of the part in which a later export can go on, or `None` if there is
-    /// no part left to go on in.
-    pub fn cut(mut self, keep: bool) -> Option<u64> {
+    /// Ends the export early. Without `keep`, the part is removed.
+    pub fn cut(mut self, keep: bool) -> Left {
         let is_sound = keep && self.writer.is_some() && self.flush().is_ok();
-        let len = self.target.as_ref()?.file.metadata().ok().map(|part| part.len()).filter(|_| is_sound);
-        if len.is_none() {
-            self.discard();
+        match self.target.as_ref().map(|target| target.file.metadata()) {
+            None if is_sound => Left::Printed,
+            Some(Ok(part)) if is_sound => Left::Part(part.len()),
+            _ => {
+                self.discard();
+                Left::Nothing
+            }
         }
-        len
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

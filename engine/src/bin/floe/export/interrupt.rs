@@ -1,0 +1,54 @@
+//! Ctrl-C and SIGTERM during an export. The export ends behind a whole row, so that another one can go on there.
+
+use crate::signals::StopSignals;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+
+/// The signal that has come, if any. The default one catches none.
+#[derive(Default)]
+pub struct Interrupt(Arc<OnceLock<&'static str>>);
+
+impl Interrupt {
+    /// Catches the signals for the calling thread, which must be the only one so far.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub fn catch() -> std::io::Result<Self> {
+        let (signals, interrupt) = (StopSignals::block()?, Self::default());
+        let (caught, exporter) = (Arc::clone(&interrupt.0), thread::current());
+        thread::Builder::new().name("floe-signals".into()).spawn(move || {
+            let Ok(name) = signals.wait() else { return };
+            caught.get_or_init(|| name);
+            exporter.unpark();
+        })?;
+        Ok(interrupt)
+    }
+
+    /// Waits for a future, on the thread that has called [`Interrupt::catch`].
+    ///
+    /// # Errors
+    /// The name of a signal that has come, before or meanwhile.
+    pub fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T, &'static str> {
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let mut future = pin!(future);
+        loop {
+            if let Some(name) = self.0.get() {
+                return Err(name);
+            }
+            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(outcome) => return Ok(outcome),
+                Poll::Pending => thread::park(),
+            }
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
