@@ -99,7 +99,7 @@ pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, W
 pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin};
 pub use metrics::Metrics;
 pub use seam::StartReport;
-pub use tls::{Tls, TlsError, TlsStatus};
+pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
 pub use worker::MachineFactory;
 
 // Paths of the first release, kept for programs that use them.

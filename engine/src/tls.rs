@@ -10,6 +10,7 @@
 //! - A cipher works only while the CA file in use vouches for its other end.
 //! - A key's file and its decoded bytes are zeroed as soon as the library has the key. No error quotes a file.
 
+pub(crate) mod ca_file;
 mod certificate;
 mod cipher;
 mod keyring;
@@ -26,7 +27,7 @@ pub use certificate::{Certificate, Holder, date};
 pub use cipher::Cipher;
 pub use keyring::Keyring;
 pub use role::{Right, Role};
-pub use status::TlsStatus;
+pub use status::{RevocationList, TlsStatus, TrustStatus};
 
 use std::path::PathBuf;
 
@@ -35,7 +36,7 @@ use std::path::PathBuf;
 pub(crate) const NODE_NAME: &str = "floe-node";
 
 /// The PEM files of one end of mutual TLS. `floe cert` makes them. They may be replaced while they are in use: a node
-/// notices that within a second, and a client before its next connection.
+/// or a client notices that within a second.
 ///
 /// ```no_run
 /// use floe::{Client, Tls};

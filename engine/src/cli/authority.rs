@@ -10,6 +10,7 @@
 //! Keys are ECDSA on P-256, and only their owner may read their files. Each file is replaced in one step.
 
 use crate::clock::random;
+use crate::tls::ca_file::CaFile;
 use crate::tls::pem::{self, Pem};
 use crate::tls::{Certificate, Holder, NODE_NAME, Role, Tls, date, now_s};
 use rcgen::{
@@ -23,6 +24,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 use x509_parser::extensions::ParsedExtension;
+use x509_parser::x509::X509Name;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 use zeroize::Zeroizing;
 
@@ -123,6 +125,7 @@ impl Authority {
         (params.key_usages, params.extended_key_usages) = (vec![KeyUsagePurpose::DigitalSignature], uses);
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&*key, &self.issuer()?).map_err(unmade)?;
+        self.check_name(parse_x509_certificate(certificate.der()).map_err(unmade)?.1.issuer())?;
         let files = Self::files_in(&self.dir, holder);
         self.keep_replaced(&files.cert)?;
         save(&files.key, &pem::section(pem::KEY, key.serialized_der()), 0o600)?;
@@ -132,6 +135,25 @@ impl Authority {
 
     fn issuer(&self) -> Result<Issuer<'static, &KeyPair>, String> {
         Issuer::from_ca_cert_der(&self.own[..].into(), &*self.key).map_err(unmade)
+    }
+
+    /// Fails unless what was just signed bears the CA's name. rcgen keeps only one attribute of each type, and nobody
+    /// would find the CA by the rest of its name.
+    fn check_name(&self, written: &X509Name<'_>) -> Result<(), String> {
+        let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
+        if written.as_raw() == own.subject().as_raw() {
+            return Ok(());
+        }
+        Err(format!(
+            "`floe cert` can't sign as the CA \"{}\": it would write that name as \"{written}\". Nothing was changed. \
+             Issue and revoke with the tool that made this CA, and append its list to ca.crt as PEM",
+            own.subject()
+        ))
+    }
+
+    /// When the CA expires, in seconds since 1970.
+    pub fn expires_at(&self) -> i64 {
+        self.expires_at
     }
 
     fn keep_replaced(&self, file: &Path) -> Result<(), String> {
@@ -165,14 +187,14 @@ impl Authority {
     /// Adds serial numbers to the CA's list in `ca.crt`. Returns how many the list has then.
     ///
     /// # Errors
-    /// The file can't be read or written.
+    /// The file can't be read or written, or the list would have no effect in it.
     pub fn revoke(&self, serials: &[Vec<u8>]) -> Result<usize, String> {
         let path = self.dir.join("ca.crt");
         let (file, (_, own)) =
             (Pem::read("CA file", &path)?, parse_x509_certificate(&self.own).map_err(unmade)?);
-        let certificates: Vec<Vec<u8>> = file.certificates()?;
-        let mut text: String =
-            certificates.iter().map(|it| pem::section(pem::CERTIFICATE, it).to_string()).collect();
+        // The file is written anew, which would drop such a list.
+        file.check_no_list_is_skipped()?;
+        let mut lists = Vec::new();
         let (now, mut revoked) = (moment(now_s())?, BTreeMap::new());
         for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
             let (_, list) = parse_x509_crl(&bytes)
@@ -182,7 +204,7 @@ impl Authority {
                 revoked
                     .extend(entries.map(|it| (it.serial().to_bytes_be(), it.revocation_date.to_datetime())));
             } else {
-                text += &pem::section(pem::REVOKED, &bytes);
+                lists.push(bytes.clone().into());
             }
         }
         serials.iter().for_each(|serial| _ = revoked.entry(serial.clone()).or_insert(now));
@@ -205,7 +227,15 @@ impl Authority {
             revoked_certs: revoked.into_iter().map(entry).collect(),
             key_identifier_method: key_id.unwrap_or(KeyIdMethod::Sha256),
         };
-        text += &pem::section(pem::REVOKED, list.signed_by(&self.issuer()?).map_err(unmade)?.der());
+        let list = list.signed_by(&self.issuer()?).map_err(unmade)?;
+        self.check_name(parse_x509_crl(list.der()).map_err(unmade)?.1.issuer())?;
+        lists.push(list.der().clone());
+        let certificates = file.certificates()?;
+        let new = CaFile::new(certificates.clone(), lists)
+            .map_err(|why| format!("nothing was revoked, because then {}", file.fault(why)))?;
+        let sections = certificates.iter().map(|it| pem::section(pem::CERTIFICATE, it));
+        let sections = sections.chain(new.lists.iter().map(|it| pem::section(pem::REVOKED, it)));
+        let text: String = sections.map(|it| it.to_string()).collect();
         save(&path, &text, 0o644).map(|()| count)
     }
 }

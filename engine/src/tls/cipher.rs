@@ -93,6 +93,11 @@ impl Cipher {
         self.0.lock().barred = Some(why);
     }
 
+    /// Fails if the other end isn't trusted any more.
+    pub(crate) fn check(&self) -> Result<(), TlsError> {
+        self.0.lock().check()
+    }
+
     pub(super) fn downgrade(&self) -> WeakCipher {
         WeakCipher(Arc::downgrade(&self.0))
     }

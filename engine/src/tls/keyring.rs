@@ -6,17 +6,20 @@
 
 use super::cipher::WeakCipher;
 use super::loaded::{Loaded, node_name};
-use super::{Certificate, Cipher, Holder, Role, Tls, TlsError, TlsStatus, date, now_s, reasons};
-use floe_shard::NodeId;
+use super::{Certificate, Cipher, Holder, Right, Role, Tls, TlsError, TlsStatus, date, now_s, reasons};
+use floe_shard::{KeyRange, NodeId};
 use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, ClientConnection, ServerConfig, ServerConnection};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 /// How often a node's log says that its certificate expires soon, in seconds.
 const REMIND_EVERY_S: i64 = 24 * 3600;
+/// Clients without a role that a node's log names.
+const ROLELESS_MAX: usize = 100;
 
 /// See the head of this file.
 pub struct Keyring {
@@ -39,6 +42,8 @@ struct State {
     /// The connections, each with the time of its handshake.
     admitted: Vec<(WeakCipher, UnixTime)>,
     remind_at_s: i64,
+    /// The clients that the log has named as admins by default.
+    roleless: BTreeSet<String>,
 }
 
 /// Of each file: inode, length, and the time of its last change.
@@ -53,8 +58,15 @@ impl Keyring {
     /// A client's keyring. Only the nodes judge its certificate: their CA may be another one than the client's.
     pub(crate) fn of_client(files: &Tls) -> Result<Self, TlsError> {
         let (stamps, loaded) = (stamps_of(files), Loaded::read(files)?);
-        let state =
-            State { loaded, stamps, unusable: None, refused: None, admitted: Vec::new(), remind_at_s: 0 };
+        let state = State {
+            loaded,
+            stamps,
+            unusable: None,
+            refused: None,
+            admitted: Vec::new(),
+            remind_at_s: 0,
+            roleless: BTreeSet::new(),
+        };
         let (files, state) = (files.clone(), Mutex::new(state));
         Ok(Self { files, node: None, is_required: true, default_role: Role::default(), state })
     }
@@ -129,7 +141,18 @@ impl Keyring {
         state.loaded.trust.check(&chain, accepts, now).map_err(|error| reasons::of_connection(&error))?;
         state.admitted.retain(|(cipher, _)| !cipher.is_gone());
         state.admitted.push((cipher.downgrade(), now));
-        Certificate::parse(&chain[0])
+        let certificate = Certificate::parse(&chain[0])?;
+        if let Holder::Client { name, role: None } = &certificate.holder
+            && self.default_role.allows(Right::Admin, &KeyRange::all())
+            && state.roleless.len() < ROLELESS_MAX
+            && state.roleless.insert(name.clone())
+        {
+            tracing::warn!(
+                "the certificate of client {name:?} has no role, so it is taken for an admin's. Some issuers drop the \
+                 organisational unit: check it with `floe cert show`, or narrow tls.default_role"
+            );
+        }
+        Ok(certificate)
     }
 
     /// Loads the files again if one has changed. Waits for the disk.
@@ -143,12 +166,26 @@ impl Keyring {
         {
             tracing::warn!(%error, "the files for TLS have changed, but the ones before stay in use");
         }
-        let (status, now) = (state.status(self.is_required), now_s());
-        if self.node.is_some() && status.expires_soon() && now >= state.remind_at_s {
-            state.remind_at_s = now + REMIND_EVERY_S;
+        if self.node.is_some() && now_s() >= state.remind_at_s {
+            self.maybe_remind(&mut state);
+        }
+    }
+
+    /// Logs that the node's certificate or its CA is near its end.
+    fn maybe_remind(&self, state: &mut State) {
+        let status = state.status(self.is_required);
+        if status.expires_soon() {
+            state.remind_at_s = now_s() + REMIND_EVERY_S;
             tracing::warn!(
                 "{}",
                 self.about_own(format!("is valid until {}: renew it", date(status.expires_at)))
+            );
+        }
+        if let Some(until) = status.trust.ca_expires_at().filter(|_| status.trust.ca_expires_soon()) {
+            state.remind_at_s = now_s() + REMIND_EVERY_S;
+            let (name, until) = (&status.trust.ca_name, date(until));
+            tracing::warn!(
+                "the CA \"{name}\" is valid until {until}, and no renewal lasts longer: replace it"
             );
         }
     }
@@ -163,7 +200,8 @@ impl Keyring {
             checked.map_err(|error| cipher.bar(reasons::of_connection(&error))).is_ok()
         });
         let Certificate { serial, expires_at, .. } = &loaded.own;
-        tracing::info!(serial, expires = date(*expires_at), "the files for TLS were loaded again");
+        let lists = Vec::from_iter(loaded.trust_status.lists.iter().map(ToString::to_string)).join("; ");
+        tracing::info!(serial, expires = date(*expires_at), %lists, "the files for TLS were loaded again");
         (state.loaded, state.stamps, state.unusable) = (loaded, stamps, None);
         Ok(())
     }
@@ -203,6 +241,7 @@ impl State {
             plain_clients: 0,
             refused: self.refused.clone().map(String::from).or_else(|| (now_s() > expires_at).then(expired)),
             unusable: self.unusable.clone().map(String::from),
+            trust: self.loaded.trust_status.clone(),
         }
     }
 }

@@ -1,16 +1,16 @@
 //! [`Loaded`]: what the three files held at one time, made ready for rustls.
 
-use super::pem::{self, Pem};
-use super::{Certificate, NODE_NAME, Tls, TlsError};
+use super::ca_file::CaFile;
+use super::pem::Pem;
+use super::{Certificate, NODE_NAME, Tls, TlsError, TrustStatus};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
@@ -21,6 +21,7 @@ pub(super) struct Loaded {
     pub own: Certificate,
     pub chain: Vec<CertificateDer<'static>>,
     pub trust: Trust,
+    pub trust_status: TrustStatus,
     pub dialing: Arc<ClientConfig>,
     pub accepting: Arc<ServerConfig>,
     /// As `accepting`, but the other end needs no certificate.
@@ -31,6 +32,7 @@ pub(super) struct Loaded {
 pub(super) struct Trust {
     of_dialers: Arc<dyn ClientCertVerifier>,
     of_acceptors: Arc<WebPkiServerVerifier>,
+    revoked_cas: Vec<CertificateDer<'static>>,
 }
 
 /// The name that an end which dials asks for.
@@ -41,7 +43,9 @@ pub(super) fn node_name() -> ServerName<'static> {
 impl Loaded {
     pub fn read(files: &Tls) -> Result<Self, TlsError> {
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let trust = Trust::read(&Pem::read("CA file", &files.ca)?, &provider)?;
+        let file = Pem::read("CA file", &files.ca)?;
+        let cas = CaFile::read(&file)?;
+        let trust = Trust::new(&cas, &file, &provider)?;
         let (own, key) = read_own(files)?;
         let chain = key.cert.clone();
         let key = Arc::new(SingleCertAndKey::from(key));
@@ -62,6 +66,7 @@ impl Loaded {
         };
         Ok(Self {
             own,
+            trust_status: cas.status(&chain),
             chain,
             dialing: Arc::new(dialing),
             accepting: accepting(trust.of_dialers.clone()),
@@ -92,21 +97,14 @@ fn read_own(files: &Tls) -> Result<(Certificate, CertifiedKey), TlsError> {
 }
 
 impl Trust {
-    fn read(file: &Pem<'_>, provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
+    fn new(cas: &CaFile, file: &Pem<'_>, provider: &Arc<CryptoProvider>) -> Result<Self, TlsError> {
         let mut roots = RootCertStore::empty();
-        for certificate in file.certificates()? {
+        for certificate in &cas.trusted {
             roots
-                .add(certificate)
+                .add(certificate.clone())
                 .map_err(|error| file.fault(format!("has a damaged certificate: {error}")))?;
         }
-        let (roots, lists): (_, Vec<CertificateRevocationListDer<'_>>) =
-            (Arc::new(roots), file.all(pem::REVOKED)?);
-        let issuers = lists.iter().filter_map(|list| x509_parser::parse_x509_crl(list).ok());
-        let mut seen = BTreeSet::new();
-        // Only the first one would count.
-        if !issuers.map(|(_, list)| list.issuer().as_raw().to_vec()).all(|issuer| seen.insert(issuer)) {
-            return Err(file.fault("has two lists of revoked certificates of one CA: keep the newer one"));
-        }
+        let (roots, lists) = (Arc::new(roots), cas.lists.clone());
         let fail =
             |error| file.fault(format!("has a list of revoked certificates that can't be used: {error}"));
         let of_dialers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -117,7 +115,11 @@ impl Trust {
             .with_crls(lists)
             .allow_unknown_revocation_status()
             .build();
-        Ok(Self { of_dialers: of_dialers.map_err(fail)?, of_acceptors: of_acceptors.map_err(fail)? })
+        Ok(Self {
+            of_dialers: of_dialers.map_err(fail)?,
+            of_acceptors: of_acceptors.map_err(fail)?,
+            revoked_cas: cas.revoked.clone(),
+        })
     }
 
     /// Checks a chain as a handshake at that time would: of an end that `accepts`, or of one that dials.
@@ -128,9 +130,14 @@ impl Trust {
         at: UnixTime,
     ) -> Result<(), rustls::Error> {
         let (own, between) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        match accepts {
+        let verify = |between: &[CertificateDer<'_>]| match accepts {
             true => self.of_acceptors.verify_server_cert(own, between, &node_name(), &[], at).map(drop),
             false => self.of_dialers.verify_client_cert(own, between, at).map(drop),
-        }
+        };
+        // A certificate of a revoked CA is called revoked, also if it comes without that CA's certificate.
+        verify(between).map_err(|error| match self.revoked_cas.is_empty() {
+            true => error,
+            false => verify(&[between, &self.revoked_cas].concat()).err().unwrap_or(error),
+        })
     }
 }

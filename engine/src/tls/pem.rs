@@ -16,6 +16,8 @@ pub(crate) const KEY: &str = "PRIVATE KEY";
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
+/// Tools write lines of 64 or 76 characters. Words of comments are shorter.
+const BASE64_LINE_MIN: usize = 40;
 /// Room for some hundred thousand revoked certificates.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -58,6 +60,39 @@ impl<'a> Pem<'a> {
             sections.push(section.ok_or_else(|| self.fault("has a section without its end: is it whole?"))?);
         }
         Ok(sections)
+    }
+
+    /// Fails if the file has something that may be a list of revoked certificates, in a form that isn't read. Comments
+    /// between sections are fine.
+    pub(crate) fn check_no_list_is_skipped(&self) -> Result<(), TlsError> {
+        let refuse = |what: &str| {
+            Err(self.fault(format!(
+                "has {what}, which would be skipped. A list of revoked certificates must be PEM, from \
+                 \"{BEGIN}{REVOKED}{DASHES}\" on: `openssl crl -inform DER` converts one"
+            )))
+        };
+        // DER has such bytes as its tags of integers and object identifiers.
+        if self.bytes.iter().any(|&byte| byte < b'\t') {
+            return refuse("binary data such as DER");
+        }
+        let is_other_list =
+            |label: &str| label != REVOKED && ["CRL", "PKCS", "CMS"].iter().any(|it| label.contains(it));
+        if self.sections()?.iter().any(|(label, _)| is_other_list(label)) {
+            return refuse("a section for lists or bundles with another label");
+        }
+        let between = self.bytes.utf8_chunks().flat_map(|chunk| {
+            let mut parts = chunk.valid().split(BEGIN);
+            parts.next().into_iter().chain(parts.filter_map(|part| Some(part.split_once(END)?.1)))
+        });
+        let mut words =
+            between.flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c)));
+        // So begins the Base64 of DER, and that of a whole PEM file.
+        if words
+            .any(|word| word.len() >= BASE64_LINE_MIN && (word.starts_with("MI") || word.starts_with("LS0t")))
+        {
+            return refuse("Base64 outside of a section");
+        }
+        Ok(())
     }
 
     fn decode(&self, body: &str) -> Result<Zeroizing<Vec<u8>>, TlsError> {

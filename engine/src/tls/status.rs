@@ -4,6 +4,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Seconds before its end from which a certificate is worth a warning.
 const SOON_S: i64 = 14 * 24 * 3600;
+/// A CA is worth a warning in this last part of its lifetime. Replacing it takes far longer than a renewal.
+const CA_LAST_PART: i64 = 10;
 
 /// How a node's TLS stands.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -21,6 +23,49 @@ pub struct TlsStatus {
     pub refused: Option<String>,
     /// Why files that have changed aren't in use. The node goes on with the ones before.
     pub unusable: Option<String>,
+    /// What the CA file in use says. It is empty if the node's answer doesn't carry it.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub trust: TrustStatus,
+}
+
+/// What a node's CA file says.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TrustStatus {
+    /// The file's lists of revoked certificates.
+    pub lists: Vec<RevocationList>,
+    /// The subject of the CA that expires first among those above the node's certificate.
+    pub ca_name: String,
+    /// That CA's first and last second, since 1970.
+    pub ca_valid: Option<(i64, i64)>,
+}
+
+/// One list of revoked certificates.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RevocationList {
+    /// The subject of the CA that has issued the list.
+    pub issuer: String,
+    /// The certificates that it revokes.
+    pub count: u64,
+}
+
+impl TrustStatus {
+    /// When the CA expires, in seconds since 1970.
+    pub fn ca_expires_at(&self) -> Option<i64> {
+        self.ca_valid.map(|(_, until)| until)
+    }
+
+    /// Whether the CA is in the last tenth of its lifetime, or has expired.
+    pub fn ca_expires_soon(&self) -> bool {
+        self.ca_valid.is_some_and(|(from, until)| super::now_s() > until - (until - from) / CA_LAST_PART)
+    }
+}
+
+impl std::fmt::Display for RevocationList {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "list of \"{}\" with {} revoked", self.issuer, self.count)
+    }
 }
 
 impl TlsStatus {

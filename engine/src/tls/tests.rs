@@ -201,3 +201,37 @@ fn a_ca_is_replaced_by_way_of_a_file_with_both() {
     after.refresh();
     assert!(pass(&near, &far, b"in", 100).unwrap_err().0.contains("is of a CA that"));
 }
+
+#[test]
+fn a_ca_is_near_its_end_in_the_last_tenth_of_its_lifetime() {
+    // A CA is valid from an hour before it is made.
+    for (lasts_s, is_near) in [(YEAR_S, false), (DAY_S, false), (200, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(dir.path(), lasts_s).unwrap();
+        let trust = node(&authority.issue(&NODE, &[], YEAR_S).unwrap()).unwrap().status().trust;
+        assert_eq!((trust.ca_expires_at(), trust.ca_expires_soon()), (Some(authority.expires_at()), is_near));
+    }
+}
+
+#[test]
+fn a_list_in_a_form_that_is_not_read_is_refused() {
+    let (_dir, authority, files) = certified();
+    let (keyring, bare) = (node(&files).unwrap(), fs::read(&files.ca).unwrap());
+    authority.revoke(&[vec![7]]).unwrap();
+    let der: Vec<u8> = pem::Pem::read("", &files.ca).unwrap().all(pem::REVOKED).unwrap().remove(0);
+    let text = pem::section(pem::REVOKED, &der).to_string();
+    let lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with('-')));
+    for (list, names) in [
+        (der, "binary data such as DER"),
+        (lines.join("\n").into(), "Base64 outside of a section"),
+        (lines.concat().into(), "Base64 outside of a section"),
+        (text[1..].into(), "Base64 outside of a section"),
+        (text.replace("X509 CRL", "CRL").into(), "another label"),
+        (text.bytes().flat_map(|byte| [byte, 0]).collect(), "binary data"),
+    ] {
+        fs::write(&files.ca, [&bare[..], &list].concat()).unwrap();
+        keyring.refresh();
+        assert!(keyring.status().unusable.unwrap().contains(names), "{names}");
+        assert!(authority.revoke(&[vec![8]]).unwrap_err().contains(names), "{names}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Mutual TLS on real nodes. Every server and every certificate here is made by the test that uses it.
 
 mod commands;
+mod revocations;
 mod roles;
 mod rollout;
 mod secrets;
@@ -156,5 +157,9 @@ fn certificates_are_renewed_while_nodes_and_clients_run() {
     drop(second);
     let _second = open(1);
     next_round(&client.exactly_once(), 2);
-    assert_eq!(connector.ask_tls(first.address().unwrap(), GUARD).unwrap(), first.tls_status());
+    let told = connector.ask_tls(first.address().unwrap(), GUARD).unwrap().unwrap();
+    let mut own = first.tls_status().unwrap();
+    // The answer has no room for it.
+    own.trust = floe::TrustStatus::default();
+    assert_eq!(told, own);
 }

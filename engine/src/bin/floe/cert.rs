@@ -5,7 +5,7 @@ use crate::placement::say;
 use clap::{Args, Subcommand, value_parser};
 use floe::NodeId;
 use floe::cli::authority::{Authority, DAY_S};
-use floe::tls::{Certificate, Holder, date};
+use floe::tls::{Certificate, Holder, RevocationList, date};
 use std::path::{Path, PathBuf};
 
 /// How long certificates last unless `--days` says otherwise.
@@ -54,7 +54,7 @@ enum CertCommand {
         /// The name by which refusals and logs call the client.
         name: String,
         /// What the client may do: read, write or admin, alone or as read:PREFIX. Write a comma or any other byte of a
-        /// prefix as \xNN [default: the nodes' `tls.default_role`, which is admin unless they say otherwise]
+        /// prefix as \xNN [default: admin; with --renew, the role that the client has]
         #[arg(long, value_name = "ROLE,...")]
         role: Vec<String>,
         #[command(flatten)]
@@ -69,7 +69,7 @@ enum CertCommand {
         #[arg(long, value_parser = serial)]
         serial: Vec<Serial>,
     },
-    /// Says whose certificates these are, and when they expire.
+    /// Says whose certificates these are and when they expire, and which lists of revoked ones a file has.
     Show {
         /// The certificates' files.
         #[arg(required = true)]
@@ -110,8 +110,8 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
             issue(&dir, &Vec::from_iter(nodes.into_iter().map(NodeId).map(Holder::Node)), &host, &terms)
         }
         CertCommand::Client { name, role, terms } => {
-            let role = (!role.is_empty()).then(|| role.join(","));
-            issue(&dir, &[renewed(&dir, Holder::Client { name, role })], &[], &terms)
+            let role = if role.is_empty() { role_of(&dir, &name, &terms)? } else { role.join(",") };
+            issue(&dir, &[Holder::Client { name, role: Some(role) }], &[], &terms)
         }
         CertCommand::Revoke { files, serial } => {
             let authority = Authority::open(&dir)?;
@@ -127,15 +127,18 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
     }
 }
 
-/// A client that is renewed without a role keeps the one that it has. Otherwise it would get the default, admin.
-fn renewed(dir: &Path, holder: Holder) -> Holder {
-    let before = Certificate::read(&Authority::files_in(dir, &holder).cert);
-    match (holder, before.ok().and_then(|all| all.into_iter().next())) {
-        (
-            Holder::Client { name, role: None },
-            Some(Certificate { holder: Holder::Client { role, .. }, .. }),
-        ) => Holder::Client { name, role },
-        (holder, _) => holder,
+/// The role of a client for which none was given: the one that it has, or admin for a new client.
+fn role_of(dir: &Path, name: &str, terms: &Terms) -> Result<String, String> {
+    let file = Authority::files_in(dir, &Holder::Client { name: name.into(), role: None }).cert;
+    if !terms.renew || !file.exists() {
+        return Ok("admin".into());
+    }
+    match Certificate::read(&file)?.swap_remove(0).holder {
+        Holder::Client { role: Some(role), .. } => Ok(role),
+        // It has had `tls.default_role`, which may be less than admin.
+        _ => {
+            Err(format!("{} has no role: say with --role which one the new certificate gets", file.display()))
+        }
     }
 }
 
@@ -145,9 +148,22 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
     if let Some(file) = files.find(|file| !terms.renew && file.exists()) {
         return Err(format!("{} exists already; --renew replaces it", file.display()).into());
     }
-    holders
-        .iter()
-        .try_for_each(|holder| show(&authority.issue(holder, hosts, i64::from(terms.days) * DAY_S)?.cert))
+    let lasts_s = i64::from(terms.days) * DAY_S;
+    let mut is_capped = false;
+    for holder in holders {
+        let file = authority.issue(holder, hosts, lasts_s)?.cert;
+        is_capped |= Certificate::read(&file).map_err(String::from)?[0].expires_at == authority.expires_at();
+        show(&file)?;
+    }
+    if is_capped {
+        eprintln!(
+            "floe: {} days were asked for, but no certificate outlasts its CA, which is valid until {}. For more, \
+             replace the CA: `floe cert ca --dir NEW`",
+            terms.days,
+            date(authority.expires_at())
+        );
+    }
+    Ok(())
 }
 
 fn show(file: &Path) -> Result<(), Failure> {
@@ -163,5 +179,6 @@ fn show(file: &Path) -> Result<(), Failure> {
             date(expires_at)
         ))?;
     }
-    Ok(())
+    let lists = RevocationList::read(file).map_err(String::from)?;
+    lists.iter().try_for_each(|list| say(&format!("{}: {list}", file.display())))
 }

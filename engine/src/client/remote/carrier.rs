@@ -13,6 +13,7 @@ use crate::codec::Info;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
 use crate::sys;
 use crate::sys::poll::{self, Interest};
+use crate::tls::Cipher;
 use crate::transport::{Channel, Hello};
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
@@ -33,6 +34,8 @@ const GATHER_FROM: usize = 8;
 /// is short against the wait behind the other requests.
 const GATHER_EACH_NS: Nanos = 1_000;
 const GATHER_MAX_NS: Nanos = MS / 2;
+/// How often a client that is in use looks at its files for TLS.
+const REFRESH_EVERY_NS: Nanos = 500 * MS;
 
 /// What came of an attempt to connect the link with this number.
 type Dialed = (usize, Result<(Channel, Hello), String>);
@@ -40,6 +43,7 @@ type Dialed = (usize, Result<(Channel, Hello), String>);
 /// An open connection.
 struct Wire {
     socket: TcpStream,
+    cipher: Option<Cipher>,
     reader: FrameReader,
     writer: FrameWriter,
     since: Nanos,
@@ -63,6 +67,7 @@ pub(super) struct Carrier {
     dialed: (Sender<Dialed>, Receiver<Dialed>),
     /// No requests leave before this time.
     send_at: Nanos,
+    refresh_at: Nanos,
     buffer: Vec<u8>,
 }
 
@@ -70,7 +75,8 @@ impl Carrier {
     /// Runs until the client is dropped.
     pub(super) fn run(inner: Arc<Inner>) {
         let buffer = vec![0; BUFFER_BYTES];
-        let mut carrier = Self { inner, lines: Vec::new(), dialed: channel(), send_at: 0, buffer };
+        let mut carrier =
+            Self { inner, lines: Vec::new(), dialed: channel(), send_at: 0, refresh_at: 0, buffer };
         while !carrier.inner.table.lock().closed {
             let now = clock::now();
             carrier.watch_clock(now);
@@ -82,7 +88,9 @@ impl Carrier {
                 up.unwrap_or_else(|reason| carrier.on_down(at, reason));
             }
             carrier.send(now);
-            for at in carrier.wait() {
+            let readable = carrier.wait();
+            carrier.maybe_refresh();
+            for at in readable {
                 carrier.receive(at).unwrap_or_else(|reason| carrier.on_down(at, reason));
             }
         }
@@ -97,6 +105,22 @@ impl Carrier {
             let late = table.tick(now);
             drop(table);
             deliver(late);
+        }
+    }
+
+    /// Follows the files for TLS, and closes the connections to nodes that they no longer vouch for. That comes before
+    /// anything is sent or received after a sleep, so an idle client needs no timer for it.
+    fn maybe_refresh(&mut self) {
+        let Some(keyring) = &self.inner.connector.keyring else { return };
+        let now = clock::now();
+        if now < self.refresh_at {
+            return;
+        }
+        self.refresh_at = now + REFRESH_EVERY_NS;
+        keyring.refresh();
+        let barred = self.wires().filter_map(|(at, wire)| Some((at, wire.cipher.as_ref()?.check().err()?)));
+        for (at, why) in Vec::from_iter(barred) {
+            self.on_down(at, why.into());
         }
     }
 
@@ -137,8 +161,8 @@ impl Carrier {
         }
         table.cluster = hello.cluster;
         table.up(at, hello.node);
-        let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher));
-        self.lines[at].wire = Some(Wire { socket, reader, writer, since: now, moved_at: now });
+        let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher.clone()));
+        self.lines[at].wire = Some(Wire { socket, cipher, reader, writer, since: now, moved_at: now });
         Ok(())
     }
 

@@ -59,7 +59,7 @@ impl Shell {
         self.try_run(script).unwrap_or_else(|said| panic!("{script}: {said}"))
     }
 
-    fn fails(&mut self, script: &str, says: &str) {
+    pub fn fails(&mut self, script: &str, says: &str) {
         let said = self.try_run(script).expect_err(script);
         assert!(said.contains(says), "{script}: {said}");
     }

@@ -69,6 +69,12 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
 fn tls(out: &mut String, status: &TlsStatus) {
     let about = "When the node's certificate expires, in seconds since 1970.";
     single(out, "tls_certificate_expiry_timestamp_seconds", about, "gauge", status.expires_at);
+    if let Some(until) = status.trust.ca_expires_at() {
+        let about = "When the CA of the node's certificate expires, in seconds since 1970.";
+        single(out, "tls_ca_expiry_timestamp_seconds", about, "gauge", until);
+    }
+    let about = "1 if the CA of the node's certificate is in the last tenth of its lifetime.";
+    single(out, "tls_ca_expires_soon", about, "gauge", u8::from(status.trust.ca_expires_soon()));
     let about = "1 if the files for TLS have changed and can't be used, so that the ones before stay in use.";
     single(out, "tls_files_unusable", about, "gauge", u8::from(status.unusable.is_some()));
     single(

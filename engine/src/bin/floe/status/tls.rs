@@ -11,8 +11,15 @@ pub fn text(node: u64, tls: Option<&TlsStatus>) -> String {
         false => format!("TLS or plain text, {} clients in plain text", tls.plain_clients),
     };
     let mut line = format!("node {node}: {mode}; certificate valid until {}", date(tls.expires_at));
-    if tls.expires_soon() {
+    let trust = &tls.trust;
+    line.extend(trust.lists.iter().map(|list| format!("; {list}")));
+    // A renewal doesn't help a certificate that ends with its CA.
+    let needs_new_ca = tls.expires_soon() && trust.ca_expires_at().is_some_and(|end| end <= tls.expires_at);
+    if tls.expires_soon() && !needs_new_ca {
         line += &format!(". RENEW IT: `floe cert node {node} --renew`");
+    }
+    if let Some(end) = trust.ca_expires_at().filter(|_| needs_new_ca || trust.ca_expires_soon()) {
+        line += &format!(". REPLACE THE CA: \"{}\" is valid until {}", trust.ca_name, date(end));
     }
     if let Some(why) = &tls.unusable {
         line += &format!(". NEW FILES AREN'T IN USE: {why}");
@@ -21,8 +28,36 @@ pub fn text(node: u64, tls: Option<&TlsStatus>) -> String {
 }
 
 pub fn json(tls: &TlsStatus) -> Value {
+    let lists = tls.trust.lists.iter().map(|list| json!({ "issuer": list.issuer, "count": list.count }));
     json!({
+        "revocation_lists": Vec::from_iter(lists), "ca_expires_at": tls.trust.ca_expires_at(),
         "required": tls.is_required, "serial": tls.serial, "expires_at": tls.expires_at,
         "plain_clients": tls.plain_clients, "refused": tls.refused, "unusable": tls.unusable,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe::cli::authority::{Authority, DAY_S};
+    use floe::tls::Holder;
+    use floe::{Config, Engine, NodeId};
+
+    #[test]
+    fn status_names_the_lists_and_a_ca_that_no_renewal_outlasts() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(dir.path(), 2 * DAY_S).unwrap();
+        let files = authority.issue(&Holder::Node(NodeId(1)), &[], 365 * DAY_S).unwrap();
+        authority.revoke(&[vec![7], vec![8]]).unwrap();
+        let config =
+            Config { listen: Some("127.0.0.1:0".into()), ..Config::embedded(dir.path().join("data")) };
+        let mut status = Engine::open_tuned(config.tls(files)).unwrap().tls_status().unwrap();
+        let said = text(1, Some(&status));
+        assert!(said.contains("; list of \"CN=Floe CA ") && said.contains("\" with 2 revoked"), "{said}");
+        assert!(said.contains("REPLACE THE CA: \"CN=Floe CA ") && !said.contains("RENEW"), "{said}");
+        assert_eq!(json(&status)["revocation_lists"][0]["count"], 2);
+        status.expires_at -= DAY_S;
+        let said = text(1, Some(&status));
+        assert!(said.contains("RENEW IT") && !said.contains("REPLACE"), "{said}");
+    }
 }

@@ -1,0 +1,155 @@
+//! [`CaFile`]: the CAs and the lists of revoked certificates that one file holds.
+//!
+//! rustls finds a list by its issuer's name, takes the first one, and never asks whether a trusted CA is itself
+//! revoked. So a list can be loaded and do nothing. Each such file is either made to work here, or refused.
+
+use super::TlsError;
+use super::pem::{self, Pem};
+use super::status::{RevocationList, TrustStatus};
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use std::path::Path;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::revocation_list::CertificateRevocationList;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
+
+/// What a file of CAs holds, checked so that each of its lists takes effect.
+pub(crate) struct CaFile {
+    /// The CAs that are trusted.
+    pub trusted: Vec<CertificateDer<'static>>,
+    /// The CAs that a list in the same file revokes, and the CAs below them.
+    pub revoked: Vec<CertificateDer<'static>>,
+    pub lists: Vec<CertificateRevocationListDer<'static>>,
+    summaries: Vec<RevocationList>,
+}
+
+impl CaFile {
+    pub(crate) fn read(file: &Pem<'_>) -> Result<Self, TlsError> {
+        let certificates = file.certificates()?;
+        file.check_no_list_is_skipped()?;
+        Self::new(certificates, file.all(pem::REVOKED)?).map_err(|why| file.fault(why))
+    }
+
+    /// The error is the rest of a sentence about the file.
+    pub(crate) fn new(
+        certificates: Vec<CertificateDer<'static>>,
+        lists: Vec<CertificateRevocationListDer<'static>>,
+    ) -> Result<Self, String> {
+        let cas: Result<Vec<_>, _> =
+            certificates.iter().map(|it| parse_x509_certificate(it).map(|it| it.1)).collect();
+        let cas = cas.map_err(|_| "has a damaged certificate")?;
+        let parsed: Result<Vec<_>, _> = lists.iter().map(|it| parse_x509_crl(it).map(|it| it.1)).collect();
+        let parsed = parsed.map_err(|_| "has a damaged list of revoked certificates")?;
+        for (at, list) in parsed.iter().enumerate() {
+            check_issuer(list, &cas)?;
+            if parsed[..at].iter().any(|other| other.issuer().as_raw() == list.issuer().as_raw()) {
+                let name = list.issuer();
+                return Err(format!(
+                    "has two lists of revoked certificates of \"{name}\": keep the newer one"
+                ));
+            }
+        }
+        let summary = |list: &CertificateRevocationList<'_>| RevocationList {
+            issuer: list.issuer().to_string(),
+            count: list.iter_revoked_certificates().count() as u64,
+        };
+        let summaries = parsed.iter().map(summary).collect();
+        let (mut trusted, mut revoked) = (Vec::new(), Vec::new());
+        for (bytes, is_revoked) in certificates.iter().zip(find_revoked(&cas, &parsed)) {
+            if is_revoked { &mut revoked } else { &mut trusted }.push(bytes.clone());
+        }
+        if trusted.is_empty() {
+            return Err("has only CAs that its own lists revoke".into());
+        }
+        Ok(Self { trusted, revoked, lists, summaries })
+    }
+
+    /// The file's lists, and the CA that ends first among those above the certificate with this chain.
+    pub(super) fn status(&self, chain: &[CertificateDer<'_>]) -> TrustStatus {
+        let (chain, trusted) = (parse_all(chain), parse_all(&self.trusted));
+        let mut above = Vec::from_iter(chain.iter().skip(1));
+        let mut below = chain.first();
+        // Bounded, since a root is its own issuer.
+        for _ in 0..chain.len() + trusted.len() {
+            let Some(name) = below.map(|it| it.issuer().as_raw()) else { break };
+            let issuers = trusted.iter().chain(&chain).filter(|ca| ca.subject().as_raw() == name);
+            below = issuers.max_by_key(|ca| ca.validity().not_after);
+            above.extend(below);
+        }
+        let first = above.into_iter().min_by_key(|ca| ca.validity().not_after);
+        TrustStatus {
+            lists: self.summaries.clone(),
+            ca_name: first.map(|ca| ca.subject().to_string()).unwrap_or_default(),
+            ca_valid: first
+                .map(|ca| (ca.validity().not_before.timestamp(), ca.validity().not_after.timestamp())),
+        }
+    }
+}
+
+impl RevocationList {
+    /// Reads the lists of a file with certificates. The file is checked as a node checks its CA file.
+    ///
+    /// # Errors
+    /// The file can't be read, or one of its lists would have no effect.
+    pub fn read(path: &Path) -> Result<Vec<Self>, TlsError> {
+        Ok(CaFile::read(&Pem::read("certificate", path)?)?.summaries)
+    }
+}
+
+fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
+    all.iter().filter_map(|it| Some(parse_x509_certificate(it).ok()?.1)).collect()
+}
+
+/// Whether a CA's key has signed a list, whatever name the list bears.
+fn has_signed(ca: &X509Certificate<'_>, list: &CertificateRevocationList<'_>) -> bool {
+    let (key, signed) = (&ca.public_key().subject_public_key.data, list.tbs_cert_list.as_ref());
+    let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    algorithms.iter().any(|it| it.verify_signature(key, signed, &list.signature_value.data).is_ok())
+}
+
+/// Fails unless a list's name and signature agree. Its CA may be absent: an intermediate one comes with its
+/// certificates.
+fn check_issuer(list: &CertificateRevocationList<'_>, cas: &[X509Certificate<'_>]) -> Result<(), String> {
+    let name = list.issuer();
+    let named = Vec::from_iter(cas.iter().filter(|ca| ca.subject().as_raw() == name.as_raw()));
+    let Some(first) = named.first() else {
+        return cas.iter().find(|ca| has_signed(ca, list)).map_or(Ok(()), |ca| {
+            Err(format!(
+                "has a list of revoked certificates that revokes nothing: it names its issuer \"{name}\", but the CA \
+                 that signed it is \"{}\". Make the list anew with the tool that made the CA",
+                ca.subject()
+            ))
+        });
+    };
+    if named.iter().any(|ca| ca.public_key().raw != first.public_key().raw) {
+        return Err(format!(
+            "has two CAs named \"{name}\" and a list of revoked certificates under that name. A list is found by name, \
+             so all certificates of the other CA would be refused: give the new CA a name of its own"
+        ));
+    }
+    if !has_signed(first, list) {
+        return Err(format!(
+            "has a list of revoked certificates that its CA \"{name}\" hasn't signed: it is damaged, or of another CA \
+             of that name"
+        ));
+    }
+    Ok(())
+}
+
+/// For each CA, whether a list names it, or it lies below such a CA.
+fn find_revoked(cas: &[X509Certificate<'_>], lists: &[CertificateRevocationList<'_>]) -> Vec<bool> {
+    let is_listed = |ca: &X509Certificate<'_>| {
+        let of_issuer = lists.iter().filter(|list| list.issuer().as_raw() == ca.issuer().as_raw());
+        of_issuer.flat_map(|list| list.iter_revoked_certificates()).any(|it| *it.serial() == ca.serial)
+    };
+    let mut revoked = Vec::from_iter(cas.iter().map(is_listed));
+    let is_orphan = |at: usize, revoked: &[bool]| {
+        let is_issuer = |&other: &usize| cas[other].subject().as_raw() == cas[at].issuer().as_raw();
+        let mut issuers = (0..cas.len()).filter(is_issuer).peekable();
+        issuers.peek().is_some() && issuers.all(|other| revoked[other])
+    };
+    while let Some(at) = (0..cas.len()).find(|&at| !revoked[at] && is_orphan(at, &revoked)) {
+        revoked[at] = true;
+    }
+    revoked
+}

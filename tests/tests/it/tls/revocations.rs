@@ -1,0 +1,135 @@
+//! A revocation either takes effect or is refused by name, also with CAs that `openssl` has made.
+
+use super::commands::Shell;
+use super::{Ca, connect, eventually, holds};
+use crate::elastic::address;
+use floe::{Client, Tls};
+use std::fs;
+use std::time::Duration;
+
+/// Makes a CA in a directory of this name. `options` may name the CA that signs it.
+fn openssl_ca(shell: &mut Shell, dir: &str, subject: &str, options: &str) {
+    shell.run(&format!(
+        "mkdir {dir}; openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900 -subj {subject} \
+         -keyout {dir}/ca.key -out {dir}/ca.crt {options}"
+    ));
+}
+
+/// Starts a node with the files that `floe cert` would make in this directory.
+fn node_command(dir: &str, address: &str) -> String {
+    format!(
+        "floe node --new --listen {address} --ca {dir}/ca.crt --cert {dir}/node-1.crt --key {dir}/node-1.key"
+    )
+}
+
+#[test]
+fn show_names_each_list_and_refuses_one_that_is_no_pem() {
+    let mut shell = Shell::new();
+    shell.run("floe cert ca; cp certs/ca.crt bare.crt; floe cert revoke --serial 7 --serial 8");
+    let said = shell.run("floe cert show certs/ca.crt");
+    assert!(said.contains("ca.crt: list of \"CN=Floe CA ") && said.ends_with(" with 2 revoked\n"), "{said}");
+    shell.run("openssl crl -in certs/ca.crt -outform DER >>bare.crt");
+    shell.fails("floe cert show bare.crt", "has binary data such as DER");
+    // The dumps that openssl writes before a section are comments.
+    shell.run("openssl x509 -text -in certs/ca.crt >told.crt; openssl crl -text -in certs/ca.crt >>told.crt");
+    assert!(shell.run("floe cert show told.crt").ends_with(" with 2 revoked\n"));
+}
+
+#[test]
+fn floe_cert_signs_nothing_under_a_name_that_it_cannot_write() {
+    let mut shell = Shell::new();
+    openssl_ca(&mut shell, "certs", "/DC=com/DC=example", "");
+    let before = shell.run("ls certs; cat certs/*");
+    for command in ["floe cert revoke --serial 7", "floe cert node 1"] {
+        shell.fails(command, "can't sign as the CA \"DC=com, DC=example\"");
+    }
+    assert_eq!(shell.run("ls certs; cat certs/*"), before);
+    // The list that earlier releases wrote: the CA's key, and a part of its name.
+    shell.run(
+        "mkdir old; cp certs/ca.key old; openssl req -x509 -key old/ca.key -subj /DC=example -out old/ca.crt
+         floe cert revoke --dir old --serial 7; openssl crl -in old/ca.crt >>certs/ca.crt",
+    );
+    shell.fails("floe cert show certs/ca.crt", "revokes nothing: it names its issuer \"DC=example\"");
+}
+
+#[test]
+fn two_cas_of_one_name_beside_a_list_are_named_as_the_cause() {
+    let mut shell = Shell::new();
+    ["old", "new"].into_iter().for_each(|dir| openssl_ca(&mut shell, dir, "/CN=ours", ""));
+    shell.run("floe cert node 1 --dir new; cp new/ca.crt new.crt; cat old/ca.crt >>new/ca.crt");
+    shell.run("floe cert show new/ca.crt");
+    shell.fails("floe cert revoke --dir new --serial 7", "has two CAs named \"CN=ours\"");
+    shell.run(
+        "floe cert revoke --dir old --serial 7; openssl crl -in old/ca.crt | tee -a new.crt >>new/ca.crt",
+    );
+    shell.fails(&node_command("new", &address()), "has two CAs named \"CN=ours\"");
+    shell.fails("floe cert show new.crt", "that its CA \"CN=ours\" hasn't signed");
+}
+
+#[test]
+fn a_revoked_intermediate_is_not_trusted_although_it_stands_in_the_ca_file() {
+    let (mut shell, address) = (Shell::new(), address());
+    openssl_ca(&mut shell, "root", "/CN=root", "");
+    openssl_ca(&mut shell, "team", "/CN=team", "-CA root/ca.crt -CAkey root/ca.key -set_serial 7");
+    openssl_ca(&mut shell, "desk", "/CN=desk", "-CA team/ca.crt -CAkey team/ca.key");
+    shell.run("floe cert node 1 --dir root; cat team/ca.crt desk/ca.crt >>root/ca.crt");
+    let mut node = shell.start(&node_command("root", &address));
+    node.await_line("serves on");
+    let put = |dir: &str| {
+        let files = format!("--ca root/ca.crt --cert {dir}/client-app.crt --key {dir}/client-app.key");
+        format!("floe put k v --timeout 60 --endpoints {address} {files}")
+    };
+    for dir in ["root", "team", "desk"] {
+        shell.run(&format!("floe cert client app --dir {dir}; {}", put(dir)));
+    }
+    shell.run("floe cert revoke --dir root --serial 7");
+    for dir in ["team", "desk"] {
+        let is_out =
+            |got: &Result<_, String>| got.as_ref().is_err_and(|it| it.contains("certificate is refused"));
+        drop(eventually(|| holds(shell.try_run(&put(dir)), is_out)));
+    }
+    shell.run(&put("root"));
+}
+
+#[test]
+fn a_client_leaves_a_revoked_node_that_it_is_connected_to() {
+    let ca = Ca::new();
+    let (mut settings, app) = (ca.settings(1).remove(0), ca.client("app", Some("write")));
+    // Whoever has stolen a node's key gives the node no new list.
+    let (files, own_ca) = (settings.tls().unwrap(), ca.dir().join("own.crt"));
+    fs::copy(&files.ca, &own_ca).unwrap();
+    settings = settings.with_tls(Tls::new(own_ca, &files.cert, &files.key));
+    let engine = floe::Engine::open_tuned(settings).unwrap();
+    let client: Client = connect(&engine, &app);
+    client.put_blocking("key", "value").unwrap();
+    ca.revoke(&files);
+    let client = client.with_timeout(Duration::from_secs(1));
+    let get = || client.get_blocking("key").map_err(|error| error.to_string());
+    drop(eventually(|| holds(get(), |got| got.as_ref().is_err_and(|said| said.contains("was revoked")))));
+}
+
+#[test]
+fn a_renewal_says_when_the_ca_caps_it() {
+    let mut shell = Shell::new();
+    shell.run("floe cert ca --days 2");
+    assert!(!shell.run("floe cert node 1 --days 1 2>&1").contains("CA"));
+    let said = shell.run("floe cert node 1 --renew 2>&1");
+    assert!(said.contains("365 days were asked for, but no certificate outlasts its CA"), "{said}");
+}
+
+#[test]
+fn clients_get_a_role_and_a_node_names_once_the_one_that_has_none() {
+    let mut shell = Shell::new();
+    let _node = shell.follow_guide("");
+    assert!(shell.run("floe cert show certs/client-admin.crt").contains("with role admin"));
+    shell.run(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bare -CA certs/ca.crt \
+         -CAkey certs/ca.key -addext basicConstraints=CA:FALSE -keyout certs/client-bare.key -out certs/client-bare.crt",
+    );
+    for _ in 0..2 {
+        shell.run("floe get greeting --cert certs/client-bare.crt --key certs/client-bare.key");
+    }
+    let log = shell.run("grep 'has no role' log");
+    assert!(log.lines().count() == 1 && log.contains("client \"bare\""), "{log}");
+    shell.fails("floe cert client bare --renew", "has no role: say with --role");
+}
