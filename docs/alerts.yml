@@ -2,6 +2,24 @@
 groups:
   - name: floe
     rules:
+      # A node that is down serves no metric, so the other alerts can't fire for it. A target counts as a node if its job
+      # is named floe, or if it has served Floe's metrics within a day.
+      - alert: FloeNodeDown
+        expr: up{job="floe"} == 0 or (up == 0 and on (job, instance) last_over_time(floe_shards_led[1d]))
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} doesn't answer"
+      - alert: FloeClusterDown
+        expr: absent(floe_shards_led)
+        for: 1m
+        annotations:
+          summary: "No node of Floe serves metrics"
+      # Also for a node that is no target any more.
+      - alert: FloeNodeSilent
+        expr: sum by (job, instance) (floe_cluster_nodes{state=~"silent|dead"}) > 0
+        for: 5m
+        annotations:
+          summary: "{{ $value }} nodes don't report to the cluster of {{ $labels.instance }}; `floe status` names them"
       - alert: FloeShardWithoutLeader
         expr: floe_shards_without_leader > 0
         for: 30s
@@ -35,6 +53,10 @@ groups:
         expr: floe_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days: renew it"
+      - alert: FloeCaExpires
+        expr: floe_tls_ca_expires_soon > 0
+        annotations:
+          summary: "The CA of {{ $labels.instance }} is in the last tenth of its lifetime: replace it"
       - alert: FloeTlsFilesUnusable
         expr: floe_tls_files_unusable > 0
         for: 5m

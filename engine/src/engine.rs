@@ -319,6 +319,12 @@ impl Engine {
         self.gateway()?.notice()
     }
 
+    /// Why the node is cut off from its cluster, for the command's `/health`.
+    #[doc(hidden)]
+    pub fn isolation(&self) -> Option<String> {
+        self.shared.board.as_ref()?.isolation(clock::now())
+    }
+
     /// How the node's TLS stands, and when its certificate expires; `None` if it has no TLS, or was stopped.
     pub fn tls_status(&self) -> Option<TlsStatus> {
         self.gateway()?.tls_status()

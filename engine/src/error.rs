@@ -108,7 +108,8 @@ pub enum WriteError {
     #[error("the deadline passed; the write was not begun")]
     TimedOut,
     /// Surely not done: a command has a key outside of the shard that it was sent to. A split may have parted its keys.
-    #[error("the shard's range has changed; try again")]
+    /// Clients follow splits by themselves, so the same command fails again: send one command per shard.
+    #[error("the command has a key outside of its shard: send one command per shard")]
     Rerouted,
     /// Surely not done: the node can't serve.
     #[error("unavailable: {0}")]
@@ -159,7 +160,7 @@ pub enum ReadError {
     #[error("the deadline passed")]
     TimedOut,
     /// The key lies outside of the shard that was asked. Clients follow splits by themselves, so a node is faulty.
-    #[error("the shard's range has changed; try again")]
+    #[error("a node says that the key lies outside of its shard: that node is faulty")]
     Rerouted,
     /// The replica here may be older than the read allows. The value is its greatest possible age; `None` = not known.
     /// Try another node, or allow a greater age.

@@ -265,6 +265,15 @@ mod tests {
     }
 
     #[test]
+    fn no_tls_is_printed_as_off_and_auto_still_means_it() {
+        let text = explain(&defaults());
+        assert!(text.contains("\nca = \"off\"\n") && text.contains("\nkey = \"off\"\n"), "{text}");
+        for text in [text.replace("\"off\"", "\"auto\""), text] {
+            assert_eq!(parse_settings(&text).unwrap().tls(), None);
+        }
+    }
+
+    #[test]
     fn units_mean_what_they_say() {
         let config = parse(
             "timeout = \"3s\"\nspin_before_park = \"7us\"\nlog_bytes_max = \"3 GiB\"\nflush_log_bytes = \"5 KiB\"\n\

@@ -100,11 +100,11 @@ table! {
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
     /// The file with the CAs that peers and clients must have their certificates from, and with the lists of revoked
-    /// ones. "auto" = no TLS. `floe cert` makes all three files; they may be replaced while the node runs.
+    /// ones. "off" = no TLS. `floe cert` makes all three files; they may be replaced while the node runs.
     "tls.ca": [tls.ca], Text, 0..=ANY, AtStart;
-    /// The file with this node's certificate, which names its number. "auto" = no TLS.
+    /// The file with this node's certificate, which names its number. "off" = no TLS.
     "tls.cert": [tls.cert], Text, 0..=ANY, AtStart;
-    /// The file with this node's private key. "auto" = no TLS.
+    /// The file with this node's private key. "off" = no TLS.
     "tls.key": [tls.key], Text, 0..=ANY, AtStart;
     /// Whether a node with TLS refuses plain text. Turn it off only while a running cluster changes to TLS: anybody who
     /// reaches the node may then read and write.

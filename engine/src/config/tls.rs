@@ -1,6 +1,7 @@
 //! The settings `tls.*`.
 
-use super::{Config, Settings};
+use super::value::Value;
+use super::{Config, Settings, Unit};
 use crate::tls::{Keyring, Role, Tls, TlsError};
 use floe_raft::ConfigError;
 use std::path::PathBuf;
@@ -9,17 +10,33 @@ use std::sync::Arc;
 /// The rows `tls.*` of the table explain the fields.
 #[derive(Clone, Debug)]
 pub(super) struct TlsSettings {
-    pub ca: Option<PathBuf>,
-    pub cert: Option<PathBuf>,
-    pub key: Option<PathBuf>,
+    pub ca: TlsFile,
+    pub cert: TlsFile,
+    pub key: TlsFile,
     pub is_required: bool,
     pub default_role: Role,
+}
+
+/// A file's name, or "off".
+#[derive(Clone, Debug)]
+pub(super) struct TlsFile(Option<PathBuf>);
+
+impl Value for TlsFile {
+    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
+        // Files that earlier releases have printed say "auto".
+        self.0 = (!["off", "auto"].contains(&text)).then(|| text.into());
+        Ok(())
+    }
+
+    fn text(&self, unit: Unit) -> String {
+        self.0.as_ref().map_or_else(|| "off".into(), |path| path.text(unit))
+    }
 }
 
 impl Default for TlsSettings {
     fn default() -> Self {
         let default_role = "admin".parse().expect("it is a role");
-        Self { ca: None, cert: None, key: None, is_required: true, default_role }
+        Self { ca: TlsFile(None), cert: TlsFile(None), key: TlsFile(None), is_required: true, default_role }
     }
 }
 
@@ -43,17 +60,18 @@ impl Settings {
     /// Sets `tls.ca`, `tls.cert` and `tls.key`, as [`Config::tls`] does.
     #[must_use]
     pub fn with_tls(mut self, files: Tls) -> Self {
-        (self.tls.ca, self.tls.cert, self.tls.key) = (Some(files.ca), Some(files.cert), Some(files.key));
+        [self.tls.ca, self.tls.cert, self.tls.key] = [files.ca, files.cert, files.key].map(Some).map(TlsFile);
         self
     }
 
     /// The files for TLS, if all three are set.
     pub fn tls(&self) -> Option<Tls> {
-        Some(Tls::new(self.tls.ca.as_ref()?, self.tls.cert.as_ref()?, self.tls.key.as_ref()?))
+        Some(Tls::new(self.tls.ca.0.as_ref()?, self.tls.cert.0.as_ref()?, self.tls.key.0.as_ref()?))
     }
 
     pub(super) fn validate_tls(&self) -> Result<(), ConfigError> {
-        let files = [("tls.ca", &self.tls.ca), ("tls.cert", &self.tls.cert), ("tls.key", &self.tls.key)];
+        let files =
+            [("tls.ca", &self.tls.ca.0), ("tls.cert", &self.tls.cert.0), ("tls.key", &self.tls.key.0)];
         match files.iter().find(|(_, file)| file.is_none()) {
             Some((field, _)) if files.iter().any(|(_, file)| file.is_some()) => Err(ConfigError {
                 field,

@@ -124,6 +124,21 @@ impl Board {
         (now < at + 5 * self.setup.interval_ns).then_some(status)
     }
 
+    /// Why this node is cut off from its cluster: it was drained, or it hears neither a peer nor the meta shard.
+    pub(crate) fn isolation(&self, now: Nanos) -> Option<String> {
+        let Card { node, address, .. } = self.pins().card.clone();
+        if self.record_of(NodeId(node)).is_some_and(|record| record.standing == Standing::Gone) {
+            return Some(format!("node {node} was drained and is no member any more: stop it for good"));
+        }
+        let has_peer = self.pins().connected.iter().any(|other| other.0 != node);
+        (!has_peer && self.members().len() > 1 && self.status(now).is_none()).then(|| {
+            format!(
+                "node {node} is connected to no other node: do they run, and do they reach it at {address}? The setting \
+                 `advertise` changes that address"
+            )
+        })
+    }
+
     /// Time until the next report.
     pub(crate) fn pause_ns(&self) -> Nanos {
         let pins = self.pins();

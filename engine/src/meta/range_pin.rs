@@ -81,6 +81,10 @@ impl RangePin {
             (self.start.len().max(self.end.len()) <= KEY_BYTES_MAX, "a pin's keys may have 16 KiB each"),
             (self.replication.is_none_or(|voters| (1..=7).contains(&voters)), "replication must be 1 to 7"),
             (self.labels.iter().all(|label| label.contains('=')), "a label is a pair, such as \"disk=ssd\""),
+            (
+                !self.labels.iter().any(|label| label.contains(',')),
+                "a label has no comma: give each by itself",
+            ),
         ];
         rules.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.into()))
     }

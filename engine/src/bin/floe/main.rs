@@ -7,6 +7,7 @@ mod export;
 mod formats;
 mod import;
 mod local;
+mod logging;
 mod members;
 mod node;
 mod placement;

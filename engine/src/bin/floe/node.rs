@@ -21,7 +21,8 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 /// what, for example `RUST_LOG=debug`.
 ///
 /// SIGTERM and SIGINT stop the node cleanly: it finishes what is under way, for up to three seconds, and seals the log.
-/// `kill -9` at any moment loses nothing that was acknowledged; the next start only has to read a little more.
+/// `kill -9` at any moment loses nothing that was acknowledged; the next start only has to read a little more. SIGHUP
+/// is ignored.
 ///
 /// If the log's disk fails, the node ends with exit status 2 and says why, so that a supervisor can start it again.
 #[derive(Args)]
@@ -105,8 +106,8 @@ impl NodeArgs {
 /// Runs the node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), String> {
     let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
-    let log = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
-    tracing_subscriber::fmt().with_env_filter(log).with_writer(std::io::stderr).init();
+    crate::signals::ignore_hangup();
+    crate::logging::start();
     let settings = args.settings()?;
     if let Err(error) = floe::open_files::raise_limit() {
         tracing::warn!(%error, "can't raise the limit of open files");

@@ -57,8 +57,8 @@ pub struct PinArgs {
     /// Voters of each shard: 1 to 7.
     #[arg(long, requires = "start")]
     replication: Option<u32>,
-    /// Only nodes with this label get replicas. May be given several times.
-    #[arg(long, requires = "start", value_name = "NAME=VALUE")]
+    /// Only nodes with all these labels get replicas. May be given several times.
+    #[arg(long, requires = "start", value_delimiter = ',', value_name = "NAME=VALUE,...")]
     label: Vec<String>,
     /// Remove the pin that begins at this key. Its boundaries stay.
     #[arg(long, requires = "start", conflicts_with_all = ["no_split", "replication", "label"])]
@@ -112,7 +112,9 @@ pub fn pin(args: PinArgs) -> Result<(), Failure> {
         }
         Some(start) => {
             let mut pin = end?.map_or_else(|| RangePin::prefix(&start), |end| RangePin::range(&start, end));
-            (pin.may_split, pin.replication, pin.labels) = (!args.no_split, args.replication, args.label);
+            (pin.may_split, pin.replication) = (!args.no_split, args.replication);
+            // As the setting `labels` reads them.
+            pin.labels = args.label.iter().map(|label| label.trim().into()).collect();
             client.pin(pin).wait()?;
         }
         None => {}

@@ -179,6 +179,9 @@ fn health(engine: &Engine) -> (&'static str, String) {
     if let Some(notice) = engine.notice().filter(|notice| notice.waits) {
         let _ = writeln!(wrong, "{}", notice.text);
     }
+    if let Some(why) = engine.isolation() {
+        let _ = writeln!(wrong, "{why}");
+    }
     if let Some(why) = engine.tls_status().and_then(|tls| tls.refused) {
         let _ = writeln!(wrong, "nobody can connect by TLS: {why}");
     }

@@ -68,6 +68,12 @@ impl StopSignals {
     }
 }
 
+/// Ignores SIGHUP. Tools send it to have files read again, which a node does by itself.
+pub fn ignore_hangup() {
+    // SAFETY: no pointers. It fails only for a number that is no signal.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+}
+
 /// Asks a process to stop. An error means that it is already gone.
 pub fn terminate(process: u32) -> io::Result<()> {
     let process = libc::pid_t::try_from(process).map_err(io::Error::other)?;

@@ -1,0 +1,36 @@
+//! A node's log: Floe's own events, and the messages of lsm-tree, which uses the crate `log`.
+
+use log::{Level, LevelFilter, Log, Metadata, Record};
+use tracing_subscriber::EnvFilter;
+
+/// Logs to standard error from now on. RUST_LOG chooses what.
+pub fn start() {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
+    // Complaining to standard error that it is gone would panic. It goes when the node's terminal is closed.
+    let builder = tracing_subscriber::fmt().log_internal_errors(false);
+    builder.with_env_filter(filter).with_writer(std::io::stderr).init();
+    if log::set_logger(&LsmTree).is_ok() {
+        log::set_max_level(LevelFilter::Info);
+    }
+}
+
+/// Passes lsm-tree's messages on. Its `info` comes with every flush of every shard, so that is `debug` here.
+struct LsmTree;
+
+impl Log for LsmTree {
+    fn enabled(&self, about: &Metadata<'_>) -> bool {
+        // sfa is the archive format of its files.
+        matches!(about.target().split("::").next(), Some("lsm_tree" | "sfa"))
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        match record.level() {
+            _ if !self.enabled(record.metadata()) => {}
+            Level::Error => tracing::error!(target: "lsm_tree", "{}", record.args()),
+            Level::Warn => tracing::warn!(target: "lsm_tree", "{}", record.args()),
+            _ => tracing::debug!(target: "lsm_tree", "{}", record.args()),
+        }
+    }
+
+    fn flush(&self) {}
+}
