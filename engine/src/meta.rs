@@ -16,6 +16,7 @@
 //! - `steward`: answers questions, and changes the registry.
 //! - `planner`: finds moves that repair, drain and spread.
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
+//! - `stalls`: which orders make no progress.
 //! - `status`: what operators see.
 //! - `board`: what the threads of one node share of all this.
 //!
@@ -29,11 +30,13 @@ mod question;
 mod range_pin;
 mod registry;
 mod splits;
+mod stalls;
 mod status;
 mod steward;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use board::Missed;
 pub use board::{Board, BoardSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub use question::{Card, Change, Question, Reply, Report, ShardReport};

@@ -195,6 +195,7 @@ fn a_boot_record() -> BootRecord {
         store_uuid: 3,
         boot_epoch: 4,
         settled: true,
+        knew_splits: true,
         founding: Founding { members: vec![NodeId(2)], shards: 2, replication: 1, boundaries: vec![vec![7]] },
         stage: Stage::Founded,
         sets,

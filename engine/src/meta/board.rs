@@ -5,7 +5,7 @@ use super::registry::{NodeRecord, Policy, Registry, Standing};
 use super::status::ClusterStatus;
 use crate::seam::boot_record::{BootRecord, Founding, Stage};
 use bytes::Bytes;
-use floe_raft::Nanos;
+use floe_raft::{Nanos, ReplicaId};
 use floe_shard::{Descriptor, NodeId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,12 +63,23 @@ pub(crate) struct Pins {
     pub older: BTreeSet<NodeId>,
     /// The nodes that have connected with a release that has them.
     current: BTreeSet<NodeId>,
-    /// The node's shards were founded before this start.
-    was_settled: bool,
-    /// Shards whose voters here don't exist: each one's first key, and since when no replica here is known to have it.
-    pub missed: BTreeMap<ShardId, (Bytes, Nanos)>,
+    /// The node's shards may have been founded by a release without splits.
+    may_be_taken_over: bool,
+    /// Shards whose voters here don't exist.
+    pub missed: BTreeMap<ShardId, Missed>,
     /// Cards that nodes have shown this one. They count until the registry knows of the same start.
     shown: BTreeMap<u64, Card>,
+}
+
+/// A shard whose voter on this node doesn't exist.
+#[derive(Debug)]
+pub(crate) struct Missed {
+    /// The shard's first key.
+    pub start: Bytes,
+    /// Since when no replica here is known to have that key.
+    pub since: Nanos,
+    /// The shard's replica on this node, as the directory listed it when the steward heard this store.
+    pub listed: Option<ReplicaId>,
 }
 
 impl Board {
@@ -84,7 +95,8 @@ impl Board {
 
     /// Completes the node's card.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
-        self.pins().was_settled = record.settled || record.stage == Stage::Joined;
+        self.pins().may_be_taken_over =
+            record.settled && !record.knew_splits || record.stage == Stage::Joined;
         let card = &mut self.pins().card;
         (card.store, card.boot_epoch) = (record.store_uuid, record.boot_epoch);
     }
@@ -206,6 +218,16 @@ impl Board {
         self.registry()?.node(node.0).cloned()
     }
 
+    /// Has this node's copy of the registry accept another store under a number, without the meta shard. A newer
+    /// registry ends that.
+    pub(crate) fn forget_store(&self, node: NodeId) {
+        if let Some(registry) = &mut self.pins().registry
+            && let Ok(record) = Arc::make_mut(registry).node_mut(node.0)
+        {
+            (record.card.store, record.card.boot_epoch) = (0, 0);
+        }
+    }
+
     /// The registry that a cluster begins with, if this node is its first steward.
     pub(crate) fn first_registry(&self) -> Registry {
         let BoardSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
@@ -219,7 +241,7 @@ impl Board {
             };
             NodeRecord { card, standing: Standing::Active }
         };
-        let policy = if self.pins().was_settled { policy.taken_over() } else { policy };
+        let policy = if self.pins().may_be_taken_over { policy.taken_over() } else { policy };
         Registry {
             origin: own.store,
             cluster,

@@ -2,15 +2,23 @@
 //!
 //! Descriptors are rows of the meta shard, by start key, so the next steward also knows shards without a leader.
 //! Leaders and sizes change too often for a log: the next steward is told them anew.
+//!
+//! ```text
+//! "shard/" start key            the descriptor
+//! "shard:" id u64, big-endian   the descriptor of a shard whose start key is too long for the first form
+//! ```
 
 use super::question::ShardReport;
+use super::registry::{MoveRecord, Registry};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaRole, ShardId, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const DIRECTORY_START: &[u8] = b"shard/";
-pub(crate) const DIRECTORY_END: &[u8] = b"shard0";
-/// Descriptors in one write.
+pub(crate) const DIRECTORY_END: &[u8] = b"shard;";
+const BY_ID: &[u8] = b"shard:";
+/// Descriptors in one write, and the bytes after which it takes no further one.
 const ROWS_MAX: usize = 256;
+const WRITE_BYTES_MAX: usize = 256 << 10;
 /// No shard counts as larger, so that no sum of sizes overflows.
 const BYTES_MAX: u64 = 1 << 42;
 
@@ -35,6 +43,11 @@ impl Listing {
         self.descriptor.shard.0
     }
 
+    /// Whether a leader has told the shard's size.
+    pub fn is_measured(&self) -> bool {
+        self.term > 0
+    }
+
     pub fn is_meta(&self) -> bool {
         self.descriptor.shard == ShardId::META
     }
@@ -54,6 +67,14 @@ impl Listing {
 
     pub fn is_on(&self, node: u64) -> bool {
         self.descriptor.replica_on(NodeId(node)).is_some()
+    }
+
+    /// A silent voter, if the move only removes a replica and would leave no majority that is up. The shard's leader
+    /// refuses such a move.
+    pub fn blocker(&self, record: &MoveRecord, is_up: impl Fn(u64) -> bool) -> Option<u64> {
+        let staying = self.voters().filter(|&node| Some(node) != record.from);
+        let (up, silent): (Vec<_>, Vec<_>) = staying.partition(|&node| is_up(node));
+        silent.first().copied().filter(|_| record.to.is_none() && up.len() <= silent.len())
     }
 }
 
@@ -96,14 +117,24 @@ impl Directory {
 
     /// Hands rows that are out of date to `write`, which says whether they have entered the log.
     pub fn store(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
-        let (shards, mut batch) =
-            (Vec::from_iter(self.unstored.iter().copied().take(ROWS_MAX)), WriteBatch::new());
-        for Listing { descriptor, .. } in shards.iter().map(|shard| &self.shards[shard]) {
-            batch.put([DIRECTORY_START, &descriptor.range.start].concat(), descriptor.encode());
+        let (mut batch, mut bytes, mut last) = (WriteBatch::new(), 0, 0);
+        for &shard in self.unstored.iter().take(ROWS_MAX) {
+            let descriptor = &self.shards[&shard].descriptor;
+            let (key, value) = (row_key(descriptor), descriptor.encode());
+            (bytes, last) = (bytes + key.len() + value.len(), shard);
+            batch.put(key, value);
+            if bytes >= WRITE_BYTES_MAX {
+                break;
+            }
         }
         if !batch.is_empty() && write(&batch) {
-            self.unstored.retain(|shard| Some(shard) > shards.last());
+            self.unstored.retain(|&shard| shard > last);
         }
+    }
+
+    /// Whether all rows have entered the log.
+    pub fn is_stored(&self) -> bool {
+        self.unstored.is_empty()
     }
 
     pub fn get(&self, shard: u64) -> Option<&Listing> {
@@ -131,8 +162,31 @@ impl Directory {
         self.of_users().map(|shard| &shard.descriptor.range.start[..]).collect()
     }
 
-    /// Whether every shard with an id below `next_shard` is known, the meta shard from its leader.
-    pub fn is_complete(&self, next_shard: u64) -> bool {
-        self.shards.len() as u64 >= next_shard && self.get(0).is_some_and(|meta| meta.leader.is_some())
+    /// A shard whose nodes aren't known. Those of the meta shard count if its leader has told them. A shard that is yet
+    /// to be split off has its parent's. O(shards).
+    pub fn lacking(&self, registry: &Registry) -> Option<u64> {
+        let is_unborn = |shard| {
+            let mut orders = registry.splits.iter().filter(|order| order.child == shard);
+            orders.any(|it| self.get(it.shard).is_some_and(|of| of.descriptor.epoch.range == it.range_epoch))
+        };
+        (0..registry.next_shard).find(|&shard| match self.get(shard) {
+            Some(known) => known.is_meta() && known.leader.is_none(),
+            None => !is_unborn(shard),
+        })
+    }
+
+    /// Whether the nodes of every shard are known.
+    pub fn is_complete(&self, registry: &Registry) -> bool {
+        self.lacking(registry).is_none()
+    }
+}
+
+/// A shard keeps its start key, and so its row.
+fn row_key(descriptor: &Descriptor) -> Vec<u8> {
+    let by_start = [DIRECTORY_START, &descriptor.range.start].concat();
+    if by_start.len() <= KEY_BYTES_MAX {
+        by_start
+    } else {
+        [BY_ID, &descriptor.shard.0.to_be_bytes()].concat()
     }
 }

@@ -6,6 +6,7 @@
 //! two nodes round, and the shard doesn't go back for [`REST_NS`].
 
 mod overview;
+mod waiting;
 
 use super::directory::{Directory, Listing};
 use super::range_pin::RangePin;
@@ -79,16 +80,17 @@ pub(super) struct Planner<'a> {
     hosts: BTreeMap<u64, Host<'a>>,
     /// What each replica adds to the load besides its bytes.
     fixed_load: u64,
-    /// Whether a leader has told every shard's size.
+    /// Whether leaders have told every shard's size, or have had the time to.
     knows_loads: bool,
 }
 
 impl<'a> Planner<'a> {
-    /// O(replicas).
+    /// `has_waited` = a shard whose size isn't told by now has no leader. O(replicas).
     pub fn new(
         registry: &'a Registry,
         directory: &'a Directory,
         left: &'a BTreeMap<(u64, u64), Nanos>,
+        has_waited: bool,
         health: impl Fn(u64) -> Health,
     ) -> Self {
         let host = |record: &'a NodeRecord| {
@@ -100,9 +102,9 @@ impl<'a> Planner<'a> {
         let bytes: u64 = directory.of_users().map(|shard| shard.bytes).sum();
         let fixed_load = SMALL_BYTES + bytes / registry.next_shard.max(1) / 4;
         let hosts = registry.nodes.iter().map(host).collect();
-        let mut planner = Self { registry, directory, left, hosts, fixed_load, knows_loads: false };
-        planner.knows_loads = directory.is_complete(registry.next_shard)
-            && directory.all().all(|shard| planner.leader(shard).is_some());
+        let knows_loads =
+            has_waited || directory.is_complete(registry) && directory.all().all(Listing::is_measured);
+        let mut planner = Self { registry, directory, left, hosts, fixed_load, knows_loads };
         for shard in directory.all() {
             let weight = planner.weight(shard);
             shard.nodes().for_each(|node| planner.change(Some(node), |host| host.load += weight));
@@ -231,7 +233,12 @@ impl<'a> Planner<'a> {
             () if shard.descriptor.is_joint() => {
                 Err(format!("the members of shard {} are changing", shard.shard()))
             }
-            () => need,
+            () => need.and_then(|record| match shard.blocker(&record, |node| self.is_up(node)) {
+                Some(node) => {
+                    Err(format!("shard {} can spare no voter while node {node} is silent", record.shard))
+                }
+                None => Ok(record),
+            }),
         })
     }
 

@@ -20,7 +20,7 @@ const PIN_BYTES_MAX: usize = 64 << 10;
 
 impl Registry {
     /// Refuses unless the machines of all nodes split.
-    fn check_abilities(&self) -> Result<(), String> {
+    pub(super) fn check_abilities(&self) -> Result<(), String> {
         let mut nodes = self
             .members()
             .filter(|record| record.standing != Standing::Evicted)
@@ -84,6 +84,18 @@ impl Registry {
 
     pub(super) fn pin(&mut self, pin: &RangePin, directory: &Directory) -> Result<(), String> {
         pin.validate()?;
+        let is_within = |order: &&SplitRecord| {
+            let is_done =
+                directory.get(order.shard).is_some_and(|it| it.descriptor.epoch.range > order.range_epoch);
+            !pin.may_split && pin.contains(&order.key) && pin.start != order.key && !is_done
+        };
+        if let Some(SplitRecord { shard, key, .. }) = self.splits.iter().find(is_within) {
+            return Err(format!(
+                "shard {shard} is being split at \"{}\", within the range, and that can't be taken back: pin the \
+                 range when the split is done",
+                key.escape_ascii()
+            ));
+        }
         self.pins.retain(|other| (&other.start, &other.end) != (&pin.start, &pin.end));
         if let Some(other) =
             self.pins.iter().find(|other| other.contains(&pin.start) || pin.contains(&other.start))

@@ -5,6 +5,9 @@ use super::registry::Policy;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
 
+/// Begins each line of [`ClusterStatus::hindrance`] that names a stuck order.
+pub(super) const STUCK: &str = "stuck: ";
+
 /// How a cluster stands, as the leader of its meta shard knows it. Figures are up to a second old.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -29,7 +32,8 @@ pub struct ClusterStatus {
     pub next_shard: u64,
     /// Shards with fewer voters on nodes that are heard than [`Policy::replication`].
     pub under_replicated: u64,
-    /// Why a replica that should move doesn't; empty if none is held up.
+    /// Why a replica that should move doesn't; empty if none is held up. Each order that is
+    /// [stuck](Self::stuck) adds a line.
     pub hindrance: String,
     /// Whether every shard has a leader, no move or split is under way, and none waits for its turn.
     pub is_settled: bool,
@@ -39,6 +43,11 @@ impl ClusterStatus {
     /// The node with this number.
     pub fn node(&self, node: u64) -> Option<&ClusterNode> {
         self.nodes.iter().find(|other| other.node == node)
+    }
+
+    /// The moves, splits, drains and evictions that have made no progress for 30 s, each with its reason, in words.
+    pub fn stuck(&self) -> impl Iterator<Item = &str> {
+        self.hindrance.lines().filter(|line| line.starts_with(STUCK))
     }
 }
 

@@ -7,6 +7,7 @@ use super::directory::{Directory, Listing};
 use super::planner::{Health, Planner, REST_NS};
 use super::question::{Card, Change, Question, Reply, Report};
 use super::registry::{Balance, MoveRecord, NodeRecord, Policy, Registry, Standing};
+use super::stalls::{Order, Stalls, Waiting};
 use super::status::{ClusterStatus, NodeState};
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::{Descriptor, WriteBatch};
@@ -16,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const SILENT_AFTER: Nanos = 3;
 /// Intervals for which a voter of the meta shard may say that it has no replica.
 const LACKING_AFTER: Nanos = 5;
+/// Intervals for which a new steward waits for the sizes of all shards before it balances without some.
+const SIZES_WITHIN: Nanos = 10;
 /// Nodes in a registry, those that are gone included. With [`CARD_BYTES_MAX`] this keeps it within one value.
 const NODES_MAX: usize = 4096;
 const CARD_BYTES_MAX: usize = 700;
@@ -43,8 +46,11 @@ pub(crate) struct Steward {
     directory: Directory,
     /// When a shard has left a node.
     left: BTreeMap<(u64, u64), Nanos>,
-    /// The shard and the epoch of each move whose bytes count against the rate.
-    charged: BTreeSet<(u64, u64)>,
+    /// The shard, the epoch and the target of each move whose bytes count against the rate.
+    charged: BTreeSet<(u64, u64, Option<u64>)>,
+    stalls: Stalls,
+    /// Why a write to the meta shard has failed since the last survey.
+    write_error: Option<String>,
     /// The last survey, and its time.
     surveyed: Option<(Nanos, ClusterStatus)>,
 }
@@ -70,6 +76,8 @@ impl Steward {
             directory,
             left,
             charged,
+            stalls: Stalls::default(),
+            write_error: None,
             surveyed,
         }
     }
@@ -83,7 +91,7 @@ impl Steward {
                 self.change(now, change, draft).map(|()| Reply::Changed(draft.clone()))?
             }
             Question::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
-            Question::Status => Reply::Status(self.planner(now, draft).survey(self.me).0),
+            Question::Status => Reply::Status(self.survey(now, draft).0),
             Question::Explain(shard) => {
                 Reply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
             }
@@ -103,15 +111,20 @@ impl Steward {
         let has_all = || {
             registry.members().all(|record| {
                 self.is_heard(now, record.card.node) && registry.can_split.contains_key(&record.card.node)
-            }) && self.directory.is_complete(registry.next_shard)
+            }) && self.directory.is_complete(registry)
                 && self.directory.all().all(|shard| shard.leader.is_some())
         };
         now >= self.began_at + 2 * self.interval_ns || has_all()
     }
 
-    /// Hands rows of the directory to `write`, which says whether they have entered the log.
-    pub fn store_directory(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
-        self.directory.store(write);
+    /// Hands rows of the directory to `write`, which says why they haven't entered the log.
+    pub fn store_directory(&mut self, write: impl FnOnce(&WriteBatch) -> Result<(), String>) {
+        self.directory.store(|rows| write(rows).map_err(|why| self.write_error = Some(why)).is_ok());
+    }
+
+    /// A write hasn't entered the meta shard's log. If that lasts, the status says so.
+    pub fn on_write_error(&mut self, why: String) {
+        self.write_error = Some(why);
     }
 
     fn listing(&self, shard: u64) -> Result<&Listing, String> {
@@ -149,7 +162,27 @@ impl Steward {
     }
 
     fn planner<'a>(&'a self, now: Nanos, registry: &'a Registry) -> Planner<'a> {
-        Planner::new(registry, &self.directory, &self.left, |node| self.health(now, registry, node))
+        let has_waited = now >= self.began_at + SIZES_WITHIN * self.interval_ns;
+        Planner::new(registry, &self.directory, &self.left, has_waited, |node| {
+            self.health(now, registry, node)
+        })
+    }
+
+    /// How the cluster stands, and the moves that may begin now.
+    fn survey(&self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
+        let (mut status, moves) = self.planner(now, registry).survey(self.me);
+        self.stalls.tell(now, self.interval_ns, &mut status.hindrance);
+        (status, moves)
+    }
+
+    fn note_stalls(&mut self, now: Nanos, registry: &Registry) {
+        let write = self.write_error.take().map(|why| Waiting {
+            order: Order::Write,
+            progress: [registry.version, 0],
+            text: format!("the meta shard takes no write; {why}"),
+        });
+        let orders = if registry.is_busy() { self.planner(now, registry).waiting() } else { Vec::new() };
+        self.stalls.note(now, orders.into_iter().chain(write));
     }
 
     fn hear(&mut self, now: Nanos, report: &Report, draft: &mut Registry) -> Result<Reply, String> {
@@ -186,7 +219,9 @@ impl Steward {
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
         draft.plan_splits(&self.directory);
-        for record in draft.nodes.iter_mut().filter(|_| self.directory.is_complete(draft.next_shard)) {
+        // The next steward must find the rows that show a node to be empty.
+        let knows_hosts = self.directory.is_complete(draft) && self.directory.is_stored();
+        for record in draft.nodes.iter_mut().filter(|_| knows_hosts) {
             let node = record.card.node;
             let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
             let has_tidied = !self.is_heard(now, node) || self.notes(node).replicas == 0;
@@ -198,7 +233,8 @@ impl Steward {
                 other => other,
             };
         }
-        let (status, moves) = self.planner(now, draft).survey(self.me);
+        self.note_stalls(now, draft);
+        let (status, moves) = self.survey(now, draft);
         if self.is_informed(now, draft) {
             draft.moves.extend(moves);
         }
@@ -210,8 +246,8 @@ impl Steward {
     fn charge_moves(&mut self, now: Nanos, registry: &Registry) {
         let before = std::mem::take(&mut self.charged);
         for record in &registry.moves {
-            self.charged.insert((record.shard, record.epoch));
-            if !before.contains(&(record.shard, record.epoch))
+            self.charged.insert((record.shard, record.epoch, record.to));
+            if !before.contains(&(record.shard, record.epoch, record.to))
                 && let (Some(shard), Some(to)) = (self.directory.get(record.shard), record.to)
             {
                 let lasts = shard.bytes * 1000 / registry.policy.move_bytes_per_second * 1_000_000;
@@ -225,6 +261,7 @@ impl Steward {
 
     fn end_moves(&mut self, now: Nanos, draft: &mut Registry) {
         self.left.retain(|_, at| now < *at + REST_NS);
+        let is_informed = self.is_informed(now, draft);
         for mut record in std::mem::take(&mut draft.moves) {
             if self
                 .directory
@@ -234,6 +271,15 @@ impl Steward {
                 // A node that comes back from the dead is to get its part again.
                 let from = record.from.filter(|&from| self.is_heard(now, from));
                 self.left.extend(from.map(|from| ((record.shard, from), now)));
+                continue;
+            }
+            // A removal is one step under one epoch. If a leader with an old copy of the order still takes it, any
+            // later order for that epoch is over. So it can be withdrawn, and the shard is planned anew.
+            let is_blocked = |shard: &Listing| {
+                shard.descriptor.epoch.membership == record.epoch
+                    && shard.blocker(&record, |node| self.is_heard(now, node)).is_some()
+            };
+            if is_informed && self.directory.get(record.shard).is_some_and(is_blocked) {
                 continue;
             }
             if let Some(to) = record.to {

@@ -1,8 +1,8 @@
 //! The steward and its planner, with nodes that report each second and carry out each move at once.
 
 use super::*;
-use crate::seam::boot_record::Founding;
-use floe_shard::{Descriptor, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
+use crate::seam::boot_record::{self, BootRecord, Founding, Stage};
+use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
 use std::collections::BTreeSet;
 
 const SECOND: u64 = 1_000_000_000;
@@ -20,26 +20,27 @@ struct Play {
     moves: u64,
     /// Where leaders want to split.
     wish: Option<Vec<u8>>,
+    /// Shards whose nodes know no leader.
+    unled: BTreeSet<u64>,
+    /// Shards whose leaders carry out no order.
+    idle: BTreeSet<u64>,
+    /// Whether the meta shard takes the directory's rows.
+    takes_rows: bool,
+}
+
+fn setup(shards: u32) -> BoardSetup {
+    let founding = Founding { members: vec![NodeId(1)], shards, replication: 1, boundaries: Vec::new() };
+    let (card, policy) = (Card { node: 1, store: 1, ..Card::default() }, Policy::new(Balance::Full, 3));
+    let (listed, machine) = Default::default();
+    BoardSetup { cluster: 1, founding, card, listed, machine, can_split: true, policy, interval_ns: SECOND }
 }
 
 impl Play {
     /// One node with all shards; then nodes with these labels join.
     fn new(shards: u32, labels: &[&str]) -> Self {
-        let founding = Founding { members: vec![NodeId(1)], shards, replication: 1, boundaries: Vec::new() };
-        let mut shards = pre_split(&founding.members, shards, 1);
+        let (setup, (silent, cramped)) = (setup(shards), Default::default());
+        let mut shards = pre_split(&setup.founding.members, shards, 1);
         shards.insert(0, Descriptor { shard: ShardId::META, ..shards[0].clone() });
-        let (card, policy) = (Card { node: 1, store: 1, ..Card::default() }, Policy::new(Balance::Full, 3));
-        let (listed, machine, silent, cramped) = Default::default();
-        let setup = BoardSetup {
-            cluster: 1,
-            founding,
-            card,
-            listed,
-            machine,
-            can_split: true,
-            policy,
-            interval_ns: SECOND,
-        };
         let (registry, steward) =
             (Board::new(setup, None).first_registry(), Steward::new(0, 1, 1, SECOND, [].into_iter()));
         let mut play = Self {
@@ -52,6 +53,9 @@ impl Play {
             cramped,
             moves: 0,
             wish: None,
+            unled: BTreeSet::new(),
+            idle: BTreeSet::new(),
+            takes_rows: true,
         };
         labels.iter().for_each(|labels| play.join(labels));
         play
@@ -59,6 +63,11 @@ impl Play {
 
     fn change(&mut self, change: Change) -> Result<Reply, String> {
         self.steward.answer(self.now, &Question::Change(change), &mut self.registry)
+    }
+
+    fn split(&mut self, keys: &[&[u8]]) {
+        let question = Question::Split(keys.iter().map(|key| key.to_vec()).collect());
+        self.steward.answer(self.now, &question, &mut self.registry).unwrap();
     }
 
     fn join(&mut self, labels: &str) {
@@ -74,7 +83,7 @@ impl Play {
         let shards =
             self.shards.iter().filter(|shard| leader(shard) == Some(card.node)).map(|shard| ShardReport {
                 descriptor: shard.encode().to_vec(),
-                term: Some(self.now),
+                term: Some(self.now).filter(|_| !self.unled.contains(&shard.shard.0)),
                 bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
                 percent: 0,
                 split_at: self.wish.clone(),
@@ -89,16 +98,21 @@ impl Play {
     fn run(&mut self, seconds: u64) -> ClusterStatus {
         for _ in 0..seconds {
             self.now += SECOND;
-            for order in self.registry.splits() {
+            let obeys = |shard: ShardId| !self.unled.contains(&shard.0) && !self.idle.contains(&shard.0);
+            for order in self.registry.splits().filter(|order| obeys(order.shard)) {
                 if let Some([parent, child]) = order.halves(&self.shards[order.shard.0 as usize]) {
                     assert_eq!(child.shard.0, self.shards.len() as u64, "each id is given once");
                     self.shards[order.shard.0 as usize] = parent;
                     self.shards.push(child);
                 }
             }
-            for order in self.registry.moves() {
+            for order in self.registry.moves().filter(|order| obeys(order.shard)) {
                 let shard = &mut self.shards[order.shard.0 as usize];
-                if !order.is_over(shard) {
+                let staying = shard.replicas.iter().filter(|place| Some(place.node) != order.from);
+                let nodes = staying.map(|place| place.node).chain(order.to);
+                let lead: i32 = nodes.map(|node| if self.silent.contains(&node.0) { -1 } else { 1 }).sum();
+                // Raft refuses a change that leaves no majority.
+                if !order.is_over(shard) && lead > 0 {
                     let replica = floe_raft::ReplicaId::new(shard.next_replica_id).unwrap();
                     let newcomer =
                         order.to.map(|node| ReplicaPlace { replica, node, role: ReplicaRole::Voter });
@@ -112,7 +126,10 @@ impl Play {
             for record in self.registry.nodes.clone() {
                 if !self.silent.contains(&record.card.node) {
                     self.report(record.card).unwrap();
-                    self.steward.store_directory(|_| true);
+                    self.steward.store_directory(|batch| {
+                        floe_shard::encode(batch, 1).map_err(|error| error.to_string())?;
+                        self.takes_rows.then_some(()).ok_or_else(|| "the disk is full".into())
+                    });
                 }
             }
         }
@@ -313,4 +330,113 @@ fn a_change_that_finds_nothing_to_do_still_voids_older_ones() {
     assert!(matches!(ask(seen, Change::Drain(2)), Ok(Reply::Version(_))));
     assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))), "a copy finds its change made");
     assert_eq!(play.registry.nodes[1].standing, Standing::Active);
+}
+
+#[test]
+fn the_longest_keys_are_boundaries_and_hold_nothing_up() {
+    let mut play = Play::new(1, &[""; 3]);
+    play.run(30);
+    let keys = Vec::from_iter((KEY_BYTES_MAX - 7..=KEY_BYTES_MAX).map(|len| vec![b'k'; len]));
+    play.split(&Vec::from_iter(keys.iter().map(Vec::as_slice)));
+    play.change(Change::Drain(1)).unwrap();
+    let status = play.run(90);
+    assert_eq!((status.shards, status.is_settled, status.nodes[0].state), (9, true, NodeState::Gone));
+}
+
+#[test]
+fn an_order_without_progress_is_named_with_its_reason_until_it_gets_on() {
+    fn move_one(play: &mut Play) {
+        play.join("");
+        play.run(1);
+        let epoch = play.shards[1].epoch.membership;
+        play.change(Change::Move { shard: 1, epoch, from: 1, to: 4 }).unwrap();
+    }
+    fn split(play: &mut Play) {
+        play.run(1);
+        play.split(&[b"m"]);
+    }
+    let idle: fn(&mut Play) = |play| play.idle = [1].into();
+    let unled: fn(&mut Play) = |play| play.unled = [1].into();
+    let nothing: fn(&mut Play) = |_| {};
+    type Case = ([fn(&mut Play); 2], &'static str);
+    let cases: [Case; 7] = [
+        ([idle, move_one], "it; its leader takes no next step"),
+        ([move_one, unled], "it; shard 1 has no leader"),
+        ([idle, split], "split of shard 1; its leader doesn't"),
+        ([unled, split], "for; shard 1 has no leader"),
+        ([split, |play| play.takes_rows = false], "takes no write; the disk is full"),
+        ([nothing, |play| drop(play.change(Change::Drain(3)))], "drain of node 3; no node can take"),
+        ([nothing, |play| drop(play.change(Change::Evict(3)))], "run `floe evict 3` again"),
+    ];
+    for (steps, reason) in cases {
+        let mut play = Play::new(1, &[""; 2]);
+        assert_eq!(play.run(60).stuck().count(), 0);
+        steps.iter().for_each(|step| step(&mut play));
+        assert_eq!(play.run(20).stuck().count(), 0, "{reason}");
+        let status = play.run(20);
+        assert!(status.stuck().any(|line| line.contains(reason)), "{reason}: {status:?}");
+        (play.idle, play.unled, play.takes_rows) = (BTreeSet::new(), BTreeSet::new(), true);
+        play.change(Change::Admit(3)).unwrap();
+        assert_eq!(play.run(5).stuck().count(), 0, "{reason}");
+    }
+}
+
+#[test]
+fn a_drain_that_waits_for_its_rate_is_not_stuck() {
+    let mut play = Play::new(8, &[""; 3]);
+    play.run(60);
+    play.registry.policy.move_bytes_per_second = MIB;
+    play.bytes = |_| 400 * MIB;
+    play.change(Change::Drain(4)).unwrap();
+    let status = play.run(100);
+    assert_eq!((status.nodes[3].state, status.stuck().count()), (NodeState::Draining, 0));
+}
+
+#[test]
+fn a_removal_that_would_leave_no_majority_is_withdrawn() {
+    for dead in 1..=3 {
+        let mut play = Play::new(4, &[""; 2]);
+        play.run(60);
+        play.silent.insert(dead);
+        play.change(Change::Policy(Policy::new(Balance::Full, 2))).unwrap();
+        assert_eq!(play.run(10).moves, [], "node {dead}");
+        play.join("");
+        play.change(Change::Drain(dead)).unwrap();
+        assert_eq!(play.run(30).node(dead).unwrap().state, NodeState::Gone);
+    }
+}
+
+#[test]
+fn a_shard_without_a_leader_holds_up_neither_the_balance_nor_the_drain_of_other_nodes() {
+    let mut play = Play::new(12, &[""; 2]);
+    play.run(60);
+    play.split(&[b"\x01"]);
+    play.unled.insert(1);
+    play.steward = Steward::new(play.now, 1, 2, SECOND, play.shards[1..].iter().cloned());
+    play.join("");
+    let status = play.run(60);
+    assert!(status.nodes[3].replicas >= 8 && !status.is_settled, "{status:?}");
+    play.change(Change::Drain(4)).unwrap();
+    assert_eq!(play.run(60).nodes[3].state, NodeState::Gone);
+}
+
+#[test]
+fn no_split_lands_within_a_range_after_it_was_pinned() {
+    let mut play = Play::new(1, &[]);
+    play.run(5);
+    play.split(&[b"mm"]);
+    let pin = Change::Pin(RangePin::prefix("m").no_split());
+    assert!(play.change(pin.clone()).unwrap_err().contains("is being split at \"mm\""));
+    play.run(5);
+    play.change(pin).unwrap();
+}
+
+#[test]
+fn only_a_directory_of_an_earlier_release_begins_without_automatic_splits() {
+    for (knew_splits, split_bytes) in [(true, 512 * MIB), (false, 0)] {
+        let record = BootRecord { stage: Stage::Founded, knew_splits, ..boot_record::tests::record() };
+        let board = Board::new(setup(1), None);
+        board.on_boot(&BootRecord::decode(&record.encode()).unwrap());
+        assert_eq!(board.first_registry().policy.split_bytes, split_bytes);
+    }
 }

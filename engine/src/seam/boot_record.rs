@@ -18,7 +18,7 @@
 //!
 //! Flag bit 0 means *settled once*: every bootstrap shard is in the log. From then on a missing stream is a lost disk,
 //! never a new node. Bits 1 and 2 are the [`Stage`]. Older builds write 0 there, and found the cluster at their first
-//! start; so 0 is `Founded`.
+//! start; so 0 is `Founded`. Bit 3 says that a release with splits made the directory; older builds ignore it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc_fast::{CrcAlgorithm, checksum};
@@ -30,6 +30,7 @@ const VERSION: u32 = 2;
 const VERSION_WITH_BOUNDARIES: u32 = 3;
 const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
+const FLAG_KNEW_SPLITS: u32 = 1 << 3;
 
 /// Advice for an operator who can't get lost data back. An empty directory under the same number would forget its
 /// votes.
@@ -150,6 +151,8 @@ pub struct BootRecord {
     pub boot_epoch: u64,
     /// Whether all bootstrap shards are in the log.
     pub settled: bool,
+    /// Whether the directory is known to have been made by a release with splits.
+    pub knew_splits: bool,
     /// Oldest first; the last one is in use, the others await their removal.
     pub sets: Vec<StreamSet>,
 }
@@ -170,7 +173,9 @@ impl BootRecord {
         let mut out = BytesMut::with_capacity(128);
         out.put_slice(MAGIC);
         out.put_u32_le(if self.founding.boundaries.is_empty() { VERSION } else { VERSION_WITH_BOUNDARIES });
-        out.put_u32_le(if self.settled { FLAG_SETTLED } else { 0 } | (self.stage as u32) << STAGE_SHIFT);
+        let flags =
+            if self.settled { FLAG_SETTLED } else { 0 } | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 };
+        out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
         out.put_u128_le(self.store_uuid);
@@ -236,7 +241,8 @@ impl BootRecord {
             boundaries.push(key.ok_or("it ends within a boundary")?.to_vec());
         }
         let founding = Founding { members, shards, replication, boundaries };
-        Ok(Self { cluster, node, founding, stage, store_uuid, boot_epoch, settled, sets })
+        let knew_splits = flags & FLAG_KNEW_SPLITS != 0;
+        Ok(Self { cluster, node, founding, stage, store_uuid, boot_epoch, settled, knew_splits, sets })
     }
 }
 
@@ -267,6 +273,7 @@ pub(crate) mod tests {
             store_uuid: 9,
             boot_epoch: 4,
             settled: true,
+            knew_splits: true,
             sets: vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 4 }],
         }
     }

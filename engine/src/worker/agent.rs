@@ -10,12 +10,13 @@ use crate::worker::running::Running;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, RequestId};
 use floe_shard::{Descriptor, Epoch, NodeId, ShardId, SplitLimits};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The id of a core's own requests. No driver and no table of requests gives it out.
 pub(crate) const OWN_REQUEST: RequestId = RequestId(u64::MAX - 2);
-/// Shards in one report.
+/// Shards in one report, and the bytes after which it takes no further one.
 const SHARDS_MAX: usize = 1024;
+const REPORT_BYTES_MAX: usize = 1 << 20;
 /// Intervals between reports over which a shard's load is measured.
 const LOAD_WINDOW: u64 = 10;
 
@@ -30,6 +31,12 @@ pub(crate) struct Agent {
     report_at: Nanos,
     /// The shards in the report that is under way.
     reporting: Option<Vec<(ShardId, ShardReport)>>,
+    /// That report had no room for all news.
+    is_report_full: bool,
+    /// Why the steward has refused the last report.
+    refusal: Option<String>,
+    /// The shards that the registry had moves for at the last look.
+    moving: BTreeSet<ShardId>,
     pub(crate) answer: Option<Answer>,
     /// How many descriptors each peer has told since it was connected.
     pub(crate) ranges_heard: BTreeMap<NodeId, u64>,
@@ -73,6 +80,9 @@ impl Running {
         match registry {
             Some(registry) => {
                 self.multi.note_meta_alive();
+                let moving = registry.moves().map(|order| order.shard).collect();
+                let before = std::mem::replace(&mut self.agent.moving, moving);
+                before.difference(&self.agent.moving).for_each(|&shard| self.multi.withdraw_move(shard));
                 registry.moves().for_each(|order| self.multi.order_move(now, order));
                 registry.splits().for_each(|order| self.multi.order_split(now, order));
             }
@@ -144,8 +154,8 @@ impl Running {
         {
             return;
         }
-        let most = if pins.steward_term > 0 { SHARDS_MAX } else { 0 };
-        let shards: Vec<_> = std::iter::from_fn(|| pins.untold.pop_first()).take(most).collect();
+        let shards = if pins.steward_term > 0 { take_news(&mut pins.untold) } else { Vec::new() };
+        self.agent.is_report_full = !shards.is_empty() && !pins.untold.is_empty();
         let report = Report {
             card: pins.card.clone(),
             known: pins.registry.as_ref().map_or(0, |registry| registry.version),
@@ -164,19 +174,63 @@ impl Running {
     fn take_reply(&mut self, now: Nanos, board: &Board) {
         let Some(answer) = self.agent.answer.take() else { return };
         let (shards, mut pins) = (self.agent.reporting.take().unwrap_or_default(), board.pins());
-        let Some(Ok(Reply::Heard { term, registry, status, newer })) = Reply::of(&answer) else {
+        let reply = Reply::of(&answer);
+        if let Some(Err(why)) = &reply
+            && self.agent.refusal.replace(why.clone()).as_ref() != Some(why)
+        {
+            tracing::warn!("the meta shard refuses this node's reports, so the node counts as silent: {why}");
+        }
+        let Some(Ok(Reply::Heard { term, registry, status, newer })) = reply else {
             for (shard, report) in shards {
                 pins.untold.entry(shard).or_insert(report);
             }
             self.agent.report_at = now + board.setup.interval_ns / 5;
             return;
         };
-        let has_more = std::mem::replace(&mut pins.steward_term, term) != term || shards.len() == SHARDS_MAX;
+        let has_more = std::mem::replace(&mut pins.steward_term, term) != term || self.agent.is_report_full;
+        self.agent.refusal = None;
         pins.status = Some((now, *status));
         let newer = newer.iter().filter_map(|bytes| Descriptor::decode(bytes).ok());
-        pins.newer.extend(newer.map(|descriptor| (descriptor.shard, descriptor)));
+        let newer = BTreeMap::from_iter(newer.map(|descriptor| (descriptor.shard, descriptor)));
+        for (shard, report) in &shards {
+            if let Some(missed) = pins.missed.get_mut(shard) {
+                let listed =
+                    newer.get(shard).cloned().or_else(|| Descriptor::decode(&report.descriptor).ok());
+                missed.listed = listed.and_then(|it| Some(it.replica_on(self.config.me.node)?.replica));
+            }
+        }
+        pins.newer.extend(newer);
         drop(pins);
         registry.into_iter().for_each(|registry| board.offer(registry));
         self.agent.report_at = if has_more { now } else { now + board.pause_ns() };
+    }
+}
+
+/// Takes as much news as fits into one report.
+fn take_news(untold: &mut BTreeMap<ShardId, ShardReport>) -> Vec<(ShardId, ShardReport)> {
+    let (mut news, mut bytes) = (Vec::new(), 0);
+    while news.len() < SHARDS_MAX
+        && bytes < REPORT_BYTES_MAX
+        && let Some((shard, report)) = untold.pop_first()
+    {
+        bytes += report.descriptor.len() + report.split_at.as_ref().map_or(0, Vec::len);
+        news.push((shard, report));
+    }
+    news
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::KEY_BYTES_MAX;
+
+    #[test]
+    fn a_report_of_shards_with_the_longest_keys_fits_into_a_frame() {
+        let descriptor = vec![0; 2 * KEY_BYTES_MAX];
+        let report = ShardReport { descriptor, term: Some(1), bytes: 0, percent: 0, split_at: None };
+        let mut untold = (1..=1024).map(|shard| (ShardId(shard), report.clone())).collect();
+        let news = take_news(&mut untold);
+        assert!((1..crate::codec::FRAME_BYTES_MAX).contains(&(news.len() * report.descriptor.len())));
+        assert_eq!(news.len() + untold.len(), 1024);
     }
 }

@@ -165,7 +165,17 @@ impl Boot {
             () if founds => Stage::Founded,
             () => Stage::New,
         };
-        BootRecord { cluster, node, founding, stage, store_uuid, boot_epoch: 1, settled: false, sets }
+        BootRecord {
+            cluster,
+            node,
+            founding,
+            stage,
+            store_uuid,
+            boot_epoch: 1,
+            settled: false,
+            knew_splits: true,
+            sets,
+        }
     }
 
     fn raise(&self, mut record: BootRecord) -> BootRecord {

@@ -310,6 +310,7 @@ mod tests {
             store_uuid: 9,
             boot_epoch: 1,
             settled: false,
+            knew_splits: true,
             sets: vec![StreamSet { first: 1, cores: 1 }],
         };
         Founders::new(0, Arc::new(record))

@@ -121,6 +121,7 @@ mod tests {
             store_uuid: 9,
             boot_epoch: 4,
             settled: true,
+            knew_splits: true,
             sets: old.into_iter().chain([StreamSet { first: 3, cores: 1 }]).collect(),
         };
         let mut settling = Settling::new(Arc::new(record));

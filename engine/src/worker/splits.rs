@@ -5,7 +5,7 @@
 //! steward counts, asks its peers what they have learned since it last asked.
 
 use super::running::Running;
-use crate::meta::{Board, Question, Reply};
+use crate::meta::{Board, Missed, Question, Reply, ShardReport};
 use crate::seam::{CoreMessage, Effects, Parcel};
 use floe_raft::Nanos;
 use floe_shard::{
@@ -53,11 +53,20 @@ impl Running {
     fn on_missed(&mut self, now: Nanos, descriptor: Descriptor, is_ordered: bool) {
         let Some(board) = self.config.board.as_ref().filter(|_| self.founders.is_decided()) else { return };
         let mut pins = board.pins();
+        let first_seen = Missed { start: descriptor.range.start.clone(), since: now, listed: None };
+        let Missed { since, listed, .. } = *pins.missed.entry(descriptor.shard).or_insert(first_seen);
         // The steward hears a node's second store only once the first one is in no shard. From then on no leader counts
-        // on a voter of the first one.
-        let is_safe = !self.founders.has_lost_a_store() || is_ordered && pins.status.is_some();
-        let (_, since) = pins.missed.entry(descriptor.shard).or_insert((descriptor.range.start.clone(), now));
-        if is_safe && now >= *since + 2 * board.setup.interval_ns {
+        // on a voter of the first one, and the directory lists none.
+        let is_listed =
+            listed.is_some_and(|replica| descriptor.node_of(replica) == Some(self.config.me.node));
+        let is_safe = !self.founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
+        if !is_safe {
+            // The reply has the directory's descriptor, if that is newer.
+            let encoded = descriptor.encode().to_vec();
+            let report =
+                ShardReport { descriptor: encoded, term: None, bytes: 0, percent: 0, split_at: None };
+            pins.untold.entry(descriptor.shard).or_insert(report);
+        } else if now >= since + 2 * board.setup.interval_ns {
             drop(pins);
             let machine = self.config.machine(descriptor.shard);
             self.multi.create_missed(now, descriptor, machine);
@@ -72,8 +81,8 @@ impl Running {
                 .filter(|&shard| shard != ShardId::META)
                 .filter_map(|shard| self.multi.descriptor(shard))
         };
-        board.pins().missed.retain(|&shard, (key, since)| {
-            if descriptors().any(|descriptor| descriptor.range.contains(key)) {
+        board.pins().missed.retain(|&shard, Missed { start, since, .. }| {
+            if descriptors().any(|descriptor| descriptor.range.contains(start)) {
                 *since = now;
             }
             self.multi.raft(shard).is_none()

@@ -15,7 +15,7 @@ use crate::worker::requests::Place;
 use crate::worker::running::Running;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Query, Request, RequestId};
+use floe_shard::request::{Answer, Query, Refusal, Request, RequestId};
 use floe_shard::{Descriptor, MultiRaft, ShardId, StateView, WriteBatch};
 
 const REGISTRY_KEY: &[u8] = b"registry";
@@ -56,7 +56,10 @@ impl Running {
         let may_write = status.applied == status.last;
         let Some(stored) = stored else {
             if may_write {
-                write_registry(now, multi, board.first_registry(), WriteBatch::new().if_absent(REGISTRY_KEY));
+                write_registry(now, multi, board.first_registry(), WriteBatch::new().if_absent(REGISTRY_KEY))
+                    .unwrap_or_else(|why| {
+                        tracing::warn!("the meta shard's first registry isn't written: {why}")
+                    });
             }
             return None;
         };
@@ -88,7 +91,8 @@ impl Running {
         let reply = steward.answer(now, question, &mut draft);
         let has_changed = reply.is_ok() && draft != registry;
         if has_changed && may_write {
-            write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, stored.version));
+            write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, stored.version))
+                .unwrap_or_else(|why| steward.on_write_error(why));
         }
         if may_write {
             steward.store_directory(|rows| write(now, multi, rows));
@@ -106,14 +110,23 @@ fn directory(state: &StateView) -> impl Iterator<Item = Descriptor> {
     rows.into_iter().filter_map(|row| Descriptor::decode(&row.value.value).ok())
 }
 
-fn write_registry(now: Nanos, multi: &mut MultiRaft, mut draft: Registry, condition: &mut WriteBatch) {
+fn write_registry(
+    now: Nanos,
+    multi: &mut MultiRaft,
+    mut draft: Registry,
+    condition: &mut WriteBatch,
+) -> Result<(), String> {
     draft.version += 1;
-    write(now, multi, condition.put(REGISTRY_KEY, meta::pack(&draft)));
+    write(now, multi, condition.put(REGISTRY_KEY, meta::pack(&draft)))
 }
 
-/// Proposes a write, and returns whether it has entered the log. It is committed then, or this term ends.
-fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> bool {
-    let request =
-        floe_shard::encode(batch, 1).map(|command| Request::Write { shard: ShardId::META, command });
-    request.is_ok_and(|request| multi.submit(now, OWN_REQUEST, request).is_ok())
+/// Proposes a write. Once it has entered the log, it is committed or this term ends.
+fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
+    let command = floe_shard::encode(batch, 1).map_err(|error| error.to_string())?;
+    let submitted = multi.submit(now, OWN_REQUEST, Request::Write { shard: ShardId::META, command });
+    submitted.map_err(|answer| match answer {
+        Answer::Refused(Refusal::Busy(reason)) => reason.to_string(),
+        Answer::Refused(Refusal::Unavailable { reason }) => reason,
+        other => format!("{other:?}"),
+    })
 }

@@ -47,7 +47,10 @@ impl MultiRaft {
 
     /// The first descriptor of the meta shard, if the first shard's replica here knows it.
     pub fn meta_founders(&self) -> Option<Descriptor> {
-        let first = self.descriptor(FIRST).filter(|first| names_founders(first))?;
+        // A later replica may be fed a state that names an earlier one of its node, in a directory that is lost.
+        let own = self.raft(FIRST)?.id();
+        let first =
+            self.descriptor(FIRST).filter(|first| names_founders(first) && first.node_of(own).is_some())?;
         Some(Descriptor {
             shard: ShardId::META,
             range: KeyRange::all(),

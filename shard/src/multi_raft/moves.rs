@@ -99,6 +99,13 @@ impl MultiRaft {
         }
     }
 
+    /// Has the shard's replica forget its move, because the order was withdrawn.
+    pub fn withdraw_move(&mut self, shard: ShardId) {
+        if let Some(slot) = self.running(shard) {
+            self.replicas[slot].work.moving = None;
+        }
+    }
+
     /// Takes the next step of the replica's move, if it is due. Called with each beat.
     pub(crate) fn check_move(&mut self, slot: usize) {
         let replica = &mut self.replicas[slot];

@@ -4,6 +4,8 @@
 //! - *By load:* some requests are sampled. A key must part the first samples of a window evenly, and the last ones,
 //!   too. So a shard doesn't split for one hot key, nor behind a writer whose keys ascend. The key must not part any
 //!   sampled command.
+//!
+//! Either key is then cut to its shortest prefix that parts the shard as well, since every node holds every boundary.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -133,8 +135,20 @@ impl Samples {
             sides[0].min(sides[1])
         };
         let keys = all().map(|span| &span.start).filter(|key| !all().any(|span| span.is_parted_by(key)));
-        keys.max_by_key(|key| smaller_side(key)).filter(|key| smaller_side(key) >= KEPT / 4).cloned()
+        let key = keys.max_by_key(|key| smaller_side(key)).filter(|key| smaller_side(key) >= KEPT / 4)?;
+        let below = || all().filter(|span| span.start < key);
+        Some(shortest_prefix(key, |it| below().all(|span| *span.start < *it && *span.end <= *it)))
     }
+}
+
+/// The shortest prefix of `key` that is high enough, or else the whole key.
+fn shortest_prefix(key: &[u8], is_high_enough: impl Fn(&[u8]) -> bool) -> Bytes {
+    let (mut too_short, mut enough) = (0, key.len());
+    while too_short + 1 < enough {
+        let len = too_short.midpoint(enough);
+        *(if is_high_enough(&key[..len]) { &mut enough } else { &mut too_short }) = len;
+    }
+    Bytes::copy_from_slice(&key[..enough])
 }
 
 /// The key with half of the range's bytes below it. `None` if they are far less than `size`, or all in one row.
@@ -148,10 +162,12 @@ fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, Stri
     })?;
     let total: u64 = candidates.values().sum();
     let below = candidates
-        .into_iter()
+        .iter()
         .scan(0, |below, (key, bytes)| Some((std::mem::replace(below, *below + bytes), key)));
-    let nearest = below.skip(1).min_by_key(|(below, _)| below.abs_diff(total / 2));
-    Ok(nearest.map(|(_, key)| key).filter(|_| total >= size / 4 * 3))
+    let nearest =
+        below.skip(1).zip(candidates.keys()).min_by_key(|((below, _), _)| below.abs_diff(total / 2));
+    let key = nearest.map(|((_, key), before)| shortest_prefix(key, |prefix| *prefix > **before));
+    Ok(key.filter(|_| total >= size / 4 * 3))
 }
 
 impl MultiRaft {
@@ -228,6 +244,25 @@ mod tests {
         assert_eq!(even_key(|at| if at % 8 == 0 { (at, at) } else { (50, 50) }), None, "one hot key");
         assert_eq!(even_key(|at| (at, at)), None, "keys that ascend");
         assert_eq!(even_key(|at| (at % 16, at % 16 + 3)), None, "batches across every key");
+    }
+
+    #[test]
+    fn long_keys_give_the_shortest_separator() {
+        let key = |at: u8| [&b"row/"[..], &[at], &[7; 16_000]].concat();
+        let rows: Rows = Box::new(move |see| {
+            (0..10).for_each(|at| see(&key(at), 10));
+            Ok(())
+        });
+        assert_eq!(middle(rows, &KeyRange::all(), 100).unwrap().unwrap(), &b"row/\x05"[..]);
+        let by_load = |last: &dyn Fn(u8) -> Vec<u8>| {
+            let span =
+                |at| KeyRange { start: key(at % 16).into(), end: [last(at % 16), vec![0]].concat().into() };
+            let part = || (0..KEPT as u8).map(span);
+            Samples { count: 0, first: part().collect(), last: part().collect() }.even_key(&KeyRange::all())
+        };
+        assert_eq!(by_load(&key).unwrap(), &b"row/\x08"[..]);
+        let near_next = |at| [&b"row/"[..], &[at + 1, 6, 9]].concat();
+        assert_eq!(by_load(&near_next).unwrap(), &b"row/\x08\x07"[..], "it parts no batch");
     }
 
     #[test]

@@ -25,7 +25,11 @@ pub struct Moves {
 impl Moves {
     /// Notes an order.
     pub fn note(&mut self, order: Move) {
-        self.orders.insert((order.shard, order.epoch), order);
+        // A removal may be withdrawn, and some node may hear of it after the order that took its place.
+        let known = self.orders.entry((order.shard, order.epoch)).or_insert(order);
+        if order.to.is_some() {
+            *known = order;
+        }
     }
 
     /// How many orders there were.

@@ -69,3 +69,19 @@ fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drai
     again.await_line("serves on");
     assert_eq!(said(&second, "get ice").trim(), "floe");
 }
+
+#[test]
+fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
+    let (dir, at) = (temp_dir(), address());
+    let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
+    let first = floe::Engine::open(crate::elastic::small(config)).unwrap();
+    let second = crate::elastic::join(dir.path(), "2", &first);
+    await_rest(&first.client(), 2);
+    first.client().drain(second.node()).wait().unwrap();
+    await_cluster(&first.client(), |cluster| cluster.stuck().count() > 0);
+    let status = floe().args(["status", "--endpoints", &at]).output().unwrap();
+    let why = String::from_utf8(status.stderr).unwrap();
+    assert!(status.status.code() == Some(1) && why.contains("`floe drain 2 --cancel` ends it"), "{why}");
+    said(&at, "drain 2 --cancel");
+    await_cluster(&first.client(), |cluster| cluster.stuck().count() == 0);
+}

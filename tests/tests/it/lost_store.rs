@@ -239,3 +239,37 @@ fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_b
     cluster.kill(1);
     cluster.write_and_read(4);
 }
+
+#[test]
+fn an_eviction_does_not_wait_for_a_node_that_was_evicted_before() {
+    let dir = temp_dir();
+    let mut cluster = Cluster::start(dir.path(), 3, 1);
+    crate::elastic::await_rest(&cluster.client(), 3);
+    cluster.says(&["evict", "3"]);
+    cluster.kill(3);
+    cluster.says(&["evict", "2"]);
+}
+
+/// Both nodes are voters of the meta shard, and only node 1 has the other shard.
+#[test]
+fn a_node_is_evicted_and_admitted_without_the_meta_shard() {
+    let dir = temp_dir();
+    let mut cluster = Cluster::start(dir.path(), 2, 1);
+    let client = cluster.client();
+    crate::elastic::await_rest(&client, 2);
+    client.put_blocking("ice", "floe").unwrap();
+    let leave = [floe::MemberChange { node: NodeId(2), to: floe::Seat::Vacant }];
+    await_that("node 2 leaves the shard", || {
+        client.change_members(floe::ShardId(1), &leave, false).wait().is_ok()
+            || ask_status(&cluster.addresses[1], GUARD).unwrap().shards.is_empty()
+    });
+    cluster.wipe(2);
+    cluster.restart(2);
+    let evicted = cluster.run(&["evict", "2"]);
+    let said = String::from_utf8_lossy(&evicted.stderr);
+    assert!(evicted.status.success() && said.contains("hasn't noted the eviction"), "{evicted:?}");
+    assert!(cluster.says(&["admit", "2"]).contains("has caught up, and votes"));
+    // The shard needs both nodes now.
+    cluster.restart(1);
+    assert_eq!(cluster.client().get_blocking("ice").unwrap().unwrap(), "floe");
+}

@@ -28,6 +28,7 @@ mod lost_store;
 mod many_clients;
 mod many_groups;
 mod members;
+mod missed_voters;
 mod node_process;
 mod old_streams;
 mod other_store;

@@ -16,7 +16,16 @@ pub(crate) fn shard(cluster: &Cluster) -> ShardId {
 
 /// Asks the shard's leader for one change and answers whether it was carried out.
 fn change(cluster: &mut Cluster, node: u64, to: Seat, force: bool) -> Result<bool, Violation> {
-    let of = shard(cluster);
+    change_in(cluster, shard(cluster), node, to, force)
+}
+
+fn change_in(
+    cluster: &mut Cluster,
+    of: ShardId,
+    node: u64,
+    to: Seat,
+    force: bool,
+) -> Result<bool, Violation> {
     let leader = cluster.leader(of).expect("a leader");
     let change = MemberChange { node: NodeId(node), to };
     let client = cluster.ask_for_members(leader, of, vec![change], force);
@@ -26,8 +35,12 @@ fn change(cluster: &mut Cluster, node: u64, to: Seat, force: bool) -> Result<boo
 
 /// As [`change`], again and again until it is carried out.
 pub(crate) fn make(cluster: &mut Cluster, node: u64, to: Seat) -> Result<(), Violation> {
+    make_in(cluster, shard(cluster), node, to)
+}
+
+pub(crate) fn make_in(cluster: &mut Cluster, of: ShardId, node: u64, to: Seat) -> Result<(), Violation> {
     for _ in 0..50 {
-        if change(cluster, node, to, false)? {
+        if change_in(cluster, of, node, to, false)? {
             return Ok(());
         }
         cluster.run_for(50 * MS)?;

@@ -76,6 +76,21 @@ fn a_lone_node_splits_by_hand_amid_a_scan_and_restarts_with_other_cores() {
 }
 
 #[test]
+fn the_longest_key_is_a_boundary_also_for_the_next_leader_of_the_meta_shard() {
+    let dir = temp_dir();
+    let (config, longest) = (founder(dir.path()), "m".repeat(floe_shard::KEY_BYTES_MAX));
+    for next in ["x", "y"] {
+        let engine = Engine::open(config.clone()).unwrap();
+        let client = remote(&engine);
+        fill(&client, 3);
+        client.split_all_blocking(&[&longest[..], &longest[1..], next]).unwrap();
+        client.put_blocking(&longest, "first").unwrap();
+        assert_eq!(client.scan_blocking(ScanOptions::default().reverse()).unwrap()[3].key, longest);
+        await_rest(&client, 1);
+    }
+}
+
+#[test]
 fn remote_clients_with_old_maps_are_rerouted_or_told_the_boundary() {
     let dir = temp_dir();
     let engine = Engine::open(founder(dir.path())).unwrap();

@@ -14,7 +14,10 @@ use crate::Failure;
 use crate::cluster::Cluster;
 use crate::status::{Node, ask_nodes};
 use clap::Args;
-use floe::{Client, ClusterError, MapInfo, MemberChange, NodeId, ReplicaStatus, Seat, ShardId, WriteError};
+use floe::{
+    Client, ClusterError, ClusterStatus, MapInfo, MemberChange, NodeId, NodeState, ReplicaStatus, Seat,
+    ShardId, WriteError,
+};
 use serde_json::{Value, json};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -31,8 +34,8 @@ const CAUGHT_UP_WITHIN: u64 = 1024;
 /// Use it for a node whose disk is lost, and whose number is to come back. For a node that is to leave there is
 /// `floe drain`.
 ///
-/// All other nodes must run. Each shard needs a majority of its replicas to agree; a node that is down doesn't count
-/// towards it.
+/// All other nodes must run, except those that were evicted before. Each shard needs a majority of its replicas to
+/// agree; a node that is down doesn't count towards it. The meta shard isn't needed.
 ///
 /// If the evicted node runs, its data is destroyed. Afterwards each shard lacks a replica until `floe admit` gives it
 /// another one.
@@ -91,6 +94,7 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
     let is_founded = task.is_founded();
     if is_founded {
         task.tell_cluster(|client| client.bar(NodeId(node)).wait())?;
+        task.cluster = task.ask_cluster();
         task.change_all(|_, shard, leader| match () {
             () if leader.voters == [node] => Next::Never(format!(
                 "node {node} has the only voting replica of shard {shard}: run `floe admit` for another node first"
@@ -101,9 +105,22 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
             () => Next::Nothing,
         })?;
     }
-    let others = task.nodes.iter().filter(|other| other.id != node).map(|other| (other.id, &*other.address));
-    for (id, address) in others.collect::<Vec<_>>() {
-        task.until_forgotten(id, address)?;
+    for other in task.nodes.iter().filter(|other| other.id != node) {
+        if task.is_excused(other) {
+            eprintln!(
+                "node {} is in no shard and doesn't answer, so it isn't told. If it is to come back, empty its \
+                 directory first",
+                other.id
+            );
+        } else {
+            task.until_forgotten(other.id, &other.address)?;
+        }
+    }
+    if is_founded && task.cluster.is_none() && task.ask_cluster().is_none() {
+        eprintln!(
+            "the meta shard doesn't answer, and hasn't noted the eviction. If it comes back, evict and admit node \
+             {node} once more"
+        );
     }
     let left = task.leaders().map(|leader| leader.voters.len()).min().unwrap_or(0);
     let replication = task.map.replication;
@@ -191,6 +208,8 @@ struct Task<'a> {
     client: Client,
     map: MapInfo,
     nodes: Vec<Node>,
+    /// What the meta shard said before the first change of an eviction.
+    cluster: Option<ClusterStatus>,
 }
 
 impl<'a> Task<'a> {
@@ -204,7 +223,23 @@ impl<'a> Task<'a> {
                 all.join(", ")
             ));
         }
-        Ok(Self { args, client: args.cluster.administer()?, map, nodes })
+        Ok(Self { args, client: args.cluster.administer()?, map, nodes, cluster: None })
+    }
+
+    fn ask_cluster(&self) -> Option<ClusterStatus> {
+        self.client.with_timeout(ASK_LIMIT).cluster().wait().ok()
+    }
+
+    /// Whether a node is down, and was told that it may stop for good. Without the meta shard, any node that is in no
+    /// shard counts as such.
+    fn is_excused(&self, node: &Node) -> bool {
+        let is_member =
+            |leader: &ReplicaStatus| leader.voters.iter().chain(&leader.others).any(|&it| it == node.id);
+        let is_evicted = match &self.cluster {
+            Some(cluster) => cluster.node(node.id).is_some_and(|it| it.state == NodeState::Evicted),
+            None => self.leaders().next().is_some(),
+        };
+        node.status.is_err() && is_evicted && !self.leaders().any(is_member)
     }
 
     /// Looks at all shards and asks for changes until `next` wants none. Returns how many changes that took. `next` is
@@ -292,7 +327,9 @@ impl<'a> Task<'a> {
     /// Names the nodes that must run and don't answer, as the end of a sentence.
     fn absent(&self) -> String {
         let down = self.nodes.iter().filter(|node| node.status.is_err() && node.id != self.args.node);
-        down.map(|node| format!("; node {} doesn't answer at {}: start it", node.id, node.address)).collect()
+        down.filter(|node| !self.is_excused(node))
+            .map(|node| format!("; node {} doesn't answer at {}: start it", node.id, node.address))
+            .collect()
     }
 
     /// What keeps a node from having replicas.

@@ -179,7 +179,9 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
             ));
         };
         let first = first.get_or_insert_with(|| now.clone());
+        let stuck = Vec::from_iter(cluster.stuck()).join("\n");
         let outlook = match estimate(first, now, began.elapsed()) {
+            _ if !stuck.is_empty() => stuck,
             _ if cluster.moves.is_empty() && !cluster.hindrance.is_empty() => {
                 format!("waiting: {}", cluster.hindrance)
             }

@@ -76,9 +76,11 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
         client.cluster().wait()?;
         watch(|| match client.with_timeout(ASK_FOR).split_all_blocking(&keys) {
             Err(ClusterError::Unanswered(_)) => {
-                let left = client.cluster().wait()?.splits_pending;
+                let cluster = client.cluster().wait()?;
+                let stuck = String::from_iter(cluster.stuck().map(|line| format!("\n{line}")));
+                let left = cluster.splits_pending;
                 Ok(ControlFlow::Continue(format!(
-                    "{left} splits are left; each needs its shard to have a leader and no move"
+                    "{left} splits are left; each needs its shard to have a leader and no move{stuck}"
                 )))
             }
             done => done.map(ControlFlow::Break),

@@ -27,7 +27,7 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 ///
 /// Exit status 1 if a node doesn't answer, if a shard has no leader that answers, if a node hears of no leader of
 /// shards that have one, or if a replica is faulty: it applies nothing although entries are committed, say, or its disk
-/// is full.
+/// is full. Also if a move, a split, a drain or an eviction has made no progress for 30 seconds.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe status --endpoints 127.0.0.1:7401 --watch\n  floe status --endpoints 127.0.0.1:7401 --json | jq '.shards[] | select(.leader == 0)'"
@@ -190,6 +190,7 @@ impl Picture {
         let refused =
             |node: &Node| Some(format!("node {}: {}", node.id, node.tls.as_ref()?.refused.as_ref()?));
         wrong.extend(self.nodes.iter().filter_map(refused).chain(self.faults()));
+        wrong.extend(self.cluster.iter().flat_map(ClusterStatus::stuck).map(str::to_owned));
         if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n      ")) }
     }
 

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 impl Planner<'_> {
     /// How the cluster stands, and the moves that may begin now.
     pub fn survey(self, steward: u64) -> (ClusterStatus, Vec<MoveRecord>) {
-        let (registry, directory, knows_loads) = (self.registry, self.directory, self.knows_loads);
+        let (registry, directory) = (self.registry, self.directory);
+        let all_are_led =
+            directory.is_complete(registry) && directory.all().all(|shard| self.leader(shard).is_some());
         let is_short = |shard: &&Listing| {
             shard.voters().filter(|&node| self.is_up(node)).count() < self.voters_wanted(shard)
         };
@@ -23,7 +25,7 @@ impl Planner<'_> {
             nodes,
             splits_pending: registry.splits_pending(),
             pins: registry.pins.clone(),
-            is_settled: knows_loads
+            is_settled: all_are_led
                 && registry.splits_pending() == 0
                 && moves.is_empty()
                 && plan.moves.is_empty()
@@ -99,7 +101,9 @@ impl Planner<'_> {
             _ if shard.is_meta() => {
                 "the meta shard stays: it has as many voters as the cluster allows".into()
             }
-            _ if !self.knows_loads => "the shard stays until all shards have leaders that report".into(),
+            _ if !self.knows_loads => {
+                "the shard stays until the leaders have told the sizes of all shards".into()
+            }
             _ => format!(
                 "the shard stays. It would move to a node that shares fewer labels with its other voters. It would \
                  also move to one that shares no more, that it hasn't left within ten minutes, and whose load is \

@@ -57,6 +57,7 @@ impl Gateway {
     }
 
     /// Frees a node's number in the registry, if there is one. Waits until the node has left the meta shard, too.
+    /// While the meta shard is away, the number is freed in this node's copy alone.
     pub(super) fn free_number(&self, node: NodeId) -> Result<(), String> {
         let Some(board) = self.shared.board.as_ref().filter(|board| board.record_of(node).is_some()) else {
             return Ok(());
@@ -67,6 +68,10 @@ impl Gateway {
             change::start(&self.shared, Change::Evict(node.0), deadline, slot.clone());
             let answer = Wait { slot, deadline }.wait();
             let Some(Reply::Changed(registry)) = Reply::of(&answer).transpose()? else {
+                if board.status(clock::now()).is_none() {
+                    board.forget_store(node);
+                    return Ok(());
+                }
                 return Err("the meta shard doesn't answer; it needs a majority of its nodes".into());
             };
             board.offer(registry);

@@ -95,6 +95,7 @@ pub fn json(cluster: &ClusterStatus) -> Value {
         "pins": Vec::from_iter(cluster.pins.iter().map(pin_json)),
         "splits_pending": cluster.splits_pending,
         "shards": cluster.shards, "next_shard": cluster.next_shard, "under_replicated": cluster.under_replicated,
+        "stuck": Vec::from_iter(cluster.stuck()),
         "hindrance": cluster.hindrance, "settled": cluster.is_settled,
     })
 }
