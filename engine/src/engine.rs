@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
@@ -49,6 +49,7 @@ pub struct Engine {
     mailboxes: Vec<Arc<Mailbox>>,
     metrics: Vec<Arc<CoreMetrics>>,
     report: StartReport,
+    bound: Option<SocketAddr>,
     tuner: Arc<Tuner>,
     keyring: Option<Arc<Keyring>>,
     /// Serves remote clients, from when the node has started until it stops.
@@ -108,6 +109,19 @@ impl Engine {
         Self::open_locked(settings, Some(machines))
     }
 
+    /// Lets the peers judge a directory anew that an earlier release took for an older copy. Such a release also did
+    /// that to a sound node which had got another node's address. Returns whether there was such a verdict. A verdict
+    /// of this release stays.
+    ///
+    /// Open the node afterwards while all other nodes run: one that knows a later start refuses a true copy again.
+    ///
+    /// # Errors
+    /// A node runs on the directory, or `peers.floe` can't be read or written.
+    pub fn recheck_directory(dir: impl AsRef<Path>) -> Result<bool, OpenError> {
+        let _lock = lock_dir(dir.as_ref())?;
+        Ok(PeerStores::recheck(dir.as_ref()).map_err(Failure::Boot)?)
+    }
+
     fn open_locked(mut settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
         settings.validate()?;
         settings.config.clients_max = open_files::clients_served(&settings.config);
@@ -156,6 +170,7 @@ impl Engine {
             mailboxes,
             metrics,
             report: StartReport::default(),
+            bound: None,
             tuner,
             keyring: entry.keyring,
             gateway: Mutex::default(),
@@ -224,8 +239,9 @@ impl Engine {
                 stores,
                 keyring.clone(),
             );
-            running.acceptor = Some(acceptor.map_err(OpenError::Spawn)?);
-            let liaison = Liaison::start(config, board, gateway, Connector { keyring });
+            let bound = running.acceptor.insert(acceptor.map_err(OpenError::Spawn)?).address();
+            self.bound = Some(bound);
+            let liaison = Liaison::start(config, board, gateway, Connector::of_node(keyring), bound);
             running.liaison = Some(liaison.map_err(OpenError::Spawn)?);
         }
         Ok(())
@@ -271,6 +287,11 @@ impl Engine {
             .as_ref()
             .map(|board| &*board.setup.card.address)
             .filter(|address| !address.is_empty())
+    }
+
+    /// The address that this node has bound, if it listens. Unlike [`Engine::address`] it is never a name.
+    pub fn local_addr(&self) -> Option<SocketAddr> {
+        self.bound
     }
 
     /// How the cluster stood at this node's last report; `None` if the meta shard hasn't answered for five seconds.

@@ -12,20 +12,27 @@
 //! 12  core, cores          2 + 2        10  length of the text            2
 //! 16  target core          2            12  the sender's hello           80
 //! 18  kind                 1            92  text, padded with 0         160
-//! 19  for rows             1           252  CRC-32C of 0..252             4
-//! 20  start                4
+//! 19  for rows, postscript 1                or, if accepted: origin      16
+//! 20  start                4           252  CRC-32C of 0..252             4
 //! 24  node                 8
-//! 32  cluster             16
-//! 48  store uuid          16
-//! 64  boot epoch           8
-//! 72  known start          4
-//! 76  CRC-32C of 0..76     4
+//! 32  cluster             16           postscript, 36 bytes
+//! 48  store uuid          16             0  magic "FLOEPOST"              8
+//! 64  boot epoch           8             8  origin                       16
+//! 72  known start          4            24  target node                   8
+//! 76  CRC-32C of 0..76     4            32  CRC-32C of 0..32              4
 //! ```
 //!
 //! A *client* (kind 1) may connect to any node. It has no node id, store, or boot epoch (all 0), and may leave the
 //! cluster open (0): the reply names it. Its connection stays with the node's
 //! [`Gateway`](crate::transport::gateway::Gateway). `for rows` is 1 if the client comes to read and write rows. It is 0
 //! in commands that administer the cluster, and in clients of older builds.
+//!
+//! An address says nothing about who answers there. So from protocol version 6 on, a node that connects names the node
+//! that it means, and both ends name their *origin*: the random identity of their cluster ([`Board::origin`]). Older
+//! builds read exactly 80 bytes, so a core only offers this *postscript*, by byte 19. The acceptor asks for it with a
+//! reply of code 65535, and checks it before it judges anything else. A client finds the origin in the reply.
+//!
+//! [`Board::origin`]: crate::meta::Board::origin
 //!
 //! A node never changes its store, and never goes back to an older copy of it. To check this, each end tells a number
 //! of its own last start, and the other's last start that it knows. Both compare what they are told with what they have
@@ -81,6 +88,9 @@ const STACK_BYTES: usize = 512 << 10;
 const CORES_MAX: u16 = 1024;
 const HELLO_MAGIC: [u8; 8] = *b"FLOEHELO";
 const REPLY_MAGIC: [u8; 8] = *b"FLOEREPL";
+const POSTSCRIPT_MAGIC: [u8; 8] = *b"FLOEPOST";
+const POSTSCRIPT_LEN: usize = 36;
+const CODE_GO_ON: u16 = u16::MAX;
 const REPLY_HELLO_AT: usize = 12;
 const TEXT_AT: usize = REPLY_HELLO_AT + HELLO_LEN;
 const TEXT_LEN: usize = 160;
@@ -126,6 +136,12 @@ pub struct Hello {
     pub known: u32,
     /// Whether a client is known to come to read and write rows.
     pub for_rows: bool,
+    /// Whether a core sends a postscript if it is asked to.
+    pub has_postscript: bool,
+    /// The identity of the sender's cluster; 0 = it tells none. It travels in the postscript, or in the reply.
+    pub origin: u128,
+    /// The node that the sender means; 0 = it tells none. It travels in the postscript.
+    pub target: NodeId,
 }
 
 /// Why a hello was turned down. The number is part of the protocol.
@@ -189,6 +205,8 @@ impl RefusalCode {
 pub enum HelloReply {
     /// Frames may follow. The hello is that of the node that replies.
     Accepted(Hello),
+    /// The postscript that the hello has offered is to follow. Another reply answers both.
+    GoOn,
     /// The connection is closed after this.
     Refused {
         /// Why.
@@ -244,6 +262,9 @@ impl HelloIdentity {
             start: 0,
             known: 0,
             for_rows: false,
+            has_postscript: false,
+            origin: 0,
+            target: NodeId(0),
         }
     }
 }
@@ -280,7 +301,56 @@ impl Hello {
             start: 0,
             known: 0,
             for_rows: false,
+            has_postscript: false,
+            origin: 0,
+            target: NodeId(0),
         }
+    }
+
+    /// Whether the sender tells its origin as soon as it knows that.
+    pub(crate) fn knows_origins(&self) -> bool {
+        self.protocol_max >= 6
+    }
+
+    /// Whether the sender of this hello is of the cluster of `own`, and means that node, as far as both tell. Nothing
+    /// else that it says may be believed or judged before this.
+    ///
+    /// # Errors
+    /// Why the two aren't meant to meet.
+    pub fn check_meant_for(&self, own: &Self) -> Result<(), Objection> {
+        if self.origin != own.origin && self.origin != 0 && own.origin != 0 {
+            let text = format!(
+                "{} of cluster {:032x} has met {} of another cluster, {:032x}: is the address right?",
+                self.node, self.origin, own.node, own.origin
+            );
+            return Err((RefusalCode::WrongCluster, text));
+        }
+        if ![NodeId(0), own.node].contains(&self.target) {
+            let text = format!("{} answers at this address, and not {}", own.node, self.target);
+            return Err((RefusalCode::Misfit, text));
+        }
+        Ok(())
+    }
+
+    fn postscript(&self) -> [u8; POSTSCRIPT_LEN] {
+        let mut out = [0; POSTSCRIPT_LEN];
+        out[..8].copy_from_slice(&POSTSCRIPT_MAGIC);
+        out[8..24].copy_from_slice(&self.origin.to_le_bytes());
+        out[24..32].copy_from_slice(&self.target.0.to_le_bytes());
+        let crc = checksum(&out[..32]);
+        out[32..].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    fn with_postscript(self, bytes: &[u8; POSTSCRIPT_LEN]) -> Result<Self, HelloError> {
+        if bytes[..8] != POSTSCRIPT_MAGIC {
+            return Err(HelloError::Magic);
+        }
+        if field(bytes, 32) != checksum(&bytes[..32]).to_le_bytes() {
+            return Err(HelloError::Checksum);
+        }
+        let (origin, target) = (u128::from_le_bytes(field(bytes, 8)), u64::from_le_bytes(field(bytes, 24)));
+        Ok(Self { origin, target: NodeId(target), ..self })
     }
 
     /// Whether the node that connects has the last word.
@@ -318,7 +388,7 @@ impl Hello {
         out[14..16].copy_from_slice(&self.cores.to_le_bytes());
         out[16..18].copy_from_slice(&self.target_core.to_le_bytes());
         out[18] = self.kind as u8;
-        out[19] = u8::from(self.for_rows);
+        out[19] = u8::from(self.for_rows || self.has_postscript);
         out[20..24].copy_from_slice(&self.start.to_le_bytes());
         out[24..32].copy_from_slice(&self.node.0.to_le_bytes());
         out[32..48].copy_from_slice(&self.cluster.to_le_bytes());
@@ -358,7 +428,10 @@ impl Hello {
             boot_epoch: u64::from_le_bytes(field(bytes, 64)),
             start: u32::from_le_bytes(field(bytes, 20)),
             known: u32::from_le_bytes(field(bytes, 72)),
-            for_rows: bytes[19] != 0,
+            for_rows: bytes[19] != 0 && bytes[18] == HelloKind::Client as u8,
+            has_postscript: bytes[19] != 0 && bytes[18] == HelloKind::Core as u8,
+            origin: 0,
+            target: NodeId(0),
         };
         if hello.protocol_min > hello.protocol_max {
             return Err(HelloError::Field("protocol version range"));
@@ -388,7 +461,9 @@ impl HelloReply {
         match self {
             Self::Accepted(hello) => {
                 out[REPLY_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
+                out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
             }
+            Self::GoOn => out[8..10].copy_from_slice(&CODE_GO_ON.to_le_bytes()),
             Self::Refused { code, text } => {
                 let text = &text.as_bytes()[..text.floor_char_boundary(TEXT_LEN)];
                 out[8..10].copy_from_slice(&(*code as u16).to_le_bytes());
@@ -414,7 +489,11 @@ impl HelloReply {
         }
         let code = u16::from_le_bytes(field(bytes, 8));
         if code == 0 {
-            return Ok(Self::Accepted(Hello::parse(&field(bytes, REPLY_HELLO_AT))?));
+            let origin = u128::from_le_bytes(field(bytes, TEXT_AT));
+            return Ok(Self::Accepted(Hello { origin, ..Hello::parse(&field(bytes, REPLY_HELLO_AT))? }));
+        }
+        if code == CODE_GO_ON {
+            return Ok(Self::GoOn);
         }
         let code = RefusalCode::from_u16(code).ok_or(HelloError::Field("refusal code"))?;
         let len = usize::from(u16::from_le_bytes(field(bytes, 10)));

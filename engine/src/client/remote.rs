@@ -7,6 +7,8 @@
 //! forwards what it can't do itself. All requests that were queued while a frame was being sent leave together in the
 //! next one.
 //!
+//! A client stays with one cluster, whoever answers at an address later (`remote/identity.rs`).
+//!
 //! What may be tried again, and what not:
 //! - A request that has not left, or that a node refused because it can't serve, is tried elsewhere until its deadline.
 //! - A read that has left and whose connection broke, or whose node stays silent, is tried elsewhere.
@@ -17,6 +19,7 @@
 
 mod carrier;
 mod connector;
+mod identity;
 mod link;
 mod plain;
 mod routes;
@@ -39,7 +42,7 @@ use crate::sys::poll::Doorbell;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use parking_lot::{Condvar, Mutex};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -65,6 +68,8 @@ struct Inner {
     /// client.
     for_rows: bool,
     connector: Connector,
+    /// The endpoints' clusters, if none of them could be chosen.
+    discord: OnceLock<Vec<(String, String)>>,
 }
 
 impl Remote {
@@ -85,7 +90,8 @@ impl Remote {
             changed: Condvar::new(),
             atlas: Atlas::default(),
             for_rows,
-            connector,
+            connector: connector.for_one_cluster(),
+            discord: OnceLock::new(),
         });
         // From here on, an error drops `remote`, which ends the thread.
         let remote = Self(inner);
@@ -100,6 +106,9 @@ impl Remote {
         let until = clock::now() + CONNECT_LIMIT.as_nanos() as Nanos;
         let mut table = self.0.table.lock();
         while self.atlas().map().is_empty() {
+            if let Some(clusters) = self.0.discord.get() {
+                return Err(ConnectError::SeveralClusters(clusters.clone()));
+            }
             let left = until.saturating_sub(clock::now());
             if left == 0 || table.links.iter().all(|link| link.failure.is_some()) {
                 return Err(ConnectError::NoNode(table.failures()));

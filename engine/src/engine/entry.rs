@@ -18,7 +18,7 @@ use crate::tls::Keyring;
 use floe_raft::ConfigError;
 use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
 use std::io::ErrorKind;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,9 +54,13 @@ pub(super) fn enter(
     let mut copy: Option<Registry> = notes::read(&config.dir, COPY).map_err(Failure::Boot)?;
     let founding = if config.is_joining() {
         let founding;
+        let bound = listener.and_then(|listener| listener.local_addr().ok());
         (config.node, config.cluster, founding) = match boot_record(config)? {
             Some(record) => (record.node, record.cluster, record.founding),
-            None => place_in(copy.insert(join(config, &mut card, machine, keyring.clone())?), card.store)?,
+            None => {
+                let connector = Connector::of_node(keyring.clone());
+                place_in(copy.insert(join(config, &mut card, machine, &connector, bound)?), card.store)?
+            }
         };
         config.shards = founding.shards;
         founding
@@ -140,20 +144,28 @@ fn join(
     config: &Config,
     card: &mut Card,
     machine: &str,
-    keyring: Option<Arc<Keyring>>,
+    connector: &Connector,
+    bound: Option<SocketAddr>,
 ) -> Result<Registry, OpenError> {
     let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
     match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
         Some(noted) => card.store = noted,
         None => notes::write(&config.dir, JOIN, &crate::meta::pack(&card.store)).map_err(unwritable)?,
     }
-    card.node = keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
-    let connector = Connector { keyring };
+    card.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
     let (question, began) = (Question::Change(Change::Join(card.clone(), machine.into())), clock::now());
+    let mut has_told = false;
     loop {
-        let mut reasons = Vec::new();
+        let (mut reasons, mut addresses) = (Vec::new(), Vec::new());
         for seed in config.seeds() {
-            match connector.ask_question(seed, &question, ASK_LIMIT) {
+            let others = addresses_of(seed, bound);
+            if others.is_empty() {
+                reasons.push(format!("{seed}: that is this node's own address"));
+            }
+            addresses.extend(others.into_iter().map(|address| (seed, address)));
+        }
+        for (seed, address) in addresses {
+            match connector.ask_question(&address, &question, ASK_LIMIT) {
                 Ok(Reply::Changed(registry)) => {
                     notes::write(&config.dir, COPY, &crate::meta::pack(&registry)).map_err(unwritable)?;
                     return Ok(registry);
@@ -171,8 +183,19 @@ fn join(
                 reasons.join("; ")
             )));
         }
+        if !std::mem::replace(&mut has_told, true) {
+            tracing::info!("waiting to join the cluster: {}", reasons.join("; "));
+        }
         std::thread::sleep(ASK_AGAIN_AFTER);
     }
+}
+
+/// All addresses that a name stands for, except the one that this node has bound: a name may stand for all nodes of a
+/// cluster. A name that can't be resolved stays as it is, so that the attempt to connect says why.
+pub(super) fn addresses_of(name: &str, bound: impl Into<Option<SocketAddr>>) -> Vec<String> {
+    let Ok(all) = name.to_socket_addrs() else { return vec![name.to_owned()] };
+    let bound = bound.into();
+    all.filter(|address| Some(*address) != bound).map(|address| address.to_string()).collect()
 }
 
 fn place_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {

@@ -3,7 +3,10 @@
 //! Of two nodes the one with the lower number connects. It may have been away while the other one joined, or got a new
 //! address. So a node swaps cards and copies of the registry with each member that it isn't connected to. That needs no
 //! meta shard, which may be waiting for these very connections.
+//!
+//! A node that has a cluster needs no address to join at. But it says so if another cluster answers at one of them.
 
+use super::entry::addresses_of;
 use super::notes::{self, COPY};
 use crate::access::dispatch::Way;
 use crate::client::remote::Connector;
@@ -13,6 +16,7 @@ use crate::meta::{self, Board, NodeRecord, Question, Reply};
 use crate::transport::gateway::Gateway;
 use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -37,13 +41,18 @@ impl Liaison {
         board: &Arc<Board>,
         gateway: Arc<Gateway>,
         connector: Connector,
+        bound: SocketAddr,
     ) -> io::Result<Self> {
         let thread = |job| thread::Builder::new().name(format!("floe-{}-{job}", config.node));
         let ((swaps, swapping), (follows, following)) = (channel(), channel());
         let (shared, seeds) = (board.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
         thread("swap").spawn(move || {
+            let mut unchecked = seeds.clone();
             for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
-                swap(&connector, &shared, &seeds, round);
+                swap(&connector, &shared, &seeds, bound, round);
+                if (round + 1).is_power_of_two() {
+                    unchecked.retain(|seed| !check_seed(&connector, &shared, seed, bound));
+                }
             }
         })?;
         let (board, dir) = (board.clone(), config.dir.clone());
@@ -101,26 +110,42 @@ impl Saved {
     }
 }
 
-fn swap(connector: &Connector, board: &Board, seeds: &[String], round: usize) {
+/// Warns if another cluster answers at an address to join at. Returns whether it is known which one answers.
+fn check_seed(connector: &Connector, board: &Board, seed: &str, bound: SocketAddr) -> bool {
+    let (own, addresses) = (board.origin(), addresses_of(seed, bound));
+    let Some(hello) = addresses.iter().find_map(|address| connector.identify(address).ok()) else {
+        return addresses.is_empty();
+    };
+    let are_known = own != 0 && hello.origin != 0;
+    let is_another = hello.cluster != board.setup.cluster || are_known && hello.origin != own;
+    if is_another {
+        tracing::warn!(
+            "this node is told to join {seed}, but its directory belongs to another cluster, {own:032x}, and it stays \
+             in that. To join the cluster at {seed}, start it with an empty directory"
+        );
+    }
+    is_another || are_known
+}
+
+fn swap(connector: &Connector, board: &Board, seeds: &[String], bound: SocketAddr, round: usize) {
     let (setup, connected) = (&board.setup, board.pins().connected.clone());
+    let hearsay = std::mem::take(&mut board.pins().hearsay);
     // Nodes in `members` know each other.
     let is_apart =
         |node| !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.card.node;
     let members = board.members();
-    let apart = members.iter().filter(|(node, _)| is_apart(**node));
+    let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
     let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
     if !addresses.is_empty() || board.registry().is_none() {
         // Others may know where those are now.
-        addresses.extend(
-            seeds
-                .iter()
-                .chain(members.values().nth(round % members.len().max(1)).filter(|_| !seeds.is_empty())),
-        );
+        addresses.extend(seeds.iter().flat_map(|seed| addresses_of(seed, bound)));
+        let member = members.values().nth(round % members.len().max(1));
+        addresses.extend(member.filter(|_| !seeds.is_empty()).cloned());
     }
     for address in addresses {
         let (cards, copy) = board.show();
         if let Ok(Reply::Swap(cards, copy)) =
-            connector.ask_question(address, &Question::Swap(cards, copy), SWAP_EVERY)
+            connector.ask_question(&address, &Question::Swap(cards, copy), SWAP_EVERY)
         {
             board.see(cards, copy);
         }

@@ -67,8 +67,14 @@ pub(crate) struct Pins {
     may_be_taken_over: bool,
     /// Shards whose voters here don't exist.
     pub missed: BTreeMap<ShardId, Missed>,
-    /// Cards that nodes have shown this one. They count until the registry knows of the same start.
+    /// Cards that nodes have shown this one themselves. They count until the registry knows of the same start.
     shown: BTreeMap<u64, Card>,
+    /// Where others say that nodes are. Such a node is asked there for its card.
+    pub hearsay: BTreeSet<(NodeId, String)>,
+    /// The boot epoch with which each peer has connected last.
+    starts: BTreeMap<u64, u64>,
+    /// This node runs on an older copy of its directory, so it doesn't show its card.
+    pub is_older_copy: bool,
 }
 
 /// A shard whose voter on this node doesn't exist.
@@ -107,6 +113,24 @@ impl Board {
         let (is, is_not) = if is_current { (current, older) } else { (older, current) };
         is.insert(node);
         is_not.remove(&node);
+    }
+
+    /// A peer has passed all checks with this boot epoch. A card of another start may be that of a copy.
+    pub(crate) fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
+        let mut pins = self.pins();
+        pins.starts.insert(node.0, boot_epoch);
+        pins.shown.retain(|_, card| card.node != node.0 || card.boot_epoch == boot_epoch);
+    }
+
+    /// The random identity of the cluster: the store of its first steward. A lone founder is that steward. Founders
+    /// from a list of members learn it with the first registry, and have 0 until then.
+    pub fn origin(&self) -> u128 {
+        let pins = self.pins();
+        match &pins.registry {
+            Some(registry) => registry.origin,
+            None if self.setup.founding.members == [NodeId(pins.card.node)] => pins.card.store,
+            None => 0,
+        }
     }
 
     /// The members that aren't known to apply commands of version 2, and whether each is known not to.
@@ -165,7 +189,9 @@ impl Board {
         let is_wanted = match &pins.registry {
             Some(known) => offered.origin == known.origin && offered.version > known.version,
             None => {
-                let is_member = offered.owner_of(pins.card.store).is_some() || self.setup.listed.len() > 1;
+                let has_room = |record: &NodeRecord| !record.has_other_store(pins.card.store);
+                let is_member = offered.owner_of(pins.card.store).is_some()
+                    || self.setup.listed.len() > 1 && offered.node(pins.card.node).is_some_and(has_room);
                 is_member
                     && offered.cluster == self.setup.cluster
                     && offered.founding().as_ref() == Some(&self.setup.founding)
@@ -176,23 +202,28 @@ impl Board {
         }
     }
 
-    /// What this node shows others, so that all find together without the meta shard.
+    /// What this node shows others, so that all find together without the meta shard. Its own card comes last.
     pub fn show(&self) -> (Vec<Card>, Option<Registry>) {
         let pins = self.pins();
-        (pins.shown.values().chain([&pins.card]).cloned().collect(), pins.registry.as_deref().cloned())
+        let cards = pins.shown.values().chain([&pins.card]).filter(|_| !pins.is_older_copy);
+        (cards.cloned().collect(), pins.registry.as_deref().cloned())
     }
 
     /// Takes what another node shows.
-    pub fn see(&self, cards: Vec<Card>, copy: Option<Registry>) {
+    ///
+    /// A card may be that of a copy of a directory, whose boot epoch can be any. So only a node's own word counts, the
+    /// last one wins, and none counts against a start that is connected.
+    pub fn see(&self, mut cards: Vec<Card>, copy: Option<Registry>) {
         copy.into_iter().for_each(|copy| self.offer(copy));
         let Some(registry) = self.registry() else { return };
-        let shown = &mut self.pins().shown;
-        for card in cards {
-            let is_member = registry.node(card.node).is_some_and(|record| record.card.store == card.store);
-            let is_old = |known: &Card| known.store == card.store && known.boot_epoch >= card.boot_epoch;
-            if is_member && !shown.get(&card.node).is_some_and(is_old) {
-                shown.insert(card.node, card);
-            }
+        let is_member = |card: &Card| registry.node(card.node).is_some_and(|it| it.card.store == card.store);
+        let Some(card) = cards.pop().filter(is_member) else { return };
+        let mut pins = self.pins();
+        pins.hearsay.extend(cards.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
+        let has_rival = pins.connected.contains(&NodeId(card.node))
+            && pins.starts.get(&card.node).is_some_and(|connected| *connected != card.boot_epoch);
+        if !has_rival {
+            pins.shown.insert(card.node, card);
         }
     }
 

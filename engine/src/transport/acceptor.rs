@@ -3,7 +3,8 @@
 use super::channel::{Channel, ChannelError};
 use super::lobby::{Lobby, SEATS, Seat};
 use super::{
-    HELLO_TIMEOUT, Hello, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode, STACK_BYTES,
+    HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode,
+    STACK_BYTES,
 };
 use crate::access::mailbox::{Control, Mailbox};
 use crate::open_files;
@@ -158,6 +159,8 @@ fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorSt
 enum Failure {
     #[error(transparent)]
     Channel(#[from] ChannelError),
+    #[error(transparent)]
+    Hello(#[from] HelloError),
     #[error("{0}")]
     Refused(String),
 }
@@ -166,8 +169,11 @@ enum Failure {
 fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<(), Failure> {
     let mut channel = Channel::new(socket).map_err(ChannelError::Io)?;
     let holder = shared.maybe_shake_hands(&mut channel)?;
-    let hello =
-        Hello::parse(&channel.read(HELLO_TIMEOUT)?).map_err(|error| Failure::Refused(error.to_string()))?;
+    let mut hello = Hello::parse(&channel.read(HELLO_TIMEOUT)?)?;
+    if hello.has_postscript {
+        channel.write(&HelloReply::GoOn.encode())?;
+        hello = hello.with_postscript(&channel.read(HELLO_TIMEOUT)?)?;
+    }
     seat.keep();
     // Who the sender is comes first: a hello that is judged may have lasting effects.
     let permit = shared.permit(&hello, holder).map_err(|text| (hello.code_for_tls(), text));
@@ -188,6 +194,9 @@ fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<
     if hello.kind == HelloKind::Client {
         let served = shared.gateway.as_ref().map(|gateway| gateway.serve(channel, &hello, permit));
         return served.unwrap_or(Ok(())).map_err(Failure::Refused);
+    }
+    if own.boot_epoch != shared.own.boot_epoch {
+        return Err(Failure::Refused(format!("{} knows of a start that this node doesn't", hello.node)));
     }
     let connection = hello.connection(channel).map_err(ChannelError::Io)?;
     shared.stores.note(&hello).map_err(|(_, text)| Failure::Refused(text))?;
@@ -235,7 +244,7 @@ impl AcceptorState {
     /// This node's hello if the sender is accepted, or else why it isn't.
     fn judge(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         let refuse = |code, text: String| Err((code, text));
-        let own = self.own.hello(hello.target_core, hello.core);
+        let own = Hello { origin: self.stores.origin(), ..self.own.hello(hello.target_core, hello.core) };
         let is_client = hello.kind == HelloKind::Client;
         if hello.cluster != own.cluster && !(is_client && hello.cluster == 0) {
             let text = format!(
@@ -259,6 +268,7 @@ impl AcceptorState {
             };
             return admitted.map(|()| own).map_err(|text| (RefusalCode::ManyClients, text));
         }
+        hello.check_meant_for(&own)?;
         if hello.node == own.node {
             return refuse(
                 RefusalCode::OwnNode,
@@ -286,7 +296,18 @@ impl AcceptorState {
         if mailbox.is_closed() {
             return refuse(RefusalCode::NotReady, format!("{} is stopping", own.node));
         }
-        let own = self.stores.introduce(own, hello.node);
+        self.judge_directories(self.stores.introduce(own, hello.node), hello)
+    }
+
+    /// The last part of [`Self::judge`].
+    ///
+    /// An older build doesn't say whom it means. A start that it knows, and this node doesn't, may then be that of the
+    /// node which had this address before. So this node claims no boot epoch, and leaves the verdict to the last word:
+    /// that is "an older copy" if this node was meant, and "another node" if not. There is no connection either way.
+    fn judge_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
+        if hello.target != own.node && self.stores.would_give_up(&own, hello) {
+            return Ok(Hello { boot_epoch: 0, ..own });
+        }
         self.stores.judge(&own, hello)?;
         Ok(own)
     }
@@ -296,6 +317,7 @@ impl AcceptorState {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(|e| format!("reading the last word: {e}"))?;
         match HelloReply::parse(&bytes).map_err(|e| e.to_string())? {
             HelloReply::Accepted(_) => Ok(()),
+            HelloReply::GoOn => Err(format!("the last word of {} is no verdict", hello.node)),
             HelloReply::Refused { code, text } => {
                 self.stores.refused(hello.node, code, &text);
                 self.maybe_leave_peers();

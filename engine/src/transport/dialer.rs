@@ -283,6 +283,7 @@ impl DialLoop {
         if hello.cluster != own.cluster {
             return wrong(format!("{} belongs to cluster {}", hello.node, cluster_text(hello.cluster)));
         }
+        hello.check_meant_for(own)?;
         if hello.core != own.target_core || hello.target_core != own.core {
             return wrong(format!(
                 "core {} answers core {}, but another one was asked",
@@ -307,10 +308,12 @@ pub(crate) fn connect(
         Some(keyring) => open_with_tls(address, keyring)?,
         None => (open(address)?, None),
     };
-    channel.write(&own.encode()).map_err(DialError::during("sending a hello"))?;
-    let bytes =
-        channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the answer to a hello"))?;
-    match HelloReply::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))? {
+    let mut reply = say(&mut channel, &Hello { has_postscript: own.target.0 != 0, ..*own }.encode())?;
+    if reply == HelloReply::GoOn {
+        reply = say(&mut channel, &own.postscript())?;
+    }
+    match reply {
+        HelloReply::GoOn => Err(DialError::Wrong("the other end asks for more than a hello has".into())),
         HelloReply::Refused { code: RefusalCode::Tls, text } => Err(DialError::Tls(text)),
         HelloReply::Refused { code, text } => Err(DialError::Refused(code, text)),
         HelloReply::Accepted(hello) => match holder.filter(|holder| *holder != Holder::Node(hello.node)) {
@@ -321,6 +324,14 @@ pub(crate) fn connect(
             None => Ok((channel, hello)),
         },
     }
+}
+
+/// Sends a part of a hello, and waits for the reply.
+fn say(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
+    channel.write(part).map_err(DialError::during("sending a hello"))?;
+    let bytes =
+        channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the answer to a hello"))?;
+    HelloReply::parse(&bytes).map_err(|error| DialError::Wrong(error.to_string()))
 }
 
 /// Connects and shakes hands. Returns whom the other end's certificate names, unless it has no TLS and needs none.

@@ -11,7 +11,7 @@
 //! Invariant: a peer is connected only once its store and its start are noted durably. If the disk is full, the store
 //! is enough: nodes must find together then, or nothing could ever be deleted.
 
-use super::roster::{Objection, Roster, judge_by_registry, own_copy};
+use super::roster::{Objection, Roster, judge_by_registry};
 use super::{Hello, RefusalCode};
 use crate::meta::{Board, NodeRecord};
 use floe_shard::NodeId;
@@ -38,6 +38,8 @@ pub struct PeerStores {
     roster: Mutex<Roster>,
     /// Whether this node runs on an older copy. Cores' threads read it here, because they never wait for a disk.
     is_older_copy: AtomicBool,
+    /// The roster as it was opened, if it had that verdict already.
+    barred: Option<Roster>,
     /// The node has stopped: the directory may be another process's.
     is_closed: AtomicBool,
     /// The number of this process's start.
@@ -68,16 +70,46 @@ impl PeerStores {
         };
         let roster = roster.map_err(explain)?;
         let is_older_copy = AtomicBool::new(roster.is_older_copy());
+        let barred = roster.is_older_copy().then(|| roster.clone());
         let (roster, refusals, met) = (Mutex::new(roster), Mutex::default(), Mutex::default());
         // A new hasher differs from all before, also in other processes.
         let start = (RandomState::new().hash_one(dir) as u32).max(1);
         let is_closed = AtomicBool::new(false);
-        Ok(Self { dir: dir.to_owned(), roster, is_older_copy, is_closed, start, refusals, met, board: None })
+        Ok(Self {
+            dir: dir.to_owned(),
+            roster,
+            is_older_copy,
+            barred,
+            is_closed,
+            start,
+            refusals,
+            met,
+            board: None,
+        })
     }
 
     /// Lets the registry decide who may connect, too.
     pub(crate) fn with_board(self, board: Option<Arc<Board>>) -> Self {
+        board.iter().for_each(|board| board.pins().is_older_copy = self.is_older_copy());
         Self { board, ..self }
+    }
+
+    /// Drops an earlier build's verdict that the directory `dir` is an older copy. Returns whether there was one.
+    ///
+    /// # Errors
+    /// As [`PeerStores::open`], or the file can't be written.
+    pub(crate) fn recheck(dir: &Path) -> Result<bool, String> {
+        let mut roster = Self::open(dir)?.roster.into_inner();
+        let was_barred = roster.recheck();
+        if was_barred {
+            save(dir, &roster.encode()).map_err(|error| format!("{FILE} can't be written: {error}"))?;
+        }
+        Ok(was_barred)
+    }
+
+    /// The identity of this node's cluster; 0 = it isn't known yet.
+    pub(super) fn origin(&self) -> u128 {
+        self.board.as_ref().map_or(0, |board| board.origin())
     }
 
     /// Whether the registry has a node.
@@ -104,6 +136,7 @@ impl PeerStores {
 
     /// This node's hello to `peer`, with what the roster adds. Waits for the disk at the first one of a process.
     pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
+        let hello = Hello { origin: self.origin(), target: peer, ..hello };
         let mut roster = self.roster.lock();
         if !roster.has_begun(self.start) {
             let mut next = roster.clone();
@@ -116,7 +149,14 @@ impl PeerStores {
         roster.introduce(hello, peer)
     }
 
-    /// Whether there may be a connection with the node whose hello is `peer`; `own` is this node's hello.
+    /// Whether [`PeerStores::judge`] would newly find that this node runs on an older copy.
+    pub(super) fn would_give_up(&self, own: &Hello, peer: &Hello) -> bool {
+        let roster = self.roster.lock();
+        !roster.is_older_copy() && matches!(roster.judge(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
+    }
+
+    /// Whether there may be a connection with the node whose hello is `peer`; `own` is this node's hello. **Must:** the
+    /// peer means this node, or has answered it.
     ///
     /// # Errors
     /// Why not.
@@ -139,6 +179,7 @@ impl PeerStores {
         self.met.lock().insert(peer.node);
         if let Some(board) = &self.board {
             board.on_hello(peer.node, peer.knows_splits());
+            board.on_start_of(peer.node, peer.boot_epoch);
         }
         let mut roster = self.roster.lock();
         let mut next = roster.clone();
@@ -177,7 +218,7 @@ impl PeerStores {
     /// Why `own`, which is this node, is kept out, and what to do; `None` if it isn't.
     pub fn exclusion(&self, own: NodeId) -> Option<String> {
         if self.is_older_copy() {
-            return Some(own_copy(own).1);
+            return Some(self.barred.as_ref().unwrap_or(&Roster::default()).verdict(own).1);
         }
         self.refusals.lock().values().next().cloned()
     }
@@ -192,6 +233,7 @@ impl PeerStores {
         if !self.is_older_copy.swap(true, Ordering::Relaxed) {
             tracing::error!("{text}");
         }
+        self.board.iter().for_each(|board| board.pins().is_older_copy = true);
         let mut roster = self.roster.lock();
         if !roster.is_older_copy() {
             let mut next = roster.clone();

@@ -11,7 +11,9 @@
 //!   boot epoch that is lower than the one they know, or the same one with another number; that needs no word of the
 //!   node itself.
 //!
-//! A node that has learned that it runs on an older copy notes that too, and stays away from all peers.
+//! A node that has learned that it runs on an older copy notes that too, and stays away from all peers. Builds before
+//! protocol version 6 also noted that of a sound node which had got another node's address. So an operator may have
+//! their verdict dropped ([`Roster::recheck`]), and the peers judge anew.
 //!
 //! Two things aren't noticed. One is a copy that was taken while the node ran, and put back before it was started
 //! again. The other concerns a peer that hasn't been connected since the copy was taken: it accepts the copy until
@@ -27,8 +29,8 @@
 //! +----------------------------------------------------+----------------------------+
 //! ```
 //!
-//! Little-endian. Flag bit 0: this directory is an older copy. Version 1 had no flags, no starts, and of a peer only
-//! node and store.
+//! Little-endian. Flag bit 0: this directory is an older copy. Bit 1: a peer that meant this very node has shown that.
+//! Version 1 had no flags, no starts, and of a peer only node and store.
 
 use super::{Hello, RefusalCode};
 use crate::codec::checksum;
@@ -41,6 +43,7 @@ use std::collections::BTreeMap;
 const MAGIC: &[u8; 8] = b"FLOEPEER";
 const VERSION: u32 = 2;
 const FLAG_OLDER_COPY: u32 = 1;
+const FLAG_CERTAIN: u32 = 2;
 const PEER_LEN_1: usize = 8 + 16;
 const PEER_LEN: usize = PEER_LEN_1 + 8 + 4;
 /// Starts that are remembered. If there were more, an unknown start may just be a forgotten one.
@@ -63,6 +66,8 @@ pub struct Roster {
     /// Numbers of this node's own starts that peers may have been told, oldest first.
     starts: Vec<u32>,
     is_older_copy: bool,
+    /// That verdict can't stem from a mistaken address.
+    is_certain: bool,
 }
 
 /// Why there is no connection, in words of at most 160 bytes, which is what a reply has room for.
@@ -101,7 +106,7 @@ impl Roster {
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
         let (node, store) = (peer.node, peer.store_uuid);
         if self.is_older_copy {
-            return Err(own_copy(own.node));
+            return Err(self.verdict(own.node));
         }
         let is_its = |(owner, its): &(&NodeId, &Peer)| its.store == store && **owner != node;
         let owner = self.peers.iter().find(is_its).map(|(owner, _)| *owner);
@@ -148,7 +153,24 @@ impl Roster {
 
     /// This node runs on an older copy of its directory.
     pub fn give_up(&mut self) {
-        self.is_older_copy = true;
+        (self.is_older_copy, self.is_certain) = (true, true);
+    }
+
+    /// Drops an earlier build's verdict that this node runs on an older copy. Returns whether there was one.
+    pub(super) fn recheck(&mut self) -> bool {
+        !self.is_certain && std::mem::take(&mut self.is_older_copy)
+    }
+
+    /// What `own`, which has given up, says of itself.
+    pub(super) fn verdict(&self, own: NodeId) -> Objection {
+        if self.is_certain || !self.is_older_copy {
+            return own_copy(own);
+        }
+        let text = format!(
+            "an earlier release took {own} for an older copy, maybe just for its address. Start it with `--recheck` \
+             while the other nodes run"
+        );
+        (RefusalCode::OwnOlderCopy, text)
     }
 
     /// Whether this node is known to run on an older copy of its directory.
@@ -161,7 +183,8 @@ impl Roster {
         out.put_slice(MAGIC);
         out.put_u32_le(VERSION);
         out.put_u32_le(u32::try_from(self.peers.len()).expect("each peer is in the configuration"));
-        out.put_u32_le(if self.is_older_copy { FLAG_OLDER_COPY } else { 0 });
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        out.put_u32_le(flag(self.is_older_copy, FLAG_OLDER_COPY) | flag(self.is_certain, FLAG_CERTAIN));
         out.put_u32_le(u32::try_from(self.starts.len()).expect("bounded by `begin`"));
         for (node, peer) in &self.peers {
             out.put_u64_le(node.0);
@@ -200,7 +223,12 @@ impl Roster {
         };
         let peers = (0..peers).map(|_| peer()).collect();
         let starts = (0..starts).map(|_| rest.get_u32_le()).collect();
-        Ok(Self { peers, starts, is_older_copy: flags & FLAG_OLDER_COPY != 0 })
+        Ok(Self {
+            peers,
+            starts,
+            is_older_copy: flags & FLAG_OLDER_COPY != 0,
+            is_certain: flags & FLAG_CERTAIN != 0,
+        })
     }
 }
 
@@ -230,7 +258,7 @@ fn other_store(node: NodeId) -> Objection {
     (RefusalCode::OtherStore, text)
 }
 
-pub(super) fn own_copy(own: NodeId) -> Objection {
+fn own_copy(own: NodeId) -> Objection {
     older_copy(RefusalCode::OwnOlderCopy, own)
 }
 

@@ -136,7 +136,7 @@ fn every_reason_to_refuse_is_named() {
     let good = identity(1, 2).hello(0, 0);
     let refused = |hello: Hello| match ask(acceptor.address(), &hello) {
         HelloReply::Refused { code, .. } => code,
-        HelloReply::Accepted(_) => panic!("accepted {hello:?}"),
+        other => panic!("{other:?} to {hello:?}"),
     };
     assert_eq!(refused(Hello { cluster: 1, ..good }), RefusalCode::WrongCluster);
     assert_eq!(refused(Hello { protocol_min: 9, protocol_max: 9, ..good }), RefusalCode::Version);
@@ -238,4 +238,43 @@ fn a_client_has_no_node_id_and_a_core_has_one() {
     assert!(matches!(refused, HelloReply::Refused { code: RefusalCode::ManyClients, .. }), "{refused:?}");
     let refused = ask(acceptor.address(), &Hello::of_client(7));
     assert!(matches!(refused, HelloReply::Refused { code: RefusalCode::WrongCluster, .. }), "{refused:?}");
+}
+
+#[test]
+fn only_a_peer_that_means_this_node_shows_it_to_be_an_older_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let stores = Arc::new(PeerStores::open(dir.path()).unwrap());
+    let (listener, mailbox) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mailbox::new(4)));
+    let (known, mailboxes) = (vec![NodeId(1)], vec![mailbox]);
+    let acceptor = Acceptor::start(listener, identity(9, 1), known, mailboxes, None, stores.clone(), None);
+    let acceptor = acceptor.unwrap();
+    let peer = Hello { start: 5, ..identity(1, 1).hello(0, 0) };
+    stores.note(&peer).unwrap();
+    let say = |target| {
+        let hello = Hello { known: 77, target: NodeId(target), ..peer };
+        connect(&acceptor.address().to_string(), &hello, None)
+    };
+    assert!(matches!(say(8), Err(DialError::Refused(RefusalCode::Misfit, _))));
+    // An older build names no node, and tells in its last word whom it meant.
+    for (verdict, is_copy) in [(RefusalCode::Misfit, false), (RefusalCode::OlderCopy, true)] {
+        let (channel, answered) = say(0).unwrap();
+        assert_eq!(answered.boot_epoch, 0, "who has met this node before refuses it");
+        channel.write(&HelloReply::Refused { code: verdict, text: String::new() }.encode()).unwrap();
+        let (mut socket, _) = channel.hand_over().unwrap();
+        assert_eq!(std::io::Read::read(&mut socket, &mut [0]).unwrap(), 0);
+        assert_eq!(stores.is_older_copy(), is_copy);
+    }
+}
+
+#[test]
+fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
+    let plain = Hello { has_postscript: true, ..identity(7, 4).hello(3, 1) };
+    let hello = Hello { origin: u128::MAX - 1, target: NodeId(9), ..plain };
+    assert_eq!(Hello::parse(&hello.encode()), Ok(plain));
+    assert_eq!(plain.with_postscript(&hello.postscript()), Ok(hello));
+    for bit in 0..POSTSCRIPT_LEN * 8 {
+        let mut damaged = hello.postscript();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert!(plain.with_postscript(&damaged).is_err(), "bit {bit}");
+    }
 }

@@ -1,5 +1,8 @@
 //! What two nodes say when they connect, judged by the same code as in real nodes: each notes the other's directory and
 //! start ([`Roster`]), and refuses another directory, or an older copy of it, under the same number.
+//!
+//! The simulated network has no addresses. Instead, the hello of each attempt to connect also reaches every other node,
+//! as if that had got the address. The node that is meant also hears it as from another cluster.
 
 use crate::checker::Violation;
 use crate::sim::cluster::{Cluster, index};
@@ -53,15 +56,40 @@ impl Cluster {
         let (id, papers) = (self.nodes[from].id, &self.nodes[from].papers);
         let store_uuid = papers.store(id);
         let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
-        papers.roster.introduce(own.hello(0, 0), self.nodes[to].id)
+        let (origin, target) =
+            (self.nodes[from].board().map_or(0, |board| board.origin()), self.nodes[to].id);
+        papers.roster.introduce(Hello { origin, target, ..own.hello(0, 0) }, target)
     }
 
     fn judge(&self, judge: usize, judged: usize) -> Result<(), Objection> {
-        let roster = &self.nodes[judge].papers.roster;
-        let peer = self.hello(judged, judge);
-        roster.judge(&self.hello(judge, judged), &peer)?;
+        self.hear(judge, self.hello(judged, judge))
+    }
+
+    /// What a node says to a hello that reaches it.
+    fn hear(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
+        let own = self.hello(judge, index(peer.node));
+        peer.check_meant_for(&own)?;
+        self.nodes[judge].papers.roster.judge(&own, &peer)?;
         let record = self.nodes[judge].board().and_then(|board| board.record_of(peer.node));
         record.map_or(Ok(()), |record| judge_by_registry(&record, &peer))
+    }
+
+    /// Checks that a hello which goes astray is refused for that, and not for anything that would last.
+    fn stray(&mut self, [from, to]: [usize; 2]) {
+        let hello = self.hello(from, to);
+        let others = (0..self.nodes.len()).filter(|other| ![from, to].contains(other));
+        let mut strays: Vec<_> = others.map(|other| (other, hello, RefusalCode::Misfit)).collect();
+        if let origin @ 1.. = self.hello(to, from).origin {
+            let stranger = Hello { origin: !origin, store_uuid: !hello.store_uuid, ..hello };
+            strays.push((to, stranger, RefusalCode::WrongCluster));
+        }
+        for (node, hello, wanted) in strays {
+            let verdict = self.hear(node, hello);
+            if !verdict.as_ref().is_err_and(|(code, _)| *code == wanted) {
+                let what = format!("node {} says {verdict:?} to {hello:?}", node + 1);
+                self.break_promise(Violation::new("identity", what));
+            }
+        }
     }
 
     /// Whether the node with the lower number knows that it is to connect. If not, the other one shows it its copy of
@@ -107,11 +135,14 @@ impl Cluster {
             self.try_later(pair);
             return false;
         }
+        self.stray(ends);
         for [judge, judged] in [ends, [ends[1], ends[0]]] {
             let Err((code, why)) = self.judge(judge, judged) else { continue };
             let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
             if matches!(code, RefusalCode::OtherStore | RefusalCode::UnknownNode) {
                 self.try_later(pair);
+            } else if code == RefusalCode::WrongCluster {
+                self.break_promise(Violation::new("identity", format!("there is one cluster only: {why}")));
             } else if self.nodes[copy].papers.is_copy {
                 self.condemn(copy, why);
             } else {

@@ -187,7 +187,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
     cluster.write_and_read(4);
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let (from, to) = (entry.path(), to.join(entry.file_name()));

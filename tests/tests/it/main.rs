@@ -21,6 +21,7 @@ mod files;
 mod founding;
 mod full_disk;
 mod fuzz;
+mod identity;
 mod late_changes;
 mod log_space;
 mod loop_disk;

@@ -10,6 +10,7 @@ use floe::{Client, KEY_BYTES_MAX, ReadError, Row, ScanOptions, Tls, VALUE_BYTES_
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The cluster to talk to, and how long to wait for it.
@@ -37,6 +38,9 @@ pub struct Cluster {
     /// For TLS: the file with this client's private key.
     #[arg(long = "key", alias = "tls-key", env = "FLOE_KEY", hide_env_values = true, value_name = "FILE")]
     tls_key: Option<OsString>,
+    /// All that a command asks goes to one cluster.
+    #[arg(skip)]
+    connector: OnceLock<Connector>,
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
@@ -70,8 +74,17 @@ impl Cluster {
         Ok(&self.endpoints)
     }
 
-    /// How the nodes are reached. A variable that is empty counts as one that isn't set.
+    /// How the nodes are reached.
     pub fn connector(&self) -> Result<Connector, String> {
+        if let Some(connector) = self.connector.get() {
+            return Ok(connector.clone());
+        }
+        let connector = self.new_connector()?.for_one_cluster();
+        Ok(self.connector.get_or_init(|| connector).clone())
+    }
+
+    /// A variable that is empty counts as one that isn't set.
+    fn new_connector(&self) -> Result<Connector, String> {
         let files =
             [&self.ca, &self.cert, &self.tls_key].map(|file| file.as_ref().filter(|name| !name.is_empty()));
         let missing = match files.map(|file| file.map(PathBuf::from)) {

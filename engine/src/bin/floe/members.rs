@@ -361,7 +361,7 @@ impl<'a> Task<'a> {
     /// Asks node `id` to forget the evicted node's store, until it does. It does so once it has applied the eviction.
     fn until_forgotten(&self, id: u64, address: &str) -> Result<(), String> {
         let (begun, mut told) = (Instant::now(), Instant::now());
-        let connector = self.args.cluster.connector()?;
+        let connector = self.args.cluster.connector()?.for_node(NodeId(id));
         while let Err(reason) = connector.ask_to_forget_store(address, NodeId(self.args.node), ASK_LIMIT) {
             let reason = format!(
                 "node {id} at {address} must run, and accept another directory for node {}: {reason}",

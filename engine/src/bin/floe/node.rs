@@ -6,6 +6,7 @@ use floe::config_file;
 use floe::{Config, Engine, Settings, StartReport};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 /// How often the command checks whether a core has ended.
@@ -63,6 +64,9 @@ pub struct NodeArgs {
     /// For TLS: the file with this node's private key; the setting `tls.key`.
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
+    /// Let the other nodes judge this directory anew, if an earlier release took it for an older copy.
+    #[arg(long)]
+    recheck: bool,
     /// Also stop when standard input ends, so that the node ends with the process that started it.
     #[arg(long, hide = true)]
     until_stdin_ends: bool,
@@ -114,7 +118,10 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     }
     let metrics = args.metrics.as_deref().map(crate::scrape::listen).transpose()?;
     let begun = Instant::now();
-    let engine = Engine::open_tuned(settings).map_err(|error| error.to_string())?;
+    if args.recheck && Engine::recheck_directory(&settings.config.dir).map_err(|error| error.to_string())? {
+        tracing::info!("an earlier release took this directory for an older copy; the peers judge it anew");
+    }
+    let Some(engine) = open(settings, &signals)? else { return Ok(()) };
     let config = engine.settings().config;
     crate::print(&started(&config, &engine, begun.elapsed()))?;
     let mut engine = Arc::new(engine);
@@ -142,6 +149,27 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     match why {
         End::Asked(_) => crate::print(&format!("node {}: stopped\n", config.node.0)),
         End::Failed(reason) => Err(reason),
+    }
+}
+
+/// Opens the node, unless a signal comes first: it may wait long to join. The process is to end then, which does no
+/// more harm than a crash.
+fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, String> {
+    let (done, opened) = channel();
+    let thread = std::thread::Builder::new().name("floe-open".into());
+    let open = move || done.send(Engine::open_tuned(settings)).is_ok();
+    thread.spawn(open).map_err(|error| format!("can't start a thread: {error}"))?;
+    loop {
+        match opened.recv_timeout(LOOK_EVERY) {
+            Ok(engine) => return engine.map(Some).map_err(|error| error.to_string()),
+            Err(RecvTimeoutError::Disconnected) => return Err("the node's start has panicked".into()),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        let signal = signals.wait_for(Duration::ZERO);
+        if let Some(signal) = signal.map_err(|error| format!("can't wait for signals: {error}"))? {
+            return crate::print(&format!("the node has stopped before it served ({signal})\n"))
+                .map(|()| None);
+        }
     }
 }
 
@@ -185,11 +213,7 @@ fn started(config: &Config, engine: &Engine, took: Duration) -> String {
             took.as_secs_f64()
         ),
     };
-    let listen = config
-        .listen_address()
-        .filter(|listen| !listen.ends_with(":0"))
-        .or(engine.address())
-        .unwrap_or("nowhere");
+    let listen = engine.local_addr().map_or_else(|| "nowhere".into(), |bound| bound.to_string());
     format!(
         "node {node}: {recovered} ({dir})\nnode {node}: serves on {listen}, process {}\n",
         std::process::id()

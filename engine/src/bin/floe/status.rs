@@ -334,6 +334,7 @@ impl Picture {
 /// The cluster, as the first endpoint that answers knows it.
 pub fn first_map(cluster: &Cluster, limit: Duration) -> Result<MapInfo, String> {
     let (connector, mut reasons) = (cluster.connector()?, Vec::new());
+    connector.choose_cluster(cluster.named()?).map_err(|error| error.to_string())?;
     for endpoint in cluster.named()? {
         match connector.ask_map(endpoint, limit) {
             Ok(map) => return Ok(map),

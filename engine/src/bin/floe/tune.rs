@@ -4,6 +4,7 @@ use crate::Failure;
 use crate::cluster::Cluster;
 use crate::status::first_map;
 use clap::{Args, Subcommand};
+use floe::NodeId;
 use floe::{SettingSource, SettingStatus, Settings};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -91,8 +92,9 @@ fn listed(nodes: &[u64]) -> String {
 
 fn show(names: &[String], nodes: &Nodes, json: bool) -> Result<(), Failure> {
     let connector = nodes.cluster.connector()?;
-    let mut replies =
-        Replies::of(&nodes.find()?.0, |address| connector.ask_settings(address, &[], nodes.cluster.limit()));
+    let mut replies = Replies::of(&nodes.find()?.0, |node, address| {
+        connector.for_node(node).ask_settings(address, &[], nodes.cluster.limit())
+    });
     let is_known = |name: &&String| replies.settings.values().flatten().any(|one| one.name.contains(*name));
     if let Some(name) = names.iter().find(|name| !replies.settings.is_empty() && !is_known(name)) {
         return Err(format!("no setting has `{name}` in its name; `floe tune show` lists all").into());
@@ -109,10 +111,12 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
     let changes: Vec<_> = changes.iter().map(|(name, value)| (&**name, &**value)).collect();
     let ((meant, others), limit) = (nodes.find()?, nodes.cluster.limit());
     let connector = nodes.cluster.connector()?;
-    let before = Replies::of(&meant, |address| connector.ask_settings(address, &changes, limit));
+    let before =
+        Replies::of(&meant, |node, address| connector.for_node(node).ask_settings(address, &changes, limit));
     let advice = if before.settings.is_empty() { "" } else { "; --node chooses nodes" };
     before.verdict(&format!("nothing was changed{advice}"))?;
-    let mut after = Replies::of(&meant, |address| connector.ask_to_tune(address, &changes, limit));
+    let mut after =
+        Replies::of(&meant, |node, address| connector.for_node(node).ask_to_tune(address, &changes, limit));
     for (node, settings) in &after.settings {
         for (old, new) in before.settings[node].iter().zip(settings) {
             if changes.iter().any(|(name, _)| *name == new.name) {
@@ -120,9 +124,10 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
             }
         }
     }
-    after
-        .settings
-        .extend(Replies::of(&others, |address| connector.ask_settings(address, &[], WARN_LIMIT)).settings);
+    after.settings.extend(
+        Replies::of(&others, |node, address| connector.for_node(node).ask_settings(address, &[], WARN_LIMIT))
+            .settings,
+    );
     if let Some((slow, hasty)) = after.misfits() {
         eprintln!(
             "floe: warning: heartbeat_interval of node {slow} isn't below half of election_timeout_min of node \
@@ -134,11 +139,16 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
 
 impl Replies {
     /// Asks all nodes at once, so that their timeouts differ for a moment only.
-    fn of(nodes: &Addresses, ask: impl Fn(&str) -> Result<Vec<SettingStatus>, String> + Sync) -> Self {
+    fn of(
+        nodes: &Addresses,
+        ask: impl Fn(NodeId, &str) -> Result<Vec<SettingStatus>, String> + Sync,
+    ) -> Self {
         let mut replies = Self::default();
         thread::scope(|scope| {
-            let asked: Vec<_> =
-                nodes.iter().map(|(node, address)| (*node, scope.spawn(|| ask(address)))).collect();
+            let asked: Vec<_> = nodes
+                .iter()
+                .map(|(node, address)| (*node, scope.spawn(|| ask(NodeId(*node), address))))
+                .collect();
             for (node, thread) in asked {
                 match thread.join().unwrap_or_else(|_| Err("the thread that asked has panicked".into())) {
                     Ok(settings) => drop(replies.settings.insert(node, settings)),

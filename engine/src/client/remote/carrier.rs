@@ -6,6 +6,7 @@
 //!
 //! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
 
+use super::identity::{Choice, choose};
 use super::routes::Table;
 use super::{Inner, deliver};
 use crate::clock;
@@ -37,6 +38,11 @@ const GATHER_MAX_NS: Nanos = MS / 2;
 /// How often a client that is in use looks at its files for TLS.
 const REFRESH_EVERY_NS: Nanos = 500 * MS;
 
+/// How long the first endpoint that answers waits for the others, which may be of another cluster.
+const CHOOSE_LIMIT_NS: Nanos = 1_000 * MS;
+/// How often a node is asked for its cluster's identity, while none has known that.
+const IDENTIFY_EVERY_NS: Nanos = 1_000 * MS;
+
 /// What came of an attempt to connect the link with this number.
 type Dialed = (usize, Result<(Channel, Hello), String>);
 
@@ -46,6 +52,7 @@ struct Wire {
     cipher: Option<Cipher>,
     reader: FrameReader,
     writer: FrameWriter,
+    hello: Hello,
     since: Nanos,
     moved_at: Nanos,
 }
@@ -65,6 +72,10 @@ pub(super) struct Carrier {
     /// In the order of the table's links.
     lines: Vec<Line>,
     dialed: (Sender<Dialed>, Receiver<Dialed>),
+    /// Endpoints that have answered, until the cluster is chosen; `None` after that.
+    candidates: Option<Vec<(usize, Channel, Hello)>>,
+    /// When the cluster is chosen at the latest, or when its identity is asked for next; `Nanos::MAX` = never.
+    identify_at: Nanos,
     /// No requests leave before this time.
     send_at: Nanos,
     refresh_at: Nanos,
@@ -75,8 +86,10 @@ impl Carrier {
     /// Runs until the client is dropped.
     pub(super) fn run(inner: Arc<Inner>) {
         let buffer = vec![0; BUFFER_BYTES];
+        let (candidates, identify_at) = (inner.connector.origin().is_none().then(Vec::new), Nanos::MAX);
+        let (lines, dialed) = (Vec::new(), channel());
         let mut carrier =
-            Self { inner, lines: Vec::new(), dialed: channel(), send_at: 0, refresh_at: 0, buffer };
+            Self { inner, lines, dialed, candidates, identify_at, send_at: 0, refresh_at: 0, buffer };
         while !carrier.inner.table.lock().closed {
             let now = clock::now();
             carrier.watch_clock(now);
@@ -84,9 +97,10 @@ impl Carrier {
                 carrier.look_after(at, now);
             }
             while let Ok((at, dialed)) = carrier.dialed.1.try_recv() {
-                let up = dialed.and_then(|(channel, hello)| carrier.on_up(at, channel, &hello, now));
-                up.unwrap_or_else(|reason| carrier.on_down(at, reason));
+                carrier.on_dialed(at, dialed, now);
             }
+            carrier.maybe_choose_cluster(now);
+            carrier.maybe_identify(now);
             carrier.send(now);
             let readable = carrier.wait();
             carrier.maybe_refresh();
@@ -150,6 +164,70 @@ impl Carrier {
         }
     }
 
+    fn on_dialed(&mut self, at: usize, dialed: Result<(Channel, Hello), String>, now: Nanos) {
+        match (dialed, &mut self.candidates) {
+            (Ok((channel, hello)), Some(candidates)) => {
+                candidates.push((at, channel, hello));
+                // An earlier failure of this endpoint is over.
+                self.inner.table.lock().links[at].failure = None;
+                self.identify_at = self.identify_at.min(now + CHOOSE_LIMIT_NS);
+            }
+            (dialed, _) => {
+                let up = dialed.and_then(|(channel, hello)| self.on_up(at, channel, &hello, now));
+                up.unwrap_or_else(|reason| self.on_down(at, reason));
+            }
+        }
+    }
+
+    /// Chooses the cluster that most endpoints belong to.
+    fn maybe_choose_cluster(&mut self, now: Nanos) {
+        let Some(candidates) = self.candidates.as_ref().filter(|all| !all.is_empty()) else { return };
+        let table = self.inner.table.lock();
+        let untried = table.links.iter().filter(|link| link.failure.is_none()).count() - candidates.len();
+        let origins: Vec<_> = candidates.iter().map(|(.., hello)| hello.origin).collect();
+        let origin = match choose(&origins, if now < self.identify_at { untried } else { 0 }) {
+            Choice::Open => return,
+            Choice::Made(origin) => origin,
+            Choice::Tied => {
+                let named = |(at, _, hello): &(usize, Channel, Hello)| {
+                    (table.links[*at].address.clone(), format!("cluster {:032x}", hello.origin))
+                };
+                self.inner.discord.get_or_init(|| candidates.iter().map(named).collect());
+                self.inner.changed.notify_all();
+                return;
+            }
+        };
+        drop(table);
+        let mut candidates = self.candidates.take().unwrap_or_default();
+        // The first node that is recognised stands for the cluster.
+        candidates.sort_by_key(|(.., hello)| hello.origin != origin);
+        for (at, channel, hello) in candidates {
+            self.on_dialed(at, Ok((channel, hello)), now);
+        }
+        self.identify_at = now + IDENTIFY_EVERY_NS;
+    }
+
+    /// The nodes of a cluster that is being founded don't know its identity yet. So one that is connected is asked
+    /// until it does, before a stranger can be the first to name one.
+    fn maybe_identify(&mut self, now: Nanos) {
+        if self.candidates.is_some() || now < self.identify_at {
+            return;
+        }
+        if self.inner.connector.origin().is_some() {
+            self.identify_at = Nanos::MAX;
+            return;
+        }
+        self.identify_at = now + IDENTIFY_EVERY_NS;
+        let Some((at, wire)) = self.wires().find(|(_, wire)| wire.hello.knows_origins()) else { return };
+        let (connector, store) = (self.inner.connector.clone(), wire.hello.store_uuid);
+        let address = self.inner.table.lock().links[at].address.clone();
+        // Whatever fails here is tried again.
+        let _ = thread::Builder::new().name("floe-dial".into()).spawn(move || {
+            let hello = connector.identify(&address).ok().filter(|hello| hello.store_uuid == store);
+            hello.is_some_and(|hello| connector.recognise(&hello, false).is_ok())
+        });
+    }
+
     fn on_up(&mut self, at: usize, channel: Channel, hello: &Hello, now: Nanos) -> Result<(), String> {
         let (socket, cipher) = channel.hand_over().map_err(|error| error.to_string())?;
         sys::watch_connection(socket.as_fd())
@@ -159,10 +237,12 @@ impl Carrier {
         if ![0, hello.cluster].contains(&table.cluster) {
             return Err(format!("{} belongs to another cluster", hello.node));
         }
+        self.inner.connector.recognise(hello, self.inner.for_rows)?;
         table.cluster = hello.cluster;
         table.up(at, hello.node);
         let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher.clone()));
-        self.lines[at].wire = Some(Wire { socket, cipher, reader, writer, since: now, moved_at: now });
+        self.lines[at].wire =
+            Some(Wire { socket, cipher, reader, writer, hello: *hello, since: now, moved_at: now });
         Ok(())
     }
 
@@ -207,7 +287,7 @@ impl Carrier {
             return self.send_at;
         }
         table.is_asleep = true;
-        self.lines.iter().map(|line| line.dial_at).fold(table.tick_at(), Nanos::min)
+        self.lines.iter().map(|line| line.dial_at).fold(table.tick_at().min(self.identify_at), Nanos::min)
     }
 
     /// Waits for something to do. Returns the links from which something has come.

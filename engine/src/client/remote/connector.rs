@@ -1,6 +1,7 @@
 //! [`Connector`]: every way to reach nodes in other processes, with TLS or without.
 
 use super::Remote;
+use super::identity::Expected;
 use super::link::{ConnectError, no_answer};
 use crate::client::cluster::error_of;
 use crate::client::{Backend, Client};
@@ -21,6 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 pub struct Connector {
     pub(crate) keyring: Option<Arc<Keyring>>,
+    pub(super) expected: Expected,
 }
 
 impl Connector {
@@ -29,7 +31,7 @@ impl Connector {
     /// # Errors
     /// The files can't be used.
     pub fn with_tls(files: &Tls) -> Result<Self, ConnectError> {
-        Ok(Self { keyring: Some(Arc::new(Keyring::of_client(files)?)) })
+        Ok(Self { keyring: Some(Arc::new(Keyring::of_client(files)?)), ..Self::default() })
     }
 
     /// Makes a client: see [`Client::connect`].

@@ -27,6 +27,12 @@ pub enum ConnectError {
         /// Each endpoint, and what came of it.
         Vec<(String, String)>,
     ),
+    /// The endpoints lead to several clusters, and to none more often than to any other.
+    #[error("the endpoints belong to different clusters: {}; name nodes of one cluster only", listed(.0))]
+    SeveralClusters(
+        /// Each endpoint that has answered, and its cluster.
+        Vec<(String, String)>,
+    ),
     /// The system gives no thread.
     #[error("can't start a thread: {0}")]
     Thread(io::Error),
@@ -73,7 +79,7 @@ fn listed(failures: &[(String, String)]) -> String {
 }
 
 impl Connector {
-    /// Connects and exchanges hellos.
+    /// Connects and exchanges hellos. The caller is yet to [`recognise`](Self::recognise) the node.
     pub(super) fn dial(
         &self,
         address: &str,
@@ -137,6 +143,7 @@ impl Connector {
         let fail = |reason: String| ConnectError::NoNode(vec![(endpoint.to_owned(), reason)]);
         let io = |error: io::Error| fail(error.to_string());
         let (channel, hello) = self.dial(endpoint, 0, false).map_err(fail)?;
+        self.recognise(&hello, false).map_err(fail)?;
         let question = encode(&hello).ok_or_else(|| fail("the request is too long".into()))?;
         channel.write(&question).map_err(|error| fail(error.to_string()))?;
         let (socket, cipher) = channel.hand_over().map_err(io)?;

@@ -164,7 +164,7 @@ fn only_members_tell_a_node_where_its_peers_are() {
     let is_gone =
         |(_, registry): &(_, floe::meta::Registry)| registry.nodes[2].standing == floe::meta::Standing::Gone;
     let registry = eventually(|| holds(cards(&files[2], Vec::new()), is_gone)).1;
-    let moved = Card { boot_epoch: 99, labels: vec!["told=so".into()], ..registry.nodes[1].card.clone() };
+    let moved = Card { labels: vec!["told=so".into()], ..registry.nodes[1].card.clone() };
     let is_denied = |answer| matches!(answer, Answer::Refused(Refusal::Denied { .. }));
     assert!(is_denied(ask(&first, &admin, &Question::Swap(vec![moved.clone()], None))));
     for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
