@@ -1,6 +1,7 @@
-//! A cluster of an earlier build is upgraded node by node, and then grows. Two nodes get TLS on the way.
+//! Clusters of both releases are upgraded node by node.
 //!
-//! `FLOE_BEFORE` names that build's command `floe`. `.ci/run` builds the last release for it.
+//! `FLOE_BEFORE` names the command `floe` of the first release, and `FLOE_LAST` that of the last one. `.ci/run` builds
+//! both.
 
 use crate::elastic::{address, await_rest, join_at, next_round};
 use crate::elastic_commands::said;
@@ -54,4 +55,48 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
     assert_eq!(String::from_utf8_lossy(&scan.stdout).lines().count(), 17, "{scan:?}");
     let read = before().args(["get", "@", "--endpoints", newcomer.address().unwrap()]).output().unwrap();
     assert!(read.status.success(), "a client of the earlier build: {read:?}");
+}
+
+#[test]
+#[ignore = "needs the last release: FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
+fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_commands() {
+    let last =
+        || Command::new(std::env::var_os("FLOE_LAST").expect("FLOE_LAST names the last release's `floe`"));
+    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
+    let start = |mut command: Command, at: usize| {
+        let entry = if at == 0 { "--new --set shards=4".into() } else { format!("--join {}", addresses[0]) };
+        let line = format!("node --dir {at} --listen {} {entry}", addresses[at]);
+        let mut process = Process::start(command.current_dir(dir.path()).args(line.split(' ')));
+        process.await_line("serves on");
+        process
+    };
+    let mut nodes = Vec::from([0, 1, 2].map(|at| start(last(), at)));
+    let client = Client::connect(&addresses).unwrap().with_timeout(GUARD);
+    // Each command goes through each node, whichever build leads the meta shard.
+    let administer = |round: u8| {
+        await_rest(&client, 3);
+        next_round(&client.exactly_once(), round);
+        for endpoint in &addresses {
+            for (mut command, seconds) in [(floe(), 100), (last(), 200)] {
+                let line = format!("balance --dead-after {seconds} --endpoints {endpoint}");
+                let output = command.args(line.split(' ')).output().unwrap();
+                assert!(output.status.success(), "{line}: {output:?}");
+                assert_eq!(client.cluster().wait().unwrap().policy.dead_after.as_secs(), seconds);
+            }
+        }
+        for mut command in [floe(), last()] {
+            let output = command.args(["tune", "show", "--endpoints", &addresses[0]]).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+    };
+    administer(0);
+    for at in 0..3 {
+        let old = nodes.remove(0);
+        old.signal("TERM");
+        assert!(old.rest().1.success());
+        nodes.push(start(floe(), at.into()));
+        administer(at + 1);
+    }
+    said(&addresses[2], "split P");
+    next_round(&client, 4);
 }
