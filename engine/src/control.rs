@@ -7,7 +7,7 @@ pub(crate) mod legacy;
 
 use crate::codec::{self, CodecError, FrameKind};
 use crate::meta::{Question, Reply};
-use crate::tls::TlsStatus;
+use crate::tls::{TlsStatus, TrustStatus};
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -31,8 +31,8 @@ pub(crate) enum ControlRequest {
 pub(crate) enum ControlReply {
     /// `None` = the node has nothing to say.
     Notice(Option<Notice>),
-    /// `None` = the node has no TLS.
-    Tls(Option<TlsStatus>),
+    /// `None` = the node has no TLS. The archive of a [`TlsStatus`] has a released layout, which leaves its `trust` out.
+    Tls(Option<(TlsStatus, TrustStatus)>),
     /// The settings in force after a [`Tune`].
     Settings(Vec<SettingStatus>),
     /// The reply to a request about the cluster.

@@ -69,7 +69,9 @@ pub(crate) fn encode_reply(request: &ControlRequest, reply: ControlReply) -> Ans
     let said = |Notice { waits, text }| Versioned { version: 1 + u64::from(waits), value: text.into() };
     match reply {
         ControlReply::Notice(notice) => Answer::Value(notice.map(said)),
-        ControlReply::Tls(status) => status.map_or(Answer::Value(None), |it| value(pack_behind(TLS, &it))),
+        ControlReply::Tls(status) => {
+            status.map_or(Answer::Value(None), |(it, _)| value(pack_behind(TLS, &it)))
+        }
         ControlReply::Settings(settings) => value(pack_behind(TUNE, &Settings::Ok(settings))),
         ControlReply::Meta(reply) => Reply::answer(&Ok(reply)),
         ControlReply::Refused(reason) if matches!(request, ControlRequest::Tune(_)) => {
@@ -96,7 +98,9 @@ pub(crate) fn decode_reply(request: &ControlRequest, answer: Answer) -> ControlR
             waits: said.version > 1,
             text: String::from_utf8_lossy(&said.value).into_owned(),
         })),
-        ControlRequest::Tls => ControlReply::Tls(said.and_then(|said| unpack_behind(TLS, &said.value))),
+        ControlRequest::Tls => ControlReply::Tls(
+            said.and_then(|said| Some((unpack_behind(TLS, &said.value)?, Default::default()))),
+        ),
         ControlRequest::Tune(_) => said
             .and_then(|said| unpack_behind::<Settings>(TUNE, &said.value))
             .unwrap_or_else(|| Err(NO_TUNING.into()))

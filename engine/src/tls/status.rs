@@ -23,7 +23,7 @@ pub struct TlsStatus {
     pub refused: Option<String>,
     /// Why files that have changed aren't in use. The node goes on with the ones before.
     pub unusable: Option<String>,
-    /// What the CA file in use says. It is empty if the node's answer doesn't carry it.
+    /// What the CA file in use says. It is empty for a node of an older release.
     #[rkyv(with = rkyv::with::Skip)]
     pub trust: TrustStatus,
 }

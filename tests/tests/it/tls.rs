@@ -158,8 +158,6 @@ fn certificates_are_renewed_while_nodes_and_clients_run() {
     let _second = open(1);
     next_round(&client.exactly_once(), 2);
     let told = connector.ask_tls(first.address().unwrap(), GUARD).unwrap().unwrap();
-    let mut own = first.tls_status().unwrap();
-    // The answer has no room for it.
-    own.trust = floe::TrustStatus::default();
+    let own = first.tls_status().unwrap();
     assert_eq!(told, own);
 }

@@ -83,7 +83,7 @@ impl Connector {
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
         let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
         let ControlReply::Tls(status) = reply else { return Err(no_answer(endpoint)) };
-        Ok(status)
+        Ok(status.map(|(status, trust)| TlsStatus { trust, ..status }))
     }
 
     /// Asks one node what its operator should know while it has no replicas

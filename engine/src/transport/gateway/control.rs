@@ -58,7 +58,9 @@ impl Visit {
         }
         Served::Here(match request {
             ControlRequest::Notice => ControlReply::Notice(gateway.notice()),
-            ControlRequest::Tls => ControlReply::Tls(gateway.tls_status()),
+            ControlRequest::Tls => {
+                ControlReply::Tls(gateway.tls_status().map(|status| (status.clone(), status.trust)))
+            }
             ControlRequest::Tune(tune) => {
                 gateway.tuner.serve(tune).map_or_else(ControlReply::Refused, ControlReply::Settings)
             }

@@ -116,6 +116,7 @@ fn status_and_metrics_follow_a_renewed_certificate() {
     );
     let status: Value = serde_json::from_str(&shell.run("floe status --json")).unwrap();
     assert_eq!(status["nodes"][0]["tls"]["serial"], serial);
+    assert!(status["nodes"][0]["tls"]["ca_expires_at"].is_i64(), "what the CA file says travels, too");
 
     shell.run("mv certs/node-1.key away");
     eventually(|| holds(shell.run("floe status"), |said| said.contains("AREN'T IN USE: can't read the key")));
