@@ -58,7 +58,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
-/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames.
+/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, and hellos that name the
+/// cluster's identity.
 pub const PROTOCOL_VERSION: u16 = 6;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;

@@ -21,6 +21,8 @@ const DELAY_NS: Nanos = 10 * MS;
 const TIMES_FASTEST: u64 = 4;
 /// Requests that are always let in: fewer would make poor batches.
 const LIMIT_MIN: u64 = if cfg!(test) { 2 } else { 768 };
+/// Bytes of the writes that may wait between a core's mailbox and its worker.
+pub const BACKLOG_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 /// The worker is given at most this many times the limit, overload or not. Further writes wait in the driver's backlog.
 const WORKER_TIMES_LIMIT: u64 = 5;
 /// The core's rate is measured over this time.

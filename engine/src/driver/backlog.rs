@@ -3,11 +3,9 @@
 //! A leader proposes much faster than its followers take. Tens of thousands of writes at once would queue up in the
 //! connections, and a follower would hear nothing of some of its groups for longer than an election timeout.
 
+use crate::access::gate::BACKLOG_BYTES_MAX;
 use crate::seam::Input;
 use std::collections::VecDeque;
-
-/// Bytes of the writes that may wait.
-const BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
 /// See the head of this file.
 #[derive(Default)]
@@ -25,7 +23,7 @@ impl Backlog {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes >= BYTES_MAX
+        self.bytes >= BACKLOG_BYTES_MAX
     }
 
     /// The worker takes `room` writes in this turn. Those that wait go first.
