@@ -110,8 +110,8 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
             issue(&dir, &Vec::from_iter(nodes.into_iter().map(NodeId).map(Holder::Node)), &host, &terms)
         }
         CertCommand::Client { name, role, terms } => {
-            let role = if role.is_empty() { role_of(&dir, &name, &terms)? } else { role.join(",") };
-            issue(&dir, &[Holder::Client { name, role: Some(role) }], &[], &terms)
+            let role = if role.is_empty() { role_of(&dir, &name, &terms)? } else { Some(role.join(",")) };
+            issue(&dir, &[Holder::Client { name, role }], &[], &terms)
         }
         CertCommand::Revoke { files, serial } => {
             let authority = Authority::open(&dir)?;
@@ -128,16 +128,20 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
 }
 
 /// The role of a client for which none was given: the one that it has, or admin for a new client.
-fn role_of(dir: &Path, name: &str, terms: &Terms) -> Result<String, String> {
+fn role_of(dir: &Path, name: &str, terms: &Terms) -> Result<Option<String>, String> {
     let file = Authority::files_in(dir, &Holder::Client { name: name.into(), role: None }).cert;
     if !terms.renew || !file.exists() {
-        return Ok("admin".into());
+        return Ok(Some("admin".into()));
     }
     match Certificate::read(&file)?.swap_remove(0).holder {
-        Holder::Client { role: Some(role), .. } => Ok(role),
+        Holder::Client { role: Some(role), .. } => Ok(Some(role)),
         // It has had `tls.default_role`, which may be less than admin.
         _ => {
-            Err(format!("{} has no role: say with --role which one the new certificate gets", file.display()))
+            eprintln!(
+                "floe: {} has no role, and is renewed without one; --role gives it one",
+                file.display()
+            );
+            Ok(None)
         }
     }
 }

@@ -131,5 +131,6 @@ fn clients_get_a_role_and_a_node_names_once_the_one_that_has_none() {
     }
     let log = shell.run("grep 'has no role' log");
     assert!(log.lines().count() == 1 && log.contains("client \"bare\""), "{log}");
-    shell.fails("floe cert client bare --renew", "has no role: say with --role");
+    let renewed = shell.run("floe cert client bare --renew 2>&1");
+    assert!(renewed.contains("renewed without one") && renewed.contains("default role"), "{renewed}");
 }
