@@ -31,7 +31,7 @@ pub(crate) enum ControlRequest {
 pub(crate) enum ControlReply {
     /// `None` = the node has nothing to say.
     Notice(Option<Notice>),
-    /// `None` = the node has no TLS. The archive of a [`TlsStatus`] has a released layout, which leaves its `trust` out.
+    /// `None` = the node has no TLS. The archive of a [`TlsStatus`] has a released layout, without its `trust`.
     Tls(Option<(TlsStatus, TrustStatus)>),
     /// The settings in force after a [`Tune`].
     Settings(Vec<SettingStatus>),

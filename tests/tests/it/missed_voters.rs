@@ -51,7 +51,7 @@ fn tell(cluster: &mut Cluster, change: &Change, standing: Standing) -> Result<()
 fn replace_third(cluster: &mut Cluster) -> Result<(), Violation> {
     cluster.wipe(2, 10 * MS);
     cluster.run_for(2 * SEC)?;
-    for known in cluster.shards.to_vec() {
+    for known in cluster.shards.clone().iter() {
         make_in(cluster, known.shard, 3, Seat::Vacant)?;
     }
     tell(cluster, &Change::Evict(3), Standing::Evicted)?;

@@ -4,9 +4,9 @@
 //! `tests/released/` was written by that release, commit 9cf9372: the directories by `tests/examples/fixture.rs`, the
 //! lists by its command. `floemet1.tar.gz` is a node of commit 6200137, whose meta shard knew no splits.
 //!
-//! `64bff7d.tar.gz` was written by the command of the second release, and all its nodes were killed. `cluster` grew from
-//! one node to three; it has a split, a counter, and a pin whose splits are pending. `stuck` is a node whose split at a
-//! key of 16,384 bytes blocks a later one.
+//! `64bff7d.tar.gz` was written by the command of the second release, and all its nodes were killed. `cluster` grew
+//! from one node to three; it has a split, a counter, and a pin whose splits are pending. `stuck` is a node whose split
+//! at a key of 16,384 bytes blocks a later one.
 
 use crate::processes::{Process, floe, temp_dir};
 use floe::{Config, Engine, Member, NodeId, ScanOptions, Store};
@@ -98,15 +98,11 @@ fn a_registry_from_before_splits_keeps_its_settings() {
     }
 }
 
-fn reopen_founder(dir: PathBuf) -> Engine {
-    Engine::open(config(Config { listen: Some(crate::elastic::address()), ..Config::embedded(dir) })).unwrap()
-}
-
 #[test]
 fn a_cluster_of_the_second_release_opens_whole_at_other_addresses() {
     let temp = unpacked("64bff7d.tar.gz");
     let dir = temp.path().join("cluster");
-    let first = reopen_founder(dir.join("1"));
+    let first = crate::elastic::join_at(&dir, "1", &crate::elastic::address());
     let others = ["2", "3"].map(|name| crate::elastic::join(&dir, name, &first));
     let client = others[1].client().with_timeout(crate::processes::GUARD);
     let cluster = crate::elastic::await_rest(&client, 3);
@@ -123,7 +119,8 @@ fn a_cluster_of_the_second_release_opens_whole_at_other_addresses() {
 #[test]
 fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
     let temp = unpacked("64bff7d.tar.gz");
-    let engine = reopen_founder(temp.path().join("stuck/1"));
+    let (listen, dir) = (Some(crate::elastic::address()), temp.path().join("stuck/1"));
+    let engine = Engine::open(config(Config { listen, ..Config::embedded(dir) })).unwrap();
     let client = engine.client().with_timeout(crate::processes::GUARD);
     crate::elastic::await_cluster(&client, |cluster| (cluster.shards, cluster.splits_pending) == (6, 0));
     assert_eq!(client.get_blocking("ice").unwrap().unwrap(), "floe");

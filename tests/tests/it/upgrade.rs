@@ -64,7 +64,10 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
         || Command::new(std::env::var_os("FLOE_LAST").expect("FLOE_LAST names the last release's `floe`"));
     let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
     let start = |mut command: Command, at: usize| {
-        let entry = if at == 0 { "--new --set shards=4".into() } else { format!("--join {}", addresses[0]) };
+        let entry = match at {
+            0 if !dir.path().join("0").exists() => "--new --set shards=4".into(),
+            _ => format!("--join {}", addresses[usize::from(at == 0)]),
+        };
         let line = format!("node --dir {at} --listen {} {entry}", addresses[at]);
         let mut process = Process::start(command.current_dir(dir.path()).args(line.split(' ')));
         process.await_line("serves on");
