@@ -411,7 +411,9 @@ impl Wal {
         let pinned = self.pins.oldest_of_shards().filter(|_| !is_planted(Planted::FreedTooEarly));
         let of_shards = pinned.unwrap_or(current.file.id);
         let of_stream = self.pins.oldest_of_stream().unwrap_or(current.file.id);
-        let oldest = of_shards.min(of_stream).min(current.file.id);
+        // Tombstones and promises become pins only once they are durable.
+        let in_flight = self.in_flight.iter().find(|frame| !frame.moves.is_empty());
+        let oldest = of_shards.min(of_stream).min(in_flight.map_or(current.file.id, |frame| frame.segment));
         assert!(oldest >= self.oldest, "segment {oldest} is needed again, {} was stated", self.oldest);
         self.oldest = oldest;
         if of_stream < of_shards.min(current.file.id) && self.durable >= self.repeated {

@@ -91,6 +91,26 @@ fn a_cold_shard_pins_the_log_and_is_named() {
 }
 
 #[test]
+fn tombstones_in_flight_keep_their_segment_while_the_next_one_is_begun() {
+    let mut node = Node::boot(Disk::default(), config);
+    node.settle();
+    for shard in 1..=8000 {
+        node.append(Record::ShardTombstone { shard: ShardId(shard), lowest_replica: 2 });
+    }
+    let barrier = node.wal.barrier();
+    // The oldest write is the last to finish.
+    for _ in 0..200 {
+        node.submit();
+        let Some(newest) = node.pending.len().checked_sub(1).filter(|_| node.wal.durable() < barrier) else {
+            break;
+        };
+        node.complete(newest);
+    }
+    assert!(node.wal.durable() >= barrier);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+}
+
+#[test]
 fn a_record_of_16_mib_gets_a_segment_of_its_size() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
