@@ -173,7 +173,7 @@ pub use membership_entry::MEMBERSHIP_VERSION;
 pub use message::{Body, FollowerStamp, LeaderStamp, Message};
 #[cfg(feature = "planted")]
 pub use planted::plant;
-pub use planted::{Planted, is as is_planted};
+pub use planted::{Bug, Planted, is as is_planted};
 pub use progress::FeedState;
 pub use quiescence::LATE_MAX;
 pub use quorum::VoteResult;

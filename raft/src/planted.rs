@@ -1,6 +1,8 @@
 //! Bugs planted on purpose, to prove that the checkers find them: in all layers, since what they share is
 //! this crate. Only with the feature `planted`, which nothing enables by default; without it [`is`] is
 //! constantly false and compiled away.
+//!
+//! Add new bugs to [`Bug`]. [`Planted`] and the length of [`Planted::ALL`] are released, so neither may grow.
 
 /// One known way to break the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -279,21 +281,63 @@ impl Planted {
     ];
 }
 
+/// Any planted bug. Only this project's tests use it, so it may change in every release.
+#[doc(hidden)]
+#[non_exhaustive]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Bug {
+    /// One of the released list.
+    Released(Planted),
+}
+
+impl Bug {
+    /// The other variants that the simulator hunts.
+    const HUNTED: &[Self] = &[];
+
+    /// All that the simulator hunts.
+    pub fn all() -> impl Iterator<Item = Self> {
+        Planted::ALL.into_iter().map(Self::Released).chain(Self::HUNTED.iter().copied())
+    }
+
+    /// Its name on the simulator's command line.
+    pub fn name(self) -> String {
+        format!("{self:?}").trim_start_matches("Released(").trim_end_matches(')').to_owned()
+    }
+
+    /// Plants one bug in everything that runs on this thread, or none.
+    #[cfg(feature = "planted")]
+    pub fn plant(bug: Option<Self>) {
+        PLANTED.set(bug);
+    }
+
+    /// Whether it is planted on this thread.
+    #[cfg(feature = "planted")]
+    pub fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+
+    /// Whether it is planted: never.
+    #[cfg(not(feature = "planted"))]
+    pub const fn is_planted(self) -> bool {
+        false
+    }
+}
+
 #[cfg(feature = "planted")]
 thread_local! {
-    static PLANTED: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
+    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
 /// Plants one bug in everything that runs on this thread, or none.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Option<Planted>) {
-    PLANTED.set(bug);
+    Bug::plant(bug.map(Bug::Released));
 }
 
 /// Whether `bug` is planted on this thread.
 #[cfg(feature = "planted")]
 pub fn is(bug: Planted) -> bool {
-    PLANTED.get() == Some(bug)
+    Bug::Released(bug).is_planted()
 }
 
 /// Whether `bug` is planted: never.

@@ -16,7 +16,7 @@ use crate::sim::machine::Machine;
 use crate::sim::theme::Theme;
 
 pub use crate::sim::load::Load;
-pub use floe_raft::Planted as Bug;
+pub use floe_raft::Bug;
 
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]

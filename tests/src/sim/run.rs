@@ -111,7 +111,7 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
 
 #[cfg(feature = "planted")]
 fn plant(plan: &Plan) {
-    floe_raft::plant(plan.bug);
+    floe_raft::Bug::plant(plan.bug);
 }
 
 #[cfg(not(feature = "planted"))]

@@ -73,7 +73,7 @@ impl Change {
             ("--shards", shards.map(|value| value.to_string())),
             ("--nodes", nodes.map(|value| value.to_string())),
             ("--only-faults", only_faults.as_ref().map(show_faults)),
-            ("--bug", bug.map(|bug| format!("{bug:?}"))),
+            ("--bug", bug.map(Bug::name)),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
         valued.chain(elastic.then(|| "--elastic".into())).chain(splits.then(|| "--splits".into())).collect()
@@ -105,8 +105,8 @@ fn parse_bug(text: &str) -> Result<Bug, String> {
     if !cfg!(feature = "planted") {
         return Err("build with `--features planted` to plant bugs".into());
     }
-    let bug = Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == text);
-    bug.ok_or_else(|| format!("none of {:?}", Bug::ALL))
+    let bug = Bug::all().find(|bug| bug.name() == text);
+    bug.ok_or_else(|| format!("none of {:?}", Vec::from_iter(Bug::all().map(Bug::name))))
 }
 
 /// Kinds of faults that a plan draws from, for people.

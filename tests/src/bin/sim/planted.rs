@@ -4,6 +4,7 @@
 use crate::Options;
 use crate::change::Change;
 use crate::runs::{Finished, run_all};
+use floe_raft::Planted;
 use floe_tests::sim::plan::Bug;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -12,28 +13,28 @@ use std::time::Instant;
 const WEAK: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
 
 /// Bugs that only a changing cluster can show.
-const ELASTIC: [Bug; 5] = [
-    Bug::LearnerVotesUnfed,
-    Bug::MoveWithoutEpoch,
-    Bug::MetaBornTwice,
-    Bug::MetaTombstoneIgnored,
-    Bug::JoinedTwice,
+const ELASTIC: &[Bug] = &[
+    Bug::Released(Planted::LearnerVotesUnfed),
+    Bug::Released(Planted::MoveWithoutEpoch),
+    Bug::Released(Planted::MetaBornTwice),
+    Bug::Released(Planted::MetaTombstoneIgnored),
+    Bug::Released(Planted::JoinedTwice),
 ];
 
 /// Bugs that only splits, or writes that count once, can show.
-const SPLITS: [Bug; 12] = [
-    Bug::DumpBeforeSplitEnds,
-    Bug::DumpSkipsSplit,
-    Bug::HalfIgnoresTombstone,
-    Bug::HalfReplacesReplica,
-    Bug::SplitKeepsEpoch,
-    Bug::EpochCheckedOnEntry,
-    Bug::VersionsBeginAnew,
-    Bug::ResultsNotInherited,
-    Bug::ResultsNotDumped,
-    Bug::HorizonStays,
-    Bug::RefusalNoted,
-    Bug::DoubtForgotten,
+const SPLITS: &[Bug] = &[
+    Bug::Released(Planted::DumpBeforeSplitEnds),
+    Bug::Released(Planted::DumpSkipsSplit),
+    Bug::Released(Planted::HalfIgnoresTombstone),
+    Bug::Released(Planted::HalfReplacesReplica),
+    Bug::Released(Planted::SplitKeepsEpoch),
+    Bug::Released(Planted::EpochCheckedOnEntry),
+    Bug::Released(Planted::VersionsBeginAnew),
+    Bug::Released(Planted::ResultsNotInherited),
+    Bug::Released(Planted::ResultsNotDumped),
+    Bug::Released(Planted::HorizonStays),
+    Bug::Released(Planted::RefusalNoted),
+    Bug::Released(Planted::DoubtForgotten),
 ];
 
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
@@ -51,7 +52,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
     };
     println!("{:<24} {:>8} {:>10}  found by", "planted bug", "seeds", "seconds");
     let mut missed = 0;
-    for bug in Bug::ALL.into_iter().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
+    for bug in Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
         let started = Instant::now();
         let change = Change {
             bug: Some(bug),
@@ -63,7 +64,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
             .and_then(|seed| find_again(&change, seed))
             .or_else(|| search(options, &change));
         let seconds = started.elapsed().as_secs_f64();
-        let name = format!("{bug:?}");
+        let name = bug.name();
         match found {
             Some((runs, seed, property)) => {
                 println!("{name:<24} {runs:>8} {seconds:>10.1}  {property} (seed {seed})")
@@ -79,7 +80,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
 
 /// The seed that a table of this hunt has for a bug.
 fn seed_in(table: &str, bug: Bug) -> Option<u64> {
-    let line = table.lines().find(|line| line.starts_with(&format!("{bug:?} ")))?;
+    let line = table.lines().find(|line| line.starts_with(&format!("{} ", bug.name())))?;
     line.rsplit_once("(seed ")?.1.strip_suffix(')')?.parse().ok()
 }
 
