@@ -1,7 +1,7 @@
 //! `floe-bench cluster`: a whole cluster under load, and every value verified.
 //!
 //! Open the cluster, wait for leaders; per phase: run it, then read every key back; at the end close
-//! the cluster, open it again and read every key back once more.
+//! the cluster, open it again and read every key back once more. A sweep does all that for each number of shards.
 
 use crate::error::BenchError;
 use crate::home::Home;
@@ -12,6 +12,7 @@ use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
 use crate::options::{ClusterOptions, Distribution, Mode, Workload};
 use crate::report::page::Page;
+use crate::report::sweep::Sweep;
 use crate::report::{Head, PhaseReport, Report, micros, whole, write_json};
 use std::path::Path;
 use std::time::Duration;
@@ -28,34 +29,57 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
         return Err(BenchError::TooFewSamples { every, seconds: options.seconds, least: SAMPLES_MIN });
     }
     eprintln!("{:>14}  {}", "measures", plan(options));
+    let (mut reports, mut details) = (Vec::new(), Page::default());
+    for &shards in &options.setup.shards {
+        let mut one = options.clone();
+        one.setup.shards = vec![shards];
+        let report = measure(&one, &mut details)?;
+        println!("\n{}", report.table());
+        reports.push(report);
+    }
+    let (json, html) = (options.setup.output.json.as_deref(), options.setup.html.as_deref());
+    if let [report] = &reports[..] {
+        write_json(report, json)?;
+        details.write(&report.head, &report.table(), html)?;
+    } else {
+        let sweep = Sweep::new(&reports);
+        print!("{}", sweep.text());
+        write_json(&sweep, json)?;
+        let mut page = sweep.page();
+        page.append(&details);
+        page.write(&reports[0].head, &sweep.text(), html)?;
+    }
+    Ok(reports.iter().all(Report::is_sound))
+}
+
+/// Runs all phases on a new cluster.
+fn measure(options: &ClusterOptions, page: &mut Page) -> Result<Report, BenchError> {
     let home = Home::new(options.setup.output.dir.as_deref(), options.setup.keep)?;
     let mut report = new_report(options, home.path())?;
     let mut testbed = Testbed::open(&options.setup, home.path())?;
     report.leaders_per_node = testbed.members.spread();
     eprintln!("{:>14}  {:?} per node", "leaders", report.leaders_per_node);
-    let mut page = Page::default();
     for &workload in &options.phases {
-        report.phases.push(phase(&mut testbed, &mut page, workload, options)?);
+        report.phases.push(phase(&mut testbed, page, workload, options)?);
     }
     report.after_reopen = Some(testbed.reopen()?);
-    println!("\n{}", report.table());
-    write_json(&report, options.setup.output.json.as_deref())?;
-    page.write(&report.head, &report.table(), options.setup.html.as_deref())?;
     home.close(options.setup.keep || !report.is_sound());
-    Ok(report.is_sound())
+    Ok(report)
 }
 
 /// What a run is about to do, and for how long.
 fn plan(options: &ClusterOptions) -> String {
     let phases = options.phases.iter().map(Workload::to_string).collect::<Vec<_>>();
     let measured = phases.len() as f64 * (options.warmup + options.seconds);
-    let whole = measured + START_SECONDS + f64::from(options.setup.keys) / KEYS_PER_SECOND;
+    let shards = options.setup.shards.iter().map(u32::to_string).collect::<Vec<_>>();
+    let whole =
+        shards.len() as f64 * (measured + START_SECONDS + f64::from(options.setup.keys) / KEYS_PER_SECOND);
     format!(
         "{} for {} s each, on {} nodes with {} shards, and reads every value back: about {whole:.0} s in all",
         phases.join(", "),
         options.seconds,
         options.setup.nodes,
-        options.setup.shards
+        shards.join(", ")
     )
 }
 
@@ -93,7 +117,7 @@ fn phase(
         sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
     });
     let soak = sampler.map(Sampler::finish).inspect(say_verdict);
-    page.add_phase(&workload.to_string(), &outcome);
+    page.add_phase(&format!("{workload}, {} shards", options.setup.shards()), &outcome);
     Ok(PhaseReport::new(workload, job, options, &outcome, soak))
 }
 

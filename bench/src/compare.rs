@@ -31,7 +31,7 @@ const FIGURES: [(&str, &str, Kind); 7] = [
     ("peak memory", "/rss_bytes_max", Kind::Bytes),
 ];
 /// Counts that are shown unless they are 0 in all runs.
-const TROUBLES: [&str; 6] = ["elections", "errors", "unknown", "unserved", "lost", "wrong"];
+const TROUBLES: [&str; 7] = ["elections", "hand_overs", "errors", "unknown", "unserved", "lost", "wrong"];
 /// Fields of a report or a phase that say what was measured.
 const CIRCUMSTANCES: &str = "machine settings driver store nodes replicas cores shards payload_bytes keys \
     concurrency client_threads mode offered_per_second route remote_clients tls distribution";
@@ -55,9 +55,13 @@ impl Run {
         let mut phases = Vec::<(String, Value)>::new();
         for phase in report["phases"].as_array().ok_or("it has no phases")? {
             let workload = phase["workload"].as_str().ok_or("a phase has no workload")?;
-            let name = match phases.iter().filter(|(_, other)| other["workload"] == workload).count() {
-                0 => workload.into(),
-                earlier => format!("{workload} ({})", earlier + 1),
+            let is_sweep = report["clusters"].is_array();
+            let name =
+                if is_sweep { format!("{workload}, {} shards", phase["shards"]) } else { workload.into() };
+            let is_like = |other: &Value| other["workload"] == workload && other["shards"] == phase["shards"];
+            let name = match phases.iter().filter(|(_, other)| is_like(other)).count() {
+                0 => name,
+                earlier => format!("{name} ({})", earlier + 1),
             };
             phases.push((name, phase.clone()));
         }
@@ -168,7 +172,7 @@ mod tests {
     #[test]
     fn other_circumstances_missing_phases_and_losses_are_named() {
         let run = |phases| [Run::new(json!({ "phases": phases })).unwrap()];
-        let before = run(json!([{ "workload": "put", "shards": 1 }, { "workload": "put" }]));
+        let before = run(json!([{ "workload": "put", "shards": 1 }, { "workload": "put", "shards": 1 }]));
         let text =
             compare(&before, &run(json!([{ "workload": "put", "shards": 2, "lost": 1 }])), 0.1).unwrap();
         for part in ["differ in shards: 1 and 2", "put (2) is left out", "lost, in all runs"] {

@@ -15,13 +15,16 @@ pub enum BenchError {
     #[error("node {node} doesn't start: {source}")]
     Open { node: u64, source: floe::OpenError },
     #[error(
-        "after {seconds} s, {missing} of {shards} shards have no leader; see the log with RUST_LOG=floe=debug"
+        "{missing} of {shards} shards have no leader, and none has got one for {seconds} s; \
+         see the log with RUST_LOG=floe=debug"
     )]
     NoLeaders { seconds: u64, missing: usize, shards: usize },
     #[error("--keys {keys} is less than --concurrency {concurrency}: every caller writes keys of its own")]
     TooFewKeys { keys: u32, concurrency: u32 },
     #[error("--soak={every} takes fewer than {least} samples in --seconds {seconds}: too few to show growth")]
     TooFewSamples { every: f64, seconds: f64, least: usize },
+    #[error("only cluster and ycsb take several numbers of --shards")]
+    NoSweep,
     #[error("the table library failed: {0}")]
     Tables(#[from] lsm_tree::Error),
     #[error("there is no command floe at {path}: cargo build --release -p floe, or --floe PATH")]

@@ -56,7 +56,7 @@ pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
     let mut cluster = ClusterOptions::default().setup;
     let mut figures: Vec<Figures> = Vec::new();
     for shards in shards {
-        cluster.shards = shards;
+        cluster.shards = vec![shards];
         let home = Home::new(options.output.dir.as_deref(), false)?;
         let places = Places::choose(home.path(), &cluster)?;
         let (members, _) = open_members(&places, &cluster, "opening")?;
@@ -105,8 +105,8 @@ fn measure(members: &Members, options: &Setup, time: Duration) -> Figures {
     let Stir { frames, bytes, turns, elections } = after;
     let (frames, bytes, turns) = (frames - before.frames, bytes - before.bytes, turns - before.turns);
     Figures {
-        shards: options.shards,
-        replicas: u64::from(options.shards) * u64::from(options.replicas()),
+        shards: options.shards(),
+        replicas: u64::from(options.shards()) * u64::from(options.replicas()),
         seconds,
         cpu_percent: 100.0 * cpu.as_secs_f64() / seconds,
         frames_per_second: frames as f64 / seconds,

@@ -13,6 +13,7 @@ const EXAMPLES: &str = "\
 Examples:
   floe-bench                                    three nodes, 48 shards, put, get and 9:1 mixed
   floe-bench cluster --payload 1024 --shards 8  bigger values, fewer shards
+  floe-bench cluster --shards 48,1000,10000     a sweep: what more shards cost, as a table and a plot
   floe-bench cluster --concurrency 1            latency of one caller at a time
   floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
   floe-bench cluster --route any                two of three requests are forwarded to the leader
@@ -141,7 +142,7 @@ pub struct ImportOptions {
 #[derive(Args, Clone, Debug)]
 pub struct IdleOptions {
     /// Numbers of shards to measure, in ascending order; memory per replica is the growth since the first number
-    #[arg(long, value_delimiter = ',', default_value = "1,1000", value_parser = clap::value_parser!(u32).range(1..=60_000))]
+    #[arg(long, value_delimiter = ',', default_value = "1,1000", value_parser = shard_count())]
     pub shards: Vec<u32>,
     /// Seconds measured for each number of shards
     #[arg(long, default_value = "10", value_parser = positive)]
@@ -287,6 +288,10 @@ pub enum Goal {
 /// A thousandth of the largest number that is accepted: as seconds, every accepted number fits a `Duration`.
 const NUMBER_MAX: f64 = 1e6;
 
+fn shard_count() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=1_000_000)
+}
+
 /// Refuses a file in a missing directory before the run rather than after it.
 fn new_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
@@ -374,7 +379,7 @@ mod tests {
     fn no_arguments_mean_the_cluster_benchmark_with_its_defaults() {
         Cli::command().debug_assert();
         let Benchmark::Cluster(options) = Cli::parse_from(["floe-bench"]).benchmark() else { panic!() };
-        assert_eq!((options.setup.nodes, options.setup.cores, options.setup.shards), (3, 1, 48));
+        assert_eq!((options.setup.nodes, options.setup.cores, options.setup.shards()), (3, 1, 48));
         assert_eq!((options.setup.payload, options.concurrency), (128, 1024));
         assert_eq!(options.setup.driver.of_engine(), floe::Driver::default());
         assert_eq!(options.setup.store.of_engine(), floe::Store::default());

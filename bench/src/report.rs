@@ -3,6 +3,7 @@
 pub mod change;
 pub mod page;
 pub mod plot;
+pub mod sweep;
 
 use crate::error::BenchError;
 use crate::load::members::WalCounters;
@@ -190,8 +191,10 @@ pub struct PhaseReport {
     pub wal_write_us: Latency,
     /// Of a command on a core, with the durable store: how long it kept the core. Of every eighth command.
     pub apply_us: Latency,
-    /// Elections begun; 0 unless something was too slow.
+    /// Elections that no leader asked for; 0 unless something was too slow.
     pub elections: u64,
+    /// Elections that a leader asked for, to spread the leaders.
+    pub hand_overs: u64,
     /// Resident memory of this process at the phase's end.
     pub rss_bytes: u64,
     /// Failed operations, warm-up included.
@@ -231,7 +234,7 @@ impl PhaseReport {
             nodes: options.setup.nodes,
             replicas: options.setup.replicas(),
             cores: options.setup.cores,
-            shards: options.setup.shards,
+            shards: options.setup.shards(),
             key_bytes: KEY_LEN,
             payload_bytes: options.setup.payload,
             keys: options.setup.keys,
@@ -257,7 +260,8 @@ impl PhaseReport {
             wal_bytes_per_user_byte: bytes_per_user_byte(wal, tally, options),
             wal_write_us: latency(&wal.latency),
             apply_us: latency(&wal.apply),
-            elections: wal.elections,
+            elections: wal.elections(),
+            hand_overs: wal.hand_overs,
             rss_bytes: *rss_bytes,
             errors: tally.errors.values().sum(),
             errors_by_kind: tally
@@ -297,33 +301,39 @@ impl Report {
 
     /// The table: a column per phase.
     pub fn table(&self) -> String {
-        let mut table = String::new();
-        let mut row = |name: &str, cell: &dyn Fn(&PhaseReport) -> String| {
-            table += &table_row(name, self.phases.iter().map(cell))
-        };
-        row("", &|phase| phase.workload.to_string());
-        row("ops/s", &|phase| whole(phase.ops_per_second));
-        row("ops per CPU second", &|phase| whole(phase.ops_per_cpu_second));
-        row("CPU seconds", &|phase| format!("{:.1}", phase.cpu_seconds));
-        row("latency p50", &|phase| micros(phase.latency_us.p50));
-        row("latency p99", &|phase| micros(phase.latency_us.p99));
-        row("latency p99.9", &|phase| micros(phase.latency_us.p999));
-        row("latency max", &|phase| micros(phase.latency_us.max));
-        row("synced WAL writes/s", &|phase| whole(phase.wal_writes_per_second));
-        row("WAL write p50", &|phase| optional_micros(phase.wal_write_us.p50));
-        row("entries per WAL write", &|phase| optional(phase.entries_per_wal_write));
-        row("WAL bytes per user byte", &|phase| optional(phase.wal_bytes_per_user_byte));
-        row("apply p99.9", &|phase| optional_micros(phase.apply_us.p999));
-        row("apply max", &|phase| optional_micros(phase.apply_us.max));
-        row("resident memory", &|phase| format!("{} MiB", phase.rss_bytes >> 20));
-        row("elections", &|phase| phase.elections.to_string());
-        row("errors", &|phase| errors(phase));
-        row("unserved", &|phase| whole(phase.unserved as f64));
-        row("reads verified", &|phase| whole(phase.verified as f64));
-        row("lost", &|phase| phase.lost.to_string());
-        row("wrong", &|phase| phase.wrong.to_string());
-        table
+        let phases: Vec<_> = self.phases.iter().collect();
+        table_row("", phases.iter().map(|phase| phase.workload.to_string())) + &figures(&phases)
     }
+}
+
+/// The rows of a table with a column per phase.
+fn figures(phases: &[&PhaseReport]) -> String {
+    let mut table = String::new();
+    let mut row = |name: &str, cell: &dyn Fn(&PhaseReport) -> String| {
+        table += &table_row(name, phases.iter().copied().map(cell))
+    };
+    row("ops/s", &|phase| whole(phase.ops_per_second));
+    row("ops per CPU second", &|phase| whole(phase.ops_per_cpu_second));
+    row("CPU seconds", &|phase| format!("{:.1}", phase.cpu_seconds));
+    row("latency p50", &|phase| micros(phase.latency_us.p50));
+    row("latency p99", &|phase| micros(phase.latency_us.p99));
+    row("latency p99.9", &|phase| micros(phase.latency_us.p999));
+    row("latency max", &|phase| micros(phase.latency_us.max));
+    row("synced WAL writes/s", &|phase| whole(phase.wal_writes_per_second));
+    row("WAL write p50", &|phase| optional_micros(phase.wal_write_us.p50));
+    row("entries per WAL write", &|phase| optional(phase.entries_per_wal_write));
+    row("WAL bytes per user byte", &|phase| optional(phase.wal_bytes_per_user_byte));
+    row("apply p99.9", &|phase| optional_micros(phase.apply_us.p999));
+    row("apply max", &|phase| optional_micros(phase.apply_us.max));
+    row("resident memory", &|phase| format!("{} MiB", phase.rss_bytes >> 20));
+    row("elections", &|phase| phase.elections.to_string());
+    row("hand-overs", &|phase| phase.hand_overs.to_string());
+    row("errors", &|phase| errors(phase));
+    row("unserved", &|phase| whole(phase.unserved as f64));
+    row("reads verified", &|phase| whole(phase.verified as f64));
+    row("lost", &|phase| phase.lost.to_string());
+    row("wrong", &|phase| phase.wrong.to_string());
+    table
 }
 
 /// One line of a table: a name, and cells that are aligned to the right.

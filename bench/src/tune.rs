@@ -92,7 +92,7 @@ fn trial(
     Ok(Figures {
         ops_per_second: outcome.rate().max(1.0 / seconds),
         p99_us: p99_us.max(0.1),
-        troubles: outcome.wal.elections + tally.errors.get(&ErrorKind::Unknown).unwrap_or(&0),
+        troubles: outcome.wal.elections() + tally.errors.get(&ErrorKind::Unknown).unwrap_or(&0),
         seconds: start.elapsed().as_secs_f64(),
     })
 }

@@ -89,6 +89,32 @@ fn ycsb_runs_its_six_workloads_and_the_page_has_their_plots() {
 }
 
 #[test]
+fn a_sweep_measures_each_number_of_shards_and_plots_them() {
+    let (json, html) = (file("sweep.json"), file("sweep.html"));
+    let line =
+        "cluster --shards 2,30 --phases put,get --nodes 1 --keys 500 --concurrency 8 --seconds 1 --warmup 0";
+    let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat());
+    assert!(ok, "{text}");
+    for part in ["2 shards     30 shards", "hand-overs", "get: ops per CPU second", " 100 %  #"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
+    for (place, shards) in [2, 30].into_iter().enumerate() {
+        assert_eq!(report["clusters"][place]["leaders_per_node"][0], shards);
+        assert_eq!(report["clusters"][place]["after_reopen"]["verified"], 500);
+        assert_eq!(report["phases"][2 * place + 1]["shards"], shards);
+        assert_eq!(report["phases"][2 * place]["hand_overs"], 0);
+    }
+    let page = std::fs::read_to_string(html).unwrap();
+    assert!(page.contains("put by number of shards") && !page.contains("NaN"));
+    assert_eq!(page.matches("<svg").count(), 2 * 3 + 4 * 3);
+    let compared = Command::new(env!("CARGO_BIN_EXE_floe-bench")).args(["compare", &json, &json]).output();
+    assert!(String::from_utf8(compared.unwrap().stdout).unwrap().contains("get, 30 shards"));
+    let (ok, text) = run(&["overload", "--shards", "2,30"]);
+    assert!(!ok && text.contains("only cluster and ycsb"), "{text}");
+}
+
+#[test]
 fn a_run_is_compared_with_a_report_of_the_first_release() {
     report_of("compared", "cluster --phases get --nodes 1 --concurrency 4 --seconds 0.5 --warmup 0", &[]);
     let compare = |old: &str| {

@@ -38,6 +38,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -364,6 +365,12 @@ impl Engine {
     /// The leading node of each shard that has a replica here, as far as this node knows it.
     pub fn leaders(&self) -> BTreeMap<ShardId, Option<NodeId>> {
         self.metrics.iter().flat_map(|core| core.leaders.lock().clone()).collect()
+    }
+
+    /// A number that rises whenever [`Engine::leaders`] changes. It costs the same with any number of shards. To follow
+    /// the leaders, poll this number, and call `leaders` after it has risen.
+    pub fn leader_changes(&self) -> u64 {
+        self.metrics.iter().map(|core| core.leader_changes.load(Ordering::Acquire)).sum()
     }
 
     /// Shuts down cleanly: hands leaderships over to other nodes, finishes what is under way (for up to three seconds),

@@ -3,7 +3,7 @@
 use crate::control::Notice;
 use floe_shard::{NodeId, ShardId};
 use hdrhistogram::Histogram;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -32,6 +32,8 @@ macro_rules! numbers {
             pub turn_lengths: TurnLengths,
             /// The leading node of each shard, as far as this core knows it.
             pub leaders: Mutex<BTreeMap<ShardId, Option<NodeId>>>,
+            /// Rises with every change of `leaders`.
+            pub leader_changes: AtomicU64,
             /// Why the core has ended by itself.
             pub failure: OnceLock<String>,
             /// What the node's operator should know while the node has no replicas. Core 0 writes it.
@@ -229,6 +231,15 @@ impl Latency {
 
 fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1_000, 100_000_000_000, 2).expect("the bounds are constants in order")
+}
+
+impl CoreMetrics {
+    /// Locks `leaders` for a change. It is counted under the lock, so whoever sees the count also finds the change.
+    pub(crate) fn change_leaders(&self) -> MutexGuard<'_, BTreeMap<ShardId, Option<NodeId>>> {
+        let leaders = self.leaders.lock();
+        self.leader_changes.fetch_add(1, Ordering::Release);
+        leaders
+    }
 }
 
 /// Adds to a counter that only this core writes.

@@ -7,6 +7,7 @@
 use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
 use crate::load::workload::{KeyState, Random, UnknownWrites, Verdict, key};
+use std::time::Instant;
 
 /// A caller and its keys.
 pub struct Caller {
@@ -64,29 +65,32 @@ impl Caller {
         }
     }
 
-    /// Writes every key that was never written, and tries again until the window's end.
+    /// Writes every key that was never written, and tries again while the shift has patience.
     pub async fn load(&mut self, shift: &Shift<'_>) {
         for place in 0..self.keys.len() {
-            while self.keys[place].current == 0 && !shift.is_over() {
-                if self.put(place, shift).await.is_err() {
-                    shift.back_off().await;
+            while self.keys[place].current == 0 && self.put(place, shift).await.is_err() {
+                if shift.patience.has_run_out(Instant::now()) {
+                    return;
                 }
+                shift.back_off().await;
             }
+            shift.patience.renew(Instant::now());
             shift.step();
         }
     }
 
-    /// Reads every key once, and tries again until the window's end.
+    /// Reads every key once, and tries again while the shift has patience.
     pub async fn verify(&mut self, shift: &Shift<'_>) {
         for place in 0..self.keys.len() {
             while self.get(place, shift).await.is_err() {
-                if shift.is_over() {
+                if shift.patience.has_run_out(Instant::now()) {
                     let describe = || format!("{:?} can't be read", self.keys[place]);
                     shift.tally.borrow_mut().verdict(Verdict::Lost, describe);
                     break;
                 }
                 shift.back_off().await;
             }
+            shift.patience.renew(Instant::now());
             shift.step();
         }
     }
@@ -110,7 +114,7 @@ pub struct Book {
 
 impl Book {
     /// `count` keys that were never written; `shard_of` gives a key's place in the table of shards.
-    pub fn new(count: u32, shard_of: impl Fn(&[u8]) -> u16) -> Self {
+    pub fn new(count: u32, shard_of: impl Fn(&[u8]) -> u32) -> Self {
         let keys = (0..count).map(|id| KeyState::new(id, shard_of(&key(id)))).collect();
         Self { keys, unknown: UnknownWrites::new() }
     }

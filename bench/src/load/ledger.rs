@@ -91,7 +91,7 @@ impl Ledger {
     }
 
     /// Adds a key without a value, and returns its number.
-    pub fn add(&self, shard_of: impl FnOnce(u32) -> u16) -> u32 {
+    pub fn add(&self, shard_of: impl FnOnce(u32) -> u32) -> u32 {
         let mut inserted = self.inserted.lock();
         let id = u32::try_from(self.loaded.len() + inserted.len()).expect("memory ends before 2^32 keys");
         inserted.push(Entry::new(KeyState::new(id, shard_of(id)), BTreeSet::new()));
@@ -135,7 +135,7 @@ impl Ledger {
     }
 
     /// The key's shard, and what is known of the key now.
-    pub fn begin_read(&self, id: u32) -> (u16, Known) {
+    pub fn begin_read(&self, id: u32) -> (u32, Known) {
         let entry = self.entry(id);
         (entry.state.shard, entry.known())
     }

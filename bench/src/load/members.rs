@@ -12,10 +12,11 @@ use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 const CLUSTER_ID: u128 = 0xF10E;
+/// Opening fails if no further shard gets a leader for so long.
 const LEADERS_WAIT: Duration = Duration::from_secs(30);
 const LEADERS_POLL: Duration = Duration::from_millis(20);
 /// Below the range from which the kernel takes ports of outgoing connections: a node's own reconnecting
@@ -145,8 +146,10 @@ pub struct WalCounters {
     pub latency: Histogram<u64>,
     /// Nanoseconds per command that the durable store applied, of every eighth.
     pub apply: Histogram<u64>,
-    /// Elections begun.
-    pub elections: u64,
+    /// Leaderships that began, hand-overs included.
+    leaderships: u64,
+    /// Elections that a leader asked for.
+    pub hand_overs: u64,
 }
 
 impl WalCounters {
@@ -155,10 +158,16 @@ impl WalCounters {
         self.writes -= before.writes;
         self.bytes -= before.bytes;
         self.entries -= before.entries;
-        self.elections -= before.elections;
+        self.leaderships -= before.leaderships;
+        self.hand_overs -= before.hand_overs;
         self.latency.subtract(&before.latency).expect("an earlier reading of the same histogram");
         self.apply.subtract(&before.apply).expect("an earlier reading of the same histogram");
         self
+    }
+
+    /// Elections that no leader asked for.
+    pub fn elections(&self) -> u64 {
+        self.leaderships.saturating_sub(self.hand_overs)
     }
 }
 
@@ -171,7 +180,7 @@ pub struct Stir {
     pub bytes: u64,
     /// Turns of all cores.
     pub turns: u64,
-    /// Elections begun.
+    /// Elections, hand-overs included.
     pub elections: u64,
 }
 
@@ -180,6 +189,8 @@ pub struct Members {
     engines: Vec<Engine>,
     /// In order; a shard's place here is its number in tables.
     shards: Vec<ShardId>,
+    /// [`Self::leader_changes`] at the last [`Self::refresh`].
+    changes_seen: AtomicU64,
 }
 
 impl Members {
@@ -200,8 +211,8 @@ impl Members {
             let joined = threads.into_iter().map(|thread| thread.join().expect("Engine::open doesn't panic"));
             joined.collect::<Result<Vec<_>, _>>()
         })?;
-        let mut members = Self { engines, shards: Vec::new() };
-        members.await_leaders(options.shards as usize, &mut progress)?;
+        let mut members = Self { engines, shards: Vec::new(), changes_seen: AtomicU64::new(0) };
+        members.await_leaders(options.shards() as usize, &mut progress)?;
         Ok(members)
     }
 
@@ -210,21 +221,32 @@ impl Members {
         shards: usize,
         progress: &mut dyn FnMut(usize, usize),
     ) -> Result<(), BenchError> {
-        let start = Instant::now();
+        let (mut changes_seen, mut led, mut rose_at) = (0, 0, Instant::now());
         loop {
-            let leaders = self.leaders();
-            let led = leaders.values().flatten().count();
-            progress(led.min(shards), shards);
-            if leaders.len() >= shards && led == leaders.len() {
-                self.shards = leaders.into_keys().collect();
-                return Ok(());
+            let changes = self.leader_changes();
+            if changes != std::mem::replace(&mut changes_seen, changes) {
+                let leaders = self.leaders();
+                let led_now = leaders.values().flatten().count();
+                if leaders.len() >= shards && led_now == leaders.len() {
+                    self.shards = leaders.into_keys().collect();
+                    return Ok(());
+                }
+                if led_now > led {
+                    (led, rose_at) = (led_now, Instant::now());
+                }
             }
-            if start.elapsed() > LEADERS_WAIT {
+            progress(led.min(shards), shards);
+            if rose_at.elapsed() > LEADERS_WAIT {
                 let missing = shards.saturating_sub(led).max(1);
                 return Err(BenchError::NoLeaders { seconds: LEADERS_WAIT.as_secs(), missing, shards });
             }
             std::thread::sleep(LEADERS_POLL);
         }
+    }
+
+    /// A number that rises whenever a node learns of another leader.
+    pub fn leader_changes(&self) -> u64 {
+        self.engines.iter().map(Engine::leader_changes).sum()
     }
 
     /// The leading node's place per shard: the one that says so of itself, else the one that another
@@ -256,12 +278,20 @@ impl Members {
             route,
             payload: options.payload as usize,
         };
-        self.refresh(&site);
+        self.note_leaders(&site);
         Ok(site)
     }
 
-    /// Brings the site's table of leaders up to date.
+    /// Brings the site's table of leaders up to date. It looks at the shards only if a leader has changed, since its
+    /// processor time is measured along with that of the nodes.
     pub fn refresh(&self, site: &Site) {
+        let changes = self.leader_changes();
+        if self.changes_seen.swap(changes, Ordering::Relaxed) != changes {
+            self.note_leaders(site);
+        }
+    }
+
+    fn note_leaders(&self, site: &Site) {
         for (slot, leader) in site.leaders.iter().zip(self.leaders().into_values()) {
             if let Some(place) = leader.and_then(|place| u8::try_from(place).ok()) {
                 slot.store(place, Ordering::Relaxed);
@@ -284,10 +314,10 @@ impl Members {
     }
 
     /// The place of the shard that owns `key`.
-    pub fn shard_of(&self, key: &[u8]) -> u16 {
+    pub fn shard_of(&self, key: &[u8]) -> u32 {
         let shard = self.engines[0].client().shard_of(key);
         let place = self.shards.binary_search(&shard).expect("leaders() names every shard");
-        u16::try_from(place).expect("--shards is limited to a u16")
+        u32::try_from(place).expect("--shards is a u32")
     }
 
     /// The shards, in the order of their numbers.
@@ -305,7 +335,8 @@ impl Members {
                 entries: metrics.wal_entries,
                 latency: metrics.wal_write_latency,
                 apply: metrics.apply_latency,
-                elections: metrics.elections,
+                leaderships: metrics.elections,
+                hand_overs: metrics.hand_overs,
             };
             let Some(sum) = &mut sum else {
                 sum = Some(one);
@@ -314,7 +345,8 @@ impl Members {
             sum.writes += one.writes;
             sum.bytes += one.bytes;
             sum.entries += one.entries;
-            sum.elections += one.elections;
+            sum.leaderships += one.leaderships;
+            sum.hand_overs += one.hand_overs;
             sum.latency.add(&one.latency).expect("all have the same bounds");
             sum.apply.add(&one.apply).expect("all have the same bounds");
         }

@@ -41,7 +41,7 @@ pub struct Plan {
     pub callers: usize,
     /// Time before the measured part.
     pub warmup: Duration,
-    /// Length of the measured part, or how long to try.
+    /// Length of the measured part, or how long to try without any success.
     pub length: Duration,
     /// Operations per second of an open loop.
     pub rate: Option<f64>,

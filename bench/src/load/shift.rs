@@ -26,9 +26,9 @@ pub struct Site {
 
 impl Site {
     /// The client for the next request to `shard`; `turn` is the caller's place in the round of clients.
-    pub fn client(&self, shard: u16, turn: &mut usize) -> &Client {
+    pub fn client(&self, shard: u32, turn: &mut usize) -> &Client {
         let node = match self.route {
-            Route::Leader => usize::from(self.leaders[usize::from(shard)].load(Ordering::Relaxed)),
+            Route::Leader => usize::from(self.leaders[shard as usize].load(Ordering::Relaxed)),
             Route::Any => {
                 *turn += 1;
                 *turn % self.clients.len()
@@ -76,6 +76,30 @@ impl Pacer {
     }
 }
 
+/// Decides when work of any length is given up: when none of it has succeeded for a while.
+pub struct Patience {
+    lasts: Duration,
+    /// When something last succeeded; `None` once the work is given up.
+    succeeded_at: Cell<Option<Instant>>,
+}
+
+impl Patience {
+    fn new(now: Instant, lasts: Duration) -> Self {
+        Self { lasts, succeeded_at: Cell::new(Some(now)) }
+    }
+
+    /// Something has succeeded.
+    pub fn renew(&self, now: Instant) {
+        self.succeeded_at.set(self.succeeded_at.get().map(|_| now));
+    }
+
+    /// Whether to give up after a failure. The answer is final, or each further key would be waited for as long.
+    pub fn has_run_out(&self, now: Instant) -> bool {
+        self.succeeded_at.set(self.succeeded_at.get().filter(|&at| now < at + self.lasts));
+        self.succeeded_at.get().is_none()
+    }
+}
+
 /// One thread's part of a phase, shared by its callers.
 pub struct Shift<'a> {
     /// The cluster.
@@ -90,6 +114,8 @@ pub struct Shift<'a> {
     pub window: Window,
     /// In an open loop, when operations are due.
     pub pacer: Option<Pacer>,
+    /// Of callers that go through all keys. They give up after as long without progress as the window lasts.
+    pub patience: Patience,
     /// Room for one value. All callers share it, so it stays in the processor's cache.
     value: RefCell<Vec<u8>>,
 }
@@ -98,7 +124,9 @@ impl<'a> Shift<'a> {
     /// A shift that has counted nothing yet.
     pub fn new(site: &'a Site, steps: &'a AtomicU64, window: Window, pacer: Option<Pacer>) -> Self {
         let value = RefCell::new(vec![0; site.payload]);
-        Self { site, timers: Timers::default(), tally: RefCell::default(), steps, window, pacer, value }
+        let patience = Patience::new(window.start, window.end - window.begin);
+        let (timers, tally) = Default::default();
+        Self { site, timers, tally, steps, window, pacer, patience, value }
     }
 
     /// One caller's loop until the window's end: an operation begins when the last one is done, and when it is due.
@@ -158,11 +186,6 @@ impl<'a> Shift<'a> {
         self.steps.store(self.steps.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Whether the window has ended.
-    pub fn is_over(&self) -> bool {
-        Instant::now() >= self.window.end
-    }
-
     /// Counts a success. Throughput counts what was done within the window. Latency belongs, in a closed
     /// loop, to the same operations; in an open one to all that were due in the window.
     fn record(&self, operation: Operation, due: Instant, done: Instant) {
@@ -180,6 +203,20 @@ impl<'a> Shift<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn patience_lasts_while_something_succeeds_and_ends_for_good() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let patience = Patience::new(start, Duration::from_secs(60));
+        for seconds in (50..1000).step_by(50) {
+            assert!(!patience.has_run_out(at(seconds)));
+            patience.renew(at(seconds));
+        }
+        assert!(patience.has_run_out(at(1010)));
+        patience.renew(at(1011));
+        assert!(patience.has_run_out(at(1012)));
+    }
 
     #[test]
     fn threads_share_the_rate_without_a_gap() {

@@ -13,7 +13,7 @@ use crate::report::{Check, whole};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// For how long loading and verification try.
+/// Loading and verification give up after so long without any success.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Callers for loading and verification, where nothing is measured.
 const HELPERS: usize = 1024;
@@ -77,7 +77,7 @@ impl<'a> Testbed<'a> {
             missing => Err(BenchError::Load {
                 missing: missing as u64,
                 keys: self.book.len() as u64,
-                reason: outcome.samples.first().cloned().unwrap_or_else(|| "it took too long".into()),
+                reason: outcome.samples.first().cloned().unwrap_or_else(|| "no write has succeeded".into()),
             }),
         }
     }
@@ -91,13 +91,17 @@ impl<'a> Testbed<'a> {
         let plan = Plan { job, callers: HELPERS, warmup: Duration::ZERO, length: PATIENCE, rate: None };
         let start = Instant::now();
         let progress = Progress::new(label, self.book.len() as u64);
-        let outcome =
-            self.run(&plan, &mut |elapsed, steps| progress.at(steps, || per_second(steps, elapsed)));
+        let keys = whole(self.book.len() as f64);
+        let outcome = self.run(&plan, &mut |elapsed, steps| {
+            progress.at(steps, || {
+                format!("{} of {keys} keys, {}", whole(steps as f64), per_second(steps, elapsed))
+            });
+        });
         let Tally { verified, lost, wrong, .. } = outcome.tally;
         let seconds = start.elapsed().as_secs_f64();
         progress.finish(&match job {
             Job::Verify => format!("{verified} right, {lost} lost, {wrong} wrong in {seconds:.1} s"),
-            _ => format!("{} keys in {seconds:.1} s", self.book.len()),
+            _ => format!("{} keys in {seconds:.1} s", self.book.len() - self.book.unwritten()),
         });
         outcome.tally
     }
@@ -135,12 +139,12 @@ impl<'a> Testbed<'a> {
 /// The cluster, and how long it took until every shard had a leader.
 pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Members, f64), BenchError> {
     let start = Instant::now();
-    let progress = Progress::new(label, u64::from(options.shards));
+    let progress = Progress::new(label, u64::from(options.shards()));
     let shown =
         |led: usize, shards: usize| progress.at(led as u64, || format!("{led} of {shards} shards led"));
     let members = Members::open(places, options, shown)?;
     let seconds = start.elapsed().as_secs_f64();
-    let (nodes, shards) = (options.nodes, options.shards);
+    let (nodes, shards) = (options.nodes, options.shards());
     progress.finish(&format!("{nodes} nodes, {shards} shards, every one led after {seconds:.2} s"));
     Ok((members, seconds))
 }
@@ -151,4 +155,21 @@ fn millis(time: Duration) -> u64 {
 
 fn per_second(steps: u64, elapsed: Duration) -> String {
     format!("{} ops/s", whole(steps as f64 / elapsed.as_secs_f64().max(1e-9)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::ClusterOptions;
+
+    #[test]
+    fn a_load_that_makes_progress_outlasts_its_patience() {
+        let setup = Setup { nodes: 1, shards: vec![2], keys: 300, ..ClusterOptions::default().setup };
+        let dir = tempfile::tempdir().unwrap();
+        let mut testbed = Testbed::open(&setup, dir.path()).unwrap();
+        assert!(testbed.members.leader_changes() > 0, "the shards have got leaders");
+        testbed.run(&Plan::new(Job::Load, 8, 0.0, 0.0), &mut |_, _| {});
+        assert_eq!(testbed.book.unwritten(), 0);
+        testbed.close();
+    }
 }

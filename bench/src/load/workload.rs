@@ -123,7 +123,7 @@ pub struct KeyState {
     /// Its number.
     pub id: u32,
     /// Its shard's place in the cluster's table of shards.
-    pub shard: u16,
+    pub shard: u32,
     /// The version it holds, unless a write of unknown outcome took effect since; 0 = none.
     pub current: u32,
     /// The highest version ever sent.
@@ -135,7 +135,7 @@ pub type UnknownWrites = BTreeMap<u32, Vec<u32>>;
 
 impl KeyState {
     /// A key that was never written.
-    pub fn new(id: u32, shard: u16) -> Self {
+    pub fn new(id: u32, shard: u32) -> Self {
         Self { id, shard, current: 0, issued: 0 }
     }
 

@@ -1,8 +1,8 @@
 //! The options of every benchmark that puts load on a cluster.
 
-use super::{Output, new_file, positive};
+use super::{Output, new_file, positive, shard_count};
 use crate::error::BenchError;
-use clap::{Args, ValueEnum};
+use clap::{ArgAction, Args, ValueEnum};
 use floe::Settings;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -23,9 +23,10 @@ pub struct Setup {
     /// Cores (threads with their own log) per node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub cores: u16,
-    /// Shards that the key space is split into
-    #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..=60_000))]
-    pub shards: u32,
+    /// Shards that the key space is split into. `cluster` and `ycsb` take several numbers, with commas between them,
+    /// and measure a new cluster for each
+    #[arg(long, default_value = "48", value_delimiter = ',', action = ArgAction::Set, value_parser = shard_count())]
+    pub shards: Vec<u32>,
     /// Bytes of a value; keys have 16 bytes
     #[arg(long, default_value_t = 128, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
     pub payload: u32,
@@ -98,7 +99,8 @@ impl Setup {
         config.driver = self.driver.of_engine();
         config.store = self.store.of_engine();
         config.cores = self.cores;
-        config.shards = self.shards;
+        let [shards] = self.shards[..] else { return Err(BenchError::NoSweep) };
+        config.shards = shards;
         config.replication = usize::from(self.replicas());
         config.pin_cores = self.pin_cores;
         config.spin_before_park = Duration::from_micros(self.spin);
@@ -107,6 +109,11 @@ impl Setup {
         self.set.iter().try_for_each(|(name, value)| settings.set(name, value))?;
         settings.validate()?;
         Ok(settings)
+    }
+
+    /// The number of shards; in a sweep, the first one.
+    pub fn shards(&self) -> u32 {
+        self.shards[0]
     }
 
     /// How many threads drive so many callers.

@@ -37,6 +37,11 @@ impl Page {
         }
     }
 
+    /// Adds all that another page has.
+    pub fn append(&mut self, other: &Page) {
+        self.sections += &other.sections;
+    }
+
     /// Writes the page, if a file is named. `text` is what the run has printed as its result.
     pub fn write(&self, head: &Head, text: &str, path: Option<&Path>) -> Result<(), BenchError> {
         let Some(path) = path else { return Ok(()) };

@@ -44,6 +44,25 @@ pub fn throughput(timeline: &[Point]) -> String {
     })
 }
 
+/// A figure for each number of shards, on a logarithmic axis of shards. `label` writes a value.
+pub fn by_shards(points: &[(u32, f64)], label: impl Fn(f64) -> String) -> String {
+    let mut points: Vec<_> =
+        points.iter().map(|&(shards, value)| (f64::from(shards).log10(), value)).collect();
+    points.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let low = points.first().map_or(0.0, |at| at.0.floor());
+    let high = points.last().map_or(0.0, |at| at.0.ceil()).max(low + 1.0);
+    svg(SIZE, |builder| {
+        let mut chart = builder.build_cartesian_2d(low..high, axis(points.iter().map(|at| at.1)))?;
+        let mut mesh = chart.configure_mesh();
+        mesh.max_light_lines(0).label_style(FONT).x_desc("shards").x_labels((high - low) as usize + 1);
+        mesh.x_label_formatter(&|power| whole(10f64.powf(*power)))
+            .y_label_formatter(&|it| label(*it))
+            .draw()?;
+        chart.draw_series(points.iter().map(|&at| Circle::new(at, 4, INK.filled())))?;
+        chart.draw_series(LineSeries::new(points.iter().copied(), INK.stroke_width(2))).map(drop)
+    })
+}
+
 /// A wide plot over time, with named moments. `label` writes a value.
 pub fn marked(points: &[(f64, f64)], marks: &[(f64, &str)], label: impl Fn(f64) -> String) -> String {
     svg((3 * SIZE.0, SIZE.1), |builder| {

@@ -285,7 +285,7 @@ pub(crate) fn found(
     for descriptor in config.bootstrap.iter().filter(|descriptor| is_mine(descriptor.shard)) {
         if descriptor.replica_on(me.node).is_some() {
             multi.bootstrap(now, descriptor.clone(), (config.machines)(descriptor.shard));
-            config.metrics.leaders.lock().insert(descriptor.shard, None);
+            config.metrics.change_leaders().insert(descriptor.shard, None);
         }
     }
 }

@@ -65,8 +65,7 @@ impl Running {
         );
         config
             .metrics
-            .leaders
-            .lock()
+            .change_leaders()
             .extend(multi.shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
         effects.events.push(Event::Started(report));
         Ok(Self {

@@ -273,7 +273,7 @@ impl Running {
         self.unpark_split(now, &output.leaders, effects);
         output.leaders.clear();
         for shard in self.multi.take_destroyed() {
-            self.config.metrics.leaders.lock().remove(&shard);
+            self.config.metrics.change_leaders().remove(&shard);
         }
         for save in output.dump_saves.drain(..) {
             self.dumps.save(save, &mut effects.disk);
@@ -373,8 +373,7 @@ impl Running {
         }
         self.config
             .metrics
-            .leaders
-            .lock()
+            .change_leaders()
             .extend(changed.iter().copied().filter(|(shard, _)| *shard != ShardId::META));
         for &(shard, leader) in changed {
             tracing::debug!(core = %self.config.me, %shard, ?leader, "leader");

@@ -45,7 +45,7 @@ impl Running {
         self.multi.adopt(now, *half);
         if self.multi.raft(shard).is_some() {
             tracing::info!(core = %self.config.me, %shard, "a shard was split off");
-            self.config.metrics.leaders.lock().entry(shard).or_default();
+            self.config.metrics.change_leaders().entry(shard).or_default();
         }
     }
 

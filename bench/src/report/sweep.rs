@@ -1,0 +1,93 @@
+//! The figures of a sweep: the same phases on clusters with different numbers of shards.
+
+use super::page::Page;
+use super::{Check, Head, PhaseReport, Report, figures, micros, plot, table_row, whole};
+use crate::measure::floor::Floor;
+use serde::Serialize;
+
+/// Characters of the longest bar.
+const BAR_WIDTH: f64 = 40.0;
+
+/// A run of the cluster benchmark with several numbers of shards.
+#[derive(Serialize)]
+pub struct Sweep<'a> {
+    #[serde(flatten)]
+    head: &'a Head,
+    /// Of the first cluster.
+    floor: &'a Floor,
+    clusters: Vec<Cluster<'a>>,
+    /// Of one cluster after the other.
+    phases: Vec<&'a PhaseReport>,
+}
+
+/// What a [`Report`] says of one cluster besides its phases.
+#[derive(Serialize)]
+struct Cluster<'a> {
+    shards: u32,
+    leaders_per_node: &'a [usize],
+    after_reopen: Option<Check>,
+}
+
+impl<'a> Sweep<'a> {
+    /// Joins the reports of at least one cluster. All have the same phases, and at least one.
+    pub fn new(reports: &'a [Report]) -> Self {
+        let cluster = |report: &'a Report| Cluster {
+            shards: report.phases[0].shards,
+            leaders_per_node: &report.leaders_per_node,
+            after_reopen: report.after_reopen,
+        };
+        Self {
+            head: &reports[0].head,
+            floor: &reports[0].floor,
+            clusters: reports.iter().map(cluster).collect(),
+            phases: reports.iter().flat_map(|report| &report.phases).collect(),
+        }
+    }
+
+    /// Each phase, as it went on all clusters.
+    fn series(&self) -> impl Iterator<Item = Vec<&PhaseReport>> {
+        let count = self.phases.len() / self.clusters.len();
+        (0..count).map(move |place| self.phases.iter().copied().skip(place).step_by(count).collect())
+    }
+
+    /// For each phase a table with a column per cluster. Below them, the bars of all phases.
+    pub fn text(&self) -> String {
+        let table = |series: Vec<&PhaseReport>| {
+            let shards = series.iter().map(|phase| format!("{} shards", phase.shards));
+            table_row(&series[0].workload.to_string(), shards) + &figures(&series) + "\n"
+        };
+        self.series().map(table).chain(self.series().map(|series| bars(&series))).collect()
+    }
+
+    /// A page with the plots of each phase.
+    pub fn page(&self) -> Page {
+        let mut page = Page::default();
+        for series in self.series() {
+            let plot = |figure: fn(&PhaseReport) -> f64, label: fn(f64) -> String| {
+                plot::by_shards(
+                    &Vec::from_iter(series.iter().map(|phase| (phase.shards, figure(phase)))),
+                    label,
+                )
+            };
+            let figures = [
+                ("Operations per CPU second", plot(|phase| phase.ops_per_cpu_second, whole)),
+                ("Latency p50", plot(|phase| phase.latency_us.p50, micros)),
+                ("Latency p99", plot(|phase| phase.latency_us.p99, micros)),
+            ];
+            page.add(&format!("{} by number of shards", series[0].workload), &figures);
+        }
+        page
+    }
+}
+
+/// A bar for each cluster's operations per second of processor time, and their share of the first cluster's.
+fn bars(series: &[&PhaseReport]) -> String {
+    let first = series[0].ops_per_cpu_second.max(1.0);
+    let most = series.iter().map(|phase| phase.ops_per_cpu_second).fold(1.0, f64::max);
+    let bar = |phase: &&PhaseReport| {
+        let rate = phase.ops_per_cpu_second;
+        let bar = "#".repeat((BAR_WIDTH * rate / most).ceil() as usize);
+        format!("{:>7} shards {:>11} {:>5.0} %  {bar}\n", phase.shards, whole(rate), 100.0 * rate / first)
+    };
+    format!("{}: ops per CPU second\n", series[0].workload) + &series.iter().map(bar).collect::<String>()
+}
