@@ -6,7 +6,7 @@ use super::question::{Card, unpack, unpack_behind};
 use super::range_pin::RangePin;
 use crate::seam::boot_record::Founding;
 use floe_raft::Nanos;
-use floe_shard::{Move, NodeId, ShardId, Split};
+use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -150,6 +150,17 @@ impl MoveRecord {
     pub fn order(&self) -> Move {
         let Self { shard, epoch, from, to, is_given_up, .. } = *self;
         Move { shard: ShardId(shard), epoch, from: from.map(NodeId), to: to.map(NodeId), is_given_up }
+    }
+
+    /// An order says nothing beyond two epochs after its own, so that an old copy of it harms no later learner. If
+    /// other changes have used these up and the learner is still there, the order is given up under a newer epoch.
+    pub fn maybe_follow_learner(&mut self, descriptor: &Descriptor) {
+        let place = self.to.and_then(|to| descriptor.replica_on(NodeId(to)));
+        let epoch = descriptor.epoch.membership;
+        if epoch > self.epoch + 2 && place.is_some_and(|place| place.role == ReplicaRole::Learner) {
+            (self.epoch, self.is_given_up) = (epoch - 1, true);
+            self.reason = "given up, since the shard's members have changed meanwhile".into();
+        }
     }
 }
 

@@ -263,6 +263,9 @@ impl Steward {
         self.left.retain(|_, at| now < *at + REST_NS);
         let is_informed = self.is_informed(now, draft);
         for mut record in std::mem::take(&mut draft.moves) {
+            if let Some(shard) = self.directory.stored(record.shard) {
+                record.maybe_follow_learner(&shard.descriptor);
+            }
             if self
                 .directory
                 .stored(record.shard)

@@ -159,3 +159,25 @@ fn a_learner_that_missed_its_removal_is_destroyed() -> Result<(), Violation> {
     assert!(cluster.run_until(10 * SEC, is_gone)?, "the learner is still there");
     Ok(())
 }
+
+/// Nothing else ever promotes or removes that learner, and its leader keeps log for it.
+#[test]
+fn a_move_that_other_changes_overtake_leaves_no_learner_behind() {
+    on_plans(
+        |seed| Plan { shards: 1, meta: Meta::Idle, ..Plan::quiet(seed, 5) },
+        |cluster| {
+            let of = shard(cluster);
+            let has_learner = |cluster: &mut Cluster| cluster.descriptor(of).replica_on(NodeId(4)).is_some();
+            cluster.run_for(3 * SEC)?;
+            let epoch = cluster.descriptor(of).epoch.membership;
+            cluster.ask_for(Change::Move { shard: of.0, epoch, from: 1, to: 4 });
+            assert!(cluster.run_until(5 * SEC, has_learner)?, "the move doesn't begin");
+            cluster.isolate(3, false, false, 200 * MS);
+            make(cluster, 5, Seat::Learner)?;
+            make(cluster, 5, Seat::Vacant)?;
+            assert!(has_learner(cluster), "the move took a step between the two changes");
+            assert!(cluster.run_until(10 * SEC, |cluster| !has_learner(cluster))?, "the learner stays");
+            heal_and_judge(cluster).map(|_| ())
+        },
+    );
+}
