@@ -71,6 +71,7 @@ pub use roster::{Objection, Roster, judge_by_registry};
 
 use crate::access::mailbox::PeerSocket;
 use crate::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};
+use floe_raft::Bug;
 use floe_shard::{CoreAddr, NodeId};
 use std::io;
 use std::time::Duration;
@@ -318,14 +319,15 @@ impl Hello {
     /// # Errors
     /// Why the two aren't meant to meet.
     pub fn check_meant_for(&self, own: &Self) -> Result<(), Objection> {
-        if self.origin != own.origin && self.origin != 0 && own.origin != 0 {
+        let are_known = self.origin != 0 && own.origin != 0;
+        if are_known && self.origin != own.origin && !Bug::OriginNotChecked.is_planted() {
             let text = format!(
                 "{} of cluster {:032x} has met {} of another cluster, {:032x}: is the address right?",
                 self.node, self.origin, own.node, own.origin
             );
             return Err((RefusalCode::WrongCluster, text));
         }
-        if ![NodeId(0), own.node].contains(&self.target) {
+        if ![NodeId(0), own.node].contains(&self.target) && !Bug::IdentityByAddress.is_planted() {
             let text = format!("{} answers at this address, and not {}", own.node, self.target);
             return Err((RefusalCode::Misfit, text));
         }

@@ -288,11 +288,35 @@ impl Planted {
 pub enum Bug {
     /// One of the released list.
     Released(Planted),
+    // --- splits and moves
+    /// A repeated addition gets its version, but not its sum.
+    SumNotRepeated,
+    /// A replica that applies a second split forgets that the first one's child is unfinished.
+    FirstChildForgotten,
+    /// A missed voter is created on a node that has lost a store, where it may have voted.
+    LostVoterCreated,
+    /// A move's learner stays for ever if another change of members came in between.
+    LearnerLeftBehind,
+    // --- identity
+    /// Whoever answers at an address is taken for the node that was meant.
+    IdentityByAddress,
+    /// Nobody checks the origin in a hello.
+    OriginNotChecked,
+    /// A node takes a newer registry of any cluster.
+    ForeignRegistryTaken,
 }
 
 impl Bug {
     /// The other variants that the simulator hunts.
-    const HUNTED: &[Self] = &[];
+    const HUNTED: &[Self] = &[
+        Self::SumNotRepeated,
+        Self::FirstChildForgotten,
+        Self::LostVoterCreated,
+        Self::LearnerLeftBehind,
+        Self::IdentityByAddress,
+        Self::OriginNotChecked,
+        Self::ForeignRegistryTaken,
+    ];
 
     /// All that the simulator hunts.
     pub fn all() -> impl Iterator<Item = Self> {

@@ -64,6 +64,7 @@ impl Noted {
     fn answer(&self) -> Answer {
         match self.kind {
             0 => Answer::Written { version: self.number },
+            1 if floe_raft::Bug::SumNotRepeated.is_planted() => Answer::Written { version: self.number },
             1 => Answer::Value(Some(Versioned { version: self.number, value: self.reply.clone() })),
             _ => Answer::ConditionFailed { condition: self.number as u32 },
         }

@@ -16,6 +16,7 @@
 //! trace      the hash that makes runs comparable
 //! hellos     what nodes note of each other      wipe       directories that are lost
 //! older_copy directories that are put back      leaks      files that nothing names
+//! addresses  who answers where, and nodes of another cluster
 //! elastic    nodes that join and leave, and replicas that move
 //! splits     shards that split
 //! errands    calls that follow splits, and writes that count once
@@ -25,6 +26,7 @@
 //! Everything is a function of the seed: one generator per part, ordered maps only, and no clock but
 //! the queue's. The workers, replicas, codec, log and recovery are the production code.
 
+mod addresses;
 mod calls;
 pub mod client;
 pub mod clock;

@@ -14,7 +14,6 @@ use crate::clock;
 use crate::config::Config;
 use crate::meta::{self, Board, NodeRecord, Question, Reply};
 use crate::transport::gateway::Gateway;
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -128,21 +127,8 @@ fn check_seed(connector: &Connector, board: &Board, seed: &str, bound: SocketAdd
 }
 
 fn swap(connector: &Connector, board: &Board, seeds: &[String], bound: SocketAddr, round: usize) {
-    let (setup, connected) = (&board.setup, board.pins().connected.clone());
-    let hearsay = std::mem::take(&mut board.pins().hearsay);
-    // Nodes in `members` know each other.
-    let is_apart =
-        |node| !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.card.node;
-    let members = board.members();
-    let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
-    let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
-    if !addresses.is_empty() || board.registry().is_none() {
-        // Others may know where those are now.
-        addresses.extend(seeds.iter().flat_map(|seed| addresses_of(seed, bound)));
-        let member = members.values().nth(round % members.len().max(1));
-        addresses.extend(member.filter(|_| !seeds.is_empty()).cloned());
-    }
-    for address in addresses {
+    let resolve = || seeds.iter().flat_map(|seed| addresses_of(seed, bound)).collect();
+    for address in board.whom_to_ask(round, (!seeds.is_empty()).then_some(resolve)) {
         let (cards, copy) = board.show();
         if let Ok(Reply::Swap(cards, copy)) =
             connector.ask_question(&address, &Question::Swap(cards, copy), SWAP_EVERY)

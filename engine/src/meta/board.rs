@@ -5,7 +5,7 @@ use super::registry::{NodeRecord, Policy, Registry, Standing};
 use super::status::ClusterStatus;
 use crate::seam::boot_record::{BootRecord, Founding, Stage};
 use bytes::Bytes;
-use floe_raft::{Nanos, ReplicaId};
+use floe_raft::{Bug, Nanos, ReplicaId};
 use floe_shard::{Descriptor, NodeId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,7 +116,7 @@ impl Board {
     }
 
     /// A peer has passed all checks with this boot epoch. A card of another start may be that of a copy.
-    pub(crate) fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
+    pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
         let mut pins = self.pins();
         pins.starts.insert(node.0, boot_epoch);
         pins.shown.retain(|_, card| card.node != node.0 || card.boot_epoch == boot_epoch);
@@ -187,7 +187,10 @@ impl Board {
     pub fn offer(&self, offered: Registry) {
         let mut pins = self.pins();
         let is_wanted = match &pins.registry {
-            Some(known) => offered.origin == known.origin && offered.version > known.version,
+            Some(known) => {
+                (offered.origin == known.origin || Bug::ForeignRegistryTaken.is_planted())
+                    && offered.version > known.version
+            }
             None => {
                 let has_room = |record: &NodeRecord| !record.has_other_store(pins.card.store);
                 let is_member = offered.owner_of(pins.card.store).is_some()
@@ -227,6 +230,25 @@ impl Board {
         }
     }
 
+    /// The addresses at which this node swaps cards in this round. `seeds` finds those to join at, if it has any.
+    pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
+        let (setup, connected) = (&self.setup, self.pins().connected.clone());
+        let hearsay = std::mem::take(&mut self.pins().hearsay);
+        // Nodes in `members` know each other.
+        let is_apart = |node| {
+            !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.card.node
+        };
+        let members = self.members();
+        let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
+        let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
+        if let Some(seeds) = seeds.filter(|_| !addresses.is_empty() || self.registry().is_none()) {
+            // Others may know where those are now.
+            addresses.extend(seeds());
+            addresses.extend(members.values().nth(round % members.len().max(1)).cloned());
+        }
+        addresses
+    }
+
     /// All nodes that aren't gone, with their addresses. An address in `members` counts more than any other.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
         let (pins, mut members) = (self.pins(), self.setup.listed.clone());
@@ -260,7 +282,7 @@ impl Board {
     }
 
     /// The registry that a cluster begins with, if this node is its first steward.
-    pub(crate) fn first_registry(&self) -> Registry {
+    pub fn first_registry(&self) -> Registry {
         let BoardSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
         let own = self.pins().card.clone();
         let record = |node: &NodeId| {

@@ -7,7 +7,7 @@
 use super::running::Running;
 use crate::meta::{Board, Missed, Question, Reply, ShardReport};
 use crate::seam::{CoreMessage, Effects, Parcel};
-use floe_raft::Nanos;
+use floe_raft::{Bug, Nanos};
 use floe_shard::{
     Answer, CommandHead, CoreAddr, Descriptor, NodeId, PeerMessage, Refusal, Request, ShardId, SplitEvent,
 };
@@ -60,7 +60,7 @@ impl Running {
         let is_listed =
             listed.is_some_and(|replica| descriptor.node_of(replica) == Some(self.config.me.node));
         let is_safe = !self.founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
-        if !is_safe {
+        if !is_safe && !Bug::LostVoterCreated.is_planted() {
             // The reply has the directory's descriptor, if that is newer.
             let encoded = descriptor.encode().to_vec();
             let report =

@@ -17,7 +17,7 @@ use crate::descriptor::{Descriptor, ReplicaRole};
 use crate::group::{AskedChange, Replica};
 use crate::ids::{NodeId, ShardId};
 use crate::request::{MemberChange, Seat};
-use floe_raft::{Nanos, Planted, Term, is_planted};
+use floe_raft::{Bug, Nanos, Planted, Term, is_planted};
 
 /// An order for a replica on one node in place of that on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Move {
             (1, Some(ReplicaRole::Learner)) => Some(Step::Promote(to)),
             (2, Some(ReplicaRole::Voter)) => removal,
             // Another change came in between, but the newcomer mustn't stay a learner for ever.
-            (2, Some(ReplicaRole::Learner)) => Some(Step::Remove(to)),
+            (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => Some(Step::Remove(to)),
             _ => None,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use floe_raft::{Entry, Mark, Planted, is_planted};
+use floe_raft::{Bug, Entry, Mark, Planted, is_planted};
 
 use super::order::{Split, is_of_split};
 use super::{SplitEvent, Splits};
@@ -75,8 +75,8 @@ impl Splits {
         self.on_descriptor(&state.descriptor);
         // A replica that came to the shard later may have been fed a state from before the split.
         if parent.node_of(replica.id).is_some() {
-            let mut children =
-                replica.work.splitting.take().map_or_else(Vec::new, |earlier| earlier.children);
+            let earlier = replica.work.splitting.take().filter(|_| !Bug::FirstChildForgotten.is_planted());
+            let mut children = earlier.map_or_else(Vec::new, |earlier| earlier.children);
             children.push(state.descriptor.shard);
             replica.work.splitting = Some(Box::new(Splitting { children, before }));
             let half = Half { parent: parent.shard, state, is_heir: replica.raft.is_leader() };

@@ -1,8 +1,9 @@
-//! Moves keep their promises, in a cluster whose members change in no other way. And there is one meta shard.
+//! Moves keep their promises, in a cluster whose members change in one other way only: an operator adds learners, its
+//! *guests*, and removes them again. And there is one meta shard.
 
 use crate::checker::Violation;
 use floe_raft::{Raft, ReplicaId};
-use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId};
+use floe_shard::{Descriptor, Move, NodeId, ReplicaPlace, ReplicaRole, ShardId, Split};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The checker.
@@ -12,6 +13,12 @@ pub struct Moves {
     fed: BTreeSet<(ShardId, ReplicaId)>,
     /// Replicas that came as learners.
     newcomers: BTreeSet<(ShardId, ReplicaId)>,
+    /// The nodes on which the operator has asked for a guest of a shard.
+    invited: BTreeSet<(ShardId, NodeId)>,
+    /// The learners that came of that.
+    guests: BTreeSet<(ShardId, ReplicaId)>,
+    /// The shard to which a move has added a learner last.
+    last_added: Option<ShardId>,
     /// The orders that some node has heard of, by shard and epoch.
     orders: BTreeMap<(ShardId, u64), Move>,
     /// The replica that each process of a node was last seen with.
@@ -37,10 +44,57 @@ impl Moves {
         self.orders.len() as u64
     }
 
-    /// A shard whose newest descriptor has a replica on the node.
-    pub fn shard_on(&self, node: NodeId) -> Option<ShardId> {
+    /// The operator asks for a guest.
+    pub fn invite(&mut self, shard: ShardId, node: NodeId) {
+        self.invited.insert((shard, node));
+    }
+
+    /// A child has the guests that its parent has at the split.
+    pub fn on_split(&mut self, split: &Split) {
+        let guests = self.guests().filter(|(shard, _)| *shard == split.shard);
+        let inherited = Vec::from_iter(guests.map(|(_, place)| (split.child, place.replica)));
+        self.newcomers.extend(&inherited);
+        self.guests.extend(inherited);
+    }
+
+    /// The shard to which a move has added a learner since the last call.
+    pub fn take_added(&mut self) -> Option<ShardId> {
+        self.last_added.take()
+    }
+
+    /// The replicas in each shard's newest descriptor.
+    fn places(&self) -> impl Iterator<Item = (ShardId, ReplicaPlace)> {
         let newest: BTreeMap<_, _> = self.descriptors.values().map(|it| (it.shard, it)).collect();
-        newest.into_values().find(|it| it.replica_on(node).is_some()).map(|it| it.shard)
+        newest.into_values().flat_map(|it| it.replicas.iter().map(|place| (it.shard, *place)))
+    }
+
+    fn is_guest(&self, &(shard, place): &(ShardId, ReplicaPlace)) -> bool {
+        place.role == ReplicaRole::Learner && self.guests.contains(&(shard, place.replica))
+    }
+
+    /// The guests that are there.
+    pub fn guests(&self) -> impl Iterator<Item = (ShardId, ReplicaPlace)> {
+        self.places().filter(|place| self.is_guest(place))
+    }
+
+    /// A shard whose newest descriptor has a replica on the node that is no guest.
+    pub fn shard_on(&self, node: NodeId) -> Option<ShardId> {
+        self.places().find(|it| it.1.node == node && !self.is_guest(it)).map(|(shard, _)| shard)
+    }
+
+    /// Looks at the orders of a registry that is newer than all before.
+    ///
+    /// # Errors
+    /// A move has ended, and left its learner behind. Nothing would ever promote or remove that.
+    pub fn on_orders(&self, orders: &[Move]) -> Result<(), Violation> {
+        let is_left = |it @ &(shard, place): &(ShardId, ReplicaPlace)| {
+            place.role == ReplicaRole::Learner
+                && !self.is_guest(it)
+                && !orders.iter().any(|order| (order.shard, order.to) == (shard, Some(place.node)))
+        };
+        self.places().find(is_left).map_or(Ok(()), |(shard, place)| {
+            Err(Violation::new("no learner left", format!("no move looks after {place:?} of {shard}")))
+        })
     }
 
     /// Notes which replica of a shard a node has in this incarnation.
@@ -102,7 +156,14 @@ impl Moves {
         self.descriptors.insert((shard, epoch), descriptor.clone());
         let ordered = self.orders.get(&(shard, epoch - 1)).and_then(|order| order.to);
         for place in descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Learner) {
-            if self.newcomers.insert((shard, place.replica)) && ordered != Some(place.node) {
+            if !self.newcomers.insert((shard, place.replica)) {
+                continue;
+            }
+            if ordered == Some(place.node) {
+                self.last_added = Some(shard);
+            } else if self.invited.contains(&(shard, place.node)) {
+                self.guests.insert((shard, place.replica));
+            } else {
                 let detail = format!("no move was made for the epoch before {descriptor:?}");
                 return Err(Violation::new("move by order", detail));
             }

@@ -10,6 +10,7 @@ use crate::checker::ranges::Ranges;
 use crate::checker::recovery::Recovery;
 use crate::checker::votes::Votes;
 use crate::random::Random;
+use crate::sim::addresses::Addresses;
 use crate::sim::client::{Call, ClientId, Clients};
 use crate::sim::clock::{MS, Queue, US};
 use crate::sim::coverage::Coverage;
@@ -75,6 +76,10 @@ pub enum Event {
     Tune(u64),
     /// A newcomer asks for its number once more.
     AskToJoin,
+    /// The operator removes the learners that it has added by hand.
+    RemoveGuests,
+    /// A node in this incarnation looks for its peers for the n-th time.
+    Round(usize, u64, usize),
     /// The operator asks for boundaries.
     AskForSplits,
     /// A call for this key comes to this node, whose log has a split.
@@ -149,6 +154,7 @@ pub struct Cluster {
     pub(crate) candidates_spared_until: Nanos,
     /// Nodes whose disks may be damaged: never more than a shard can lose replicas.
     pub(crate) damaged: BTreeSet<usize>,
+    pub(crate) addresses: Addresses,
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
     pub(crate) splits: Splits,
@@ -208,6 +214,7 @@ impl Cluster {
             armed: None,
             candidates_spared_until: 0,
             damaged: BTreeSet::new(),
+            addresses: Addresses::default(),
             wipes: Wipes::default(),
             elastic: Elastic::default(),
             violation: None,
@@ -313,6 +320,8 @@ impl Cluster {
             Event::Input(node, incarnation, core, input) => self.input(node, incarnation, core, *input),
             Event::Client(client) => self.client_turn(client),
             Event::AskToJoin => self.ask_to_join(),
+            Event::RemoveGuests => self.remove_guests(),
+            Event::Round(node, incarnation, round) => self.look_for_peers(node, incarnation, round),
             Event::Answer(client @ JOINER.., answer) => self.on_reply(client, answer.as_ref()),
             Event::Answer(client, answer) => self.on_copy_answered(client, answer),
             Event::Errand(client) => self.go_on_errand(client),
@@ -436,8 +445,9 @@ impl Cluster {
         for (op, call) in effects.disk.drain(..) {
             let number = crate::sim::disk::op_number(op);
             self.trace.core(now, me, &[3, number], || format!("-> {op:?} {call:?}"));
+            let delay = if self.faults_on { self.splits.delay_ns(now, node, &call) } else { 0 };
             let (ticket, latency) = disk.issue(core, op, call);
-            self.queue.after(latency, Event::Disk(node, ticket));
+            self.queue.after(delay + latency, Event::Disk(node, ticket));
         }
         for (to, message) in effects.to_cores.drain(..) {
             self.trace.core(now, me, &[4, u64::from(to)], || format!("-> core {to} {message:?}"));

@@ -2,7 +2,8 @@
 //! times and adds its number, so what is left out, done twice or done in another order shows in every later value. It
 //! has no views: all reads go through the core, and each page of a scan is a snapshot of its own.
 //!
-//! A command is `number (8 bytes, little-endian) | key`, a value `number of the last addition | total`.
+//! A command is `number (8 bytes, little-endian) | key`, a value `number of the last addition | total`. A reply is
+//! the new value, filled up to the longest that a reply may be.
 
 use crate::checker::durability::REPLY;
 use crate::checker::totals::added;
@@ -15,6 +16,8 @@ use floe_shard::{
 };
 use std::sync::Arc;
 
+const VALUE_BYTES: usize = 16;
+
 /// The command that adds a number to a counter, as it is sent.
 pub(crate) fn addition(range_epoch: u64, number: u64, key: &[u8]) -> Bytes {
     [&range_epoch.to_le_bytes()[..], &number.to_le_bytes(), key].concat().into()
@@ -25,13 +28,19 @@ pub(crate) fn total(value: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(value.get(8..)?.try_into().ok()?))
 }
 
+/// The value in the reply to an addition; `None` if that is no such reply.
+pub(crate) fn replied(reply: &Bytes) -> Option<Bytes> {
+    (reply.get(VALUE_BYTES..)? == &REPLY[VALUE_BYTES..]).then(|| reply.slice(..VALUE_BYTES))
+}
+
 /// What makes a node's machines.
 pub(crate) fn factory() -> MachineFactory {
     Arc::new(|_| Box::new(Counters::default()))
 }
 
+/// The counters, and the value that the last addition made.
 #[derive(Default)]
-struct Counters(MemoryStore);
+struct Counters(MemoryStore, Vec<u8>);
 
 fn parse(payload: &[u8]) -> Option<(u64, &[u8])> {
     let (number, key) = payload.split_first_chunk()?;
@@ -55,6 +64,7 @@ impl StateMachine for Counters {
         };
         let value = [number.to_le_bytes(), added(before, number).to_le_bytes()].concat();
         let put = encode_put(0, key, &value).expect("a key that was sent is short enough");
+        self.1 = value;
         self.0.apply(at, &put[COMMAND_HEAD_BYTES..], range)
     }
 
@@ -81,7 +91,7 @@ impl StateMachine for Counters {
     fn split(&self, _: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         let mut part = self.0.clone();
         part.shrink(range);
-        Some(Box::new(Self(part)))
+        Some(Box::new(Self(part, Vec::new())))
     }
 
     fn shrink(&mut self, range: &KeyRange) {
@@ -89,6 +99,6 @@ impl StateMachine for Counters {
     }
 
     fn reply(&self) -> Bytes {
-        Bytes::from_static(REPLY)
+        [&self.1[..], &REPLY[self.1.len()..]].concat().into()
     }
 }

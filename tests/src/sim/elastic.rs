@@ -1,5 +1,6 @@
 //! A cluster that changes: nodes join, are drained, and are lost for good, replicas move, and the meta shard's leader
-//! is cut off. The operator asks the real steward. Other kinds of faults strike in between.
+//! is cut off. The operator asks the real steward. Other kinds of faults strike in between. Now and then the
+//! operator changes a shard's members by hand in the middle of a move: it adds a learner, and removes that again.
 //!
 //! Bounds, so that healing brings every shard back: a node is lost only while each shard has three voters without the
 //! nodes that were lost before. Nodes join one at a time, because their numbers are their places in the simulator.
@@ -8,6 +9,7 @@ mod demands;
 
 use crate::checker::Violation;
 use crate::checker::moves::Moves;
+use crate::sim::addresses::first_address;
 use crate::sim::client::{Call, ClientId};
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event, index};
@@ -17,7 +19,7 @@ use crate::sim::node::Node;
 use crate::sim::plan::{FaultKind, Meta};
 use floe::meta::{Card, Change, Question, Registry, Reply, Standing};
 use floe_raft::Nanos;
-use floe_shard::{Answer, NodeId, ReplicaRole, ShardId};
+use floe_shard::{Answer, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 use std::sync::Arc;
 
 /// The client that asks for a newcomer's number, and the one that asks for everything else.
@@ -35,6 +37,8 @@ pub(crate) struct Elastic {
     /// The newest registry that some node has had.
     pub(crate) registry: Option<Arc<Registry>>,
     is_joining: bool,
+    /// The operator has begun to look for guests.
+    has_invited: bool,
 }
 
 impl Cluster {
@@ -66,6 +70,40 @@ impl Cluster {
             _ => return,
         }
         self.count_fault(kind, node);
+    }
+
+    /// Adds a guest to a shard that has just got the learner of a move.
+    fn maybe_meddle(&mut self, shard: ShardId) {
+        let (Some(leader), Some(descriptor)) = (self.leader(shard), self.newest_descriptor(shard)) else {
+            return;
+        };
+        let ids = self.nodes.iter().map(|node| node.id);
+        let spare = Vec::from_iter(ids.filter(|&node| descriptor.replica_on(node).is_none()));
+        if self.faults_on && shard != ShardId::META && !spare.is_empty() && self.random.percent(25) {
+            let node = *self.random.pick(&spare);
+            self.elastic.moves.invite(shard, node);
+            self.ask_for_members(leader, shard, vec![MemberChange { node, to: Seat::Learner }], false);
+            self.found.meddlings += 1;
+            if !std::mem::replace(&mut self.elastic.has_invited, true) {
+                self.queue.after(0, Event::RemoveGuests);
+            }
+        }
+    }
+
+    /// Asks once that all guests go, and will again. Some go before the move's next step, and some long after.
+    pub(crate) fn remove_guests(&mut self) {
+        for (shard, place) in Vec::from_iter(self.elastic.moves.guests()) {
+            if let Some(leader) = self.leader(shard) {
+                self.ask_for_members(
+                    leader,
+                    shard,
+                    vec![MemberChange { node: place.node, to: Seat::Vacant }],
+                    false,
+                );
+            }
+        }
+        let after = *self.random.pick(&[10 * MS, 10 * MS, 10 * MS, 10 * MS, 10 * MS, 200 * MS]);
+        self.queue.after(after, Event::RemoveGuests);
     }
 
     /// A node is gone for good; or it comes back with an empty directory, or with an older copy, and is refused.
@@ -143,7 +181,8 @@ impl Cluster {
     }
 
     pub(crate) fn ask_to_join(&mut self) {
-        let card = Card { store: store_of(NodeId(self.nodes.len() as u64 + 1), 0), ..Card::default() };
+        let id = NodeId(self.nodes.len() as u64 + 1);
+        let card = Card { store: store_of(id, 0), address: first_address(id), ..Card::default() };
         self.ask_steward(JOINER, Question::Change(Change::Join(card, String::new())));
     }
 
@@ -160,6 +199,9 @@ impl Cluster {
                     self.random.fork(),
                 );
                 node.papers.copy = Some(Arc::new(registry));
+                if let Some(address) = self.maybe_take_dead_address() {
+                    node.address = address;
+                }
                 self.nodes.push(node);
                 self.start_node(index(id));
                 self.elastic.is_joining = false;
@@ -175,6 +217,9 @@ impl Cluster {
     /// Does after a step what a node's own threads do: keeps its copy of the registry, a little late. A node that was
     /// drained is switched off at once.
     pub(crate) fn follow_registry(&mut self, node: usize) -> Result<(), Violation> {
+        if let Some(shard) = self.elastic.moves.take_added() {
+            self.maybe_meddle(shard);
+        }
         let Some(registry) = self.nodes[node].board().and_then(|board| board.registry()) else {
             return Ok(());
         };
@@ -186,6 +231,7 @@ impl Cluster {
             return Ok(());
         }
         self.found.moves = self.elastic.moves.count();
+        self.elastic.moves.on_orders(&Vec::from_iter(registry.moves()))?;
         for record in &registry.nodes {
             let id = NodeId(record.card.node);
             if record.card.store > 0 && registry.owner_of(record.card.store) != Some(record) {

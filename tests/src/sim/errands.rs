@@ -28,6 +28,8 @@ struct UnderWay {
     cells: Arc<ReadCells>,
     /// The checker's number for the write.
     command: u64,
+    /// The write is an addition whose caller wants its sum.
+    wants_sum: bool,
 }
 
 impl Cluster {
@@ -39,13 +41,14 @@ impl Cluster {
         else {
             return self.send_copy(client, node, call);
         };
-        let mut once = None;
+        let (mut once, mut wants_sum) = (None, false);
         if let Request::Write { command, .. } = &mut call.request
             && self.random.percent(70)
         {
             // Counters have long replies, so their shards soon forget results.
             let (head, payload) = CommandHead::split(command).expect("clients send commands");
-            *command = CommandHead { wants_reply: self.plan.load.counts, ..head }.join(payload);
+            wants_sum = self.plan.load.counts;
+            *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);
             let fresh = (
                 Handle::new(self.random.next_u64().into()),
                 *self.random.pick(&[0, 0, 0, 100 * MS, 5 * SEC]),
@@ -58,14 +61,14 @@ impl Cluster {
         }
         let mut errand = Errand::new(call.request, aim, self.now() + call.patience_ns);
         once.into_iter().for_each(|write| errand.count_once(write));
-        self.errands.under_way.insert(client, UnderWay { errand, node, cells, command });
+        self.errands.under_way.insert(client, UnderWay { errand, node, cells, command, wants_sum });
         self.go_on_errand(client);
     }
 
     /// Sends an errand's next copy.
     pub(crate) fn go_on_errand(&mut self, client: ClientId) {
         let now = self.now();
-        let UnderWay { errand, node, cells, command } =
+        let UnderWay { errand, node, cells, command, .. } =
             self.errands.under_way.get_mut(&client).expect("it was paused");
         self.nodes[*node].process.iter().for_each(|process| *cells = process.cells.clone());
         if let Err(answer) = errand.reroute(&cells.atlas) {
@@ -98,9 +101,10 @@ impl Cluster {
                 self.errands.under_way.insert(client, under_way);
                 self.queue.after(pause + late, Event::Errand(client));
             }
-            Err(Answer::Value(Some(reply))) if under_way.command != 0 => {
-                self.client_answer(client, Some(Answer::Written { version: reply.version }))
-            }
+            Err(answer) if under_way.wants_sum => match self.clients.take_sum(client, answer, &self.safety) {
+                Ok(answer) => self.client_answer(client, Some(answer)),
+                Err(violation) => self.break_promise(violation),
+            },
             Err(answer) => self.client_answer(client, Some(answer)),
         }
     }

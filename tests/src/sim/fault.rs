@@ -218,14 +218,7 @@ impl Cluster {
             FaultKind::Drift => self.nodes[node].change_drift(now, self.plan.drift_ppm_max),
             FaultKind::Overload => self.overload(node),
             FaultKind::Shutdown => self.restart_cleanly(node, lasts),
-            FaultKind::OtherCores => {
-                self.nodes[node].cores_next = self.random.between(1, 3) as u16;
-                match self.random.below(3) {
-                    0 => self.crash_node(node, Crash::Process, lasts),
-                    1 => self.crash_node(node, Crash::Power, lasts),
-                    _ => self.restart_cleanly(node, lasts),
-                }
-            }
+            FaultKind::OtherCores => self.change_cores(node, lasts),
             FaultKind::Transfer => self.ask_for_transfer(node),
             FaultKind::Members => self.change_seat(node, lasts),
             FaultKind::Rivals | FaultKind::Replaced | FaultKind::Outrun | FaultKind::Unsettled => {
@@ -235,6 +228,8 @@ impl Cluster {
             FaultKind::Absence | FaultKind::Loss | FaultKind::StewardCutOff => {
                 self.strike_elastic(kind, node, lasts)
             }
+            FaultKind::Detour => self.detour(node, lasts),
+            FaultKind::NewAddress => self.change_addresses(node, lasts),
             FaultKind::Wipe => self.want_wipe(node, lasts),
             FaultKind::OlderCopy => self.copy_directory(node, lasts),
             FaultKind::BitRot => self.damage(kind, node, Damage::BitRot),
@@ -245,6 +240,15 @@ impl Cluster {
             | FaultKind::WriteErrors
             | FaultKind::FailedCall
             | FaultKind::FullDisk => self.hinder_disk(kind, node, lasts),
+        }
+    }
+
+    fn change_cores(&mut self, node: usize, down: Nanos) {
+        self.nodes[node].cores_next = self.random.between(1, 3) as u16;
+        match self.random.below(3) {
+            0 => self.crash_node(node, Crash::Process, down),
+            1 => self.crash_node(node, Crash::Power, down),
+            _ => self.restart_cleanly(node, down),
         }
     }
 
@@ -559,6 +563,7 @@ impl Cluster {
         self.network.profile.loss_ppm = 0;
         self.network.profile.chaos_ppm = 0;
         self.network.open_all(now);
+        self.addresses.end_detours();
         self.pump_network();
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.profile = self.plan.disk.clone();

@@ -25,6 +25,12 @@ pub struct Found {
     pub drains: u64,
     /// Moves that were ordered.
     pub moves: u64,
+    /// Changes of members that were asked for in the middle of a move.
+    pub meddlings: u64,
+    /// Hellos that reached another node than the one that was meant.
+    pub strays: u64,
+    /// Meetings with a node of another cluster.
+    pub strangers: u64,
     /// Splits that were committed.
     pub splits: u64,
     /// Copies of writes that count once, sent after a doubt.
@@ -44,6 +50,9 @@ impl std::ops::AddAssign for Found {
         self.joins += other.joins;
         self.drains += other.drains;
         self.moves += other.moves;
+        self.meddlings += other.meddlings;
+        self.strays += other.strays;
+        self.strangers += other.strangers;
         self.splits += other.splits;
         self.second_copies += other.second_copies;
     }

@@ -1,10 +1,11 @@
 //! What two nodes say when they connect, judged by the same code as in real nodes: each notes the other's directory and
 //! start ([`Roster`]), and refuses another directory, or an older copy of it, under the same number.
 //!
-//! The simulated network has no addresses. Instead, the hello of each attempt to connect also reaches every other node,
-//! as if that had got the address. The node that is meant also hears it as from another cluster.
+//! A hello goes to whoever answers at an address (`addresses.rs`). Any other node than the one that is meant must
+//! refuse it for that alone, since every other verdict is held against a node.
 
 use crate::checker::Violation;
+use crate::sim::addresses::Party;
 use crate::sim::cluster::{Cluster, index};
 use floe::transport::{Hello, HelloIdentity, Objection, RefusalCode, Roster, judge_by_registry};
 use floe_shard::{CoreAddr, NodeId};
@@ -33,10 +34,10 @@ impl Papers {
         store_of(node, self.directory)
     }
 
-    /// A process starts on the directory; no other one has its number.
-    pub(crate) fn start(&mut self, number: u64) {
+    /// A process starts on the directory; no other one has its number, on any node.
+    pub(crate) fn start(&mut self, node: NodeId, incarnation: u64) {
         self.boots += 1;
-        self.roster.begin(number as u32);
+        self.roster.begin((node.0 << 20 | incarnation) as u32);
     }
 
     /// An empty directory takes the place of this one.
@@ -53,11 +54,15 @@ impl Papers {
 impl Cluster {
     /// What a node says to another one.
     pub(crate) fn hello(&self, from: usize, to: usize) -> Hello {
+        self.hello_to(from, self.nodes[to].id)
+    }
+
+    /// The same to a node that may not have started yet.
+    pub(crate) fn hello_to(&self, from: usize, target: NodeId) -> Hello {
         let (id, papers) = (self.nodes[from].id, &self.nodes[from].papers);
         let store_uuid = papers.store(id);
         let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
-        let (origin, target) =
-            (self.nodes[from].board().map_or(0, |board| board.origin()), self.nodes[to].id);
+        let origin = self.nodes[from].board().map_or(0, |board| board.origin());
         papers.roster.introduce(Hello { origin, target, ..own.hello(0, 0) }, target)
     }
 
@@ -67,42 +72,34 @@ impl Cluster {
 
     /// What a node says to a hello that reaches it.
     fn hear(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
-        let own = self.hello(judge, index(peer.node));
+        let own = self.hello_to(judge, peer.node);
         peer.check_meant_for(&own)?;
         self.nodes[judge].papers.roster.judge(&own, &peer)?;
         let record = self.nodes[judge].board().and_then(|board| board.record_of(peer.node));
         record.map_or(Ok(()), |record| judge_by_registry(&record, &peer))
     }
 
-    /// Checks that a hello which goes astray is refused for that, and not for anything that would last.
-    fn stray(&mut self, [from, to]: [usize; 2]) {
-        let hello = self.hello(from, to);
-        let others = (0..self.nodes.len()).filter(|other| ![from, to].contains(other));
-        let mut strays: Vec<_> = others.map(|other| (other, hello, RefusalCode::Misfit)).collect();
-        if let origin @ 1.. = self.hello(to, from).origin {
-            let stranger = Hello { origin: !origin, store_uuid: !hello.store_uuid, ..hello };
-            strays.push((to, stranger, RefusalCode::WrongCluster));
-        }
-        for (node, hello, wanted) in strays {
-            let verdict = self.hear(node, hello);
-            if !verdict.as_ref().is_err_and(|(code, _)| *code == wanted) {
-                let what = format!("node {} says {verdict:?} to {hello:?}", node + 1);
-                self.break_promise(Violation::new("identity", what));
-            }
+    /// A hello reaches a node that it isn't meant for, and is to be refused with this code.
+    pub(crate) fn stray(&mut self, node: usize, hello: Hello, wanted: RefusalCode) {
+        let verdict = self.hear(node, hello);
+        if !verdict.as_ref().is_err_and(|(code, _)| *code == wanted) {
+            let what = format!("node {} says {verdict:?} to {hello:?}", node + 1);
+            self.break_promise(Violation::new("identity", what));
         }
     }
 
-    /// Whether the node with the lower number knows that it is to connect. If not, the other one shows it its copy of
-    /// the registry.
-    fn dials(&self, ends: [usize; 2]) -> bool {
-        let [lower, higher] = [ends[0].min(ends[1]), ends[0].max(ends[1])].map(|end| &self.nodes[end]);
-        let Some((own, other)) = lower.board().zip(higher.board()) else { return true };
-        let knows = own.members().contains_key(&higher.id);
-        if !knows {
-            let (cards, copy) = other.show();
-            own.see(cards, copy);
+    /// A node says hello at the address that it has for a peer. Returns whether that peer answers there.
+    pub(crate) fn dial(&mut self, node: usize, peer: NodeId) -> bool {
+        match self.address_of(node, peer).and_then(|address| self.who_answers(node, &address)) {
+            Some(Party::Node(other)) if other == index(peer) => return true,
+            Some(Party::Node(other)) => {
+                self.found.strays += 1;
+                self.stray(other, self.hello_to(node, peer), RefusalCode::Misfit);
+            }
+            Some(Party::Stranger) => self.greet_stranger(node, peer),
+            None => {}
         }
-        knows
+        false
     }
 
     fn try_later(&mut self, pair: [CoreAddr; 2]) {
@@ -131,11 +128,11 @@ impl Cluster {
     /// that turns out to run on an older copy stays down.
     pub(crate) fn agree(&mut self, pair: [CoreAddr; 2]) -> bool {
         let ends = pair.map(|end| index(end.node));
-        if !self.dials(ends) {
+        // The lower number connects.
+        if !self.dial(ends[0], pair[1].node) {
             self.try_later(pair);
             return false;
         }
-        self.stray(ends);
         for [judge, judged] in [ends, [ends[1], ends[0]]] {
             let Err((code, why)) = self.judge(judge, judged) else { continue };
             let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
@@ -154,7 +151,14 @@ impl Cluster {
         self.nodes[ends[0]].papers.roster.note(&hellos[1]);
         self.nodes[ends[1]].papers.roster.note(&hellos[0]);
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
-            self.nodes[end].board().into_iter().for_each(|board| board.on_hello(peer.node, true));
+            let Some(board) = self.nodes[end].board() else { continue };
+            board.on_hello(peer.node, true);
+            // Simulated nodes connect while they boot, too, when their cards have no epoch yet.
+            let peer = &self.nodes[index(peer.node)];
+            peer.boot_epoch
+                .get(&peer.incarnation)
+                .into_iter()
+                .for_each(|&epoch| board.on_start_of(peer.id, epoch));
         }
         true
     }

@@ -25,6 +25,7 @@ impl Cluster {
         self.nodes[node].process = Some(process);
         self.found.starts += 1;
         self.network.node_up(now, id, cores);
+        self.queue.after(20 * MS, Event::Round(node, incarnation, 0));
         self.pump_network();
         for core in 0..cores {
             self.carry_out(node, core);

@@ -5,7 +5,8 @@
 //! if not, the connection is cut. With *chaos*, which TCP never does but Raft must stand, the parts of a
 //! frame that belong to Raft are also lost without a word, or arrive once more, late and out of order.
 //!
-//! Which cores connect: equal numbers if the nodes have equally many cores, else every pair.
+//! Which cores connect: equal numbers if the nodes have equally many cores, else every pair. They do so only once one
+//! has found the other's address (`addresses.rs`), and both have agreed (`hellos.rs`).
 
 use crate::random::Random;
 use crate::sim::clock::{MS, US};
@@ -304,9 +305,14 @@ impl Network {
     }
 
     fn is_blocked(&self, [one, other]: &Pair) -> bool {
+        !self.reach(one.node, other.node)
+    }
+
+    /// Whether both directions between two nodes are open.
+    pub fn reach(&self, one: NodeId, other: NodeId) -> bool {
         let blocked =
             |from: NodeId, to: NodeId| self.blocked.get(&(from, to)).is_some_and(|count| *count > 0);
-        blocked(one.node, other.node) || blocked(other.node, one.node)
+        !blocked(one, other) && !blocked(other, one)
     }
 
     /// Whether a pair that is to be connected reaches each other.

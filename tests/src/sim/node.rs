@@ -1,6 +1,7 @@
 //! A node: its disk stays, its process comes and goes.
 
 use crate::random::Random;
+use crate::sim::addresses::first_address;
 use crate::sim::client::ClientId;
 use crate::sim::clock::{NodeClock, SEC};
 use crate::sim::counter;
@@ -63,6 +64,8 @@ pub struct Process {
 pub struct Node {
     /// Its id.
     pub id: NodeId,
+    /// Where its process listens.
+    pub address: String,
     /// Cores of its next process.
     pub cores_next: u16,
     /// Its disk.
@@ -95,6 +98,7 @@ impl Node {
     pub fn new(id: NodeId, cores: u16, disk: Disk, random: Random) -> Self {
         Self {
             id,
+            address: first_address(id),
             cores_next: cores,
             disk,
             disk_space: Arc::default(),
@@ -138,12 +142,12 @@ impl Node {
         }
         let zones = plan.seed % 4;
         let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
-        let listed = founding.members.iter().filter(|_| founding.members.contains(&self.id));
+        let listed = founding.members.iter().filter(|_| plan.lists(self.id));
         let setup = BoardSetup {
             cluster: 0xF10E,
             founding: founding.clone(),
-            card: Card { node: self.id.0, labels, ..Card::default() },
-            listed: listed.map(|&node| (node, String::new())).collect(),
+            card: Card { node: self.id.0, address: self.address.clone(), labels, ..Card::default() },
+            listed: listed.map(|&node| (node, first_address(node))).collect(),
             machine: String::new(),
             can_split: true,
             policy,
@@ -191,7 +195,7 @@ impl Process {
     /// A new process of a node; its cores' first effects wait to be carried out.
     pub fn start(node: &mut Node, now: Nanos, plan: &Plan, shards: &Arc<Vec<Descriptor>>) -> Self {
         node.incarnation += 1;
-        node.papers.start(node.incarnation);
+        node.papers.start(node.id, node.incarnation);
         node.installs_seen = 0;
         let drift = node.draw_drift(plan.drift_ppm_max);
         node.clock = NodeClock::new(now, node.random.between(1, 1_000) * SEC, drift);
@@ -204,9 +208,7 @@ impl Process {
         let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
         *tuned = *node.random.pick(&[*tuned, other]);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
-        let (members, replication) =
-            ((1..=plan.cores.len() as u64).map(NodeId).collect(), plan.replication as u32);
-        let founding = Founding { members, shards: plan.shards, replication, boundaries: Vec::new() };
+        let founding = plan.founding();
         let board = node.new_board(plan, &founding);
         let uuid = if board.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {

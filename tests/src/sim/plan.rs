@@ -8,8 +8,9 @@ use crate::sim::clock::{MS, SEC, US};
 use crate::sim::disk::DiskProfile;
 use crate::sim::network::NetworkProfile;
 use floe::WalSettings;
+use floe::boot::Founding;
 use floe_raft::Nanos;
-use floe_shard::ShardConfig;
+use floe_shard::{NodeId, ShardConfig};
 use std::collections::BTreeSet;
 
 use crate::sim::machine::Machine;
@@ -89,6 +90,10 @@ pub enum FaultKind {
     Wipe,
     /// A node's directory is lost, and an older copy of it put back.
     OlderCopy,
+    /// For a while a node's address leads to another node, or to one of another cluster.
+    Detour,
+    /// Nodes come back at each other's addresses, at those of dead nodes, or at new ones.
+    NewAddress,
     /// One more node joins.
     Join,
     /// A node is drained, or its drain is cancelled.
@@ -119,7 +124,7 @@ pub enum Meta {
 
 impl FaultKind {
     /// Every kind that any cluster can have.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::Kill,
         Self::PowerCut,
         Self::PowerCutAll,
@@ -153,10 +158,18 @@ impl FaultKind {
         Self::Unsettled,
         Self::Wipe,
         Self::OlderCopy,
+        Self::Detour,
     ];
     /// The kinds that only a changing cluster has.
-    pub const ELASTIC: [Self; 6] =
-        [Self::Join, Self::Drain, Self::Move, Self::Absence, Self::Loss, Self::StewardCutOff];
+    pub const ELASTIC: [Self; 7] = [
+        Self::Join,
+        Self::Drain,
+        Self::Move,
+        Self::Absence,
+        Self::Loss,
+        Self::StewardCutOff,
+        Self::NewAddress,
+    ];
 
     /// Whether it needs something that may not be there. It is counted where it is found.
     pub(crate) fn may_do_nothing(self) -> bool {
@@ -177,7 +190,7 @@ impl FaultKind {
     }
 
     pub(crate) fn takes_two_nodes(self) -> bool {
-        matches!(self, Self::OneWay | Self::Partition | Self::Usurp)
+        matches!(self, Self::OneWay | Self::Partition | Self::Usurp | Self::Detour)
     }
 }
 
@@ -305,8 +318,7 @@ impl Plan {
         plan.machine.suit(&mut plan);
         match seed % 11 {
             10 => plan.make_elastic(),
-            // The operator of `wipe.rs` frees no numbers in the registry.
-            9 if plan.faults.iter().all(|(kind, _)| *kind != FaultKind::Wipe) => plan.meta = Meta::Idle,
+            9 => plan.meta = Meta::Idle,
             _ => {}
         }
         plan
@@ -322,10 +334,11 @@ impl Plan {
         self.replication = self.cores.len().min(ELASTIC_REPLICATION);
         self.faults.retain(|(kind, _)| !kind.may_do_nothing() && !kind.damages());
         self.faults.push((*random.pick(&[FaultKind::Kill, FaultKind::PowerCut]), 2));
+        self.faults.push((FaultKind::Detour, 1));
         self.faults.extend(
             FaultKind::ELASTIC
                 .into_iter()
-                .zip([8, 6, 10, 2, 4, 3])
+                .zip([8, 6, 10, 2, 4, 3, 6])
                 .map(|(kind, most)| (kind, random.between(1, most))),
         );
         // A move takes some reports, and nodes that lead for a while.
@@ -342,8 +355,8 @@ impl Plan {
         if !self.seed.is_multiple_of(4) {
             self.make_elastic();
         } else if self.meta != Meta::Elastic {
-            self.faults.retain(|(kind, _)| *kind != FaultKind::Wipe && !kind.damages());
-            self.faults.extend([(FaultKind::Members, 6), (FaultKind::PowerCut, 2)]);
+            self.faults.retain(|(kind, _)| !kind.damages());
+            self.faults.extend([(FaultKind::Members, 6), (FaultKind::PowerCut, 2), (FaultKind::Wipe, 4)]);
             (self.meta, self.stops_are_felt) = (Meta::Idle, true);
         }
         self.fault_every_ns = self.fault_every_ns.clamp(200 * MS, 300 * MS);
@@ -398,6 +411,22 @@ impl Plan {
             bug: None,
             prints: false,
         }
+    }
+
+    /// What the first shards are made from.
+    pub(crate) fn founding(&self) -> Founding {
+        let members = (1..=self.cores.len() as u64).map(NodeId).collect();
+        Founding {
+            members,
+            shards: self.shards,
+            replication: self.replication as u32,
+            boundaries: Vec::new(),
+        }
+    }
+
+    /// Whether a node is one of several founders. These are listed in `members`, so their addresses are fixed.
+    pub(crate) fn lists(&self, node: NodeId) -> bool {
+        self.cores.len() > 1 && node.0 <= self.cores.len() as u64
     }
 
     /// Whether the run must meet a number of faults; not if some of them were taken away.

@@ -1,20 +1,24 @@
 //! Shards that split: by an operator's hand, by size and by load. Callers crowd around each split, and nodes crash in
 //! the middle of it.
 //!
-//! Checked here: no dump gets past a split before the child has committed an entry; a child's versions go on behind the
-//! split; and after healing all splits end, and every node knows all ranges.
+//! Checked here:
+//! - No dump gets past a split before the child has committed an entry.
+//! - No replica names a dump of its own past a split before the child's replica on its node has applied an entry.
+//! - A child's versions go on behind the split.
+//! - After healing all splits end, and every node knows all ranges.
 
 use crate::checker::Violation;
 use crate::sim::clock::{MS, SEC};
-use crate::sim::cluster::{BURSTS, Cluster, Event, PROBES};
+use crate::sim::cluster::{BURSTS, Cluster, Event, PROBES, index};
 use crate::sim::disk::Crash;
 use crate::sim::elastic::OPERATOR;
 use crate::sim::node::Node;
 use floe::dumps::dump_shard;
 use floe::meta::{Change, Question};
-use floe_raft::Index;
-use floe_shard::{Descriptor, ShardId, Split, open_dump};
-use std::collections::BTreeSet;
+use floe::seam::disk::DiskCall;
+use floe_raft::{Index, Nanos, ReplicaId};
+use floe_shard::{Descriptor, MultiRaft, ShardId, ShardStatus, Split, open_dump};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The operator asks for no split once there were so many.
@@ -32,6 +36,36 @@ pub(crate) struct Splits {
     /// Dumps that were looked at meanwhile, by node and incarnation.
     dumps_seen: BTreeSet<(usize, u64, String)>,
     crowd: u32,
+    /// Each parent's children.
+    births: BTreeMap<ShardId, Vec<Birth>>,
+    /// The dump that each node's replica of a parent named when it was last looked at.
+    bases: BTreeMap<(usize, ShardId), Base>,
+    /// Until when a node's disk takes to save the dumps of a child.
+    slow: BTreeMap<(usize, ShardId), Nanos>,
+}
+
+/// A committed split.
+struct Birth {
+    child: ShardId,
+    index: Index,
+    /// The replicas that make a half when they apply it.
+    members: Vec<ReplicaId>,
+}
+
+struct Base {
+    index: Index,
+    /// The process, the replica, and how many leaders' dumps its core has installed. While these stay, a newer dump is
+    /// the replica's own.
+    maker: (u64, ReplicaId, u64),
+}
+
+impl Splits {
+    /// How much longer than others a call to a node's disk takes.
+    pub(crate) fn delay_ns(&self, now: Nanos, node: usize, call: &DiskCall) -> Nanos {
+        let DiskCall::Save { path, .. } = call else { return 0 };
+        let shard = path.strip_prefix("dump/").and_then(dump_shard);
+        shard.and_then(|shard| self.slow.get(&(node, shard))).map_or(0, |until| until.saturating_sub(now))
+    }
 }
 
 impl Cluster {
@@ -82,6 +116,13 @@ impl Cluster {
             }
             if is_committed {
                 let replicas = self.descriptor(split.shard).replicas;
+                let members = replicas.iter().map(|place| place.replica).collect();
+                self.splits.births.entry(split.shard).or_default().push(Birth {
+                    child: split.child,
+                    index,
+                    members,
+                });
+                self.maybe_overtake(node, &parent, split.child);
                 let shards = Arc::make_mut(&mut self.shards);
                 shards[at] = parent;
                 shards.push(Descriptor { replicas, ..child });
@@ -91,13 +132,35 @@ impl Cluster {
         self.splits
             .unfinished
             .retain(|(index, split)| self.safety.committed(split.child, index + 1).is_none());
-        self.check_dumps(node)
+        self.check_dumps(node)?;
+        self.check_bases(node)
+    }
+
+    /// One follower's disk takes long to save a child's first dump, and the parent splits again meanwhile. So that
+    /// node has two unfinished splits, and finishes the second one first.
+    fn maybe_overtake(&mut self, leader: usize, parent: &Descriptor, child: ShardId) {
+        let keys = self.clients.keys_of_shard(parent);
+        let members = self.descriptor(parent.shard).replicas;
+        let slow = index(self.random.pick(&members).node);
+        if self.faults_on
+            && self.found.splits < SPLITS_MAX
+            && slow != leader
+            && keys.len() > 1
+            && self.random.percent(50)
+        {
+            let until = self.now() + self.random.between(SEC, 3 * SEC);
+            self.splits.slow.insert((slow, child), until);
+            let key = self.random.between((keys.start + 1).into(), (keys.end - 1).into());
+            self.split_at(&[key as u32]);
+        }
     }
 
     fn on_split(&mut self, index: Index, split: Split) {
         self.trace
             .note(self.queue.now(), &[28, split.child.0], || format!("committed at {index}: {split:?}"));
         self.safety.bear(index, &split);
+        self.wipes.on_split(&self.descriptor(split.child), &split);
+        self.elastic.moves.on_split(&split);
         self.splits.unfinished.push((index, split));
         self.found.splits += 1;
         if self.faults_on && self.random.percent(50) {
@@ -136,6 +199,38 @@ impl Cluster {
                         "unfinished split",
                         format!("{path} on {id} is from after {split:?}"),
                     ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks at the parents on a node that have just had a turn.
+    fn check_bases(&mut self, node: usize) -> Result<(), Violation> {
+        let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return Ok(()) };
+        let workers = || process.cores.iter().map(|core| &core.worker);
+        let multis = || workers().filter_map(|worker| worker.multi());
+        let look = |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.stats().installs));
+        for parent in workers().flat_map(|worker| worker.turned()) {
+            let Some(births) = self.splits.births.get(parent) else { continue };
+            let Some((ShardStatus { replica, flushed, .. }, installs)) =
+                multis().find_map(|multi| look(multi, *parent))
+            else {
+                continue;
+            };
+            let maker = (*incarnation, replica, installs);
+            let before = self.splits.bases.insert((node, *parent), Base { index: flushed.index, maker });
+            let Some(before) = before.filter(|before| before.maker == maker) else { continue };
+            let is_passed = |birth: &&Birth| {
+                (before.index + 1..=flushed.index).contains(&birth.index) && birth.members.contains(&replica)
+            };
+            for Birth { child, index, .. } in births.iter().filter(is_passed) {
+                let status = multis().find_map(|multi| multi.status(*child));
+                if status.is_some_and(|status| status.replica == replica && status.applied.index <= *index) {
+                    let detail = format!(
+                        "{parent} on {id} names a dump at {flushed}, and {child} there is still at {index}"
+                    );
+                    return Err(Violation::new("unfinished split", detail));
                 }
             }
         }

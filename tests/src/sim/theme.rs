@@ -80,13 +80,17 @@ impl Theme {
                 &[F::OtherCores, F::Unsettled, F::Members],
                 &[F::PowerCut, F::Kill, F::Shutdown, F::FailedCall],
             ),
-            Self::Transfers => (&[F::NewState], &[F::Kill, F::PowerCut, F::IsolateLeader, F::Members]),
+            Self::Transfers => {
+                (&[F::NewState], &[F::Kill, F::PowerCut, F::IsolateLeader, F::Members, F::Detour])
+            }
             Self::Damage => (
                 &[F::BitRot, F::Kill, F::Members],
                 &[F::LostWrite, F::Misdirected, F::NewState, F::PowerCut, F::OlderCopy],
             ),
             Self::Stops => (&[F::Shutdown], &[F::Transfer, F::Drift]),
-            Self::Wipes => (&[F::Wipe, F::Members], &[F::Kill, F::PowerCut, F::Shutdown, F::Transfer]),
+            Self::Wipes => {
+                (&[F::Wipe, F::Members], &[F::Kill, F::PowerCut, F::Shutdown, F::Transfer, F::Detour])
+            }
             Self::StaleReads => {
                 (&[F::Partition, F::NewLeader, F::SlowDisk], &[F::IsolateLeader, F::OneWay, F::Kill])
             }

@@ -2,37 +2,76 @@
 //! The others refuse it until the operator has taken it out of every shard (`floe evict`) and they forget its former
 //! directory; then it may be given replicas anew (`floe admit`). Sometimes nobody does any of that.
 //!
+//! With a meta shard the operator frees the number in the registry, too, and goes on after healing. Before the node
+//! gets replicas again, it is asked for those that it has lost, as by replicas that haven't heard of the eviction.
+//!
 //! Bounds: a node with replicas only while all others run and no change of members is under way, so that each shard
 //! keeps a quorum, and none more before it is taken out everywhere.
 
-use crate::sim::clock::MS;
+use crate::checker::Violation;
+use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event, index};
 use crate::sim::disk::{Crash, Disk};
-use crate::sim::plan::FaultKind;
+use crate::sim::elastic::REPORT_EVERY_NS;
+use crate::sim::plan::{FaultKind, Meta};
+use floe::meta::{Change, Standing};
 use floe_raft::{Nanos, ReplicaId};
-use floe_shard::{Descriptor, MemberChange, ReplicaRole, Seat, ShardId};
+use floe_shard::{
+    CoreAddr, Descriptor, MemberChange, MultiRaft, PeerBatch, PeerMessage, ReplicaRole, Seat, ShardId, Split,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How often the operator looks after a node that lost its directory.
 const LOOK_EVERY_NS: Nanos = 50 * MS;
 /// How long a lost directory waits for a moment that the cluster bears.
 const PATIENCE_NS: Nanos = 500 * MS;
+/// The same with a meta shard, whose own members change with every absence.
+const PATIENCE_WITH_META_NS: Nanos = 3 * SEC;
+/// For how long a node is asked for the replicas that it has lost. It waits two intervals before it creates one.
+const ASKED_FOR_NS: Nanos = 4 * REPORT_EVERY_NS;
+/// How long the operator may take after healing.
+const RETURN_NS_MAX: Nanos = 60 * SEC;
+
+/// How far the operator is with a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// It is taken out of all shards, and its directory is forgotten.
+    Evict,
+    /// The registry is to let it have replicas.
+    Admit,
+    /// Until then it is asked for the replicas that it has lost.
+    Asked(Nanos),
+    /// It gets replicas.
+    Seat,
+}
 
 /// What directories were lost, and what is done about it.
 #[derive(Debug, Default)]
 pub struct Wipes {
     /// Replicas that went with them.
     lost: BTreeSet<(ShardId, ReplicaId)>,
-    /// Nodes that the operator brings back; whether they are taken out of all shards already.
-    returning: BTreeMap<usize, bool>,
+    /// The descriptors that were in force when each node last lost its directory.
+    outdated: BTreeMap<usize, Vec<Descriptor>>,
+    /// Nodes that the operator brings back.
+    returning: BTreeMap<usize, Stage>,
     /// A node is to lose its directory, by then at the latest.
     wanted_until: Nanos,
+}
+
+impl Wipes {
+    /// A child lacks the replicas that its parent has lost, if they are its members.
+    pub(crate) fn on_split(&mut self, child: &Descriptor, split: &Split) {
+        let replicas = child.replicas.iter().map(|place| place.replica);
+        let lost = Vec::from_iter(replicas.filter(|&replica| self.lost.contains(&(split.shard, replica))));
+        self.lost.extend(lost.into_iter().map(|replica| (split.child, replica)));
+    }
 }
 
 impl Cluster {
     /// Strikes with lost directories as soon as that may be: see [`Self::lose_directories`].
     pub(crate) fn want_wipe(&mut self, node: usize, lasts: Nanos) {
-        self.wipes.wanted_until = self.now() + PATIENCE_NS;
+        let patience = if self.plan.meta == Meta::Absent { PATIENCE_NS } else { PATIENCE_WITH_META_NS };
+        self.wipes.wanted_until = self.now() + patience;
         self.lose_directories(node, lasts);
     }
 
@@ -40,8 +79,11 @@ impl Cluster {
     /// node loses its process alone.
     pub(crate) fn lose_directories(&mut self, node: usize, lasts: Nanos) {
         // A new cluster needs all its nodes once.
-        let may = self.safety.elections > 0 && !self.may_damage() && self.faults_on;
-        let spare: Vec<usize> = (0..self.nodes.len()).filter(|node| may && self.is_spare(*node)).collect();
+        let has_meta = self.plan.meta != Meta::Absent;
+        let is_busy = has_meta && !self.wipes.returning.is_empty();
+        let may = self.safety.elections > 0 && !self.may_damage() && self.faults_on && !is_busy;
+        let is_spare = |node: &usize| may && !has_meta && self.is_spare(*node);
+        let spare: Vec<usize> = (0..self.nodes.len()).filter(is_spare).collect();
         if !spare.is_empty() && self.random.percent(60) {
             self.count_fault(FaultKind::Wipe, spare[0]);
             for node in spare {
@@ -51,7 +93,7 @@ impl Cluster {
         } else if may && self.is_dispensable(node) {
             self.count_fault(FaultKind::Wipe, node);
             self.wipe(node, lasts);
-            if self.random.percent(80) {
+            if has_meta || self.random.percent(80) {
                 self.bring_back(node);
             }
         } else if may && self.now() < self.wipes.wanted_until {
@@ -70,23 +112,27 @@ impl Cluster {
 
     /// Lets the operator bring a node back that has lost its directory.
     pub fn bring_back(&mut self, node: usize) {
-        self.wipes.returning.insert(node, false);
+        self.wipes.returning.insert(node, Stage::Evict);
         self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
     }
 
     /// Ends a node's process, empties its directory, and starts it again after `down`.
     pub fn wipe(&mut self, node: usize, down: Nanos) {
         let id = self.nodes[node].id;
-        for shard in self.shards.iter().map(|shard| shard.shard).collect::<Vec<_>>() {
+        let outdated = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
+        self.wipes.outdated.insert(node, outdated);
+        for shard in self.shard_ids() {
             let here = self.multis().filter(|(of, _)| of.id == id);
             let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
-            let placed = self.descriptor(shard).replica_on(id).map(|place| place.replica);
+            let founded = self.shards.iter().find(|founded| founded.shard == shard);
+            let descriptor = self.newest_descriptor(shard).or(founded);
+            let placed = descriptor.and_then(|it| it.replica_on(id)).map(|place| place.replica);
             self.wipes.lost.extend(replicas.into_iter().chain(placed).map(|replica| (shard, replica)));
         }
         self.end_node(node, Crash::Process);
-        if let Some(is_out) = self.wipes.returning.get_mut(&node) {
+        if let Some(stage) = self.wipes.returning.get_mut(&node) {
             // The others know the directory that is lost by now, too.
-            *is_out = false;
+            *stage = Stage::Evict;
         }
         let now = self.now();
         self.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
@@ -115,7 +161,70 @@ impl Cluster {
 
     /// The next step of the operator who brings a node back: one round of `floe evict` or `floe admit`.
     pub(crate) fn go_on_bringing_back(&mut self, node: usize) {
-        let Some(&is_out) = self.wipes.returning.get(&node).filter(|_| self.faults_on) else { return };
+        let Some(&stage) = self.wipes.returning.get(&node) else { return };
+        let (id, has_meta) = (self.nodes[node].id.0, self.plan.meta != Meta::Absent);
+        let standing =
+            self.elastic.registry.as_ref().and_then(|it| it.node(id)).map(|record| record.standing);
+        let next = match stage {
+            _ if !self.faults_on && (!has_meta || stage == Stage::Seat) => None,
+            Stage::Evict if self.ask_for_seats(node, false) => Some(stage),
+            Stage::Evict if has_meta && standing != Some(Standing::Evicted) => {
+                self.ask_for(Change::Evict(id));
+                Some(stage)
+            }
+            Stage::Evict if !self.forget_directory(node) => Some(stage),
+            Stage::Evict => Some(if has_meta { Stage::Admit } else { Stage::Seat }),
+            Stage::Admit if standing != Some(Standing::Active) => {
+                self.ask_for(Change::Admit(id));
+                Some(stage)
+            }
+            Stage::Admit => Some(Stage::Asked(self.now() + ASKED_FOR_NS)),
+            Stage::Asked(until) if self.now() < until => {
+                self.ask_for_lost_replicas(node);
+                Some(stage)
+            }
+            Stage::Asked(_) => Some(Stage::Seat),
+            Stage::Seat => self.ask_for_seats(node, true).then_some(stage),
+        };
+        let Some(next) = next else {
+            self.wipes.returning.remove(&node);
+            return;
+        };
+        self.wipes.returning.insert(node, next);
+        self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
+    }
+
+    /// Waits until the operator has ended, where that goes on after healing.
+    pub(crate) fn demand_returns(&mut self) -> Result<(), Violation> {
+        if self.run_until(RETURN_NS_MAX, |cluster| cluster.wipes.returning.is_empty())? {
+            return Ok(());
+        }
+        let detail = format!("nodes don't return: {:?}\n{:?}", self.wipes.returning, self.elastic.registry);
+        Err(Violation::new("liveness", detail))
+    }
+
+    /// A former sibling of each lost replica shows the descriptor that it had then.
+    fn ask_for_lost_replicas(&mut self, node: usize) {
+        let (id, now) = (self.nodes[node].id, self.now());
+        for descriptor in self.wipes.outdated[&node].iter().filter(|it| it.replica_on(id).is_some()) {
+            let (shard, asker) = (descriptor.shard, *self.random.pick(&descriptor.replicas));
+            let core = |node| {
+                let cores = self.nodes[index(node)].process.as_ref()?.cores.len() as u16;
+                Some(CoreAddr { node, core: shard.core(cores) })
+            };
+            let Some((from, to)) = core(asker.node).zip(core(id)) else { continue };
+            let descriptor = Box::new(descriptor.clone());
+            let messages =
+                vec![PeerMessage::Placement { shard, from: asker.replica, to: asker.replica, descriptor }];
+            let frame = floe::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
+            self.network.send(now, from, to, &frame, false);
+        }
+        self.pump_network();
+    }
+
+    /// Asks that a node leave every shard; or, once it is out, that it join those that lack a voter. Returns whether
+    /// there was anything to ask for.
+    fn ask_for_seats(&mut self, node: usize, is_out: bool) -> bool {
         let id = self.nodes[node].id;
         let descriptors: Vec<_> = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
         let replication = self.plan.replication;
@@ -132,14 +241,7 @@ impl Cluster {
             let asked = self.leader(descriptor.shard).unwrap_or(node);
             self.ask_for_members(asked, descriptor.shard, vec![MemberChange { node: id, to }], false);
         }
-        if !left && (is_out || self.forget_directory(node)) {
-            self.wipes.returning.insert(node, true);
-            if is_out {
-                self.wipes.returning.remove(&node);
-                return;
-            }
-        }
-        self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
+        left
     }
 
     /// Every other node forgets a node's directory if none of its replicas counts on it; whether all have.
@@ -189,6 +291,20 @@ impl Cluster {
         self.nodes.iter().all(|other| other.is_started())
             && !self.is_changing()
             && self.shards.iter().all(|shard| bears(&self.descriptor(shard.shard)))
+            && (self.plan.meta == Meta::Absent
+                || self.is_meta_at_rest() && self.newest_descriptor(ShardId::META).is_some_and(bears))
+    }
+
+    /// Whether the meta shard has all its replicas, and neither a move nor a split is ordered.
+    fn is_meta_at_rest(&self) -> bool {
+        let (Some(registry), Some(meta)) = (&self.elastic.registry, self.newest_descriptor(ShardId::META))
+        else {
+            return false;
+        };
+        let is_current = |(_, multi): &(_, &MultiRaft)| multi.descriptor(ShardId::META) == Some(meta);
+        registry.moves().next().is_none()
+            && registry.splits().next().is_none()
+            && self.multis().filter(is_current).count() == meta.replicas.len()
     }
 
     /// Whether somebody asks for other members of a shard, or some log holds a change that isn't applied everywhere.

@@ -19,6 +19,10 @@ const ELASTIC: &[Bug] = &[
     Bug::Released(Planted::MetaBornTwice),
     Bug::Released(Planted::MetaTombstoneIgnored),
     Bug::Released(Planted::JoinedTwice),
+    Bug::LearnerLeftBehind,
+    Bug::IdentityByAddress,
+    Bug::OriginNotChecked,
+    Bug::ForeignRegistryTaken,
 ];
 
 /// Bugs that only splits, or writes that count once, can show.
@@ -35,6 +39,9 @@ const SPLITS: &[Bug] = &[
     Bug::Released(Planted::HorizonStays),
     Bug::Released(Planted::RefusalNoted),
     Bug::Released(Planted::DoubtForgotten),
+    Bug::SumNotRepeated,
+    Bug::FirstChildForgotten,
+    Bug::LostVoterCreated,
 ];
 
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.

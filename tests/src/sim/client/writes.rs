@@ -9,7 +9,7 @@ use crate::checker::raft_safety::RaftSafety;
 use crate::sim::counter;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Answer, Descriptor, KeyRange, Request, WriteBatch};
+use floe_shard::{Answer, Descriptor, KeyRange, Request, Versioned, WriteBatch};
 use std::collections::BTreeMap;
 
 /// What a client wants of a shard.
@@ -174,6 +174,27 @@ impl Clients {
         let mut bytes = value.to_le_bytes().to_vec();
         bytes.resize(self.values[&value].len, value as u8);
         bytes.into()
+    }
+
+    /// Checks the reply to an addition that asked for one as a read of what it wrote. Returns the answer without it.
+    pub(crate) fn take_sum(
+        &mut self,
+        client: ClientId,
+        answer: Answer,
+        history: &RaftSafety,
+    ) -> Result<Answer, Violation> {
+        let pending = self.clients[&client].pending.as_ref().expect("an answer ends one operation");
+        let Doing::Write { write, .. } = &pending.doing else { return Ok(answer) };
+        let (shard, &[Effect::Put(key)]) = (pending.shard, &write.effects[..]) else { return Ok(answer) };
+        let (version, value) = match answer {
+            Answer::Value(Some(reply)) => (reply.version, counter::replied(&reply.value)),
+            Answer::Written { version } => (version, None),
+            other => return Ok(other),
+        };
+        let lacks =
+            || Violation::new("sum", format!("the addition to counter {key} at {version} was told no sum"));
+        self.stored(shard, key, &Versioned { version, value: value.ok_or_else(lacks)? }, history)?;
+        Ok(Answer::Written { version })
     }
 
     pub(super) fn end_write(

@@ -1,5 +1,5 @@
 //! After healing, a changing cluster comes to rest: moves and drains end, lost nodes are repaired around, each shard
-//! has its voters, and no other replica is left anywhere.
+//! has its voters, no other replica is left anywhere, and the registry has every node's address.
 
 use crate::checker::Violation;
 use crate::sim::clock::{MS, SEC};
@@ -21,6 +21,7 @@ impl Cluster {
     /// What is left after a minute.
     pub fn demand_rest(&mut self) -> Result<(), Violation> {
         if self.plan.meta != Meta::Elastic {
+            self.demand_returns()?;
             return self.demand_end_of_splits();
         }
         for node in self.damaged.clone() {
@@ -72,7 +73,7 @@ impl Cluster {
             None if records.any(|record| record.standing == Standing::Draining) => {
                 Some("a drain doesn't end".into())
             }
-            None => unsettled,
+            None => unsettled.or_else(|| self.wrong_address()),
         }
     }
 }
