@@ -137,6 +137,8 @@ numbers! {
     gauge wal_disk_bytes,
     /// Bytes of shards' logs in memory.
     gauge log_memory_bytes,
+    /// Bytes in memory of the results that shards keep of exactly-once writes.
+    gauge session_bytes,
     /// Bytes in memory that aren't in tables yet, or that readers of an older state still hold.
     gauge write_buffer_bytes,
     /// Frames sent to peers.

@@ -281,6 +281,11 @@ impl Hello {
         self.protocol_max >= 6
     }
 
+    /// Whether the sender applies the entries that end sessions, and reads the dumps that follow them.
+    pub(crate) fn knows_expiry(&self) -> bool {
+        self.protocol_max >= 6
+    }
+
     /// The code under which the sender can read a refusal that is about TLS.
     fn code_for_tls(&self) -> RefusalCode {
         if self.protocol_max >= 5 { RefusalCode::Tls } else { RefusalCode::Version }

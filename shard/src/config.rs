@@ -75,6 +75,27 @@ impl Default for BatchLimits {
     }
 }
 
+/// For how long, and up to which size, the results of exactly-once writes are kept.
+/// [`crate::MultiRaft::limit_sessions`] takes them. Sizes are those of [`crate::Results::memory_bytes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SessionLimits {
+    /// A handle's results are kept for at least this long after its last write to the shard. Default 60 s.
+    pub expire_after_ns: Nanos,
+    /// The bound of the table of each shard that is led here; more than 32 MiB count as that much. New writes are
+    /// refused from three quarters of it on. Default 8 MiB.
+    pub shard_bytes_max: usize,
+    /// When the tables of all replicas of the core take this much, its leaders refuse writes that would only add to
+    /// them. Default 64 MiB.
+    pub core_bytes_max: usize,
+}
+
+impl Default for SessionLimits {
+    fn default() -> Self {
+        Self { expire_after_ns: 60_000_000_000, shard_bytes_max: 8 << 20, core_bytes_max: 64 << 20 }
+    }
+}
+
 impl ShardConfig {
     /// Checks every bound.
     ///

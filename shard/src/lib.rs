@@ -83,7 +83,7 @@ pub use command::{
     VALUE_BYTES_MAX, WriteBatch, check_limits, encode, encode_delete, encode_put, split_head, with_batch,
     with_command,
 };
-pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, ShardConfig};
+pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
 pub use dump::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use group::FOUNDED_AT;
@@ -103,5 +103,5 @@ pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
-pub use results::Results;
+pub use results::{Expiry, Results};
 pub use split::{Half, Split, SplitEvent, SplitLimits};

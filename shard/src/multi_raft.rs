@@ -5,6 +5,7 @@
 //!   wait for a disk.
 //! - *A turn:* `turn` steps each replica in the `ready_queue` once and collects what all of them want done.
 //! - *Replicas* come and go in `replicas`; `timers` has their deadlines, `callers` who waits for an answer.
+//! - *Exactly-once writes:* `sessions` bounds their results, and has them expire.
 //! - *A cluster that changes:* leaders carry out `moves`; `meta_birth` founds the shard that plans them.
 //! - *Looking at them:* `status` for operators, `readable` for readers on other threads.
 //!
@@ -24,6 +25,7 @@ mod readable;
 mod ready_queue;
 mod receive;
 mod replicas;
+mod sessions;
 mod status;
 mod submit;
 mod timers;
@@ -47,6 +49,7 @@ use callers::Callers;
 use floe_raft::{Index, Nanos, Ready, ReplicaId, WriteId};
 use jobs::Jobs;
 use next_output::NextOutput;
+use sessions::Sessions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use timers::Timers;
@@ -89,6 +92,7 @@ pub struct MultiRaft {
     pub(crate) callers: Callers,
     pub(crate) admission: Admission,
     pub(crate) jobs: Jobs,
+    sessions: Sessions,
     /// The next ReadIndex round gets this context. No two replicas use the same, nor do two boots.
     pub(crate) read_context_next: u64,
 
@@ -173,6 +177,7 @@ impl MultiRaft {
             splits: Splits::default(),
             dumps: Dumps::default(),
             jobs: Jobs::default(),
+            sessions: Sessions::default(),
             next_output: NextOutput::default(),
             admission: Admission::default(),
             wedged: false,
@@ -292,6 +297,7 @@ impl MultiRaft {
             self.beat();
         }
         self.hold_elections();
+        self.expire_sessions();
     }
 
     /// When [`MultiRaft::tick`] is to be called at the latest.
@@ -299,7 +305,7 @@ impl MultiRaft {
         if self.may_hold_election() {
             return self.now;
         }
-        self.timers.next().min(self.beat_at).min(self.silence_at())
+        self.timers.next().min(self.beat_at).min(self.silence_at()).min(self.sessions.deadline())
     }
 
     // --- durability

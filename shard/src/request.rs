@@ -359,6 +359,7 @@ pub enum BusyReason {
     /// Too many scans that take more than a page are under way.
     Views = 7,
     /// Memory for the logs of this core's shards is used up: they are dumped as fast as the disk takes them.
+    /// An exactly-once write also gets this when the memory for results is used up, until sessions expire.
     LogMemory = 8,
     /// The log takes four times the disk space that it should (`wal.bytes_max`). Shards are dumped meanwhile, so that
     /// it can be cut.
@@ -376,7 +377,7 @@ impl fmt::Display for BusyReason {
             Self::MemberChange => "another change of the shard's members is under way",
             Self::WriteBuffer => "the write buffer is full until more of it is in tables",
             Self::Views => "too many scans hold views of the shards' state",
-            Self::LogMemory => "the memory for logs is full until shards were dumped",
+            Self::LogMemory => "the memory for logs, or for results of exactly-once writes, is full",
             Self::LogSpace => "the log takes too much disk space until shards were flushed",
         })
     }

@@ -1,93 +1,64 @@
-//! [`Results`]: what came of the writes that count once. A copy of such a write gets the first one's result.
+//! [`Results`]: the session table. It has what came of the writes that count once, so that a copy of such a write gets
+//! the first one's result.
 //!
-//! The table is a part of a shard's replicated state. Dumps hold it, and both halves of a split keep all of it.
+//! The table is a part of a shard's replicated state. Dumps hold it, and both halves of a split keep all of it. It has
+//! one session for each handle that writes to the shard.
 //!
-//! Invariant: of a write that was executed, the table has the result, or the write's number is below its handle's
-//! lowest open one, or it isn't above the *horizon*. Clocks make the numbers, so they decide who is forgotten first,
-//! and never what is executed.
+//! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
+//! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is
+//! refused, and beyond 64 KiB the session with the lowest numbers is dropped.
+//!
+//! Invariant: of a write that was executed, the table has the result, or the write's number is below its session's
+//! lowest open one, or it isn't above the *horizon*. Clocks make the numbers, but they never decide what is executed.
 //!
 //! ```text
-//! horizon u64 | handles x { id u128, lowest open number u64, count u32, results }      nothing if the table is empty
-//! result:  number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed
-//!          | version or condition u64 | length u32 | reply
+//! before an Expiry:  horizon u64 | sessions                                      nothing if the table is empty
+//! since:             horizon u64 | 20 zeros | bound u32 | 0xFFFFFFFF | sessions  no session has that count
+//!
+//! session:  handle u128 | lowest open number u64 | count u32 | since an Expiry: index of its last use u64 | results
+//! result:   number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed, 3 reply too long to keep
+//!           | version or condition u64 | length u32 | reply
 //! ```
+
+mod expiry;
+mod session;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use expiry::EXPIRY_VERSION;
+pub use expiry::Expiry;
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
-use floe_raft::{Part, Planted, is_planted};
+use floe_raft::{Index, Part, Planted, is_planted};
 
 use crate::command::Stamp;
 use crate::cursor::Cursor;
-use crate::query::Versioned;
 use crate::request::{Answer, Refusal};
+use session::{Noted, REPLY_BYTES_MAX, Session, Size};
 
-/// Most bytes of the encoded handles. All replicas must forget alike, so this is a part of the commands' version.
-const BYTES_MAX: usize = 64 << 10;
-const HANDLE_BYTES: usize = 28;
-const RESULT_BYTES: usize = 21;
+/// Most bytes of the encoded sessions before the first [`Expiry`].
+const UNEXPIRING_BYTES_MAX: usize = 64 << 10;
+/// The highest bound that an [`Expiry`] can set.
+pub(crate) const BOUND_MAX: u32 = 32 << 20;
+/// No encoded table is longer. The last write that was let in may have gone beyond the bound.
+pub(crate) const ENCODED_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX + 1024;
+const HEAD_BYTES: usize = 36;
 
-/// See the head of this file.
+/// A shard's session table: the results of its exactly-once writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Results {
-    handles: BTreeMap<u128, Handle>,
+    sessions: BTreeMap<u128, Session>,
     horizon: u64,
-    bytes: usize,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Handle {
-    lowest_open: u64,
-    results: BTreeMap<u64, Noted>,
-}
-
-/// An answer as it is encoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Noted {
-    kind: u8,
-    number: u64,
-    reply: Bytes,
-}
-
-impl Noted {
-    fn of(answer: &Answer) -> Option<Self> {
-        let (kind, number, reply) = match answer {
-            Answer::Written { version } => (0, *version, Bytes::new()),
-            Answer::Value(Some(Versioned { version, value })) => (1, *version, value.clone()),
-            Answer::ConditionFailed { condition } => (2, u64::from(*condition), Bytes::new()),
-            _ if is_planted(Planted::RefusalNoted) => (2, 0, Bytes::new()),
-            _ => return None,
-        };
-        Some(Self { kind, number, reply })
-    }
-
-    fn answer(&self) -> Answer {
-        match self.kind {
-            0 => Answer::Written { version: self.number },
-            1 if floe_raft::Bug::SumNotRepeated.is_planted() => Answer::Written { version: self.number },
-            1 => Answer::Value(Some(Versioned { version: self.number, value: self.reply.clone() })),
-            _ => Answer::ConditionFailed { condition: self.number as u32 },
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        RESULT_BYTES + self.reply.len()
-    }
-}
-
-impl Handle {
-    fn newest(&self) -> u64 {
-        self.results.last_key_value().map_or(self.lowest_open, |(number, _)| *number)
-    }
-
-    fn bytes(&self) -> usize {
-        HANDLE_BYTES + self.results.values().map(Noted::bytes).sum::<usize>()
-    }
+    size: Size,
+    /// The bound on [`Results::memory_bytes`]; 0 before the first [`Expiry`].
+    bound: u32,
 }
 
 impl Part for Results {
     fn empty() -> &'static Self {
-        const { &Self { handles: BTreeMap::new(), horizon: 0, bytes: 0 } }
+        const { &Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0 } }
     }
 
     fn is_empty(&self) -> bool {
@@ -98,44 +69,115 @@ impl Part for Results {
 impl Results {
     /// What came of an earlier copy of the write.
     pub fn get(&self, stamp: Stamp) -> Option<Answer> {
-        self.handles.get(&stamp.handle)?.results.get(&stamp.number).map(Noted::answer)
+        self.sessions.get(&stamp.handle)?.get(stamp.number)
     }
 
     /// The answer to a write that isn't to be executed, because an earlier copy was, or may have been.
     pub fn recall(&self, stamp: Stamp) -> Option<Answer> {
-        let lowest_open = self.handles.get(&stamp.handle).map_or(0, |handle| handle.lowest_open);
-        let horizon = self.horizon.max(lowest_open.saturating_sub(1));
+        let horizon = match self.sessions.get(&stamp.handle) {
+            // The session began above the horizon, so the end of other sessions doesn't concern it.
+            Some(session) if self.expires() => session.lowest_open.saturating_sub(1),
+            Some(session) => session.lowest_open.saturating_sub(1).max(self.horizon),
+            None => self.horizon,
+        };
         self.get(stamp)
             .or((stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon })))
     }
 
-    /// Notes the answer to a write that [`Results::recall`] had none for. A refusal isn't noted: the next copy may
-    /// fare better.
+    /// Whether there is room for the result of a write that [`Results::recall`] had no answer for. If not, the write
+    /// must not be executed, and the results that its handle no longer waits for are dropped.
+    ///
+    /// If there is room, nothing changes: the write may still have to wait for the disk.
+    pub fn admit(&mut self, stamp: Stamp) -> bool {
+        let has_room = self.has_room(stamp);
+        if !has_room && let Some(session) = self.sessions.get_mut(&stamp.handle) {
+            self.size -= session.advance(stamp.lowest_open);
+        }
+        has_room
+    }
+
+    /// New writes get three quarters of the bound. The rest is for those that let results be dropped.
+    pub(crate) fn has_room(&self, stamp: Stamp) -> bool {
+        let (bytes, bound) = (self.memory_bytes(), self.bound as usize);
+        let answered = || self.sessions[&stamp.handle].answered(stamp.lowest_open).memory_bytes();
+        !self.expires()
+            || bytes < bound - bound / 4
+            || self.is_relieved_by(stamp) && bytes - answered() < bound
+    }
+
+    /// Whether the write lets results be dropped, at once or when it is done: the results of the writes that have
+    /// overtaken it can't be dropped before.
+    pub(crate) fn is_relieved_by(&self, stamp: Stamp) -> bool {
+        let session = self.sessions.get(&stamp.handle);
+        session.is_some_and(|it| it.is_late(stamp.number) || it.answered(stamp.lowest_open) != Size::ZERO)
+    }
+
+    /// [`Results::note_at`] for a table whose sessions don't expire. In any other, the session goes with the next
+    /// [`Expiry`].
     pub fn note(&mut self, stamp: Stamp, answer: &Answer) {
-        let Some(noted) = Noted::of(answer) else { return };
-        self.bytes += noted.bytes() + if self.handles.contains_key(&stamp.handle) { 0 } else { HANDLE_BYTES };
-        let handle = self.handles.entry(stamp.handle).or_default();
-        handle.results.insert(stamp.number, noted);
-        handle.lowest_open = handle.lowest_open.max(stamp.lowest_open);
-        while let Some(answered) =
-            handle.results.first_entry().filter(|first| *first.key() < handle.lowest_open)
+        self.note_at(0, stamp, answer);
+    }
+
+    /// Notes the answer to the write at `index`, which was [admitted](Results::admit). A refusal isn't noted: the next
+    /// copy may fare better.
+    pub fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
+        let expires = self.expires();
+        let Some(noted) = Noted::of(stamp.number, answer, expires) else { return };
+        let session = self.sessions.entry(stamp.handle).or_insert_with(|| {
+            self.size += Size::SESSION;
+            Session::new(if expires { self.horizon.saturating_add(1) } else { 0 })
+        });
+        session.used_at = if expires { index } else { 0 };
+        self.size += session.insert(noted);
+        self.size -= session.advance(stamp.lowest_open);
+        while !expires
+            && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
+            && let Some((&handle, _)) = self.sessions.iter().min_by_key(|(_, session)| session.newest())
         {
-            self.bytes -= answered.remove().bytes();
+            self.end_session(handle);
         }
-        while self.bytes > BYTES_MAX
-            && let Some((&id, oldest)) = self.handles.iter().min_by_key(|(_, handle)| handle.newest())
-        {
-            if !is_planted(Planted::HorizonStays) {
-                self.horizon = self.horizon.max(oldest.newest());
+    }
+
+    /// Applies the [`Expiry`] at `index`. O(sessions).
+    pub fn expire(&mut self, index: Index, expiry: Expiry) {
+        if !self.expires() {
+            for session in self.sessions.values_mut() {
+                session.used_at = index;
+                session.lowest_open = session.lowest_open.max(self.horizon.saturating_add(1));
             }
-            self.bytes -= oldest.bytes();
-            self.handles.remove(&id);
         }
+        self.bound = expiry.bound;
+        let unused = self.sessions.iter().filter(|(_, session)| session.used_at <= expiry.through);
+        for handle in Vec::from_iter(unused.map(|(handle, _)| *handle)) {
+            self.end_session(handle);
+        }
+        if self.sessions.is_empty() {
+            // An emptied tree keeps its root.
+            self.sessions = BTreeMap::new();
+        }
+    }
+
+    fn end_session(&mut self, handle: u128) {
+        let Some(session) = self.sessions.remove(&handle) else { return };
+        if !is_planted(Planted::HorizonStays) {
+            self.horizon = self.horizon.max(session.newest());
+        }
+        self.size -= session.size();
+    }
+
+    /// Whether the table has had its first [`Expiry`].
+    pub(crate) fn expires(&self) -> bool {
+        self.bound > 0
+    }
+
+    /// About what the sessions take in memory; 0 if there is none. It is equal on all replicas at one mark.
+    pub fn memory_bytes(&self) -> usize {
+        self.size.memory_bytes()
     }
 
     /// A cheap summary, equal on all replicas at one mark; 0 for an empty table.
     pub(crate) fn summary(&self) -> u64 {
-        self.horizon.rotate_left(20) ^ self.bytes as u64
+        self.horizon.rotate_left(20) ^ self.size.unexpiring_bytes() as u64 ^ (u64::from(self.bound) << 32)
     }
 
     /// The table as bytes.
@@ -143,38 +185,44 @@ impl Results {
         if self.is_empty() {
             return Bytes::new();
         }
-        let mut out = Vec::with_capacity(8 + self.bytes);
+        let mut out = Vec::with_capacity(HEAD_BYTES + self.size.unexpiring_bytes() + 8 * self.sessions.len());
         out.put_u64_le(self.horizon);
-        for (id, handle) in &self.handles {
-            out.put_u128_le(*id);
-            out.put_u64_le(handle.lowest_open);
-            out.put_u32_le(handle.results.len() as u32);
-            for (number, noted) in &handle.results {
-                out.put_u64_le(*number);
-                out.put_u8(noted.kind);
-                out.put_u64_le(noted.number);
-                out.put_u32_le(noted.reply.len() as u32);
-                out.put_slice(&noted.reply);
-            }
+        if self.expires() {
+            out.put_bytes(0, 20);
+            out.put_u32_le(self.bound);
+            out.put_u32_le(u32::MAX);
+        }
+        for (handle, session) in &self.sessions {
+            out.put_u128_le(*handle);
+            session.encode(self.expires(), &mut out);
         }
         out.into()
     }
 
+    /// Whether an encoded table has had its first [`Expiry`].
+    pub(crate) fn is_expiring(encoded: &[u8]) -> bool {
+        encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&[0xFF; 4])
+    }
+
     /// The table that the bytes encode; `None` if they are no table.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut cursor, mut handles) = (Cursor::new(bytes), BTreeMap::new());
-        let horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
+        let (mut cursor, mut table) = (Cursor::new(bytes), Self::default());
+        table.horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
+        if Self::is_expiring(bytes) {
+            let (zeros, bound, _) = (cursor.array()?, cursor.u32()?, cursor.u32()?);
+            table.bound = (zeros == [0; 20] && (1..=BOUND_MAX).contains(&bound)).then_some(bound)?;
+        }
+        if bytes.len() > if table.expires() { ENCODED_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX } {
+            return None;
+        }
         while !cursor.is_empty() {
-            let handle: &mut Handle = handles.entry(u128::from_le_bytes(cursor.array()?)).or_default();
-            handle.lowest_open = cursor.u64()?;
-            for _ in 0..cursor.u32()? {
-                let (of, kind, number, len) = (cursor.u64()?, cursor.u8()?, cursor.u64()?, cursor.len32()?);
-                handle
-                    .results
-                    .insert(of, Noted { kind, number, reply: Bytes::copy_from_slice(cursor.take(len)?) });
+            let handle = u128::from_le_bytes(cursor.array()?);
+            let session = Session::decode(table.expires(), &mut cursor)?;
+            table.size += session.size();
+            if table.sessions.insert(handle, session).is_some() {
+                return None;
             }
         }
-        let bytes = handles.values().map(Handle::bytes).sum();
-        (bytes <= BYTES_MAX).then_some(Self { handles, horizon, bytes })
+        Some(table)
     }
 }

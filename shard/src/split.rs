@@ -35,7 +35,7 @@ use crate::multi_raft::MultiRaft;
 
 pub use finder::SplitLimits;
 pub use order::Split;
-pub(crate) use order::{SPLIT_VERSION, SplitOrder};
+pub(crate) use order::SplitOrder;
 pub use parting::Half;
 pub(crate) use parting::Splitting;
 

@@ -22,8 +22,9 @@ impl Client {
     /// outcome.
     ///
     /// A write still fails as [`WriteError::OutcomeUnknown`] if the doubt lasts until its deadline, or if the shard has
-    /// forgotten it by then: a shard keeps 64 KiB of results, and the handle that has rested longest goes first. Such a
-    /// write takes effect once at most.
+    /// forgotten it by then: a shard keeps a handle's results for `sessions.expire_after`, a minute by default, after
+    /// its last write. Such a write takes effect once at most. A shard without room for results refuses new writes as
+    /// [`BusyReason::LogMemory`](crate::BusyReason).
     ///
     /// Make one handle and clone it. Together the clones have up to 1,024 writes under way; more are refused as busy.
     ///

@@ -144,6 +144,16 @@ table! {
     /// Bytes that one shard proposes in one turn; one write always fits. More favour a busy shard over the others.
     "turn.shard_propose_bytes_max": [core.shard.turn_bytes_max], Bytes, KIB..=64 * MIB, Live;
 
+    /// A shard keeps the results of an exactly-once client for at least this long after the client's last write to it.
+    /// Keep it above the clients' deadlines. A shorter time frees memory sooner.
+    "sessions.expire_after": [core.sessions.expire_after_ns], Time, 1000 * MS..=ANY, Live;
+    /// Memory for one shard's results of exactly-once writes. From three quarters of it on, new ones are refused as
+    /// busy. The value of the shard's leader counts. Each flush of the shard writes all of its results.
+    "sessions.shard_bytes_max": [core.sessions.shard_bytes_max], Bytes, 64 * KIB..=32 * MIB, Live;
+    /// Memory for the results of all shards of a core. At all of it, the shards that the core leads refuse exactly-once
+    /// writes as busy, unless these let older results go.
+    "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
+
     /// Bytes of a dump that a follower pulls at a time: a multiple of 4096. More catch up faster, but delay other
     /// messages.
     "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;

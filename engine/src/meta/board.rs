@@ -63,6 +63,8 @@ pub(crate) struct Pins {
     pub older: BTreeSet<NodeId>,
     /// The nodes that have connected with a release that has them.
     current: BTreeSet<NodeId>,
+    /// The nodes whose last connection was with a release in which sessions expire.
+    know_expiry: BTreeSet<NodeId>,
     /// The node's shards may have been founded by a release without splits.
     may_be_taken_over: bool,
     /// Shards whose voters here don't exist.
@@ -113,6 +115,25 @@ impl Board {
         let (is, is_not) = if is_current { (current, older) } else { (older, current) };
         is.insert(node);
         is_not.remove(&node);
+    }
+
+    /// Notes whether a peer that has connected applies [`Expiry`](floe_shard::Expiry) entries.
+    pub fn note_expiry(&self, node: NodeId, knows_it: bool) {
+        let nodes = &mut self.pins().know_expiry;
+        _ = if knows_it { nodes.insert(node) } else { nodes.remove(&node) };
+    }
+
+    /// Whether every other node that may get a replica has told this process that it applies these entries.
+    pub(crate) fn all_know_expiry(&self) -> bool {
+        let pins = self.pins();
+        let records = pins.registry.as_ref().map_or(&[][..], |registry| &registry.nodes);
+        let is_out = |node: NodeId| {
+            let record = pins.registry.as_ref().and_then(|registry| registry.node(node.0));
+            record.is_some_and(|record| matches!(record.standing, Standing::Evicted | Standing::Gone))
+        };
+        let registered = records.iter().map(|record| NodeId(record.card.node));
+        let mut nodes = self.setup.listed.keys().chain(&pins.connected).copied().chain(registered);
+        nodes.all(|node| node.0 == pins.card.node || pins.know_expiry.contains(&node) || is_out(node))
     }
 
     /// A peer has passed all checks with this boot epoch. A card of another start may be that of a copy.

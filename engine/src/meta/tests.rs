@@ -158,6 +158,19 @@ fn shards_of_different_sizes_spread_evenly_and_then_stay() {
 }
 
 #[test]
+fn sessions_may_expire_only_when_each_node_that_can_get_a_replica_has_said_so() {
+    let mut registry = Play::new(1, &["", "", ""]).registry;
+    registry.node_mut(4).unwrap().standing = super::registry::Standing::Gone;
+    let board = Board::new(setup(1), Some(registry));
+    board.note_expiry(NodeId(2), true);
+    assert!(!board.all_know_expiry(), "node 3 is unheard");
+    for knows_it in [false, true, false] {
+        board.note_expiry(NodeId(3), knows_it);
+        assert_eq!(board.all_know_expiry(), knows_it);
+    }
+}
+
+#[test]
 fn moves_keep_to_the_rate() {
     let mut play = Play::new(48, &[""; 2]);
     play.registry.policy.move_bytes_per_second = 4 * MIB;

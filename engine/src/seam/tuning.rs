@@ -1,7 +1,7 @@
 //! The settings of one core. They cross the seam as [`Input::Tune`](super::Input::Tune).
 
 use floe_raft::Nanos;
-use floe_shard::{BatchLimits, ShardConfig};
+use floe_shard::{BatchLimits, SessionLimits, ShardConfig};
 use std::time::Duration;
 
 /// The highest limit K on a log's frames in flight. Segments state this K, and each frame states the K in force. So the
@@ -15,6 +15,8 @@ pub struct CoreTuning {
     pub shard: ShardConfig,
     /// Bounds on the replicas' batches.
     pub limits: BatchLimits,
+    /// Bounds on the results of exactly-once writes.
+    pub sessions: SessionLimits,
     /// The log's settings. `bytes_max` is this core's part of the node's bound.
     pub wal: WalSettings,
     /// The log is sealed after this time without a write.
@@ -30,6 +32,7 @@ impl Default for CoreTuning {
         Self {
             shard: ShardConfig::default(),
             limits: BatchLimits::default(),
+            sessions: SessionLimits::default(),
             wal: WalSettings::default(),
             seal_after_ns: 10_000_000,
             frame_gap_ns: 1_000_000,

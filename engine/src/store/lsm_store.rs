@@ -60,8 +60,9 @@ pub struct LsmStore {
     /// A dump from a leader, not installed yet.
     staged: Option<Arc<StagedTree>>,
     hash: u64,
-    /// The head and the results of the state that a restore found in the tree.
-    found: Option<(DumpHead, Bytes)>,
+    /// The head and the results of the state that a restore found in the tree. The results may be large, so they are
+    /// handed out once.
+    found: Option<(DumpHead, Mutex<Bytes>)>,
     /// What the last batch has added up.
     sums: Sums,
     fetched: Fetched,
@@ -185,7 +186,7 @@ impl LsmStore {
             self.stores.compact(&home);
         }
         (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
-        self.found = Some((head, results.encode()));
+        self.found = Some((head, Mutex::new(results.encode())));
         Ok(())
     }
 
@@ -380,7 +381,7 @@ impl StateMachine for LsmStore {
     }
 
     fn newer_results(&self) -> Option<Bytes> {
-        Some(self.found.as_ref().map_or_else(Bytes::new, |(_, results)| results.clone()))
+        Some(self.found.as_ref().map_or_else(Bytes::new, |(_, results)| std::mem::take(&mut results.lock())))
     }
 
     fn destroy(&mut self) {

@@ -179,6 +179,7 @@ impl PeerStores {
         self.met.lock().insert(peer.node);
         if let Some(board) = &self.board {
             board.on_hello(peer.node, peer.knows_splits());
+            board.note_expiry(peer.node, peer.knows_expiry());
             board.on_start_of(peer.node, peer.boot_epoch);
         }
         let mut roster = self.roster.lock();

@@ -51,6 +51,7 @@ impl Running {
             // Nobody founds a meta shard here, so nothing has to wait for one.
             self.multi.note_meta_alive();
         }
+        self.multi.allow_expiry(self.config.board.as_ref().is_none_or(|board| board.all_know_expiry()));
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
         let Some(board) = self.config.board.clone().filter(|_| takes_part) else { return };
         self.take_reply(now, &board);

@@ -400,6 +400,7 @@ impl Running {
             set(&metrics.disk_full, self.config.disk.fill() as u64);
         }
         set(&metrics.log_memory_bytes, self.multi.log_bytes() as u64);
+        set(&metrics.session_bytes, self.multi.session_bytes() as u64);
         set(&metrics.requests_pending, self.requests.len() as u64);
         let shard = self.multi.stats();
         set(&metrics.proposals, shard.proposals);

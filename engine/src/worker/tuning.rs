@@ -8,9 +8,10 @@ use floe_raft::Nanos;
 impl Running {
     /// Hands each part of the core its new settings. What is under way beyond a lowered bound goes on to its end.
     pub(crate) fn tune(&mut self, now: Nanos, tuning: &CoreTuning) {
-        let CoreTuning { shard, limits, wal, .. } = tuning;
+        let CoreTuning { shard, limits, sessions, wal, .. } = tuning;
         (self.config.shard, self.config.wal) = (shard.clone(), wal.clone());
         self.multi.tune(now, shard.clone(), *limits);
+        self.multi.limit_sessions(*sessions);
         self.promise.want(now, wanted_promise_ns(&shard.raft), &mut self.wal, &mut self.multi);
         self.wal.tune(tuning);
         self.connections.set_timeout(shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);

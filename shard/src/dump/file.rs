@@ -3,23 +3,25 @@
 //!
 //! ```text
 //!  0  magic "FLOEDUMP"
-//!  8  version u32 = 2 or 3 | head_len u32
+//!  8  version u32 = 2, 3 or 4 | head_len u32
 //! 16  shard u64
 //! 24  mark.term u64 | mark.index u64
 //! 40  descriptor_len u32 | membership_len u32
-//! 48  descriptor | membership | in version 3: results_len u32, results | zeros up to head_len, a multiple of 8
+//! 48  descriptor | membership | from version 3: results_len u32, results | zeros up to head_len, a multiple of 8
 //! ..  body: what the state machine's `Dump` wrote
 //! end-8  checksum u64: CRC-64/NVME over all before it
 //! ```
 //! The same bytes travel to a follower and may become its file. That is why neither replica nor generation is in
 //! them.
-//! Only a dump with [`Results`] has version 3, so every release reads the others.
+//!
+//! A dump has the lowest version that can hold it, so that older releases read it: 2 without [`Results`], 3 with
+//! results that have had no [`Expiry`](crate::Expiry), and 4 with all others.
 
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead};
-use crate::results::Results;
+use crate::results::{ENCODED_BYTES_MAX, Results};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};
@@ -29,10 +31,16 @@ use std::io::{self, Write};
 const MAGIC: &[u8; 8] = b"FLOEDUMP";
 const VERSION: u32 = 2;
 const VERSION_WITH_RESULTS: u32 = 3;
+const VERSION_WITH_EXPIRY: u32 = 4;
+/// Magic, version and length of the head.
+const OPENING_BYTES: usize = 16;
 const FIXED_BYTES: usize = 48;
 const FOOT_BYTES: usize = 8;
-/// A head is never longer. Descriptor and membership, with two keys and some tens of replicas, take less.
-const HEAD_BYTES_MAX: usize = 1 << 20;
+
+/// A head is never longer. Descriptor and membership, with two keys and some tens of replicas, take less than 1 MiB.
+fn head_bytes_max(version: u32) -> usize {
+    (1 << 20) + if version == VERSION_WITH_EXPIRY { ENCODED_BYTES_MAX } else { 0 }
+}
 
 /// Why bytes are not a dump. None of them may be used then.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,15 +137,23 @@ pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8
     bytes
 }
 
+fn version_for(results: &[u8]) -> u32 {
+    match results {
+        [] => VERSION,
+        _ if Results::is_expiring(results) => VERSION_WITH_EXPIRY,
+        _ => VERSION_WITH_RESULTS,
+    }
+}
+
 fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
-    let (version, results) = match results.len() as u32 {
-        0 => (VERSION, Vec::new()),
-        len => (VERSION_WITH_RESULTS, [&len.to_le_bytes(), results].concat()),
-    };
+    let version = version_for(results);
+    let results_len = (results.len() as u32).to_le_bytes();
+    let results_len = if version == VERSION { &[][..] } else { &results_len };
     let descriptor = head.descriptor.encode();
     let membership = head.membership.encode(b"");
-    let head_len = (FIXED_BYTES + descriptor.len() + membership.len() + results.len()).next_multiple_of(8);
-    assert!(head_len <= HEAD_BYTES_MAX, "a dump's head of {head_len} bytes");
+    let parts = [&descriptor[..], &membership[..], results_len, results];
+    let head_len = (FIXED_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()).next_multiple_of(8);
+    assert!(head_len <= head_bytes_max(version), "a dump's head of {head_len} bytes");
     let mut out = Vec::with_capacity(head_len);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
@@ -148,9 +164,7 @@ fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
     out.extend_from_slice(&(descriptor.len() as u32).to_le_bytes());
     out.extend_from_slice(&(membership.len() as u32).to_le_bytes());
     assert_eq!(out.len(), FIXED_BYTES, "the fixed part of a dump's head");
-    out.extend_from_slice(&descriptor);
-    out.extend_from_slice(&membership);
-    out.extend_from_slice(&results);
+    parts.iter().for_each(|part| out.extend_from_slice(part));
     out.resize(head_len, 0);
     out
 }
@@ -174,8 +188,8 @@ pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpE
     Ok((reader.finish()?.clone(), reader.results, body))
 }
 
-/// Takes a dump's file apart as it comes in, in parts that are cut anywhere. At most [`HEAD_BYTES_MAX`] of its head
-/// lie in memory.
+/// Takes a dump's file apart as it comes in, in parts that are cut anywhere. Only its head is gathered in
+/// memory.
 pub(crate) struct DumpReader {
     len: u64,
     read: u64,
@@ -231,11 +245,13 @@ impl DumpReader {
     /// Takes the head out of this part, and returns how much of it that was.
     fn take_head(&mut self, part: &[u8]) -> Result<usize, DumpError> {
         let before = self.head_bytes.len();
-        self.head_bytes.extend_from_slice(&part[..part.len().min(HEAD_BYTES_MAX - before)]);
-        let Some(head_len) = head_len(&self.head_bytes)?.filter(|&len| len <= self.head_bytes.len()) else {
+        let opening = part.len().min(OPENING_BYTES.saturating_sub(before));
+        self.head_bytes.extend_from_slice(&part[..opening]);
+        let Some(head_len) = head_len(&self.head_bytes)? else { return Ok(part.len()) };
+        self.head_bytes.extend_from_slice(&part[opening..part.len().min(head_len - before)]);
+        if self.head_bytes.len() < head_len {
             return Ok(part.len());
-        };
-        self.head_bytes.truncate(head_len);
+        }
         let (head, results) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
         (self.head, self.results) = (Some(head), results);
         self.head_len = head_len;
@@ -274,9 +290,11 @@ fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
     let (Some(_), Some(version), Some(len)) = (cursor.take(MAGIC.len()), cursor.u32(), cursor.len32()) else {
         return Ok(None);
     };
-    match (version, len) {
-        (VERSION | VERSION_WITH_RESULTS, FIXED_BYTES..=HEAD_BYTES_MAX) => Ok(Some(len)),
-        (VERSION | VERSION_WITH_RESULTS, _) => Err(DumpError::Head),
+    match version {
+        VERSION..=VERSION_WITH_EXPIRY if (FIXED_BYTES..=head_bytes_max(version)).contains(&len) => {
+            Ok(Some(len))
+        }
+        VERSION..=VERSION_WITH_EXPIRY => Err(DumpError::Head),
         _ => Err(DumpError::Version(version)),
     }
 }
@@ -291,7 +309,8 @@ fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let descriptor = Descriptor::decode(cursor.take(descriptor_len)?).ok()?;
     let membership = decode_membership(cursor.take(membership_len)?)?;
     let results_len = if version == VERSION { 0 } else { cursor.len32()? };
-    let results = Results::decode(cursor.take(results_len)?)?;
+    let results =
+        Results::decode(cursor.take(results_len).filter(|results| version_for(results) == version)?)?;
     let pads = cursor.rest().len() < 8 && cursor.rest().iter().all(|&byte| byte == 0);
     (pads && descriptor.shard == shard).then_some((DumpHead { shard, mark, descriptor, membership }, results))
 }

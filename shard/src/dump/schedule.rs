@@ -246,7 +246,7 @@ impl Replica {
 
     /// Most of what the replica's dump holds was deleted since.
     fn has_outgrown_dump(&self) -> bool {
-        let least = self.machine.size_bytes() * 2 + DUMP_SHRINKS_MIN;
+        let least = (self.machine.size_bytes() + self.results.memory_bytes() as u64) * 2 + DUMP_SHRINKS_MIN;
         self.base.dump_len.is_some_and(|len| len.get() > least)
     }
 

@@ -15,9 +15,8 @@ use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Peers;
 use crate::machine::{CommandResult, StateMachine};
 use crate::output::{LogWrite, ShardState};
-use crate::request::{Answer, Refusal, RequestId, Versioned};
-use crate::results::Results;
-use crate::split::SPLIT_VERSION;
+use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
+use crate::results::{EXPIRY_VERSION, Expiry, Results};
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, WriteId, is_planted};
 use std::num::{NonZero, NonZeroU64};
@@ -196,7 +195,7 @@ impl Replica {
     pub(crate) fn maybe_stop_at(&mut self, entry: &Entry) -> bool {
         let known = match entry.kind {
             EntryKind::Command => CommandHead::VERSION_MAX,
-            EntryKind::Admin => SPLIT_VERSION,
+            EntryKind::Admin => EXPIRY_VERSION,
             EntryKind::Membership => floe_raft::MEMBERSHIP_VERSION,
             EntryKind::Noop => 0,
         };
@@ -339,7 +338,13 @@ impl Replica {
                 self.apply_admin(entry);
                 Applied::Nothing
             }
-            EntryKind::Noop | EntryKind::Command | EntryKind::Admin => Applied::Nothing,
+            EntryKind::Admin => {
+                Expiry::of(entry)
+                    .into_iter()
+                    .for_each(|expiry| self.results.expire(entry.mark.index, expiry));
+                Applied::Nothing
+            }
+            EntryKind::Noop | EntryKind::Command => Applied::Nothing,
             EntryKind::Membership => {
                 self.apply_membership(entry);
                 Applied::Nothing
@@ -354,6 +359,10 @@ impl Replica {
         if let Some(answer) = head.stamp.and_then(|stamp| self.results.recall(stamp)) {
             return Applied::Answered(Box::new(answer));
         }
+        let is_routed_right = head.range_epoch == self.descriptor.epoch.range;
+        if is_routed_right && head.stamp.is_some_and(|stamp| !self.results.admit(stamp)) {
+            return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
+        }
         let (applied, version) = (self.execute(entry.mark, head.range_epoch, payload), entry.mark.index);
         let answer = match applied {
             Applied::Command(CommandResult::Written) if head.wants_reply => {
@@ -364,7 +373,7 @@ impl Replica {
             }
             _ => return applied,
         };
-        head.stamp.into_iter().for_each(|stamp| self.results.note(stamp, &answer));
+        head.stamp.into_iter().for_each(|stamp| self.results.note_at(version, stamp, &answer));
         Applied::Answered(Box::new(answer))
     }
 

@@ -166,7 +166,7 @@ pub trait StateMachine: Send {
     }
 
     /// [`StateMachine::flush`] that makes `results` durable together with `head`. They are what the shard remembers of
-    /// writes that count once, at most 65 KiB.
+    /// writes that count once: about `sessions.shard_bytes_max` at the most, and always less than 34 MiB.
     fn flush_with(&mut self, head: &DumpHead, _results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush(head)
     }

@@ -19,7 +19,7 @@ use crate::output::{LogWrite, ShardState};
 use crate::peer::PeerMessage;
 use crate::request::{Answer, BusyReason, Refusal, UnknownReason};
 use crate::results::Results;
-use floe_raft::{HardState, Index, Mark, Nanos, Planted, Raft, ReplicaId, Restored, is_planted};
+use floe_raft::{HardState, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Restored, is_planted};
 use std::sync::Arc;
 
 impl MultiRaft {
@@ -387,6 +387,8 @@ impl MultiRaft {
             self.push_remove(slot, generation);
         }
         self.uncount_log(slot);
+        self.sessions.forget(slot);
+        self.replicas[slot].results = Lazy::default();
         self.replicas[slot].machine.destroy();
         self.replicas[slot].machine = Box::new(MemoryStore::new());
         self.free.push(slot);

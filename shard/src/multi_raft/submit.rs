@@ -1,7 +1,7 @@
 //! Requests from callers. Everything is checked here, where it enters, so that what is in a log can be applied.
 
 use super::MultiRaft;
-use crate::command::{CommandHead, split_head};
+use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
 use crate::group::{
     ADMIN_VERSION, AskedChange, HeldCommand, KEEPS_NO_RESULTS, Lifecycle, PendingRead, Replica,
@@ -43,7 +43,7 @@ impl MultiRaft {
                 // What was applied stays true, whoever leads and wherever the keys are by now.
                 let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
                 stamp.and_then(|stamp| self.replicas[slot].results.get(stamp)).map_or(Ok(()), Err)?;
-                self.submit_write(slot, id, command).map_err(Answer::Refused)?;
+                self.submit_write(slot, id, command, stamp).map_err(Answer::Refused)?;
                 if is_planted(Planted::AnswerBeforeCommit) {
                     self.callers.opened();
                     self.callers.abandon(id);
@@ -99,13 +99,19 @@ impl MultiRaft {
         Ok(())
     }
 
-    fn submit_write(&mut self, slot: usize, id: RequestId, command: Bytes) -> Result<(), Refusal> {
+    fn submit_write(
+        &mut self,
+        slot: usize,
+        id: RequestId,
+        command: Bytes,
+        stamp: Option<Stamp>,
+    ) -> Result<(), Refusal> {
         let replica = &self.replicas[slot];
         if !replica.raft.is_leader() {
             return Err(replica.not_leader(replica.raft.leader()));
         }
         self.refuse_if_standing(slot)?;
-        let replica = &mut self.replicas[slot];
+        let replica = &self.replicas[slot];
         let out_of_memory = self.dumps.log_budget.is_full().then_some(BusyReason::LogMemory);
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
             return Err(Refusal::Busy(reason));
@@ -118,7 +124,8 @@ impl MultiRaft {
         {
             return Err(Refusal::Busy(BusyReason::DiskFull));
         }
-        let len = command.len();
+        stamp.map_or(Ok(()), |stamp| self.admit_stamp(slot, stamp))?;
+        let (replica, len) = (&mut self.replicas[slot], command.len());
         let is_full =
             replica.work.turn_bytes > 0 && replica.work.turn_bytes + len > self.config.turn_bytes_max;
         if is_full || !replica.work.held.is_empty() {

@@ -83,6 +83,7 @@ impl MultiRaft {
         }
         replica.maybe_compact(Some(self.config.log_bytes_max));
         self.count_log(slot);
+        self.count_sessions(slot);
         self.note_progress(slot);
         let replica = &mut self.replicas[slot];
         if replica.raft.has_ready() || !replica.work.held.is_empty() || !replica.work.own_records.is_empty() {

@@ -16,7 +16,7 @@ use crate::group::Replica;
 use crate::ids::{Epoch, ShardId};
 use crate::multi_raft::MultiRaft;
 
-pub(crate) const SPLIT_VERSION: u8 = 2;
+const SPLIT_VERSION: u8 = 2;
 /// A shard with more than this in memory flushes before it splits.
 const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
 /// Each flush ahead has less to write than the one before, unless writers are faster than the disk.

@@ -232,15 +232,17 @@ impl Cluster {
             self.nodes[node].tombstones.insert(shard, lowest);
         }
         for (_, mut state) in before.disk {
-            let mut machine = MemoryStore::new();
+            let (shard, mut machine, mut results) = (state.shard, MemoryStore::new(), Results::default());
             if state.generation > 0 {
-                let (head, body) = open_dump(&before.dumps[&(state.shard, state.generation)]).unwrap();
+                let (head, body);
+                (head, results, body) = open_dump_with(&before.dumps[&(shard, state.generation)]).unwrap();
                 assert_eq!(head.mark, state.flushed);
                 machine.restore(&body).unwrap();
                 state.descriptor = head.descriptor.encode();
             }
             self.nodes[node].disk.insert(state.shard, state.clone());
             self.nodes[node].multi.restore(self.now, state, Box::new(machine), rehome);
+            self.nodes[node].multi.restore_results(shard, results);
         }
         self.nodes[node].dumps = before.dumps;
         self.connect(node);

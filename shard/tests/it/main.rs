@@ -16,6 +16,7 @@ mod memory;
 mod moves;
 mod quiescence;
 mod reads;
+mod sessions;
 mod staging;
 mod standstill;
 

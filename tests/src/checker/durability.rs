@@ -14,6 +14,7 @@ use crate::checker::intent::{Intent, Outcome, Stored};
 use crate::checker::raft_safety::{Committed, RaftSafety, entry_hash};
 use floe_raft::{EntryKind, Index};
 use floe_shard::{Answer, CommandHead, FOUNDED_AT, Results, ShardId, Versioned};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug)]
@@ -63,6 +64,10 @@ pub struct Durability {
     unseen: Vec<(ShardId, Index, u64)>,
     /// Acknowledgements that were checked.
     pub acknowledged: u64,
+    /// Expiries that have ended sessions, in all replays.
+    pub expiries: Cell<u64>,
+    /// Committed writes that a full session table has refused, in all replays.
+    pub refused_at_bound: Cell<u64>,
 }
 
 impl Durability {
@@ -182,6 +187,11 @@ impl Durability {
                 at.range_epoch += 1;
                 self.replay_from(founder, Position { shard: child, ..at.clone() }, history, replayed)?;
             }
+            if let Some(expiry) = history.expiry(shard, index, committed.term) {
+                let before = at.results.memory_bytes();
+                at.results.expire(index, expiry);
+                self.expiries.update(|count| count + u64::from(at.results.memory_bytes() < before));
+            }
             if committed.kind != EntryKind::Command {
                 continue;
             }
@@ -198,10 +208,14 @@ impl Durability {
             let CommandHead { stamp, wants_reply, .. } = head.unwrap_or_default();
             // Which copies the table lets through is taken from the table. That it is one at most is judged afterwards.
             if is_at_home && stamp.is_none_or(|stamp| at.results.recall(stamp).is_none()) {
+                if stamp.is_some_and(|stamp| !at.results.admit(stamp)) {
+                    self.refused_at_bound.update(|count| count + 1);
+                    continue;
+                }
                 let is_written = replayed.execute(index, command, &sent.intent);
                 let value = if is_written && wants_reply { REPLY } else { &[] }.into();
                 let as_long = Answer::Value(Some(Versioned { version: index, value }));
-                stamp.into_iter().for_each(|stamp| at.results.note(stamp, &as_long));
+                stamp.into_iter().for_each(|stamp| at.results.note_at(index, stamp, &as_long));
             }
         }
         Ok(())

@@ -19,7 +19,7 @@ mod lineage;
 use crate::checker::Violation;
 use crate::hash::Hash64;
 use floe_raft::{Entry, EntryKind, Index, Mark, Membership, Raft, ReplicaId, Term};
-use floe_shard::{NodeId, ShardId};
+use floe_shard::{Expiry, NodeId, ShardId};
 use std::collections::BTreeMap;
 
 /// A replica as it stands after a step.
@@ -106,6 +106,8 @@ struct Shard {
     leaders: BTreeMap<Term, (ReplicaId, Mark, Index)>,
     /// Memberships in entries.
     memberships: BTreeMap<(Index, Term), Membership>,
+    /// Expiries in entries.
+    expiries: BTreeMap<(Index, Term), Expiry>,
     /// What replicas hold without having had its entries: a transferred state.
     bases: BTreeMap<ReplicaId, Index>,
     lineage: lineage::Lineage,
@@ -179,6 +181,11 @@ pub fn entry_hash(kind: EntryKind, data: &[u8]) -> u64 {
 }
 
 impl RaftSafety {
+    /// The expiry that the shard's entry with this index and term holds, if it holds one.
+    pub fn expiry(&self, shard: ShardId, index: Index, term: Term) -> Option<Expiry> {
+        self.shards.get(&shard)?.expiries.get(&(index, term)).copied()
+    }
+
     /// Looks at a group's replica.
     ///
     /// # Errors
@@ -363,6 +370,7 @@ impl Look<'_> {
             known.holders.insert(view.replica);
             let known = *known;
             self.history.lineage.note(entry);
+            self.history.expiries.extend(Expiry::of(entry).map(|expiry| ((index, term), expiry)));
             if kind == EntryKind::Membership {
                 self.replica.changes.push(index);
                 if let Some((membership, _)) = Membership::decode(&entry.data) {

@@ -45,7 +45,7 @@ impl Cluster {
         if let Request::Write { command, .. } = &mut call.request
             && self.random.percent(70)
         {
-            // Counters have long replies, so their shards soon forget results.
+            // Counters have long replies, so their shards' tables are soon full.
             let (head, payload) = CommandHead::split(command).expect("clients send commands");
             wants_sum = self.plan.load.counts;
             *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);

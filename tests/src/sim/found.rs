@@ -35,6 +35,10 @@ pub struct Found {
     pub splits: u64,
     /// Copies of writes that count once, sent after a doubt.
     pub second_copies: u64,
+    /// Committed expiries that ended sessions.
+    pub expiries: u64,
+    /// Committed writes that a full session table refused.
+    pub refused_at_bound: u64,
 }
 
 impl std::ops::AddAssign for Found {
@@ -55,5 +59,7 @@ impl std::ops::AddAssign for Found {
         self.strangers += other.strangers;
         self.splits += other.splits;
         self.second_copies += other.second_copies;
+        self.expiries += other.expiries;
+        self.refused_at_bound += other.refused_at_bound;
     }
 }

@@ -153,6 +153,7 @@ impl Cluster {
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(board) = self.nodes[end].board() else { continue };
             board.on_hello(peer.node, true);
+            board.note_expiry(peer.node, self.now() >= self.plan.upgraded_at);
             // Simulated nodes connect while they boot, too, when their cards have no epoch yet.
             let peer = &self.nodes[index(peer.node)];
             peer.boot_epoch

@@ -14,6 +14,7 @@ use floe::boot::Founding;
 use floe::meta::{Balance, Board, BoardSetup, Card, Policy};
 use floe::metrics::CoreMetrics;
 use floe::read_cell::ReadCells;
+use floe::seam::tuning::CoreTuning;
 use floe::seam::{Effects, Input};
 use floe::space::DiskSpace;
 use floe::worker::{Worker, WorkerConfig};
@@ -233,12 +234,15 @@ impl Process {
                 disk: node.disk_space.clone(),
                 board: board.clone(),
             };
+            let (shard, wal, sessions) = (config.shard.clone(), plan.wal.clone(), plan.sessions);
+            // Only the limits of sessions differ from what a core starts with.
+            let tuning = CoreTuning { shard, wal, sessions, frame_gap_ns: 0, ..CoreTuning::default() };
             let mut effects = Effects::default();
             let seed = node.random.next_u64();
             let worker = Worker::new(config, seed, node.clock.local(now), &mut effects);
             Core {
                 worker,
-                inbox: Vec::new(),
+                inbox: Vec::from_iter(plan.splits.then(|| Input::Tune(Arc::new(tuning)))),
                 effects,
                 is_scheduled: false,
                 timer_at: Nanos::MAX,

@@ -3,6 +3,7 @@
 //! Swarm testing (Groce et al. 2012): each seed draws its own cluster, load and mix of faults, with some
 //! kinds of faults missing altogether. A mix of everything at once hides what a few kinds would show.
 
+use crate::checker::durability::REPLY;
 use crate::random::Random;
 use crate::sim::clock::{MS, SEC, US};
 use crate::sim::disk::DiskProfile;
@@ -10,7 +11,7 @@ use crate::sim::network::NetworkProfile;
 use floe::WalSettings;
 use floe::boot::Founding;
 use floe_raft::Nanos;
-use floe_shard::{NodeId, ShardConfig};
+use floe_shard::{NodeId, SessionLimits, ShardConfig};
 use std::collections::BTreeSet;
 
 use crate::sim::machine::Machine;
@@ -235,6 +236,10 @@ pub struct Plan {
     pub meta: Meta,
     /// Shards split, and writes count once.
     pub splits: bool,
+    /// Bounds on the results of these writes.
+    pub sessions: SessionLimits,
+    /// Until this time nodes say that they don't know the expiry of sessions, so tables follow the older rules.
+    pub upgraded_at: Nanos,
     /// Whether a clock that changes its rate is a leader's, which gets as slow as it may be, while all others get as
     /// fast; and so does, in every second case, that of a leader that is cut off.
     pub drifts_apart: bool,
@@ -362,6 +367,13 @@ impl Plan {
         self.fault_every_ns = self.fault_every_ns.clamp(200 * MS, 300 * MS);
         (self.splits, self.shards) = (true, self.shards.min(3));
         self.load.counts |= self.seed % 6 == 2;
+        let mut random = Random::new(self.seed ^ 0x5E55);
+        // Sessions end before a late copy comes, or outlast it. Tables hold a few results, some dozens, or all.
+        self.sessions.expire_after_ns = *random.pick(&[50 * MS, 200 * MS, 2 * SEC]);
+        let result_bytes = if self.load.counts { REPLY.len() } else { 256 };
+        self.sessions.shard_bytes_max = result_bytes * *random.pick(&[8, 32, 1024]);
+        self.sessions.core_bytes_max = result_bytes * 64;
+        self.upgraded_at = *random.pick(&[0, 0, 2 * SEC, Nanos::MAX]);
         if self.seed % 7 < 3 {
             // A follower that was away needs a dump.
             (self.shard.flush_log_bytes, self.shard.log_bytes_max) = (4 << 10, 4 << 10);
@@ -394,6 +406,8 @@ impl Plan {
             tunes_live: false,
             meta: Meta::Absent,
             splits: false,
+            sessions: SessionLimits::default(),
+            upgraded_at: 0,
             drifts_apart: false,
             machine: Machine::Memory,
             requests_max: 1_000,

@@ -315,7 +315,12 @@ impl Cluster {
     /// What processes have found and done so far.
     pub fn found(&self) -> Found {
         let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        Found { installs: self.found.installs + running.map(Process::installs).sum::<u64>(), ..self.found }
+        Found {
+            installs: self.found.installs + running.map(Process::installs).sum::<u64>(),
+            expiries: self.clients.durability.expiries.get(),
+            refused_at_bound: self.clients.durability.refused_at_bound.get(),
+            ..self.found
+        }
     }
 
     /// The node whose replica leads a shard in the highest term, as of now.

@@ -16,7 +16,7 @@ impl Cluster {
     pub fn tune(&mut self, node: usize, change: impl FnOnce(&mut CoreTuning)) {
         let Some(process) = &self.nodes[node].process else { return };
         let (shard, wal) = (self.plan.shard.clone(), self.plan.wal.clone());
-        let mut tuning = CoreTuning { shard, wal, ..CoreTuning::default() };
+        let mut tuning = CoreTuning { shard, wal, sessions: self.plan.sessions, ..CoreTuning::default() };
         tuning.shard.cores = process.cores.len() as u16;
         change(&mut tuning);
         let tuning = Arc::new(tuning);
@@ -56,7 +56,8 @@ impl Cluster {
 }
 
 fn draw(random: &mut Random, tuning: &mut CoreTuning) {
-    let CoreTuning { shard, limits, wal, seal_after_ns, frame_gap_ns, turn_requests_max: _ } = tuning;
+    let CoreTuning { shard, limits, sessions: _, wal, seal_after_ns, frame_gap_ns, turn_requests_max: _ } =
+        tuning;
     let raft = &mut shard.raft;
     let thirds = *random.pick(&[1, 3, 3, 6]);
     raft.election_timeout_min_ns = raft.election_timeout_min_ns * thirds / 3;

@@ -42,6 +42,7 @@ mod released;
 mod remote;
 mod scans;
 mod scenarios;
+mod sessions;
 mod sim_command;
 mod slow_network;
 mod splits;

@@ -40,6 +40,23 @@ fn fixed_seeds_pass() {
 }
 
 #[test]
+fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
+    let mut found = floe_tests::sim::cluster::Found::default();
+    for seed in 0..20 {
+        let mut plan = Plan::draw(seed);
+        plan.make_splitting();
+        plan.load.operations = 500;
+        let report = run(plan);
+        assert_eq!(report.failure, None, "replay with `sim --splits --ops 500 --seed {seed}`");
+        found += report.found;
+        if found.expiries > 0 && found.refused_at_bound > 0 {
+            return;
+        }
+    }
+    panic!("{found:?}");
+}
+
+#[test]
 fn fresh_seeds_pass() {
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let first = clock.expect("the clock is past 1970").as_millis() as u64;

@@ -1,0 +1,192 @@
+//! [`Session`]: what a shard keeps of one handle's writes, and the [`Size`] of that.
+
+use std::collections::VecDeque;
+use std::ops::{AddAssign, SubAssign};
+
+use bytes::{BufMut, Bytes};
+use floe_raft::{Index, Planted, is_planted};
+
+use crate::cursor::Cursor;
+use crate::query::Versioned;
+use crate::request::{Answer, Refusal};
+
+/// A longer reply isn't kept.
+pub(super) const REPLY_BYTES_MAX: usize = 1 << 20;
+
+/// How much a table, or a part of one, holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    sessions: usize,
+    results: usize,
+    reply_bytes: usize,
+}
+
+impl Size {
+    pub(super) const ZERO: Self = Self { sessions: 0, results: 0, reply_bytes: 0 };
+    pub(super) const SESSION: Self = Self { sessions: 1, ..Self::ZERO };
+
+    /// Encoded bytes in a table that has had no expiry.
+    pub(super) fn unexpiring_bytes(self) -> usize {
+        28 * self.sessions + 21 * self.results + self.reply_bytes
+    }
+
+    /// All replicas must refuse the same writes, so these weights are a part of the version of
+    /// [`Expiry`](super::Expiry). They are above the encoded sizes.
+    pub(super) fn memory_bytes(self) -> usize {
+        160 * self.sessions + 80 * self.results + self.reply_bytes
+    }
+
+    fn of<'a>(results: impl IntoIterator<Item = &'a Noted>) -> Self {
+        results.into_iter().fold(Self::ZERO, |sum, noted| Self {
+            results: sum.results + 1,
+            reply_bytes: sum.reply_bytes + noted.reply.len(),
+            ..sum
+        })
+    }
+}
+
+impl AddAssign for Size {
+    fn add_assign(&mut self, other: Self) {
+        self.sessions += other.sessions;
+        self.results += other.results;
+        self.reply_bytes += other.reply_bytes;
+    }
+}
+
+impl SubAssign for Size {
+    fn sub_assign(&mut self, other: Self) {
+        self.sessions -= other.sessions;
+        self.results -= other.results;
+        self.reply_bytes -= other.reply_bytes;
+    }
+}
+
+/// A write's answer as it is encoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Noted {
+    number: u64,
+    kind: u8,
+    /// The version, or the condition that failed.
+    detail: u64,
+    /// A copy: a machine's reply may be a slice of something large.
+    reply: Box<[u8]>,
+}
+
+impl Noted {
+    /// `None` for a refusal. A table that doesn't expire drops the whole session for a long reply.
+    pub(super) fn of(number: u64, answer: &Answer, expires: bool) -> Option<Self> {
+        let (kind, detail, reply): (_, _, &[u8]) = match answer {
+            Answer::Written { version } => (0, *version, &[]),
+            Answer::Value(Some(reply)) if expires && reply.value.len() > REPLY_BYTES_MAX => (3, 0, &[]),
+            Answer::Value(Some(Versioned { version, value })) => (1, *version, value),
+            Answer::ConditionFailed { condition } => (2, u64::from(*condition), &[]),
+            _ if is_planted(Planted::RefusalNoted) => (2, 0, &[]),
+            _ => return None,
+        };
+        Some(Self { number, kind, detail, reply: reply.into() })
+    }
+
+    fn answer(&self) -> Answer {
+        match self.kind {
+            0 => Answer::Written { version: self.detail },
+            1 if floe_raft::Bug::SumNotRepeated.is_planted() => Answer::Written { version: self.detail },
+            1 => {
+                let value = Bytes::copy_from_slice(&self.reply);
+                Answer::Value(Some(Versioned { version: self.detail, value }))
+            }
+            2 => Answer::ConditionFailed { condition: self.detail as u32 },
+            _ => Answer::Refused(Refusal::Forgotten { horizon: self.number }),
+        }
+    }
+}
+
+/// The results of one handle's writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Session {
+    /// No write with a lower number is executed any more.
+    pub(super) lowest_open: u64,
+    /// Index of the last write that was executed; 0 in a table that has had no expiry.
+    pub(super) used_at: Index,
+    /// In order of number.
+    results: VecDeque<Noted>,
+}
+
+impl Session {
+    pub(super) fn new(lowest_open: u64) -> Self {
+        Self { lowest_open, used_at: 0, results: VecDeque::with_capacity(1) }
+    }
+
+    fn find(&self, number: u64) -> Result<usize, usize> {
+        self.results.binary_search_by_key(&number, |noted| noted.number)
+    }
+
+    pub(super) fn get(&self, number: u64) -> Option<Answer> {
+        self.find(number).ok().map(|at| self.results[at].answer())
+    }
+
+    /// No write with a higher number was executed.
+    pub(super) fn newest(&self) -> u64 {
+        self.results.back().map_or(0, |last| last.number).max(self.lowest_open)
+    }
+
+    /// Whether a write with a higher number was executed.
+    pub(super) fn is_late(&self, number: u64) -> bool {
+        self.results.back().is_some_and(|last| number < last.number)
+    }
+
+    pub(super) fn size(&self) -> Size {
+        Size { sessions: 1, ..Size::of(&self.results) }
+    }
+
+    /// Returns what was added. The first result of a write stays.
+    pub(super) fn insert(&mut self, noted: Noted) -> Size {
+        let Err(at) = self.find(noted.number) else { return Size::ZERO };
+        let size = Size::of([&noted]);
+        self.results.insert(at, noted);
+        size
+    }
+
+    /// What [`Session::advance`] would drop.
+    pub(super) fn answered(&self, lowest_open: u64) -> Size {
+        Size::of(self.results.iter().take_while(|noted| noted.number < lowest_open))
+    }
+
+    /// Drops the results that the handle no longer waits for. Returns what was dropped.
+    pub(super) fn advance(&mut self, lowest_open: u64) -> Size {
+        let answered = self.answered(lowest_open);
+        self.lowest_open = self.lowest_open.max(lowest_open);
+        self.results.drain(..answered.results);
+        if self.results.capacity() > 4 * self.results.len() {
+            self.results.shrink_to(2 * self.results.len());
+        }
+        answered
+    }
+
+    pub(super) fn encode(&self, expires: bool, out: &mut Vec<u8>) {
+        out.put_u64_le(self.lowest_open);
+        out.put_u32_le(self.results.len() as u32);
+        if expires {
+            out.put_u64_le(self.used_at);
+        }
+        for noted in &self.results {
+            out.put_u64_le(noted.number);
+            out.put_u8(noted.kind);
+            out.put_u64_le(noted.detail);
+            out.put_u32_le(noted.reply.len() as u32);
+            out.put_slice(&noted.reply);
+        }
+    }
+
+    pub(super) fn decode(expires: bool, cursor: &mut Cursor<'_>) -> Option<Self> {
+        let (mut session, count) = (Self::new(cursor.u64()?), cursor.u32()?);
+        session.used_at = if expires { cursor.u64()? } else { 0 };
+        for _ in 0..count {
+            let (number, kind, detail, len) = (cursor.u64()?, cursor.u8()?, cursor.u64()?, cursor.len32()?);
+            if session.results.back().is_some_and(|last| last.number >= number) {
+                return None;
+            }
+            session.results.push_back(Noted { number, kind, detail, reply: cursor.take(len)?.into() });
+        }
+        Some(session)
+    }
+}

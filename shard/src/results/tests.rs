@@ -1,0 +1,112 @@
+use super::*;
+use crate::query::Versioned;
+
+const WRITTEN: Answer = Answer::Written { version: 7 };
+
+fn stamp(handle: u128, number: u64, lowest_open: u64) -> Stamp {
+    Stamp { handle, number, lowest_open }
+}
+
+fn bounded(bound: usize) -> Results {
+    let mut table = Results::default();
+    table.expire(1, Expiry::new(0, bound));
+    table
+}
+
+/// Whether the write is executed.
+fn write(table: &mut Results, index: Index, stamp: Stamp) -> bool {
+    let executes = table.recall(stamp).is_none() && table.admit(stamp);
+    if executes {
+        table.note_at(index, stamp, &WRITTEN);
+    }
+    assert_eq!(Results::decode(&table.encode()).as_ref(), Some(&*table));
+    executes
+}
+
+/// Writes numbers from 10 on that all stay open. Returns the first one that is refused.
+fn fill(table: &mut Results, handle: u128) -> u64 {
+    (10..1000).find(|&number| !write(table, 2, stamp(handle, number, 1))).expect("there is a bound")
+}
+
+#[test]
+fn a_full_table_refuses_new_writes_and_forgets_no_open_one() {
+    let mut table = bounded(8 << 10);
+    let refused = fill(&mut table, 1);
+    assert!(!write(&mut table, 3, stamp(2, 5000, 5000)), "nor is there room for another session");
+    assert!((10..refused).all(|number| table.recall(stamp(1, number, 1)) == Some(WRITTEN)));
+    assert!(write(&mut table, 4, stamp(1, 1, 1)), "the write that all others wait for");
+    assert!(write(&mut table, 5, stamp(1, refused, refused)), "it makes its own room");
+    assert!(write(&mut table, 6, stamp(2, 5000, 5000)));
+}
+
+#[test]
+fn late_writes_end_at_the_bound() {
+    let mut table = bounded(8 << 10);
+    assert!(write(&mut table, 2, stamp(1, 5000, 1)));
+    fill(&mut table, 1);
+    assert_eq!(table.memory_bytes().next_multiple_of(80), (8_usize << 10).next_multiple_of(80));
+}
+
+#[test]
+fn a_refused_write_still_drops_what_its_handle_has_heard() {
+    let mut table = bounded(8 << 10);
+    let refused = fill(&mut table, 1);
+    table.expire(3, Expiry::new(0, 1 << 10));
+    let before = table.memory_bytes();
+    assert!(!write(&mut table, 4, stamp(1, refused, 20)));
+    assert_eq!(table.memory_bytes(), before - 10 * 80);
+    assert_eq!(table.recall(stamp(1, 19, 1)), Some(Answer::Refused(Refusal::Forgotten { horizon: 19 })));
+}
+
+#[test]
+fn no_write_of_an_expired_session_is_executed_again() {
+    let mut table = bounded(1 << 20);
+    assert!(write(&mut table, 2, stamp(1, 900, 900)) && write(&mut table, 3, stamp(2, 10, 10)));
+    for index in [4, 5] {
+        table.expire(index, Expiry::new(2, 1 << 20));
+        assert_eq!((table.get(stamp(1, 900, 900)), table.get(stamp(2, 10, 10))), (None, Some(WRITTEN)));
+    }
+    assert!(!write(&mut table, 6, stamp(1, 900, 900)));
+    assert!(write(&mut table, 7, stamp(1, 901, 900)), "a new session of the same handle");
+    assert!(!write(&mut table, 8, stamp(1, 900, 900)));
+    assert!(write(&mut table, 9, stamp(2, 11, 10)), "the clock of another handle doesn't matter");
+    table.expire(10, Expiry::new(9, 1 << 20));
+    assert_eq!(table.memory_bytes(), 0);
+    assert!(!write(&mut table, 11, stamp(1, 901, 900)) && !write(&mut table, 12, stamp(2, 11, 10)));
+}
+
+#[test]
+fn the_first_expiry_keeps_the_results_and_the_horizon_of_the_older_rules() {
+    let mut table = Results::default();
+    for number in 1..=1400 {
+        table.note(stamp(number.into(), number, number), &WRITTEN);
+    }
+    assert!(table.get(stamp(1, 1, 1)).is_none() && write(&mut table, 1500, stamp(1, 2000, 1)));
+    assert!(!Results::is_expiring(&table.encode()) && table.encode().len() <= 8 + (64 << 10));
+    table.expire(1501, Expiry::new(1500, 1 << 20));
+    assert_eq!(table.get(stamp(1400, 1400, 1400)), Some(WRITTEN));
+    assert!(!write(&mut table, 1502, stamp(1, 1, 1)));
+}
+
+#[test]
+fn a_write_whose_reply_is_too_long_to_keep_is_not_executed_again() {
+    let mut table = bounded(1 << 20);
+    let reply = Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() };
+    table.note_at(2, stamp(1, 5, 5), &Answer::Value(Some(reply)));
+    assert!(table.memory_bytes() < 1000 && !write(&mut table, 3, stamp(1, 5, 5)));
+    assert_eq!(table.recall(stamp(1, 5, 5)), Some(Answer::Refused(Refusal::Forgotten { horizon: 5 })));
+}
+
+#[test]
+fn tables_have_the_bytes_that_they_always_had() {
+    let mut table = Results::default();
+    table.note(stamp(1, 3, 2), &WRITTEN);
+    let words = |words: &[u64]| Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));
+    let (session, one) = (words(&[1, 0, 2]), 1_u32.to_le_bytes().to_vec());
+    let result = [words(&[3]), vec![0], words(&[7]), vec![0; 4]].concat();
+    assert_eq!(table.encode(), [words(&[0]), session.clone(), one.clone(), result.clone()].concat());
+    table.expire(9, Expiry::new(0, 5));
+    let head = [words(&[0, 0, 0, 5 << 32]), vec![0xFF; 4]].concat();
+    assert_eq!(table.encode(), [head, session, one, words(&[9]), result].concat());
+    assert_eq!(Expiry::new(9, 5).encode(), b"\x09\0\0\0\0\0\0\0\x05\0\0\0"[..]);
+}

@@ -1,0 +1,199 @@
+//! Results of exactly-once writes: kept while they are needed, bounded, and freed.
+
+use crate::S1;
+use crate::allocator::HELD;
+use crate::cluster::{Cluster, MS, value_of};
+use bytes::Bytes;
+use floe_raft::EntryKind;
+use floe_shard::*;
+
+const BUSY: Answer = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
+const EXPIRE_AFTER_MS: u64 = 3_000;
+
+fn addition(shard: ShardId, handle: u128, number: u64, lowest_open: u64) -> Request {
+    let command = encode(WriteBatch::new().add(if shard == S1 { b"a" } else { b"\xFF" }, 1), 1).unwrap();
+    let (head, payload) = CommandHead::split(&command).unwrap();
+    let stamp = Some(Stamp { handle, number, lowest_open });
+    Request::Write { shard, command: CommandHead { stamp, ..head }.join(payload) }
+}
+
+/// Four handles with 1,000 open additions each.
+fn open_additions() -> Vec<Request> {
+    (1..=1000).flat_map(|number| (1..=4).map(move |handle| addition(S1, handle, number, 1))).collect()
+}
+
+/// One addition each of so many handles.
+fn short_lived(handles: u64) -> Vec<Request> {
+    (1..=handles).map(|at| addition(S1, at.into(), at, at)).collect()
+}
+
+/// Sends all at once to the shard's leader.
+fn ask_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<Answer> {
+    let leader = cluster.await_leader(requests[0].shard());
+    let ids: Vec<_> = requests.iter().map(|request| cluster.submit(leader, request.clone())).collect();
+    cluster.run_until("answers", |it| ids.iter().all(|id| it.nodes[leader].answers.contains_key(id)));
+    ids.iter().map(|id| cluster.nodes[leader].answers.remove(id).unwrap()).collect()
+}
+
+fn is_done(answer: &Answer) -> bool {
+    matches!(answer, Answer::Value(Some(_)))
+}
+
+fn is_forgotten(answer: &Answer) -> bool {
+    matches!(answer, Answer::Refused(Refusal::Forgotten { .. }))
+}
+
+fn count(cluster: &mut Cluster) -> usize {
+    let leader = cluster.await_leader(S1);
+    str::from_utf8(value_of(&cluster.get(leader, S1, b"a")).unwrap()).unwrap().parse().unwrap()
+}
+
+fn limit(cluster: &mut Cluster, change: impl FnOnce(&mut SessionLimits)) {
+    let mut limits = SessionLimits::default();
+    limits.expire_after_ns = EXPIRE_AFTER_MS * MS;
+    change(&mut limits);
+    cluster.nodes.iter_mut().for_each(|node| node.multi.limit_sessions(limits));
+}
+
+fn upgraded(mut cluster: Cluster) -> Cluster {
+    cluster.nodes.iter_mut().for_each(|node| node.multi.allow_expiry(true));
+    cluster
+}
+
+fn session_bytes(cluster: &Cluster) -> Vec<usize> {
+    cluster.nodes.iter().map(|node| node.multi.session_bytes()).collect()
+}
+
+fn dump_versions(cluster: &Cluster) -> Vec<u8> {
+    let newest = |node: &crate::cluster::Node| node.dumps.values().last().map(|dump: &Bytes| dump[8]);
+    cluster.nodes.iter().filter_map(newest).collect()
+}
+
+#[test]
+fn four_thousand_open_additions_outlive_two_leaders() {
+    let (mut cluster, requests) = (upgraded(Cluster::of_five()), open_additions());
+    let first = ask_all(&mut cluster, &requests);
+    assert!(first.iter().all(is_done));
+    for _ in 0..2 {
+        let leader = cluster.await_leader(S1);
+        cluster.isolated.insert(leader);
+        let again = ask_all(&mut cluster, &requests);
+        assert_eq!(first.iter().zip(&again).filter(|(first, again)| first != again).count(), 0);
+    }
+    assert_eq!(count(&mut cluster), 4000);
+}
+
+#[test]
+fn the_memory_of_short_lived_handles_comes_back_in_an_idle_shard() {
+    let (mut cluster, requests) = (upgraded(crate::one_shard()), short_lived(1400));
+    limit(&mut cluster, |_| {});
+    assert!(ask_all(&mut cluster, &requests).iter().all(is_done));
+    cluster.run(EXPIRE_AFTER_MS - 500);
+    assert!(ask_all(&mut cluster, &requests).iter().all(is_done), "none expires early");
+    cluster.run(400);
+    let (counted, held) = (session_bytes(&cluster).iter().sum::<usize>() as i64, HELD.get());
+    cluster.run(2 * EXPIRE_AFTER_MS);
+    assert_eq!(session_bytes(&cluster), [0; 3]);
+    let freed = held - HELD.get();
+    assert!(counted > 3 * 1400 * 100, "{counted} bytes were counted");
+    // The count allows for the allocator's overhead, and the logs have grown meanwhile.
+    assert!((counted / 3..counted).contains(&freed), "{freed} bytes came back of {counted}");
+
+    let last = |cluster: &Cluster| cluster.nodes[0].multi.status(S1).unwrap().last;
+    let before = last(&cluster);
+    cluster.run(3 * EXPIRE_AFTER_MS);
+    assert_eq!(last(&cluster), before, "a shard without sessions writes nothing");
+    assert!(ask_all(&mut cluster, &requests).iter().all(is_forgotten));
+    assert_eq!(count(&mut cluster), 1400);
+    cluster.run(100);
+    cluster.assert_equal_states(S1);
+}
+
+#[test]
+fn a_full_table_refuses_alike_on_all_replicas_until_sessions_expire() {
+    let (mut cluster, requests) = (upgraded(crate::one_shard()), short_lived(1000));
+    limit(&mut cluster, |limits| limits.shard_bytes_max = 64 << 10);
+    let answers = ask_all(&mut cluster, &requests);
+    let done = answers.iter().take_while(|answer| is_done(answer)).count();
+    assert!((100..500).contains(&done) && answers[done..].iter().all(|answer| *answer == BUSY), "{done}");
+    let leader = cluster.await_leader(S1);
+    let proposals = cluster.nodes[leader].multi.stats().proposals;
+    assert_eq!(ask_all(&mut cluster, &requests), answers);
+    assert_eq!(cluster.nodes[leader].multi.stats().proposals, proposals, "refusals take no log");
+    assert!(is_done(&ask_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]), "it frees what it takes");
+    cluster.run(2 * EXPIRE_AFTER_MS + 100);
+    assert!(is_done(&ask_all(&mut cluster, &[addition(S1, 999, 3000, 3000)])[0]));
+    assert_eq!(count(&mut cluster), done + 2);
+    cluster.run(100);
+    cluster.assert_equal_states(S1);
+}
+
+#[test]
+fn the_tables_of_a_core_share_a_budget() {
+    let mut cluster = upgraded(Cluster::alone(2));
+    limit(&mut cluster, |limits| limits.core_bytes_max = 64 << 10);
+    assert!(ask_all(&mut cluster, &short_lived(300)).iter().all(is_done));
+    let elsewhere = [addition(ShardId(2), 1, 5000, 5000)];
+    assert_eq!(ask_all(&mut cluster, &elsewhere), [BUSY]);
+    assert!(matches!(cluster.put(0, S1, b"b", b"plain"), Answer::Written { .. }));
+    assert!(is_done(&ask_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]), "it frees what it takes");
+    cluster.run(2 * EXPIRE_AFTER_MS + 100);
+    assert!(is_done(&ask_all(&mut cluster, &elsewhere)[0]));
+}
+
+#[test]
+fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_back() {
+    let (mut cluster, requests) = (crate::small_logs(), open_additions());
+    limit(&mut cluster, |_| {});
+    ask_all(&mut cluster, &requests[..100]);
+    cluster.run(3 * EXPIRE_AFTER_MS);
+    let entries = &cluster.nodes[0].disk[&S1].entries;
+    assert!(entries.len() > 100 && entries.iter().all(|it| it.kind != EntryKind::Admin && it.version <= 2));
+    ask_all(&mut cluster, &requests);
+    assert!(ask_all(&mut cluster, &requests).iter().any(is_forgotten), "as the older release has");
+    cluster.run(100);
+    assert_eq!(dump_versions(&cluster), [3; 3]);
+
+    cluster = upgraded(cluster);
+    cluster.run(3 * EXPIRE_AFTER_MS);
+    assert_eq!(session_bytes(&cluster), [0; 3], "older sessions expire without a write");
+
+    // After the restart no node has heard all others.
+    let leader = cluster.await_leader(S1);
+    crate::fill(&mut cluster, leader, 200);
+    assert_eq!(dump_versions(&cluster), [4; 3]);
+    (0..3).for_each(|node| cluster.restart(node, false));
+    limit(&mut cluster, |_| {});
+    let requests = Vec::from_iter((5001..9000).map(|number| addition(S1, 9, number, 5001)));
+    let answers = ask_all(&mut cluster, &requests);
+    assert!(answers.iter().all(is_done) && ask_all(&mut cluster, &requests) == answers);
+    cluster.run(2 * EXPIRE_AFTER_MS + 100);
+    assert_eq!(session_bytes(&cluster), [0; 3]);
+}
+
+#[test]
+fn a_table_of_megabytes_reaches_a_follower_by_a_dump_and_causes_no_further_dumps() {
+    let mut cluster = upgraded(crate::small_logs());
+    let leader = cluster.await_leader(S1);
+    let away = crate::others(leader)[0];
+    cluster.isolated.insert(away);
+    let mut batch = WriteBatch::new();
+    (0..ADDITIONS_MAX).for_each(|_| _ = batch.add("a", 1));
+    let command = encode(&batch, 1).unwrap();
+    let (head, payload) = CommandHead::split(&command).unwrap();
+    for number in 1..=160 {
+        let head = CommandHead { stamp: Some(Stamp { handle: 1, number, lowest_open: 1 }), ..head };
+        assert!(is_done(&cluster.ask(leader, Request::Write { shard: S1, command: head.join(payload) })));
+    }
+    cluster.isolated.clear();
+    let bytes = cluster.nodes[leader].multi.session_bytes();
+    cluster.run_until("the follower has all", |it| session_bytes(it) == [bytes; 3]);
+    cluster.run(100);
+    assert!(bytes > 1 << 20 && cluster.nodes[away].multi.stats().installs > 0, "{bytes}");
+    cluster.assert_equal_states(S1);
+    let generation = |cluster: &Cluster| cluster.nodes[leader].multi.status(S1).unwrap().generation;
+    let before = generation(&cluster);
+    cluster.nodes[leader].multi.maybe_flush_deleted();
+    cluster.run(100);
+    assert_eq!(generation(&cluster), before);
+}
