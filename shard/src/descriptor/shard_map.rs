@@ -1,17 +1,64 @@
 //! [`ShardMap`]: which shard owns which key. A map is a hint. Every request carries the epoch by which its shard was
 //! chosen, and an outdated one gets the new descriptor back, with which [`ShardMap::update`] corrects the map.
 
+mod tree;
+
+use self::tree::{Item, Tree};
 use super::{Descriptor, KeyRange, ReplicaPlace, ReplicaRole};
 use crate::ids::{Epoch, NodeId, ShardId};
 use bytes::Bytes;
 use floe_raft::ReplicaId;
+use std::collections::BTreeMap;
+use std::fmt;
 
-/// Descriptors in order of their start key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// Descriptors in order of their start key. A clone takes O(1): it shares with the original what neither changes.
+#[derive(Clone, Default)]
 pub struct ShardMap {
-    shards: Vec<Descriptor>,
-    /// The start of each by its first bytes: a lookup rarely has to follow a pointer.
-    heads: Vec<u64>,
+    /// Each under the [`head`] of its start.
+    shards: Tree<Descriptor>,
+    /// Each under its shard's id.
+    starts: Tree<Start>,
+    len: usize,
+    gaps: usize,
+}
+
+/// The lowest start that a shard has had in the map.
+#[derive(Clone)]
+struct Start {
+    shard: ShardId,
+    key: Bytes,
+}
+
+impl Item for Descriptor {
+    fn key(&self) -> &Bytes {
+        &self.range.start
+    }
+}
+
+impl Item for Start {
+    /// The id alone orders them.
+    fn key(&self) -> &Bytes {
+        static NONE: Bytes = Bytes::new();
+        &NONE
+    }
+}
+
+impl PartialEq for ShardMap {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for ShardMap {}
+
+impl fmt::Debug for ShardMap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+fn is_gap(descriptor: &Descriptor) -> bool {
+    descriptor.epoch.range == 0
 }
 
 /// The first eight bytes, padded with zeros: where two differ they order as the keys do.
@@ -26,44 +73,84 @@ impl ShardMap {
     /// A map of these shards.
     pub fn new(mut shards: Vec<Descriptor>) -> Self {
         shards.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        let heads = shards.iter().map(|shard| head(&shard.range.start)).collect();
-        Self { shards, heads }
+        let starts = BTreeMap::from_iter(shards.iter().rev().map(|it| (it.shard, it.range.start.clone())));
+        Self {
+            len: shards.len(),
+            gaps: shards.iter().filter(|shard| is_gap(shard)).count(),
+            starts: Tree::of(starts.into_iter().map(|(shard, key)| (shard.0, Start { shard, key }))),
+            shards: Tree::of(shards.into_iter().map(|shard| (head(&shard.range.start), shard))),
+        }
     }
 
     /// The shard that owns `key`, as far as the map knows. O(log shards).
     pub fn locate(&self, key: &[u8]) -> Option<&Descriptor> {
-        let head = head(key);
-        let mut after = self.heads.partition_point(|start| *start < head);
-        if self.heads.get(after) == Some(&head) {
-            let alike = self.heads[after..].partition_point(|start| *start == head);
-            after += self.shards[after..after + alike].partition_point(|shard| shard.range.start <= *key);
+        self.last_from(key).filter(|shard| shard.range.end.is_empty() || *key < shard.range.end)
+    }
+
+    /// The last shard that begins at `key` or below it.
+    fn last_from(&self, key: &[u8]) -> Option<&Descriptor> {
+        self.shards.last_before(head(key), |start| start <= key)
+    }
+
+    /// The last shard that begins below `end`. If `end` is empty, that is the last one of all. O(log shards).
+    pub fn last_below(&self, end: &[u8]) -> Option<&Descriptor> {
+        match end {
+            [] => self.shards.last_before(u64::MAX, |_| true),
+            _ => self.shards.last_before(head(end), |start| start < end),
         }
-        self.shards.get(after.checked_sub(1)?).filter(|shard| shard.range.contains(key))
     }
 
     /// The shards that hold a part of `range`, in order of their keys.
     pub fn covering(&self, range: &KeyRange) -> impl Iterator<Item = &Descriptor> {
-        let ends_before = |shard: &Descriptor| !shard.range.end.is_empty() && shard.range.end <= range.start;
-        let first = self.shards.partition_point(ends_before);
-        let end = range.end.clone();
+        let KeyRange { start, end } = range.clone();
+        let shards = self.shards.iter_from(head(&start), |other| *other <= start);
+        let ends_before = move |shard: &&Descriptor| !shard.range.end.is_empty() && shard.range.end <= start;
         let begins_within = move |shard: &&Descriptor| end.is_empty() || shard.range.start < end;
-        self.shards[first..].iter().take_while(begins_within)
+        shards.skip_while(ends_before).take_while(begins_within)
     }
 
-    /// The shard with this id. O(shards).
+    /// The shard with this id. O(log shards).
     pub fn get(&self, shard: ShardId) -> Option<&Descriptor> {
-        self.shards.iter().find(|known| known.shard == shard)
+        let has_id = |known: &&Descriptor| known.shard == shard;
+        // A split leaves each shard its start. Only descriptors that contradict each other need the search.
+        self.last_from(self.start_of(shard)?).filter(has_id).or_else(|| self.iter().find(has_id))
     }
 
-    /// Takes in a descriptor unless a newer one of that shard is known. Returns whether it did.
+    fn start_of(&self, shard: ShardId) -> Option<&Bytes> {
+        self.starts.last_before(shard.0, |_| true).filter(|it| it.shard == shard).map(|it| &it.key)
+    }
+
+    /// Takes in a descriptor unless a newer one of that shard is known. Returns whether it did. O(log shards), unless
+    /// it moves a shard's start or gives two shards the same one.
     pub fn update(&mut self, descriptor: Descriptor) -> bool {
-        match self.shards.iter_mut().find(|known| known.shard == descriptor.shard) {
-            Some(known) if !descriptor.epoch.is_newer_than(known.epoch) => return false,
-            Some(known) => *known = descriptor,
-            None => self.shards.push(descriptor),
+        let (known, start) = (self.get(descriptor.shard), &descriptor.range.start);
+        if known.is_some_and(|known| !descriptor.epoch.is_newer_than(known.epoch)) {
+            return false;
         }
-        *self = Self::new(std::mem::take(&mut self.shards));
+        if known == self.last_from(start).filter(|other| other.range.start == start) {
+            self.put(descriptor);
+            return true;
+        }
+        let mut shards = Vec::from_iter(self.iter().cloned());
+        match shards.iter_mut().find(|known| known.shard == descriptor.shard) {
+            Some(known) => *known = descriptor,
+            None => shards.push(descriptor),
+        }
+        *self = Self::new(shards);
         true
+    }
+
+    /// Adds a descriptor, in place of one with the same start.
+    fn put(&mut self, descriptor: Descriptor) {
+        let (shard, start) = (descriptor.shard, &descriptor.range.start);
+        if self.start_of(shard).is_none_or(|known| start < known) {
+            self.starts.put(shard.0, Start { shard, key: start.clone() });
+        }
+        self.gaps += usize::from(is_gap(&descriptor));
+        match self.shards.put(head(start), descriptor) {
+            Some(replaced) => self.gaps -= usize::from(is_gap(&replaced)),
+            None => self.len += 1,
+        }
     }
 
     /// Whether [`ShardMap::learn`] would take the descriptor: it tells of a split that the map doesn't know.
@@ -75,7 +162,8 @@ impl ShardMap {
             && self.locate(&range.start).is_some_and(is_older)
     }
 
-    /// Takes in a descriptor that some replica has applied, if the map lacks it. Returns whether it did. O(shards).
+    /// Takes in a descriptor that some replica has applied, if the map lacks it. Returns whether it did.
+    /// O(log shards), also while clones exist.
     ///
     /// The map goes on covering every key. What is left of the former owner's range becomes a *gap*: it keeps that
     /// owner's id, under range epoch 0, which no shard serves.
@@ -84,31 +172,34 @@ impl ShardMap {
             return false;
         }
         let KeyRange { start, end } = &descriptor.range;
-        let at = self.shards.partition_point(|known| known.range.start <= *start) - 1;
-        let former = self.shards[at].clone();
+        let former = self.locate(start).expect("the map lacks only what lies within an entry").clone();
         let gap = |start: &Bytes, end: &Bytes| {
             let range = KeyRange { start: start.clone(), end: end.clone() };
             (start != end).then(|| Descriptor { range, epoch: Epoch::default(), ..former.clone() })
         };
         let parts = [gap(&former.range.start, start), Some(descriptor.clone()), gap(end, &former.range.end)];
-        self.heads.splice(at..=at, parts.iter().flatten().map(|part| head(&part.range.start)));
-        self.shards.splice(at..=at, parts.into_iter().flatten());
+        parts.into_iter().flatten().for_each(|part| self.put(part));
         true
+    }
+
+    /// Whether the owner of some keys isn't known: see [`ShardMap::learn`].
+    pub fn has_gaps(&self) -> bool {
+        self.gaps > 0
     }
 
     /// Every shard, in order of its keys.
     pub fn iter(&self) -> impl Iterator<Item = &Descriptor> {
-        self.shards.iter()
+        self.shards.iter_from(0, |_| false)
     }
 
     /// How many shards it knows.
     pub fn len(&self) -> usize {
-        self.shards.len()
+        self.len
     }
 
     /// Whether it knows none.
     pub fn is_empty(&self) -> bool {
-        self.shards.is_empty()
+        self.len == 0
     }
 }
 
@@ -203,6 +294,55 @@ mod tests {
         assert_eq!(ids(range(b"\x40", b"\x80")), [1, 2]);
         assert_eq!(ids(range(b"\x40\0", b"\x80\0")), [2]);
         assert_eq!(ids(range(b"\x90", b"")), [3, 4]);
+    }
+
+    /// Shards are learned in a scattered order, under keys with equal heads and with different ones.
+    #[test]
+    fn a_map_that_learns_agrees_with_a_search_and_leaves_its_clones_alone() {
+        const COUNT: u64 = 211;
+        let bound = |at: u64| match at % COUNT {
+            0 => Bytes::new(),
+            at => format!("{:02} alike {at:03}", at / 9).into(),
+        };
+        let whole = pre_split(&nodes(), 1, 1).remove(0);
+        let shard = |at: u64| Descriptor {
+            shard: ShardId(1 + at * 5 % COUNT),
+            range: KeyRange { start: bound(at), end: bound(at + 1) },
+            epoch: Epoch { range: 2, membership: 1 },
+            ..whole.clone()
+        };
+        let mut map = ShardMap::new(vec![whole.clone()]);
+        for step in 1..=COUNT {
+            let (clone, before) = (map.clone(), Vec::from_iter(map.iter().cloned()));
+            assert!(map.learn(&shard(step * 37 % COUNT)));
+            assert!(clone.iter().eq(&before));
+            let all = Vec::from_iter(map.iter());
+            assert_eq!((map.len(), map.has_gaps()), (all.len(), step < COUNT));
+            assert!(all.windows(2).all(|pair| pair[0].range.end == pair[1].range.start));
+            for at in 0..COUNT {
+                let (key, id) = (bound(at), ShardId(at + 1));
+                let owner = all.iter().position(|it| it.range.contains(&key)).unwrap();
+                assert_eq!(map.locate(&key), Some(all[owner]));
+                assert_eq!(map.get(id), all.iter().copied().find(|it| it.shard == id));
+                let below = all.iter().copied().rfind(|it| key.is_empty() || it.range.start < key);
+                assert_eq!(map.last_below(&key), below);
+                let onward = KeyRange { start: key, end: Bytes::new() };
+                assert!(map.covering(&onward).eq(all[owner..].iter().copied()));
+            }
+        }
+        assert_eq!(map, ShardMap::new((0..COUNT).map(shard).collect()));
+    }
+
+    #[test]
+    fn updates_fill_an_empty_map_and_may_move_a_start() {
+        let (shards, mut map) = (pre_split(&nodes(), 40, 1), ShardMap::default());
+        assert!(shards.iter().rev().all(|shard| map.update(shard.clone())));
+        assert!(map.iter().eq(&shards));
+        let mut moved = shards[7].clone();
+        (moved.range.start, moved.epoch.range) = ([&moved.range.start[..], b"x"].concat().into(), 2);
+        assert!(map.update(moved.clone()));
+        assert_eq!((map.len(), map.get(moved.shard)), (40, Some(&moved)));
+        assert_eq!(map.locate(&shards[7].range.start), None);
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod moves;
 mod quiescence;
 mod reads;
 mod sessions;
+mod shard_map;
 mod staging;
 mod standstill;
 

@@ -1,0 +1,202 @@
+//! [`Tree`]: a copy-on-write B-tree. A clone shares all nodes but the root, and a change copies only the shared nodes
+//! on its path. Nothing is ever removed.
+//!
+//! Items are ordered by a number, their *head*, and then by their key. A node keeps its heads side by side, so a search
+//! rarely has to follow a pointer to a key.
+
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Most items or children of a node.
+const WIDTH: usize = if cfg!(test) { 4 } else { 64 };
+
+/// What a tree holds.
+pub(super) trait Item: Clone {
+    /// Orders items with equal heads.
+    fn key(&self) -> &Bytes;
+}
+
+/// A tree, or one of its nodes. Only a root may be empty.
+#[derive(Clone)]
+pub(super) enum Tree<T> {
+    Leaf(Row<T>),
+    Inner(Row<Child<T>>),
+}
+
+/// Items in order, each with its head.
+#[derive(Clone)]
+pub(super) struct Row<T> {
+    heads: Vec<u64>,
+    items: Vec<T>,
+}
+
+/// A subtree, with the key of its first item.
+#[derive(Clone)]
+pub(super) struct Child<T> {
+    key: Bytes,
+    tree: Arc<Tree<T>>,
+}
+
+impl<T: Clone> Item for Child<T> {
+    fn key(&self) -> &Bytes {
+        &self.key
+    }
+}
+
+impl<T: Item> Row<T> {
+    fn of(items: impl Iterator<Item = (u64, T)>) -> Self {
+        let (heads, items) = items.unzip();
+        Self { heads, items }
+    }
+
+    /// How many items have a lower head, or this head and a key that `is_before`.
+    fn count_before(&self, head: u64, is_before: &impl Fn(&[u8]) -> bool) -> usize {
+        let lower = self.heads.partition_point(|other| *other < head);
+        if self.heads.get(lower) != Some(&head) {
+            return lower;
+        }
+        let alike = self.heads[lower..].partition_point(|other| *other == head);
+        lower + self.items[lower..lower + alike].partition_point(|item| is_before(item.key()))
+    }
+
+    fn first(&self) -> (u64, Bytes) {
+        (self.heads[0], self.items[0].key().clone())
+    }
+
+    /// Returns the upper half if the row has become too long.
+    fn insert(&mut self, at: usize, head: u64, item: T) -> Option<Self> {
+        self.heads.reserve_exact(1);
+        self.items.reserve_exact(1);
+        self.heads.insert(at, head);
+        self.items.insert(at, item);
+        (self.items.len() > WIDTH).then(|| {
+            let upper =
+                Self { heads: self.heads.split_off(WIDTH / 2), items: self.items.split_off(WIDTH / 2) };
+            self.items.shrink_to_fit();
+            upper
+        })
+    }
+}
+
+impl<T> Default for Tree<T> {
+    fn default() -> Self {
+        Self::Leaf(Row { heads: Vec::new(), items: Vec::new() })
+    }
+}
+
+impl<T: Item> Tree<T> {
+    /// A tree of items that are in order. O(items).
+    pub(super) fn of(items: impl Iterator<Item = (u64, T)>) -> Self {
+        let mut level = Vec::from_iter(rows(items).map(Self::Leaf));
+        while level.len() > 1 {
+            level = rows(level.into_iter().map(Self::into_child)).map(Self::Inner).collect();
+        }
+        level.pop().unwrap_or_default()
+    }
+
+    fn first(&self) -> (u64, Bytes) {
+        match self {
+            Self::Leaf(row) => row.first(),
+            Self::Inner(row) => row.first(),
+        }
+    }
+
+    fn into_child(self) -> (u64, Child<T>) {
+        let (head, key) = self.first();
+        (head, Child { key, tree: Arc::new(self) })
+    }
+
+    /// The last item that has a lower head, or this head and a key that `is_before`.
+    pub(super) fn last_before(&self, head: u64, is_before: impl Fn(&[u8]) -> bool) -> Option<&T> {
+        let mut node = self;
+        loop {
+            match node {
+                Self::Leaf(row) => return row.items.get(row.count_before(head, &is_before).checked_sub(1)?),
+                Self::Inner(row) => {
+                    node = &row.items[row.count_before(head, &is_before).checked_sub(1)?].tree
+                }
+            }
+        }
+    }
+
+    /// The items in order. They begin with the one that [`Tree::last_before`] finds, or else with the first one.
+    pub(super) fn iter_from(&self, head: u64, is_before: impl Fn(&[u8]) -> bool) -> Iter<'_, T> {
+        let (mut node, mut above) = (self, Vec::new());
+        loop {
+            match node {
+                Self::Leaf(row) => {
+                    let at = row.count_before(head, &is_before).saturating_sub(1);
+                    return Iter { above, leaf: row.items[at..].iter() };
+                }
+                Self::Inner(row) => {
+                    let at = row.count_before(head, &is_before).saturating_sub(1);
+                    above.push(row.items[at + 1..].iter());
+                    node = &row.items[at].tree;
+                }
+            }
+        }
+    }
+
+    /// Adds an item, in place of the last one with the same head and key. Returns that one.
+    pub(super) fn put(&mut self, head: u64, item: T) -> Option<T> {
+        let mut replaced = None;
+        if let Some(upper) = self.put_below(head, item, &mut replaced) {
+            let halves = [std::mem::take(self), upper];
+            *self = Self::Inner(Row::of(halves.into_iter().map(Self::into_child)));
+        }
+        replaced
+    }
+
+    /// Returns the node's upper half if it has split.
+    fn put_below(&mut self, head: u64, item: T, replaced: &mut Option<T>) -> Option<Self> {
+        match self {
+            Self::Leaf(row) => {
+                let after = row.count_before(head, &|key| key <= &item.key()[..]);
+                if after > 0 && row.heads[after - 1] == head && row.items[after - 1].key() == item.key() {
+                    *replaced = Some(std::mem::replace(&mut row.items[after - 1], item));
+                    return None;
+                }
+                row.insert(after, head, item).map(Self::Leaf)
+            }
+            Self::Inner(row) => {
+                let after = row.count_before(head, &|key| key <= &item.key()[..]);
+                if after == 0 {
+                    (row.heads[0], row.items[0].key) = (head, item.key().clone());
+                }
+                let at = after.saturating_sub(1);
+                let upper = Arc::make_mut(&mut row.items[at].tree).put_below(head, item, replaced)?;
+                let (head, child) = upper.into_child();
+                row.insert(at + 1, head, child).map(Self::Inner)
+            }
+        }
+    }
+}
+
+/// Cuts items into full rows.
+fn rows<T: Item>(mut items: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item = Row<T>> {
+    std::iter::from_fn(move || Some(Row::of(items.by_ref().take(WIDTH))).filter(|row| !row.items.is_empty()))
+}
+
+/// Walks through a tree in order.
+pub(super) struct Iter<'a, T> {
+    /// What is left of each node on the way down to the leaf.
+    above: Vec<std::slice::Iter<'a, Child<T>>>,
+    leaf: std::slice::Iter<'a, T>,
+}
+
+impl<'a, T> Iterator for Iter<'a, T> {
+    type Item = &'a T;
+
+    fn next(&mut self) -> Option<&'a T> {
+        loop {
+            if let Some(item) = self.leaf.next() {
+                return Some(item);
+            }
+            match self.above.last_mut()?.next().map(|child| &*child.tree) {
+                Some(Tree::Leaf(row)) => self.leaf = row.items.iter(),
+                Some(Tree::Inner(row)) => self.above.push(row.items.iter()),
+                None => drop(self.above.pop()),
+            }
+        }
+    }
+}
