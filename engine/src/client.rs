@@ -70,7 +70,8 @@ impl Client {
     }
 
     /// Connects to a cluster in other processes. `endpoints` are addresses (`host:port`) of one or more of its nodes;
-    /// the other nodes are found through them. Returns once a node has told where the shards are, within 5 s.
+    /// the other nodes are found through them. Returns once a node has answered, within 5 s. The client looks ranges
+    /// up, and connects to further nodes, when its calls need them.
     ///
     /// The calls mean the same as on a node in this process. They have a deadline of 10 s, which
     /// [`Client::with_timeout`] changes. Their errors say whether a write may have been done. They fail as `Busy` while
@@ -290,17 +291,22 @@ impl Client {
     }
 
     /// The shard that owns a key, as far as this client knows. A split may change that at any time.
+    ///
+    /// A remote client that doesn't know the key's range asks a node, and this thread waits for that. If no node
+    /// answers, the result is a shard that once owned the key.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> ShardId {
+        if let (Backend::Remote(remote), (_, 0)) = (&self.backend, self.locate(key.as_ref())) {
+            remote.await_range_of(key.as_ref(), self.deadline());
+        }
         self.at_shard_of(key.as_ref(), |descriptor| descriptor.shard)
     }
 
-    /// Refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline.
+    /// Refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline. A remote client that
+    /// knows only some ranges leaves this to the node.
     fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
-        let exists = self.atlas().map().iter().any(|descriptor| descriptor.shard == shard);
-        if exists {
-            Ok(())
-        } else {
-            Err(Refusal::BadCommand { reason: format!("there is no shard {shard}") })
+        match &self.backend {
+            Backend::Remote(remote) if shard != ShardId::META && !remote.is_told_all_shards() => Ok(()),
+            _ => self.atlas().check_shard(shard),
         }
     }
 

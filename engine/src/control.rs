@@ -4,7 +4,9 @@
 //! part of the protocol. `legacy.rs` has the older encoding, as a read of shard 0.
 
 pub(crate) mod legacy;
+pub(crate) mod listing;
 
+use self::listing::{Listing, Lookup};
 use crate::codec::{self, CodecError, FrameKind};
 use crate::meta::{Question, Reply};
 use crate::tls::{TlsStatus, TrustStatus};
@@ -49,11 +51,16 @@ pub(crate) enum ControlReply {
 
 /// What a control frame carries.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "control messages are rare")]
 pub(crate) enum ControlMessage {
     /// The sender chooses `id`, and waits for `remaining_ns`.
     Request { id: u64, remaining_ns: Nanos, request: ControlRequest },
     /// The reply to the request with this `id`.
     Reply { id: u64, reply: ControlReply },
+    /// A client asks for a part of what a node knows. Any certificate allows that.
+    Lookup(Lookup),
+    /// A node's reply to a lookup.
+    Listing(Listing),
 }
 
 impl ControlMessage {

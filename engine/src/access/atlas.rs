@@ -1,27 +1,50 @@
 //! [`Atlas`]: the map of the shards that a node or a remote client routes by.
 //!
-//! It learns of splits from replicas here, from refusals, and from other nodes (`worker/splits.rs`). It is never saved.
+//! A node's atlas learns of splits from replicas here, from refusals, and from other nodes (`worker/splits.rs`). A
+//! remote client's atlas begins as one gap, and learns the ranges that its calls need. Neither is ever saved.
 
 use arc_swap::{ArcSwap, Guard};
-use floe_shard::{Descriptor, ShardMap};
+use bytes::Bytes;
+use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// Bytes of descriptors that [`Atlas::since`] hands out at a time, roughly.
 const PAGE_BYTES: usize = 256 << 10;
 
+/// A place among the keys whose shard is wanted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Position {
+    /// This key.
+    At(Bytes),
+    /// The keys right below this one; empty = the highest keys.
+    Below(Bytes),
+}
+
+impl Position {
+    pub(crate) fn lies_in(&self, range: &KeyRange) -> bool {
+        match self {
+            Self::At(key) => range.contains(key),
+            Self::Below(end) if end.is_empty() => range.end.is_empty(),
+            Self::Below(end) => range.start < *end && (range.end.is_empty() || *end <= range.end),
+        }
+    }
+
+    /// The shard or the gap that lies there.
+    pub(crate) fn entry_in<'a>(&self, map: &'a ShardMap) -> Option<&'a Descriptor> {
+        match self {
+            Self::At(key) => map.locate(key),
+            Self::Below(end) => map.last_below(end),
+        }
+    }
+}
+
 /// A map that any thread reads without a lock.
 #[derive(Debug, Default)]
 pub struct Atlas {
     map: ArcSwap<ShardMap>,
-    journal: Mutex<Journal>,
-}
-
-#[derive(Debug, Default)]
-struct Journal {
-    /// What the map has learned, in that order.
-    learned: Vec<Descriptor>,
-    has_gaps: bool,
+    /// What the map has learned, in that order. Whoever changes the map holds this lock.
+    journal: Mutex<Vec<Descriptor>>,
 }
 
 impl Atlas {
@@ -30,17 +53,18 @@ impl Atlas {
         Self { map: ArcSwap::from_pointee(ShardMap::new(shards.to_vec())), journal: Mutex::default() }
     }
 
+    /// An atlas that knows no shard: all keys lie in one gap.
+    pub(crate) fn blank() -> Self {
+        let first = pre_split(&[NodeId(0)], 1, 1).remove(0);
+        Self::new(&[Descriptor { epoch: Epoch::default(), ..first }])
+    }
+
     /// The map as it is now. It covers every key, maybe with [gaps](ShardMap::learn).
     pub fn map(&self) -> Guard<Arc<ShardMap>> {
         self.map.load()
     }
 
-    /// Takes in another map. An empty atlas begins with it.
-    pub(crate) fn merge(&self, map: &Arc<ShardMap>) {
-        if self.map().is_empty() { self.map.store(map.clone()) } else { self.learn(map.iter()) }
-    }
-
-    /// Takes in descriptors that replicas have applied. O(shards) for each one that is news.
+    /// Takes in descriptors that replicas have applied. O(log shards) for each one that is news.
     pub fn learn<'a>(&self, descriptors: impl IntoIterator<Item = &'a Descriptor>) {
         let mut news = descriptors.into_iter().filter(|descriptor| self.map().lacks(descriptor)).peekable();
         if news.peek().is_none() {
@@ -48,26 +72,30 @@ impl Atlas {
         }
         let mut journal = self.journal.lock();
         let mut map = ShardMap::clone(&self.map());
-        journal.learned.extend(news.filter(|descriptor| map.learn(descriptor)).cloned());
-        journal.has_gaps = map.iter().any(|descriptor| descriptor.epoch.range == 0);
+        journal.extend(news.filter(|descriptor| map.learn(descriptor)).cloned());
         self.map.store(Arc::new(map));
     }
 
     /// Whether some keys have an owner that isn't known.
     pub fn has_gaps(&self) -> bool {
-        self.journal.lock().has_gaps
+        self.map().has_gaps()
+    }
+
+    /// Refuses a shard that the map doesn't have.
+    pub(crate) fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
+        let unknown = || Refusal::BadCommand { reason: format!("there is no shard {shard}") };
+        self.map().get(shard).map(drop).ok_or_else(unknown)
     }
 
     /// How many descriptors the atlas has learned.
     pub(crate) fn learned(&self) -> usize {
-        self.journal.lock().learned.len()
+        self.journal.lock().len()
     }
 
     /// Encodes the next descriptors that were learned after the first `count` ones.
     pub(crate) fn since(&self, count: u64) -> Vec<Vec<u8>> {
         let (journal, mut bytes) = (self.journal.lock(), 0);
-        let encoded =
-            journal.learned.iter().skip(count as usize).map(|descriptor| descriptor.encode().to_vec());
+        let encoded = journal.iter().skip(count as usize).map(|descriptor| descriptor.encode().to_vec());
         let fitting = encoded.take_while(|descriptor| {
             bytes += descriptor.len();
             bytes < PAGE_BYTES

@@ -1,7 +1,7 @@
 //! Runs [`Errand`]s. The thread that brings an answer sends the next copy, so a call goes on whether or not its caller
 //! waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
 
-use super::atlas::Atlas;
+use super::atlas::{Atlas, Position};
 use super::errand::Errand;
 use super::mailbox::Slot;
 use crate::clock;
@@ -14,9 +14,18 @@ use std::time::Duration;
 
 /// A way into the cluster.
 pub(crate) trait Way: Send + Sync + 'static {
+    /// Whether a request that is aimed at a gap waits for [`Way::look_up`]. A node's atlas fills its gaps by itself.
+    const LOOKS_UP: bool = false;
+
     fn atlas(&self) -> &Atlas;
     /// Sends one copy. Its answer goes into the slot.
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
+    /// Has the atlas learn what a node knows of the ranges at `position`. The slot then gets [`Answer::Done`], or
+    /// else a refusal. A request of `bytes` waits for that.
+    fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        slot.answer(Answer::Done);
+        Ok(())
+    }
 }
 
 /// Sends an errand's first copy. `done` gets the outcome, unless that copy is refused at once.
@@ -25,8 +34,7 @@ pub(crate) fn start(
     errand: Errand,
     done: impl FnOnce(Answer) + Send + 'static,
 ) -> Result<(), Refusal> {
-    let (request, deadline) = errand.copy(clock::now);
-    way.send(request, deadline, Run { way: Arc::downgrade(way), errand, done }.into_slot())
+    Run { way: Arc::downgrade(way), errand, done }.send(way).map_err(|(refusal, _)| refusal)
 }
 
 struct Run<W, F> {
@@ -37,14 +45,39 @@ struct Run<W, F> {
 }
 
 impl<W: Way, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
-    fn into_slot(self) -> Arc<Slot> {
-        Slot::calling(Box::new(|answer| self.on_answer(answer)))
+    /// Sends the next copy, or looks its range up first. A refusal comes with the slot that would have got the answer.
+    fn send(self, way: &W) -> Result<(), (Refusal, Arc<Slot>)> {
+        if W::LOOKS_UP
+            && let Some(position) = self.errand.position_in_gap()
+        {
+            let (bytes, deadline) = (self.errand.size(), self.errand.deadline());
+            let slot = Slot::calling(Box::new(|answer| self.on_lookup(answer)));
+            return way.look_up(position, bytes, deadline, slot.clone()).map_err(|refusal| (refusal, slot));
+        }
+        let (request, deadline) = self.errand.copy(clock::now);
+        let slot = Slot::calling(Box::new(|answer| self.on_answer(answer)));
+        way.send(request, deadline, slot.clone()).map_err(|refusal| (refusal, slot))
+    }
+
+    fn on_lookup(mut self, answer: Answer) {
+        if answer != Answer::Done {
+            return self.on_answer(answer);
+        }
+        let Some(way) = self.way.upgrade() else { return self.give_up("the client is gone".into()) };
+        let next = self.errand.on_lookup(clock::now(), way.atlas());
+        self.go_on(next);
     }
 
     fn on_answer(mut self, answer: Answer) {
         let has_failed = matches!(answer, Answer::Refused(_) | Answer::Unknown(_));
         let Some(way) = has_failed.then(|| self.way.upgrade()).flatten() else { return self.end(answer) };
-        match self.errand.on_answer(clock::now(), answer, way.atlas()) {
+        let next = self.errand.on_answer(clock::now(), answer, way.atlas());
+        self.go_on(next);
+    }
+
+    /// Sends the next copy after a pause, or ends the call.
+    fn go_on(self, next: Result<Nanos, Answer>) {
+        match next {
             Ok(0) => self.send_again(),
             Ok(pause) => match timers() {
                 Ok(mut timers) => {
@@ -61,8 +94,7 @@ impl<W: Way, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
         if let Err(answer) = self.errand.reroute(way.atlas()) {
             return self.end(answer);
         }
-        let ((request, deadline), slot) = (self.errand.copy(clock::now), self.into_slot());
-        if let Err(refusal) = way.send(request, deadline, slot.clone()) {
+        if let Err((refusal, slot)) = self.send(&way) {
             slot.answer(Answer::Refused(refusal));
         }
     }

@@ -1,17 +1,18 @@
 //! [`Errand`]: one call of a caller, from its first copy to its outcome. It decides whether an answer ends the call.
 //!
 //! - A request that went by an old route surely had no effect, and goes again by the new one.
+//! - A remote client's request that is aimed at a gap of the map waits until its range is looked up.
 //! - A write that counts once also goes again after any doubt. From then on no refusal means "not done": it speaks of
 //!   one copy, and another one may be committed.
 //!
 //! Time is an argument, so the simulator runs this as it is. `dispatch.rs` runs it for real callers.
 
-use super::atlas::Atlas;
+use super::atlas::{Atlas, Position};
 use super::once::OpenWrite;
 use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::{
-    Answer, CommandHead, Descriptor, Query, Refusal, Request, ShardMap, UnknownReason, with_batch,
+    Answer, CommandHead, Descriptor, KeyRange, Query, Refusal, Request, ShardMap, UnknownReason, with_batch,
 };
 
 /// The pause before a copy that has no better route than the last one. It doubles each time.
@@ -41,6 +42,8 @@ pub struct Errand {
     /// The refusal that has shown the route to be wrong.
     misrouted: Option<Box<Refusal>>,
     pause_ns: Nanos,
+    /// The request has been aimed at nothing but gaps.
+    is_unrouted: bool,
 }
 
 #[derive(Debug)]
@@ -54,7 +57,8 @@ struct Once {
 impl Errand {
     /// An errand that ends by `deadline`.
     pub fn new(request: Request, aim: Aim, deadline: Nanos) -> Self {
-        Self { request, aim, deadline, once: None, misrouted: None, pause_ns: PAUSE_MIN_NS }
+        let is_unrouted = range_epoch_of(&request) == Some(0);
+        Self { request, aim, deadline, once: None, misrouted: None, pause_ns: PAUSE_MIN_NS, is_unrouted }
     }
 
     /// Makes the errand's write count once.
@@ -116,6 +120,7 @@ impl Errand {
             .owner(&map)
             .unwrap_or(Err(*refusal))
             .map_err(|refusal| self.end_with(Answer::Refused(refusal)))?;
+        self.is_unrouted &= owner.epoch.range == 0;
         change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
         match &mut self.request {
             Request::Read { shard, range_epoch, .. } => {
@@ -125,6 +130,45 @@ impl Errand {
             Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => {}
         }
         Ok(())
+    }
+
+    /// Where the request's keys lie, if it is aimed at a gap of the map.
+    pub(crate) fn position_in_gap(&self) -> Option<Position> {
+        if range_epoch_of(&self.request)? > 0 {
+            return None;
+        }
+        Some(match (&self.aim, &self.request) {
+            (Aim::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
+                Position::At(key.clone())
+            }
+            (_, Request::Read { query: Query::Scan { end, reverse: true, .. }, .. }) => {
+                Position::Below(end.clone())
+            }
+            (_, Request::Read { query: Query::Scan { start, .. }, .. }) => Position::At(start.clone()),
+            _ => Position::At(self.span()?.start),
+        })
+    }
+
+    /// Goes on after the ranges at [`Errand::position_in_gap`] were looked up. Returns what [`Errand::on_answer`] does.
+    pub(crate) fn on_lookup(&mut self, now: Nanos, atlas: &Atlas) -> Result<Nanos, Answer> {
+        // A caller that has found a gap has known no shard's end.
+        if self.is_unrouted
+            && let (Some(position), Aim::UpTo(end)) = (self.position_in_gap(), &mut self.aim)
+            && let Some(entry) = position.entry_in(&atlas.map())
+        {
+            *end = entry.range.end.clone();
+        }
+        self.on_answer(now, Answer::Refused(Refusal::NoSuchShard { shard: self.request.shard() }), atlas)
+    }
+
+    /// When the call ends at the latest.
+    pub(crate) fn deadline(&self) -> Nanos {
+        self.deadline
+    }
+
+    /// Bytes of the request.
+    pub(crate) fn size(&self) -> usize {
+        self.request.size()
     }
 
     /// What the caller hears if no further copy follows this answer.
@@ -137,14 +181,12 @@ impl Errand {
 
     /// The shard that has the request's keys, or the boundary between them. `None` = that can't be told here.
     fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Refusal>> {
-        let command = match (&self.aim, &self.request) {
-            (Aim::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
-                return map.locate(key).map(Ok);
-            }
-            (_, Request::Write { command, .. }) => command,
-            _ => return None,
-        };
-        let mut span = with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok()?;
+        if let (Aim::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) =
+            (&self.aim, &self.request)
+        {
+            return map.locate(key).map(Ok);
+        }
+        let mut span = self.span()?;
         if span.end.is_empty() {
             let Aim::UpTo(end) = &self.aim else { return None };
             span.end = end.clone();
@@ -157,14 +199,23 @@ impl Errand {
         })
     }
 
+    /// The keys of a batch, from the lowest to the highest.
+    fn span(&self) -> Option<KeyRange> {
+        let Request::Write { command, .. } = &self.request else { return None };
+        with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok()
+    }
+
     fn is_better(&self, owner: &Descriptor) -> bool {
-        match &self.request {
-            Request::Read { range_epoch, .. } => *range_epoch < owner.epoch.range,
-            Request::Write { command, .. } => {
-                CommandHead::split(command).is_some_and(|(head, _)| head.range_epoch < owner.epoch.range)
-            }
-            Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => false,
-        }
+        range_epoch_of(&self.request).is_some_and(|epoch| epoch < owner.epoch.range)
+    }
+}
+
+/// The range epoch by which a request was routed.
+fn range_epoch_of(request: &Request) -> Option<u64> {
+    match request {
+        Request::Read { range_epoch, .. } => Some(*range_epoch),
+        Request::Write { command, .. } => CommandHead::split(command).map(|(head, _)| head.range_epoch),
+        Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => None,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Calls that say where shards end, and what holds for a range.
 
 use super::cluster::{misfit, reply};
-use super::{Call, Client};
+use super::{Backend, Call, Client};
 use crate::error::ClusterError;
 use crate::meta::{Change, Question, RangePin, Reply};
 use floe_shard::{KeyRange, ShardId};
@@ -52,9 +52,14 @@ impl Client {
         })
     }
 
-    /// The shards and their ranges in order of their keys, as far as this client knows them. It hears of a split within
-    /// a few seconds. Asks nobody.
+    /// The shards and their ranges in order of their keys. A split shows within a few seconds.
+    ///
+    /// A remote client asks the nodes for them, page by page, and this thread waits for that. If no node answers by the
+    /// client's deadline, or none is connected, the result has only the shards that the client knows.
     pub fn shards(&self) -> Vec<(ShardId, KeyRange)> {
+        if let Backend::Remote(remote) = &self.backend {
+            remote.await_all_ranges(self.deadline());
+        }
         let map = self.atlas().map();
         map.iter()
             .filter(|shard| shard.epoch.range > 0)

@@ -1,6 +1,10 @@
 //! A client's side of a cluster in other processes: [`Client::connect`](crate::Client::connect).
 //!
-//! There is one connection per node, and one thread for all of them (`remote/carrier.rs`).
+//! There is one connection per node that the client needs (`remote/pool.rs`), and one thread for all of them
+//! (`remote/carrier.rs`).
+//!
+//! The client's map begins with one page of ranges. A call whose key lies in a gap of the map waits for another page
+//! (`remote/lookups.rs`). Nodes up to protocol 5 tell their whole map instead.
 //!
 //! A caller's thread puts its request into one table and into the queue of one connection. That is the connection to
 //! the node that leads the shard, if this node is known; otherwise it is one to any node that answers. Every node
@@ -21,8 +25,13 @@ mod carrier;
 mod connector;
 mod identity;
 mod link;
+mod lookups;
 mod plain;
+mod pool;
 mod routes;
+
+#[cfg(test)]
+mod tests;
 
 pub use connector::Connector;
 pub use link::ConnectError;
@@ -32,15 +41,20 @@ pub use plain::{
 };
 
 use self::carrier::Carrier;
+use self::link::MISFIT;
+use self::lookups::Waiter;
 use self::routes::{Pending, Place, Table};
-use crate::access::atlas::Atlas;
+use crate::access::atlas::{Atlas, Position};
 use crate::access::dispatch::Way;
-use crate::access::mailbox::Slot;
+use crate::access::mailbox::{Slot, Wait};
 use crate::clock;
 use crate::codec::MapInfo;
+use crate::control::listing::{Listing, Page, span_of};
 use crate::sys::poll::Doorbell;
+use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
+use floe_shard::{Descriptor, KeyRange};
 use parking_lot::{Condvar, Mutex};
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -61,7 +75,7 @@ struct Inner {
     table: Mutex<Table>,
     /// Wakes the carrier.
     bell: Doorbell,
-    /// Wakes the thread that waits for the first map.
+    /// Wakes the thread that waits for the first ranges.
     changed: Condvar,
     atlas: Atlas,
     /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
@@ -73,7 +87,7 @@ struct Inner {
 }
 
 impl Remote {
-    /// Connects. Returns when a node has told where the shards are.
+    /// Connects. Returns when a node has told the first ranges.
     fn connect(
         connector: Connector,
         endpoints: &[impl AsRef<str>],
@@ -83,12 +97,12 @@ impl Remote {
             return Err(ConnectError::NoEndpoints);
         }
         let mut table = Table::default();
-        endpoints.iter().for_each(|endpoint| table.add_link(endpoint.as_ref().into()));
+        endpoints.iter().for_each(|endpoint| table.links.add_endpoint(endpoint.as_ref().into()));
         let inner = Arc::new(Inner {
             table: Mutex::new(table),
             bell: Doorbell::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
-            atlas: Atlas::default(),
+            atlas: Atlas::blank(),
             for_rows,
             connector: connector.for_one_cluster(),
             discord: OnceLock::new(),
@@ -105,50 +119,97 @@ impl Remote {
     fn await_map(&self) -> Result<(), ConnectError> {
         let until = clock::now() + CONNECT_LIMIT.as_nanos() as Nanos;
         let mut table = self.0.table.lock();
-        while self.atlas().map().is_empty() {
+        while !table.has_ranges {
             if let Some(clusters) = self.0.discord.get() {
                 return Err(ConnectError::SeveralClusters(clusters.clone()));
             }
             let left = until.saturating_sub(clock::now());
             if left == 0 || table.links.iter().all(|link| link.failure.is_some()) {
-                return Err(ConnectError::NoNode(table.failures()));
+                return Err(ConnectError::NoNode(table.links.failures()));
             }
             self.0.changed.wait_for(&mut table, Duration::from_nanos(left));
         }
         Ok(())
     }
-}
 
-impl Way for Remote {
-    fn atlas(&self) -> &Atlas {
-        &self.0.atlas
-    }
-
-    /// Queues a request for the node that suits it. The answer goes into the slot.
-    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    /// Adds a call of `size` bytes to the table, if there is room for it, and has the carrier look.
+    fn admit(&self, size: usize, add: impl FnOnce(&mut Table)) -> Result<(), Refusal> {
         let mut table = self.0.table.lock();
-        if table.requests.len() >= REQUESTS_MAX {
+        if table.requests.len() + table.lookups.len() >= REQUESTS_MAX {
             return Err(Refusal::Busy(BusyReason::Requests));
         }
-        let size = request.size();
-        if table.bytes > 0 && table.bytes + size > REQUEST_BYTES_MAX {
+        let held = table.bytes + table.lookups.bytes();
+        if held > 0 && held + size > REQUEST_BYTES_MAX {
             return Err(Refusal::Busy(BusyReason::Transport));
         }
-        let id = table.insert(Pending {
-            request,
-            deadline,
-            slot,
-            place: Place::Parked,
-            avoid: None,
-            refusal: None,
-        });
-        table.route(id);
+        add(&mut table);
         let was_asleep = std::mem::take(&mut table.is_asleep);
         drop(table);
         if was_asleep {
             self.0.bell.ring();
         }
         Ok(())
+    }
+
+    /// Waits on this thread until a node has told the range of a key.
+    pub(crate) fn await_range_of(&self, key: &[u8], deadline: Nanos) {
+        self.await_ranges(Position::At(Bytes::copy_from_slice(key)), false, deadline);
+    }
+
+    /// Waits on this thread until nodes have told all ranges anew. Returns at once if no node is connected.
+    pub(crate) fn await_all_ranges(&self, deadline: Nanos) {
+        let is_connected = self.0.table.lock().links.iter().any(|link| link.is_up());
+        if is_connected {
+            self.await_ranges(Position::At(Bytes::new()), true, deadline);
+        }
+    }
+
+    /// Whatever comes of it, the caller goes on with what the atlas has.
+    fn await_ranges(&self, position: Position, is_sweep: bool, deadline: Nanos) {
+        let wait = Wait { slot: Slot::new(), deadline };
+        let waiter = Waiter { position, is_sweep, bytes: 0, deadline, slot: wait.slot.clone() };
+        if self.admit(0, |table| table.look_up(waiter)).is_ok() {
+            wait.wait();
+        }
+    }
+
+    /// Whether an older node is connected, which keeps the client's map whole.
+    pub(crate) fn is_told_all_shards(&self) -> bool {
+        let table = self.0.table.lock();
+        table.version > 0 && table.links.iter().any(|link| link.is_up() && !link.has_pages)
+    }
+}
+
+impl Way for Remote {
+    const LOOKS_UP: bool = true;
+
+    fn atlas(&self) -> &Atlas {
+        &self.0.atlas
+    }
+
+    /// Queues a request for the node that suits it. The answer goes into the slot.
+    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        self.admit(request.size(), |table| {
+            let id = table.insert(Pending {
+                request,
+                deadline,
+                slot,
+                place: Place::Parked,
+                avoid: None,
+                refusal: None,
+            });
+            table.route(id);
+        })
+    }
+
+    fn look_up(
+        &self,
+        position: Position,
+        bytes: usize,
+        deadline: Nanos,
+        slot: Arc<Slot>,
+    ) -> Result<(), Refusal> {
+        self.admit(bytes, |table| table.look_up(Waiter { position, is_sweep: false, bytes, deadline, slot }))
     }
 }
 
@@ -171,7 +232,43 @@ fn deliver(answers: Vec<(Arc<Slot>, Answer)>) {
 }
 
 impl Inner {
-    /// Takes in the map of the cluster that a node has sent.
+    /// Takes in what a node has looked up.
+    ///
+    /// # Errors
+    /// It wasn't asked for, or contradicts itself.
+    fn on_listing(&self, at: usize, listing: Listing) -> Result<(), String> {
+        match listing {
+            Listing::Members(members) => self.table.lock().on_members(members),
+            Listing::Ranges(page) => {
+                let span = span_of(&self.learn(&page)?).ok_or("a page's shards aren't neighbours")?;
+                self.on_ranges(at, &span)?;
+            }
+            Listing::Leaders { leaders, split } => {
+                self.learn(&split)?;
+                self.table.lock().on_leaders(at, &leaders);
+            }
+            Listing::Status { .. } => return Err(MISFIT.into()),
+        }
+        Ok(())
+    }
+
+    /// Takes in the ranges and the leaders of a page. Returns its shards.
+    fn learn(&self, page: &Page) -> Result<Vec<Descriptor>, String> {
+        let shards = page.descriptors()?;
+        self.atlas.learn(&shards);
+        self.table.lock().note_leaders(shards.iter().zip(page.shards.iter().map(|(_, leader)| *leader)));
+        Ok(shards)
+    }
+
+    /// Lets the calls go on that have waited for ranges within `span`.
+    fn on_ranges(&self, at: usize, span: &KeyRange) -> Result<(), String> {
+        let done = self.table.lock().on_ranges(at, span, &self.atlas.map())?;
+        self.changed.notify_all();
+        deliver(done);
+        Ok(())
+    }
+
+    /// Takes in the whole map, as a node up to protocol 5 sends it.
     ///
     /// # Errors
     /// The map contradicts itself.
@@ -179,14 +276,13 @@ impl Inner {
         let mut table = self.table.lock();
         if let Some(map) = routes::map_of(&info, table.version)? {
             (table.told, table.version) = (Arc::new(map), info.version);
-            self.atlas.merge(&table.told);
+            self.atlas.learn(table.told.iter());
         }
         // Leaders are listed in the order of the teller's map, and another node may have told a different one
         // meanwhile.
         let map = if info.version == table.version { table.told.clone() } else { Arc::default() };
         table.learn(at, info, &map);
         drop(table);
-        self.changed.notify_all();
-        Ok(())
+        self.on_ranges(at, &KeyRange::all())
     }
 }

@@ -149,7 +149,8 @@ impl Pages {
     /// The shard that was asked last, with its range; `None` before the first page. After an error, this is the shard
     /// that can't be read.
     pub fn shard(&self) -> Option<(ShardId, KeyRange)> {
-        self.current.as_ref().map(|descriptor| (descriptor.shard, descriptor.range.clone()))
+        let known = self.current.as_ref().filter(|descriptor| descriptor.epoch.range > 0);
+        known.map(|descriptor| (descriptor.shard, descriptor.range.clone()))
     }
 
     /// Takes in an answer and returns its page. `None` = the page has only deleted rows, and there is time to read on.
@@ -211,10 +212,8 @@ impl Pages {
     }
 
     fn next_shard(&self) -> Descriptor {
-        let left = KeyRange { start: self.start.clone(), end: self.end.clone() };
         let map = self.client.atlas().map();
-        let mut shards = map.covering(&left);
-        let next = if self.reverse { shards.last() } else { shards.next() };
+        let next = if self.reverse { map.last_below(&self.end) } else { map.locate(&self.start) };
         next.expect("the map covers every key").clone()
     }
 

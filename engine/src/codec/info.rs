@@ -1,6 +1,10 @@
 //! What a client and a node tell each other beside requests and answers: frames of kind 1.
+//!
+//! The map and the status must fit into one frame here. From protocol 6 on, clients ask for them in pages
+//! (`control/listing.rs`).
 
 use super::{CodecError, FrameKind, decode_archive, encode_archive};
+use floe_shard::Descriptor;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// One message about the node itself. A client asks, a node tells.
@@ -44,6 +48,16 @@ pub struct MapInfo {
     pub leaders: Vec<u64>,
     /// How many replicas each shard should have.
     pub replication: u32,
+}
+
+impl MapInfo {
+    /// The version of a map with these shards: equal on nodes whose maps have the same ranges, and never 0.
+    pub(crate) fn version_of<'a>(shards: impl Iterator<Item = &'a Descriptor>) -> u64 {
+        let numbers = shards.flat_map(|descriptor| [descriptor.shard.0, descriptor.epoch.range]);
+        numbers
+            .fold(0, |sum: u64, number| (sum.rotate_left(29) ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15))
+            .max(1)
+    }
 }
 
 /// How a node stands.

@@ -23,7 +23,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// While shards split, remote clients are sent the map no more often.
+/// While shards split, remote clients up to protocol 5 are sent the map no more often.
 const ANNOUNCE_EVERY_NS: u64 = 1_000_000_000;
 const SWAP_EVERY: Duration = Duration::from_secs(1);
 
@@ -79,10 +79,12 @@ fn follow(board: &Board, dir: &Path, gateway: &Gateway, until_dropped: &Receiver
     loop {
         let members = board.members();
         let has_split = gateway.atlas().learned() > learned && clock::now() >= told_at + ANNOUNCE_EVERY_NS;
-        if told.as_ref() != Some(&members) || has_split {
-            (learned, told_at) = (gateway.atlas().learned(), clock::now());
+        if told.as_ref() != Some(&members) {
             gateway.announce(&members);
             told = Some(members);
+        } else if has_split {
+            (learned, told_at) = (gateway.atlas().learned(), clock::now());
+            gateway.announce_map();
         }
         let goes_on = goes_on(until_dropped, LOOK_EVERY);
         saved.maybe_save(board, dir);

@@ -264,9 +264,9 @@ impl AcceptorState {
         if is_client {
             let admitted = match &self.gateway {
                 Some(gateway) => gateway.admit(hello),
-                None => Err(format!("{} serves no clients", own.node)),
+                None => Err((RefusalCode::ManyClients, format!("{} serves no clients", own.node))),
             };
-            return admitted.map(|()| own).map_err(|text| (RefusalCode::ManyClients, text));
+            return admitted.map(|()| own);
         }
         hello.check_meant_for(&own)?;
         if hello.node == own.node {

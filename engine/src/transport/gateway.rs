@@ -11,6 +11,7 @@
 
 mod cluster;
 mod control;
+mod listing;
 mod permit;
 mod pool;
 mod requests;
@@ -23,19 +24,19 @@ use crate::access::desk::Door;
 use crate::access::mailbox::Control;
 use crate::access::session::Session;
 use crate::clock;
-use crate::codec::{Info, MapInfo, ReplicaStatus};
+use crate::codec::{Info, ReplicaStatus, encode_info};
 use crate::config::Config;
 use crate::machine_kind;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
 use crate::sys;
 use crate::tls::Keyring;
-use crate::transport::{Channel, Hello, HelloIdentity, PeerStores};
+use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
 use crate::tuning::Tuner;
 use floe_raft::Nanos;
+use floe_shard::NodeId;
 use floe_shard::peer::ALL_OTHERS;
 use floe_shard::request::{Answer, Refusal};
-use floe_shard::{NodeId, ShardMap};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,8 +83,10 @@ struct Sessions {
     /// Those that may have rows.
     full: BTreeMap<u64, Arc<Session>>,
     spare: BTreeMap<u64, Arc<Session>>,
-    /// Those that have been sent the shards.
+    /// Those that have been sent the whole map, as clients up to protocol 5 are. They get each new one.
     mapped: BTreeSet<u64>,
+    /// Those that have looked the members up. They are told of each change.
+    subscribed: BTreeSet<u64>,
     /// The desks that were needed so far, by their cores; `None` = the front desk.
     desks: BTreeMap<Option<usize>, Arc<Door>>,
     opened: u64,
@@ -120,6 +123,7 @@ impl Drop for Visit {
     fn drop(&mut self) {
         let mut sessions = self.gateway.sessions.lock();
         sessions.mapped.remove(&self.session.number);
+        sessions.subscribed.remove(&self.session.number);
         sessions.full.remove(&self.session.number);
         sessions.spare.remove(&self.session.number);
     }
@@ -163,10 +167,13 @@ impl Gateway {
     /// Whether a client may connect. A client that hasn't said that it comes for rows always may.
     ///
     /// # Errors
-    /// There are too many clients.
-    pub(crate) fn admit(&self, hello: &Hello) -> Result<(), String> {
+    /// There are too many clients, or the client is too old for a map of this size.
+    pub(crate) fn admit(&self, hello: &Hello) -> Result<(), (RefusalCode, String)> {
+        if !hello.has_control_frames() && !self.map_fits_a_frame() {
+            return Err((RefusalCode::Version, listing::UPGRADE.into()));
+        }
         let has_room = !hello.for_rows || self.sessions.lock().full.len() < self.sessions_max;
-        if has_room { Ok(()) } else { Err(self.too_many()) }
+        if has_room { Ok(()) } else { Err((RefusalCode::ManyClients, self.too_many())) }
     }
 
     fn too_many(&self) -> String {
@@ -254,42 +261,20 @@ impl Gateway {
         }
     }
 
-    /// The reply to a client's question; `None` if it is no question. May wait for the cores or the disk.
-    fn reply_to(&self, question: Info) -> Option<Info> {
-        Some(match question {
-            Info::AskMap { known } => Info::Map(self.map(known)),
-            Info::AskStatus => Info::Status(self.status()),
+    /// The frame that replies to a client's question. May wait for the cores or the disk.
+    ///
+    /// # Errors
+    /// Why the client's connection is to be closed.
+    fn reply_to(&self, question: Info) -> Result<Option<Vec<u8>>, &'static str> {
+        Ok(match question {
+            Info::AskMap { known } => Some(self.map_frame(known).ok_or(listing::UPGRADE)?),
+            Info::AskStatus => listing::status_frame(self.status()),
             Info::ForgetStore { node } => {
-                Info::Forgotten { refusal: self.forget_store(NodeId(node)).err().unwrap_or_default() }
+                let refusal = self.forget_store(NodeId(node)).err().unwrap_or_default();
+                encode_info(&Info::Forgotten { refusal })
             }
-            _ => return None,
+            _ => return Err("a client sent a message that only nodes send"),
         })
-    }
-
-    /// The cluster as it is known here.
-    fn map(&self, known: u64) -> MapInfo {
-        let leaders: BTreeMap<_, _> =
-            self.metrics.iter().flat_map(|core| core.leaders.lock().clone()).collect();
-        let leader = |shard| leaders.get(shard).copied().flatten().map_or(0, |node: NodeId| node.0);
-        let board = self.shared.board.as_ref();
-        let members = board.map(|board| board.members()).unwrap_or_default();
-        let replication = board.map_or(1, |board| {
-            board.registry().as_ref().map_or(&board.setup.policy, |it| &it.policy).replication
-        });
-        let map = self.shared.cells.atlas.map();
-        let version = version_of(&map);
-        MapInfo {
-            nodes: members.keys().map(|node| node.0).collect(),
-            addresses: members.into_values().collect(),
-            version,
-            shards: map
-                .iter()
-                .filter(|_| known != version)
-                .map(|descriptor| descriptor.encode().to_vec())
-                .collect(),
-            leaders: map.iter().map(|descriptor| leader(&descriptor.shard)).collect(),
-            replication,
-        }
     }
 
     /// Lets a node that has lost its store come with another one, as soon as nothing here depends on what it has
@@ -312,12 +297,4 @@ impl Gateway {
         self.free_number(node)?;
         self.stores.forget(node).map_err(|error| format!("node {} can't write: {error}", self.node.0))
     }
-}
-
-/// A number that is equal on nodes whose maps have the same ranges, and never 0.
-fn version_of(map: &ShardMap) -> u64 {
-    let numbers = map.iter().flat_map(|descriptor| [descriptor.shard.0, descriptor.epoch.range]);
-    numbers
-        .fold(0, |sum: u64, number| (sum.rotate_left(29) ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15))
-        .max(1)
 }

@@ -3,7 +3,7 @@
 use crate::processes::{GUARD, floe, temp_dir};
 use floe::codec::{Info, encode_info};
 use floe::remote::{ask_status, connect_to_administer};
-use floe::transport::Hello;
+use floe::transport::{Hello, HelloReply};
 use floe::{
     Client, Config, Engine, Member, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError,
     WriteOutcome,
@@ -113,7 +113,7 @@ fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
 fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_not_done() {
     let (dir, members) = (temp_dir(), members(3));
     let engines = cluster(dir.path(), &members);
-    // A node that says hello, tells the map of another, and never answers a request.
+    // A node of protocol 5 that says hello, tells the map of another, and never answers a request.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     let real = members[0].address.clone();
     let mute_address = mute.local_addr().unwrap().to_string();
@@ -125,7 +125,8 @@ fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_
         node.write_all(&hello).unwrap();
         let mut reply = [0; floe::transport::REPLY_LEN];
         node.read_exact(&mut reply).unwrap();
-        client.write_all(&reply).unwrap();
+        let Ok(HelloReply::Accepted(hello)) = HelloReply::parse(&reply) else { panic!("refused") };
+        client.write_all(&HelloReply::Accepted(Hello { protocol_max: 5, ..hello }).encode()).unwrap();
         let ask = encode_info(&Info::AskMap { known: 0 }).unwrap();
         let mut asked = vec![0; ask.len()];
         client.read_exact(&mut asked).unwrap();

@@ -7,11 +7,14 @@
 //! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
 
 use super::identity::{Choice, choose};
+use super::link::MISFIT;
+use super::pool::State;
 use super::routes::Table;
 use super::{Inner, deliver};
 use crate::clock;
 use crate::codec::Info;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
+use crate::control::ControlMessage;
 use crate::sys;
 use crate::sys::poll::{self, Interest};
 use crate::tls::Cipher;
@@ -61,7 +64,7 @@ struct Wire {
 #[derive(Default)]
 struct Line {
     wire: Option<Wire>,
-    /// `Nanos::MAX` during an attempt, and while there is a wire.
+    /// The link isn't dialed before this time.
     dial_at: Nanos,
     backoff: Nanos,
 }
@@ -112,14 +115,15 @@ impl Carrier {
 
     fn watch_clock(&mut self, now: Nanos) {
         let mut table = self.inner.table.lock();
-        table.add_found();
-        self.lines.resize_with(table.links.len(), Line::default);
+        let mut late = Vec::new();
         if now >= table.tick_at() {
             self.wires().for_each(|(at, wire)| table.links[at].moved_at = wire.moved_at);
-            let late = table.tick(now);
-            drop(table);
-            deliver(late);
+            late = table.tick(now);
         }
+        table.links.settle();
+        self.lines.resize_with(table.links.len(), Line::default);
+        drop(table);
+        deliver(late);
     }
 
     /// Follows the files for TLS, and closes the connections to nodes that they no longer vouch for. That comes before
@@ -148,10 +152,10 @@ impl Carrier {
         if let Some(reason) = table.links[at].given_up.take() {
             drop(table);
             self.on_down(at, reason.into());
-        } else if now >= self.lines[at].dial_at {
+        } else if table.links[at].state == State::Wanted && now >= self.lines[at].dial_at {
+            table.links[at].state = State::Dialing;
             let (address, cluster) = (table.links[at].address.clone(), table.cluster);
             drop(table);
-            self.lines[at].dial_at = Nanos::MAX;
             let (inner, dialed) = (Arc::clone(&self.inner), self.dialed.0.clone());
             let attempt = thread::Builder::new().name("floe-dial".into()).spawn(move || {
                 // The client may be gone by then.
@@ -239,7 +243,7 @@ impl Carrier {
         }
         self.inner.connector.recognise(hello, self.inner.for_rows)?;
         table.cluster = hello.cluster;
-        table.up(at, hello.node);
+        table.up(at, hello.node, hello.has_control_frames());
         let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher.clone()));
         self.lines[at].wire =
             Some(Wire { socket, cipher, reader, writer, hello: *hello, since: now, moved_at: now });
@@ -253,7 +257,7 @@ impl Carrier {
         line.backoff = if has_lasted { 0 } else { line.backoff * 2 }.clamp(BACKOFF_MIN_NS, BACKOFF_MAX_NS);
         line.dial_at = now + line.backoff;
         let mut table = self.inner.table.lock();
-        tracing::debug!(address = table.links[at].address, reason, "no connection; it is tried again");
+        tracing::debug!(address = table.links[at].address, reason, "no connection");
         let lost = table.down(at, reason);
         drop(table);
         deliver(lost);
@@ -267,12 +271,13 @@ impl Carrier {
             let Some(wire) = &mut line.wire else { continue };
             if is_due && wire.writer.is_empty() {
                 let mut table = self.inner.table.lock();
-                let (requests, question) = table.take_frame(at, now);
+                let requests = table.take_requests(at, now);
+                let questions = table.take_questions(at, &self.inner.atlas.map());
                 if !requests.is_empty() && table.requests.len() >= GATHER_FROM {
                     self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }
                 drop(table);
-                wire.writer.push(requests, question.as_ref().map(crate::codec::encode_info));
+                wire.writer.push(requests, questions);
             }
             if wire.writer.write(&wire.socket) {
                 wire.moved_at = now;
@@ -287,7 +292,10 @@ impl Carrier {
             return self.send_at;
         }
         table.is_asleep = true;
-        self.lines.iter().map(|line| line.dial_at).fold(table.tick_at().min(self.identify_at), Nanos::min)
+        table.links.settle();
+        let wanted =
+            self.lines.iter().zip(table.links.iter()).filter(|(_, link)| link.state == State::Wanted);
+        wanted.map(|(line, _)| line.dial_at).fold(table.tick_at().min(self.identify_at), Nanos::min)
     }
 
     /// Waits for something to do. Returns the links from which something has come.
@@ -326,9 +334,11 @@ impl Carrier {
                     deliver(done);
                 }
                 Frame::Info(Info::Map(info)) => self.inner.on_map(at, info)?,
-                Frame::Info(_) | Frame::Control(_) => {
-                    return Err("the node's answer doesn't fit the question".into());
-                }
+                Frame::Control(body) => match ControlMessage::decode(&body) {
+                    Ok(ControlMessage::Listing(listing)) => self.inner.on_listing(at, listing)?,
+                    _ => return Err(MISFIT.into()),
+                },
+                Frame::Info(_) => return Err(MISFIT.into()),
             }
         }
         read.map(drop).map_err(|error| error.to_string())

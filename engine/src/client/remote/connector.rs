@@ -61,17 +61,25 @@ impl Connector {
     /// # Errors
     /// The node can't be reached, or doesn't answer within `limit`.
     pub fn ask_status(&self, endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
-        let told = self.ask(endpoint, &Info::AskStatus, limit)?;
+        let mut node = self.converse(endpoint, limit)?;
+        if node.hello.has_control_frames() {
+            return node.status_by_pages();
+        }
+        let told = node.ask(&Info::AskStatus)?;
         let Info::Status(status) = told else { return Err(no_answer(endpoint)) };
         Ok(status)
     }
 
-    /// Asks one node who is in its cluster and which shards there are.
+    /// Asks one node who is in its cluster and which shards there are. They come in pages, and `limit` holds for each.
     ///
     /// # Errors
     /// As [`Connector::ask_status`].
     pub fn ask_map(&self, endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
-        let told = self.ask(endpoint, &Info::AskMap { known: 0 }, limit)?;
+        let mut node = self.converse(endpoint, limit)?;
+        if node.hello.has_control_frames() {
+            return node.map_by_pages();
+        }
+        let told = node.ask(&Info::AskMap { known: 0 })?;
         let Info::Map(map) = told else { return Err(no_answer(endpoint)) };
         Ok(map)
     }
@@ -104,7 +112,8 @@ impl Connector {
     /// The node can't be reached, doesn't answer within `limit`, or refuses; the text says why.
     pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
         match self
-            .ask(endpoint, &Info::ForgetStore { node: node.0 }, limit)
+            .converse(endpoint, limit)
+            .and_then(|mut asked| asked.ask(&Info::ForgetStore { node: node.0 }))
             .map_err(|error| error.reason())?
         {
             Info::Forgotten { refusal } if refusal.is_empty() => Ok(()),

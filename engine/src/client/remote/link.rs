@@ -2,17 +2,22 @@
 
 use super::Connector;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader};
-use crate::codec::{self, Info};
+use crate::codec::{self, Info, MapInfo, NodeStatus};
+use crate::control::listing::{Listing, Lookup, span_of};
 use crate::control::{ControlMessage, ControlReply, ControlRequest, legacy};
-use crate::tls::TlsError;
+use crate::tls::{Cipher, TlsError};
 use crate::transport::{self, Channel, DialError, Hello, HelloKind, RefusalCode};
-use floe_shard::NodeId;
+use bytes::Bytes;
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use std::io;
+use floe_shard::{KeyRange, NodeId};
+use std::io::{self, Write};
+use std::net::TcpStream;
 use std::time::Duration;
 
 /// A question gets at least this long for its answer.
 const LIMIT_MIN: Duration = Duration::from_millis(10);
+
+pub(super) const MISFIT: &str = "the node's answer doesn't fit the question";
 
 /// Why a client has no connection to a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +119,7 @@ impl Connector {
         let reply = match self.exchange(endpoint, encode, limit)? {
             Frame::Control(body) => match ControlMessage::decode(&body) {
                 Ok(ControlMessage::Reply { reply, .. }) => Some(reply),
-                Ok(ControlMessage::Request { .. }) | Err(_) => None,
+                Ok(_) | Err(_) => None,
             },
             Frame::Batch(mut batch) => match batch.messages.pop() {
                 Some(PeerMessage::Answer { answer, .. }) => Some(legacy::decode_reply(&request, answer)),
@@ -125,13 +130,6 @@ impl Connector {
         reply.ok_or_else(|| no_answer(endpoint))
     }
 
-    pub(super) fn ask(&self, endpoint: &str, question: &Info, limit: Duration) -> Result<Info, ConnectError> {
-        match self.exchange(endpoint, |_| codec::encode_info(question), limit)? {
-            Frame::Info(info) => Ok(info),
-            Frame::Batch(_) | Frame::Control(_) => Err(no_answer(endpoint)),
-        }
-    }
-
     /// Sends one frame over a connection of its own, and waits for the one that answers it. `encode` gets the node's
     /// hello.
     fn exchange(
@@ -140,25 +138,124 @@ impl Connector {
         encode: impl FnOnce(&Hello) -> Option<Vec<u8>>,
         limit: Duration,
     ) -> Result<Frame, ConnectError> {
-        let fail = |reason: String| ConnectError::NoNode(vec![(endpoint.to_owned(), reason)]);
+        let mut conversation = self.converse(endpoint, limit)?;
+        conversation.send(encode(&conversation.hello))?;
+        conversation.receive()
+    }
+
+    /// Opens a connection for questions to one node. Each answer may keep the caller waiting for `limit`.
+    pub(super) fn converse<'a>(
+        &self,
+        endpoint: &'a str,
+        limit: Duration,
+    ) -> Result<Conversation<'a>, ConnectError> {
+        let fail = |reason: String| failure(endpoint, reason);
         let io = |error: io::Error| fail(error.to_string());
         let (channel, hello) = self.dial(endpoint, 0, false).map_err(fail)?;
         self.recognise(&hello, false).map_err(fail)?;
-        let question = encode(&hello).ok_or_else(|| fail("the request is too long".into()))?;
-        channel.write(&question).map_err(|error| fail(error.to_string()))?;
         let (socket, cipher) = channel.hand_over().map_err(io)?;
         socket.set_read_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
-        let (mut reader, mut buffer, mut frames) =
-            (FrameReader::new(cipher), vec![0; BUFFER_BYTES], Vec::new());
-        while frames.is_empty() {
-            if reader.read(&socket, &mut buffer, &mut frames).map_err(|error| fail(error.to_string()))? == 0 {
-                return Err(fail(format!("no answer within {limit:?}")));
-            }
-        }
-        Ok(frames.swap_remove(0))
+        socket.set_write_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
+        let (reader, buffer, frames) = (FrameReader::new(cipher.clone()), vec![0; BUFFER_BYTES], Vec::new());
+        Ok(Conversation { endpoint, limit, hello, socket, cipher, reader, buffer, frames })
     }
 }
 
+/// A connection of its own to one node, on the caller's thread.
+pub(super) struct Conversation<'a> {
+    endpoint: &'a str,
+    limit: Duration,
+    pub(super) hello: Hello,
+    socket: TcpStream,
+    cipher: Option<Cipher>,
+    reader: FrameReader,
+    buffer: Vec<u8>,
+    /// Frames that have come and aren't taken yet.
+    frames: Vec<Frame>,
+}
+
+impl Conversation<'_> {
+    fn send(&self, frame: Option<Vec<u8>>) -> Result<(), ConnectError> {
+        let frame = frame.ok_or_else(|| failure(self.endpoint, "the request is too long"))?;
+        let (mut left, mut socket) = (&frame[..], &self.socket);
+        while !left.is_empty() {
+            let (taken, bytes) = match &self.cipher {
+                Some(cipher) => cipher.seal([left].into_iter()).map_err(|why| failure(self.endpoint, why))?,
+                None => (left.len(), Bytes::copy_from_slice(left)),
+            };
+            socket.write_all(&bytes).map_err(|error| failure(self.endpoint, error))?;
+            left = &left[taken..];
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self) -> Result<Frame, ConnectError> {
+        while self.frames.is_empty() {
+            let read = self.reader.read(&self.socket, &mut self.buffer, &mut self.frames);
+            if read.map_err(|error| failure(self.endpoint, error))? == 0 {
+                return Err(failure(self.endpoint, format!("no answer within {:?}", self.limit)));
+            }
+        }
+        Ok(self.frames.remove(0))
+    }
+
+    pub(super) fn ask(&mut self, question: &Info) -> Result<Info, ConnectError> {
+        self.send(codec::encode_info(question))?;
+        let Frame::Info(info) = self.receive()? else { return Err(no_answer(self.endpoint)) };
+        Ok(info)
+    }
+
+    fn receive_listing(&mut self) -> Result<Listing, ConnectError> {
+        let Frame::Control(body) = self.receive()? else { return Err(no_answer(self.endpoint)) };
+        match ControlMessage::decode(&body) {
+            Ok(ControlMessage::Listing(listing)) => Ok(listing),
+            _ => Err(no_answer(self.endpoint)),
+        }
+    }
+
+    /// The node's status, from its pages.
+    pub(super) fn status_by_pages(&mut self) -> Result<NodeStatus, ConnectError> {
+        self.send(Lookup::Status.encode())?;
+        let mut shards = Vec::new();
+        loop {
+            let Listing::Status { mut page, is_last } = self.receive_listing()? else {
+                return Err(no_answer(self.endpoint));
+            };
+            shards.append(&mut page.shards);
+            if is_last {
+                return Ok(NodeStatus { shards, ..page });
+            }
+        }
+    }
+
+    /// The node's whole map, from its pages. A boundary stays one for good, so they join even while shards split.
+    pub(super) fn map_by_pages(&mut self) -> Result<MapInfo, ConnectError> {
+        let (mut map, mut descriptors, mut from) = (MapInfo::default(), Vec::new(), Bytes::new());
+        while descriptors.is_empty() || !from.is_empty() {
+            self.send(Lookup::ranges_from(&from).encode())?;
+            let Listing::Ranges(page) = self.receive_listing()? else { return Err(no_answer(self.endpoint)) };
+            let shards = page.descriptors().map_err(|why| failure(self.endpoint, why))?;
+            let goes_on = |span: &KeyRange| span.start == from && span.contains(&from);
+            from = span_of(&shards).filter(goes_on).ok_or_else(|| no_answer(self.endpoint))?.end;
+            descriptors.extend(shards);
+            for (shard, leader) in page.shards {
+                map.shards.push(shard);
+                map.leaders.push(leader);
+            }
+        }
+        // This comes last, because the node tells each change of its members from then on.
+        self.send(Lookup::Members.encode())?;
+        let Listing::Members(members) = self.receive_listing()? else { return Err(no_answer(self.endpoint)) };
+        let (nodes, addresses) = members.nodes.into_iter().unzip();
+        let (version, replication) = (MapInfo::version_of(descriptors.iter()), members.replication);
+        Ok(MapInfo { nodes, addresses, version, replication, ..map })
+    }
+}
+
+fn failure(endpoint: &str, reason: impl ToString) -> ConnectError {
+    ConnectError::NoNode(vec![(endpoint.to_owned(), reason.to_string())])
+}
+
 pub(super) fn no_answer(endpoint: &str) -> ConnectError {
-    ConnectError::NoNode(vec![(endpoint.to_owned(), "the node's answer doesn't fit the question".into())])
+    failure(endpoint, MISFIT)
 }

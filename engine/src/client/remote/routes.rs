@@ -2,13 +2,18 @@
 //! touches a socket.
 
 use super::link::is_turned_away;
+use super::lookups::{Lookups, Waiter};
+use super::pool::{PageState, Pool, SILENT_AFTER_NS};
+use crate::access::atlas::Position;
 use crate::access::mailbox::Slot;
-use crate::codec::{Info, MapInfo};
+use crate::codec::{Info, MapInfo, encode_info};
+use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
+use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::peer::{ALL_OTHERS, PeerMessage};
 use floe_shard::request::{Answer, Refusal, Request, UnknownReason};
-use floe_shard::{Descriptor, NodeId, ShardId, ShardMap};
-use std::collections::{BTreeMap, VecDeque};
+use floe_shard::{Descriptor, KeyRange, NodeId, ShardId, ShardMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MS: Nanos = 1_000_000;
@@ -18,12 +23,10 @@ const FRAME_REQUESTS_MAX: usize = 1024;
 const TICK_MIN_NS: Nanos = 10 * MS;
 /// The longest one while requests are under way.
 const TICK_MAX_NS: Nanos = 250 * MS;
-/// How often each node is asked for the map while requests are under way. The answer says who leads, and shows that the
+/// How often each connection has a heartbeat while calls are under way. The answer says who leads, and shows that the
 /// node is alive.
 const ASK_EVERY_NS: Nanos = 500 * MS;
-/// After this long without an answer to this question, a node gets no new requests, and its reads go elsewhere.
-const SILENT_AFTER_NS: Nanos = 1_000 * MS;
-/// After this long without an answer to this question, a node's connection is closed.
+/// After this long without an answer to a heartbeat, a node's connection is closed.
 const DEAD_AFTER_NS: Nanos = 10_000 * MS;
 /// How long the client waits beyond a request's deadline. The node itself answers at the deadline, and knows more about
 /// the outcome.
@@ -58,55 +61,23 @@ impl Pending {
     }
 }
 
-/// One connection, up or not.
-#[derive(Default)]
-pub(super) struct Link {
-    pub(super) address: String,
-    /// The node that was at the other end last.
-    pub(super) node: Option<NodeId>,
-    is_up: bool,
-    /// Why there is no connection; `None` while it is up, and until the first attempt has failed.
-    pub(super) failure: Option<String>,
-    pub(super) queue: VecDeque<u64>,
-    /// Whether the next frame asks for the map.
-    pub(super) asks: bool,
-    /// When the map was asked for, while the answer is awaited.
-    pub(super) asked_at: Option<Nanos>,
-    asked_last: Nanos,
-    /// When bytes last came or went. The bytes of an incomplete frame count, too.
-    pub(super) moved_at: Nanos,
-    /// Why the carrier is to close the connection.
-    pub(super) given_up: Option<&'static str>,
-}
-
-impl Link {
-    /// Whether an answer has been awaited for longer than `limit` while no bytes moved. As long as bytes move, the
-    /// answer may stand behind a long one on a slow link.
-    fn is_silent(&self, now: Nanos, limit: Nanos) -> bool {
-        self.asked_at.is_some_and(|at| now.saturating_sub(at.max(self.moved_at)) > limit)
-    }
-
-    /// Whether something waits to be sent.
-    pub(super) fn has_frame(&self) -> bool {
-        self.asks || !self.queue.is_empty()
-    }
-}
-
 /// Everything that a client knows and waits for.
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) requests: BTreeMap<u64, Pending>,
     pub(super) bytes: usize,
-    pub(super) links: Vec<Link>,
+    pub(super) lookups: Lookups,
+    pub(super) links: Pool,
+    /// Whether a node has told any ranges yet.
+    pub(super) has_ranges: bool,
     pub(super) closed: bool,
     /// The carrier must be woken for a new request.
     pub(super) is_asleep: bool,
     /// The cluster of the first node that answered; 0 before that.
     pub(super) cluster: u128,
     leaders: BTreeMap<ShardId, NodeId>,
-    members: Vec<(NodeId, String)>,
     next_id: u64,
-    /// The map that a node has told last.
+    /// The whole map that an older node has told last.
     pub(super) told: Arc<ShardMap>,
     /// Its version; 0 = there is none.
     pub(super) version: u64,
@@ -116,16 +87,11 @@ pub(super) struct Table {
     earliest: Nanos,
     /// If false, surely no request is parked.
     has_parked: bool,
-    turn: usize,
 }
 
 type Done = (Arc<Slot>, Answer);
 
 impl Table {
-    pub(super) fn add_link(&mut self, address: String) {
-        self.links.push(Link { address, ..Link::default() });
-    }
-
     pub(super) fn insert(&mut self, pending: Pending) -> u64 {
         self.bytes += pending.request.size();
         self.earliest =
@@ -146,7 +112,10 @@ impl Table {
         let Some(pending) = self.requests.get(&id) else { return };
         let (shard, avoid) = (pending.request.shard(), pending.avoid);
         let best = pending.request.view().map(|view| view.node).or_else(|| self.leaders.get(&shard).copied());
-        let target = self.choose(best, avoid);
+        let target = self.links.choose(self.now, best, avoid);
+        if best.is_none() && shard != ShardId::META {
+            self.links.want_another();
+        }
         let pending = self.requests.get_mut(&id).expect("looked up right above");
         pending.place = Place::Parked;
         self.has_parked |= target.is_none();
@@ -156,8 +125,8 @@ impl Table {
         }
     }
 
-    /// Takes what a connection sends next. From now on these requests count as sent.
-    pub(super) fn take_frame(&mut self, at: usize, now: Nanos) -> (Vec<PeerMessage>, Option<Info>) {
+    /// Takes the requests that a connection sends next. From now on they count as sent.
+    pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Vec<PeerMessage> {
         let link = &mut self.links[at];
         let ids = link.queue.drain(..link.queue.len().min(FRAME_REQUESTS_MAX));
         let mut messages = Vec::with_capacity(ids.len());
@@ -167,44 +136,71 @@ impl Table {
             {
                 pending.place = Place::Sent(at);
                 let (remaining_ns, request) = (pending.deadline.saturating_sub(now), pending.request.clone());
+                if link.used.len() < LEADERS_MAX && link.used.last() != Some(&request.shard()) {
+                    link.used.push(request.shard());
+                }
                 messages.push(PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request });
             }
         }
-        (messages, std::mem::take(&mut link.asks).then_some(Info::AskMap { known: self.version }))
+        messages
     }
 
-    /// The connection to the `best` node, which leads the shard or holds the view; otherwise one to any node that
-    /// works.
-    fn choose(&mut self, best: Option<NodeId>, avoid: Option<usize>) -> Option<usize> {
-        let (links, now) = (&self.links, self.now);
-        let is_up = |link: &Link| link.is_up && link.given_up.is_none();
-        let works = |at: &usize| is_up(&links[*at]) && !links[*at].is_silent(now, SILENT_AFTER_NS);
-        let all = || (0..links.len()).filter(works).filter(|at| avoid != Some(*at));
-        let is_best = |at: &usize| best.is_some() && links[*at].node == best;
-        if let Some(at) = all().find(is_best) {
-            return Some(at);
+    /// Takes the frames with a connection's heartbeat and its lookup of ranges, as far as they are due.
+    pub(super) fn take_questions(&mut self, at: usize, map: &ShardMap) -> Vec<Option<Vec<u8>>> {
+        let (link, mut lookups) = (&mut self.links[at], Vec::new());
+        if std::mem::take(&mut link.asks) {
+            let used = BTreeSet::from_iter(link.used.drain(..)).into_iter();
+            let known = used.filter_map(|shard| Some((shard.0, map.get(shard)?.epoch.range)));
+            lookups.extend([Lookup::Members, Lookup::Leaders(known.collect())]);
         }
-        self.turn = self.turn.wrapping_add(1);
-        let count = all().count();
-        all().nth(self.turn % count.max(1)).or_else(|| avoid.filter(works))
+        if link.page == PageState::Due {
+            let first = || (!self.has_ranges).then(|| (Lookup::ranges_from(b""), Position::At(Bytes::new())));
+            link.page =
+                self.lookups.next(map).or_else(first).map_or(PageState::None, |(lookup, position)| {
+                    lookups.push(lookup);
+                    PageState::Awaited(position)
+                });
+        }
+        // An older node's map answers all of that.
+        if !link.has_pages && !lookups.is_empty() {
+            return vec![encode_info(&Info::AskMap { known: self.version })];
+        }
+        lookups.into_iter().map(Lookup::encode).collect()
     }
 
-    pub(super) fn up(&mut self, at: usize, node: NodeId) {
-        let link = &mut self.links[at];
-        link.node = Some(node);
-        (link.is_up, link.failure) = (true, None);
-        link.asks = true;
-        link.asked_at = None;
+    /// Has a call wait for ranges.
+    pub(super) fn look_up(&mut self, waiter: Waiter) {
+        self.lookups.push(waiter);
+        self.maybe_ask_for_page();
+    }
+
+    /// Has a node asked for a page if calls wait, unless a node that works is asked already.
+    fn maybe_ask_for_page(&mut self) {
+        let now = self.now;
+        if self.lookups.is_empty()
+            || self.links.iter().any(|link| link.works(now) && link.page != PageState::None)
+        {
+            return;
+        }
+        if let Some(at) = self.links.choose(now, None, None) {
+            self.links[at].page = PageState::Due;
+        }
+    }
+
+    pub(super) fn up(&mut self, at: usize, node: NodeId, has_pages: bool) {
+        self.links.up(at, node, has_pages);
+        if !self.has_ranges {
+            self.links[at].page = PageState::Due;
+        }
+        self.maybe_ask_for_page();
         self.route_parked();
     }
 
     /// The connection is gone. Requests that have not left go elsewhere, and so do reads. Writes that have left have an
     /// unknown outcome.
     pub(super) fn down(&mut self, at: usize, reason: String) -> Vec<Done> {
-        let link = &mut self.links[at];
-        (link.is_up, link.given_up, link.asked_at, link.asks) = (false, None, None, false);
-        link.failure = Some(reason);
-        link.queue.clear();
+        self.links.down(at, reason);
+        self.maybe_ask_for_page();
         let gone: Vec<_> = self.of(|place| place == Place::Queued(at) || place == Place::Sent(at));
         gone.into_iter().filter_map(|id| self.lose(id, at)).collect()
     }
@@ -283,16 +279,20 @@ impl Table {
             answer => answer,
         };
         if let Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
-            self.links[at].asks = true;
+            self.links[at].asks |= !self.links[at].has_pages;
         }
         self.remove(id).map(|pending| (pending.slot, answer))
+    }
+
+    fn is_idle(&self) -> bool {
+        self.requests.is_empty() && self.lookups.is_empty()
     }
 
     /// When [`Table::tick`] is due.
     pub(super) fn tick_at(&self) -> Nanos {
         match () {
-            () if self.requests.is_empty() => Nanos::MAX,
-            () if self.has_parked => self.now + TICK_MIN_NS,
+            () if self.is_idle() => Nanos::MAX,
+            () if self.has_parked || !self.lookups.is_empty() => self.now + TICK_MIN_NS,
             () => self.earliest.clamp(self.now + TICK_MIN_NS, self.now + TICK_MAX_NS),
         }
     }
@@ -300,9 +300,9 @@ impl Table {
     /// Moves the time on. Returns the requests that nobody answered in time.
     pub(super) fn tick(&mut self, now: Nanos) -> Vec<Done> {
         self.now = now;
-        let busy = !self.requests.is_empty();
-        for link in &mut self.links {
-            if busy && link.is_up && link.asked_at.is_none() && now >= link.asked_last + ASK_EVERY_NS {
+        let busy = !self.is_idle();
+        for link in self.links.iter_mut() {
+            if busy && link.is_up() && link.asked_at.is_none() && now >= link.asked_last + ASK_EVERY_NS {
                 (link.asks, link.asked_at, link.asked_last) = (true, Some(now), now);
             }
             if link.is_silent(now, DEAD_AFTER_NS) {
@@ -311,7 +311,10 @@ impl Table {
         }
         self.leave_silent(now);
         self.route_parked();
-        self.expire(now)
+        self.maybe_ask_for_page();
+        let mut late = self.expire(now);
+        late.extend(self.expire_lookups(now));
+        late
     }
 
     /// Takes from silent nodes what can go elsewhere: reads, and requests that have not left.
@@ -351,9 +354,18 @@ impl Table {
         late
     }
 
+    /// No request of these calls has left.
+    fn expire_lookups(&mut self, now: Nanos) -> Vec<Done> {
+        let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
+        late.map(|waiter| {
+            (waiter.slot, Answer::Refused(self.turned_away().unwrap_or(Refusal::DeadlinePassed)))
+        })
+        .collect()
+    }
+
     /// The reason if no node is in reach because they all serve as many clients as they may, or TLS fails.
     fn turned_away(&self) -> Option<Refusal> {
-        if self.links.iter().any(|link| link.is_up) {
+        if self.links.iter().any(|link| link.is_up()) {
             return None;
         }
         let reason =
@@ -364,44 +376,84 @@ impl Table {
     /// Takes out all requests without an answer, because the client is dropped.
     pub(super) fn take_all(&mut self) -> Vec<Done> {
         let ids: Vec<_> = self.requests.keys().copied().collect();
-        ids.into_iter().filter_map(|id| self.remove(id)).map(unanswered).collect()
+        let mut all = self.expire_lookups(Nanos::MAX);
+        all.extend(ids.into_iter().filter_map(|id| self.remove(id)).map(unanswered));
+        all
     }
 
-    /// Takes in which nodes there are, and who leads the shards of `map`. What a node says of shards that it leads
-    /// itself counts more than what others say.
+    /// Takes in which nodes there are, and closes the unused connections to those that have left.
+    pub(super) fn on_members(&mut self, members: Members) {
+        self.links.on_members(members);
+        for at in self.links.spare() {
+            if self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)).is_empty() {
+                self.links[at].given_up = Some("the node has left the cluster");
+            }
+        }
+    }
+
+    /// Takes in the answer to a heartbeat. The node was sent these shards' requests, so it counts more than others.
+    pub(super) fn on_leaders(&mut self, at: usize, leaders: &[(u64, u64)]) {
+        self.links[at].asked_at = None;
+        for &(shard, leader) in leaders {
+            match leader {
+                0 => self.leaders.remove(&ShardId(shard)),
+                _ => self.leaders.insert(ShardId(shard), NodeId(leader)),
+            };
+        }
+    }
+
+    /// Notes who leads the shards of a page. If the page's node doesn't know, a node with a replica stands in.
+    pub(super) fn note_leaders<'a>(&mut self, shards: impl Iterator<Item = (&'a Descriptor, u64)>) {
+        for (descriptor, leader) in shards.filter(|(descriptor, _)| descriptor.epoch.range > 0) {
+            if leader > 0 {
+                self.leaders.insert(descriptor.shard, NodeId(leader));
+            } else if let Some(place) = descriptor.replicas.first() {
+                self.leaders.entry(descriptor.shard).or_insert(place.node);
+            }
+        }
+    }
+
+    /// A node has told the ranges of `span`, and `map` has learned them. Returns the calls that can go on.
+    ///
+    /// # Errors
+    /// The node was asked for other ranges.
+    pub(super) fn on_ranges(
+        &mut self,
+        at: usize,
+        span: &KeyRange,
+        map: &ShardMap,
+    ) -> Result<Vec<Done>, String> {
+        if let PageState::Awaited(position) = std::mem::take(&mut self.links[at].page) {
+            if !position.lies_in(span) {
+                return Err("the node has told other ranges than it was asked for".into());
+            }
+            if position.entry_in(map).is_some_and(|entry| entry.epoch.range == 0) {
+                self.links.want_all();
+            }
+        }
+        self.has_ranges = true;
+        let done = self.lookups.on_page(span);
+        self.maybe_ask_for_page();
+        Ok(done.into_iter().map(|slot| (slot, Answer::Done)).collect())
+    }
+
+    /// Takes in from an older node which nodes there are, and who leads the shards of `map`. What a node says of shards
+    /// that it leads itself counts more than what others say.
     pub(super) fn learn(&mut self, at: usize, info: MapInfo, map: &ShardMap) {
         self.links[at].asked_at = None;
         let teller = self.links[at].node;
         let leaders = info.leaders.iter().map(|&node| (node > 0).then_some(NodeId(node)));
         for (descriptor, leader) in map.iter().zip(leaders) {
             let known = self.leaders.get(&descriptor.shard).copied();
+            let is_in_reach = self.links.iter().any(|link| link.is_up() && link.node == known);
             if let Some(leader) = leader
-                && (Some(leader) == teller || known.is_none() || known == teller)
+                && (Some(leader) == teller || !is_in_reach || known == teller)
             {
                 self.leaders.insert(descriptor.shard, leader);
             }
         }
-        self.members = info.nodes.into_iter().map(NodeId).zip(info.addresses).collect();
-    }
-
-    /// Adds a link for each node that none reaches. That waits until each endpoint was tried, because an endpoint may
-    /// be one of these nodes.
-    pub(super) fn add_found(&mut self) {
-        if self.links.iter().any(|link| !link.is_up && link.failure.is_none()) {
-            return;
-        }
-        for (node, address) in std::mem::take(&mut self.members) {
-            if !self.links.iter().any(|link| link.is_up && link.node == Some(node) || link.address == address)
-            {
-                self.add_link(address);
-            }
-        }
-    }
-
-    /// Each endpoint, with the reason why it has no connection.
-    pub(super) fn failures(&self) -> Vec<(String, String)> {
-        let reason = |link: &Link| link.failure.clone().unwrap_or_else(|| "no answer in time".into());
-        self.links.iter().map(|link| (link.address.clone(), reason(link))).collect()
+        let nodes = info.nodes.into_iter().zip(info.addresses).collect();
+        self.on_members(Members { version: 0, nodes, replication: info.replication });
     }
 }
 
@@ -441,15 +493,9 @@ pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, Str
     }
     let decode = |bytes: &Vec<u8>| Descriptor::decode(bytes).map_err(|error| error.to_string());
     let shards = info.shards.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
-    let joins = shards.windows(2).all(|pair| {
-        let end = &pair[0].range.end;
-        !end.is_empty() && *end == pair[1].range.start
-    });
-    let whole =
-        |first: &Descriptor, last: &Descriptor| first.range.start.is_empty() && last.range.end.is_empty();
-    match (shards.first(), shards.last()) {
-        (Some(first), Some(last)) if joins && whole(first, last) => Ok(Some(ShardMap::new(shards))),
-        _ => Err("a map's shards don't cover every key once".into()),
+    match span_of(&shards) == Some(KeyRange::all()) {
+        true => Ok(Some(ShardMap::new(shards))),
+        false => Err("a map's shards don't cover every key once".into()),
     }
 }
 
@@ -469,8 +515,8 @@ mod tests {
     fn sent(request: Request) -> Table {
         let mut table = Table::default();
         for (at, node) in [(0, 1), (1, 2)] {
-            table.add_link(format!("{node}"));
-            table.up(at, NodeId(node));
+            table.links.add_endpoint(format!("{node}"));
+            table.up(at, NodeId(node), true);
         }
         table.links[1].moved_at = Nanos::MAX;
         let (deadline, slot, place) = (Nanos::MAX, Slot::new(), Place::Sent(0));
@@ -512,7 +558,7 @@ mod tests {
     #[test]
     fn a_request_that_no_node_has_room_for_is_told_so() {
         let mut table = Table::default();
-        table.add_link("1".into());
+        table.links.add_endpoint("1".into());
         let full = format!("{:?}: too many clients", RefusalCode::ManyClients);
         assert!(table.down(0, full.clone()).is_empty());
         let (deadline, slot, place) = (100 * SEC, Slot::new(), Place::Parked);

@@ -1,15 +1,15 @@
 //! What a node says about its cluster by itself, and what it asks the steward on a client's behalf.
 
-use super::Gateway;
+use super::{Gateway, Sessions};
 use crate::access::change;
 use crate::access::mailbox::{Control, Slot, Wait};
 use crate::clock;
-use crate::codec::{Info, encode_info};
+use crate::control::listing::Listing;
 use crate::control::{ControlReply, Notice};
 use crate::meta::{Balance, Change, Question, Reply, Standing};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long the meta shard gets to let go of an evicted node: less than the client waits.
@@ -17,16 +17,28 @@ const EVICT_LIMIT_NS: Nanos = 2_500_000_000;
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 impl Gateway {
-    /// Tells the cores and the remote clients that the cluster has other nodes or shards. An idle client asks for
-    /// nothing, and might otherwise be left with nodes that are gone.
+    /// Tells the cores and the remote clients that the cluster has other nodes. An idle client asks for nothing,
+    /// and might otherwise be left with nodes that are gone.
     pub(crate) fn announce(&self, members: &BTreeMap<NodeId, String>) {
         for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Peers(members.clone().into_iter().collect()));
         }
-        let (map, mapped) = (encode_info(&Info::Map(self.map(0))), self.sessions.lock().mapped.clone());
-        for session in self.all_sessions().iter().filter(|session| mapped.contains(&session.number)) {
+        self.tell(|sessions| &sessions.subscribed, || Listing::Members(self.members()).encode());
+        self.announce_map();
+    }
+
+    /// Sends the whole map to the clients that don't look ranges up. If it has outgrown a frame, they keep theirs.
+    pub(crate) fn announce_map(&self) {
+        self.tell(|sessions| &sessions.mapped, || self.map_frame(0));
+    }
+
+    /// Sends some sessions a frame that they haven't asked for. It is made only if there are any.
+    fn tell(&self, whom: fn(&Sessions) -> &BTreeSet<u64>, frame: impl FnOnce() -> Option<Vec<u8>>) {
+        let numbers = whom(&self.sessions.lock()).clone();
+        let Some(frame) = (!numbers.is_empty()).then(frame).flatten() else { return };
+        for session in self.all_sessions().iter().filter(|session| numbers.contains(&session.number)) {
             match session.begin_question() {
-                Ok(()) => session.reply(map.clone()),
+                Ok(()) => session.reply(Some(frame.clone())),
                 Err(_) => session.close(),
             }
         }

@@ -20,10 +20,14 @@ enum Served<'a> {
 impl Visit {
     /// Serves a control frame.
     pub(super) fn on_control(&self, body: &[u8]) -> Result<(), String> {
-        let message = ControlMessage::decode(body).map_err(|error| error.to_string())?;
-        let ControlMessage::Request { id, remaining_ns, request } = message else {
-            return Err("a client sent a reply".into());
-        };
+        let (id, remaining_ns, request) =
+            match ControlMessage::decode(body).map_err(|error| error.to_string())? {
+                ControlMessage::Request { id, remaining_ns, request } => (id, remaining_ns, request),
+                ControlMessage::Lookup(lookup) => return self.on_lookup(lookup),
+                ControlMessage::Reply { .. } | ControlMessage::Listing(_) => {
+                    return Err("a client sent a reply".into());
+                }
+            };
         self.session.begin_question()?;
         let session = Arc::clone(&self.session);
         let send = move |reply| session.reply(ControlMessage::Reply { id, reply }.encode());

@@ -144,9 +144,7 @@ impl Permit {
 
 /// A range that has all keys of a shard. Shards only shrink, so an old atlas errs on the safe side.
 fn range_of(shard: ShardId, atlas: &Atlas) -> KeyRange {
-    let map = atlas.map();
-    let parts = map.iter().filter(|known| known.shard == shard).map(|known| known.range.clone());
-    parts.reduce(|first, last| KeyRange { end: last.end, ..first }).unwrap_or(KeyRange::all())
+    atlas.map().get(shard).map_or(KeyRange::all(), |known| known.range.clone())
 }
 
 fn quoted(key: &[u8]) -> String {

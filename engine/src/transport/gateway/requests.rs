@@ -13,9 +13,9 @@ use crate::clock;
 use crate::codec::frames::Frame;
 use crate::codec::{Info, encode_info};
 use floe_raft::Nanos;
+use floe_shard::ShardId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Query, Refusal, Request};
-use floe_shard::{KeyRange, ShardId};
 use std::sync::{Arc, Weak};
 
 /// No client waits longer; a later deadline would let forgotten requests stay.
@@ -65,15 +65,15 @@ impl Visit {
         let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
         pool.run(move || match gateway.reply_to(question) {
-            Some(reply) => {
-                session.reply(encode_info(&reply));
+            Ok(reply) => {
+                session.reply(reply);
                 let mut sessions = gateway.sessions.lock();
                 if is_quick && sessions.full.contains_key(&session.number) {
                     sessions.mapped.insert(session.number);
                 }
             }
-            None => {
-                tracing::warn!("connection closed: a client sent a message that only nodes send");
+            Err(why) => {
+                tracing::warn!("connection closed: {why}");
                 session.close();
             }
         })
@@ -107,6 +107,11 @@ impl Visit {
         } else if let Some(permit) = &self.permit {
             let checked = permit.check(&request, self.gateway.atlas(), self.gateway.takes_batches);
             checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
+        }
+        if !is_question
+            && matches!(request, Request::TransferLeadership { .. } | Request::ChangeMembers { .. })
+        {
+            self.gateway.atlas().check_shard(request.shard()).map_err(Answer::Refused)?;
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
@@ -143,9 +148,8 @@ fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answ
         }
         // The client finds the boundary by itself once it has a descriptor that ends there.
         Answer::Refused(Refusal::SpansShards { boundary }) => {
-            let below = KeyRange { end: boundary, ..KeyRange::all() };
             let lower =
-                gateway.upgrade().and_then(|gateway| gateway.atlas().map().covering(&below).last().cloned());
+                gateway.upgrade().and_then(|gateway| gateway.atlas().map().last_below(&boundary).cloned());
             lower.map_or(Refusal::NotLeader { leader: None }, |lower| Refusal::WrongEpoch {
                 descriptor: Box::new(lower),
             })

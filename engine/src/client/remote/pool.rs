@@ -1,0 +1,300 @@
+//! The connection pool of a remote client: which nodes it knows, and which of them it wants a connection to. Plain
+//! data: the carrier dials and closes.
+//!
+//! - The endpoints are dialed at once. Any other node is dialed when a request would go there, and that request takes
+//!   another connection meanwhile.
+//! - All nodes are dialed while no member of the cluster is connected, or while no connection can take a request.
+//! - A node that has left the cluster is forgotten. An endpoint is kept as a last resort, since its name may lead to
+//!   another node later.
+
+use crate::access::atlas::Position;
+use crate::control::listing::Members;
+use floe_raft::Nanos;
+use floe_shard::{NodeId, ShardId};
+use std::collections::VecDeque;
+use std::ops::{Deref, DerefMut};
+
+/// After this long without an answer to a heartbeat, a node gets no new requests, and its reads go elsewhere.
+pub(super) const SILENT_AFTER_NS: Nanos = 1_000_000_000;
+
+/// One connection, up or not.
+#[derive(Default)]
+pub(super) struct Link {
+    pub(super) address: String,
+    /// The node at the other end. Without a connection, the one that is expected there.
+    pub(super) node: Option<NodeId>,
+    pub(super) state: State,
+    is_endpoint: bool,
+    /// The link leads to no member of the cluster.
+    is_gone: bool,
+    /// Whether the node answers lookups. An older one tells its whole map.
+    pub(super) has_pages: bool,
+    /// Why there is no connection; `None` while it is up, and until the first attempt has failed.
+    pub(super) failure: Option<String>,
+    pub(super) queue: VecDeque<u64>,
+    /// Whether the next frame has a heartbeat.
+    pub(super) asks: bool,
+    /// When a heartbeat was sent, while the answer is awaited.
+    pub(super) asked_at: Option<Nanos>,
+    pub(super) asked_last: Nanos,
+    /// The shards of the first requests that have left since the last heartbeat.
+    pub(super) used: Vec<ShardId>,
+    pub(super) page: PageState,
+    /// When bytes last came or went. The bytes of an incomplete frame count, too.
+    pub(super) moved_at: Nanos,
+    /// Why the carrier is to close the connection.
+    pub(super) given_up: Option<&'static str>,
+}
+
+/// How far a link is connected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum State {
+    /// Nothing needs it.
+    #[default]
+    Idle,
+    /// It is dialed as soon as its backoff is over.
+    Wanted,
+    Dialing,
+    Up,
+}
+
+/// How far a link is with a lookup of ranges.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum PageState {
+    #[default]
+    None,
+    /// The next frame asks for a page.
+    Due,
+    /// The page with this position was asked for.
+    Awaited(Position),
+}
+
+impl Link {
+    pub(super) fn is_up(&self) -> bool {
+        self.state == State::Up
+    }
+
+    /// Whether an answer has been awaited for longer than `limit` while no bytes moved. As long as bytes move, the
+    /// answer may stand behind a long one on a slow link.
+    pub(super) fn is_silent(&self, now: Nanos, limit: Nanos) -> bool {
+        self.asked_at.is_some_and(|at| now.saturating_sub(at.max(self.moved_at)) > limit)
+    }
+
+    /// Whether the link can take a request.
+    pub(super) fn works(&self, now: Nanos) -> bool {
+        self.is_up() && self.given_up.is_none() && !self.is_silent(now, SILENT_AFTER_NS)
+    }
+
+    /// Whether something waits to be sent.
+    pub(super) fn has_frame(&self) -> bool {
+        self.asks || self.page == PageState::Due || !self.queue.is_empty()
+    }
+
+    fn is_forgotten(&self) -> bool {
+        self.is_gone && !self.is_endpoint && self.state == State::Idle
+    }
+
+    fn want(&mut self) {
+        if self.state == State::Idle && !self.is_forgotten() {
+            self.state = State::Wanted;
+        }
+    }
+}
+
+/// All links. Each keeps its number; that of a forgotten one is used again.
+#[derive(Default)]
+pub(super) struct Pool {
+    links: Vec<Link>,
+    members: Members,
+    wants_all: bool,
+    turn: usize,
+}
+
+impl Deref for Pool {
+    type Target = [Link];
+
+    fn deref(&self) -> &[Link] {
+        &self.links
+    }
+}
+
+impl DerefMut for Pool {
+    fn deref_mut(&mut self) -> &mut [Link] {
+        &mut self.links
+    }
+}
+
+impl Pool {
+    pub(super) fn add_endpoint(&mut self, address: String) {
+        self.links.push(Link { address, is_endpoint: true, state: State::Wanted, ..Link::default() });
+    }
+
+    pub(super) fn up(&mut self, at: usize, node: NodeId, has_pages: bool) {
+        let link = &mut self.links[at];
+        (link.node, link.state, link.has_pages, link.failure) = (Some(node), State::Up, has_pages, None);
+        (link.asks, link.asked_at) = (true, None);
+        self.match_members();
+    }
+
+    pub(super) fn down(&mut self, at: usize, reason: String) {
+        let Link { address, node, is_endpoint, .. } = std::mem::take(&mut self.links[at]);
+        self.links[at] = Link { address, node, is_endpoint, failure: Some(reason), ..Link::default() };
+        self.match_members();
+    }
+
+    /// Takes in which nodes there are, unless a newer list is known.
+    pub(super) fn on_members(&mut self, members: Members) {
+        if members.version < self.members.version {
+            return;
+        }
+        if std::mem::replace(&mut self.members, members).nodes == self.members.nodes {
+            return;
+        }
+        self.match_members();
+        for (node, address) in &self.members.nodes {
+            if self.links.iter().all(|link| link.address != *address) {
+                let new = Link { address: address.clone(), node: Some(NodeId(*node)), ..Link::default() };
+                match self.links.iter_mut().find(|link| link.is_forgotten()) {
+                    Some(forgotten) => *forgotten = new,
+                    None => self.links.push(new),
+                }
+            }
+        }
+    }
+
+    /// Notes for each link which member it leads to, if any.
+    fn match_members(&mut self) {
+        let members = &self.members.nodes;
+        for link in self.links.iter_mut().filter(|_| !members.is_empty()) {
+            let listed = members.iter().find(|(_, address)| *address == link.address);
+            if let Some((node, _)) = listed.filter(|_| !link.is_up()) {
+                link.node = Some(NodeId(*node));
+            }
+            let is_member = |node: NodeId| members.iter().any(|(id, _)| *id == node.0);
+            let has_other_address = (link.is_endpoint || link.is_up()) && link.node.is_some_and(is_member);
+            link.is_gone = listed.is_none() && !has_other_address;
+        }
+    }
+
+    /// The connections to nodes that have left the cluster, once there is one to a member.
+    pub(super) fn spare(&self) -> Vec<usize> {
+        let is_spare = |at: &usize| self.links[*at].is_up() && self.links[*at].is_gone && self.has_member();
+        (0..self.links.len()).filter(is_spare).collect()
+    }
+
+    fn has_member(&self) -> bool {
+        self.links.iter().any(|link| link.is_up() && !link.is_gone)
+    }
+
+    /// The connection to the `best` node, which leads the shard or holds the view; otherwise one to any node that
+    /// works. The best node is dialed if need be.
+    pub(super) fn choose(&mut self, now: Nanos, best: Option<NodeId>, avoid: Option<usize>) -> Option<usize> {
+        let is_best = |link: &Link| best.is_some() && link.node == best;
+        let links = &self.links;
+        let working = || (0..links.len()).filter(|at| links[*at].works(now) && avoid != Some(*at));
+        if let Some(at) = working().find(|at| is_best(&links[*at])) {
+            return Some(at);
+        }
+        self.turn = self.turn.wrapping_add(1);
+        let members = || working().filter(|at| !links[*at].is_gone);
+        let member = members().nth(self.turn % members().count().max(1));
+        let chosen = member.or_else(|| working().next()).or(avoid.filter(|at| links[*at].works(now)));
+        self.wants_all |= member.is_none();
+        self.links.iter_mut().filter(|link| is_best(link) && !link.is_gone).for_each(Link::want);
+        chosen
+    }
+
+    /// Has every node dialed, because those that are connected don't know enough.
+    pub(super) fn want_all(&mut self) {
+        self.wants_all = true;
+    }
+
+    /// Has the next member in turn dialed, which may know a leader that the connected ones don't.
+    pub(super) fn want_another(&mut self) {
+        let at = self.turn % self.links.len().max(1);
+        self.links.get_mut(at).filter(|link| !link.is_gone).into_iter().for_each(Link::want);
+    }
+
+    /// Settles which links are [`State::Wanted`]. A node gets no second connection under another address.
+    pub(super) fn settle(&mut self) {
+        if std::mem::take(&mut self.wants_all) || !self.has_member() {
+            self.links.iter_mut().for_each(Link::want);
+        }
+        for at in 0..self.links.len() {
+            let link = &self.links[at];
+            if link.state == State::Wanted
+                && self.links.iter().any(|other| other.is_up() && other.node == link.node)
+            {
+                self.links[at].state = State::Idle;
+            }
+        }
+    }
+
+    /// Each address, with the reason why it has no connection.
+    pub(super) fn failures(&self) -> Vec<(String, String)> {
+        let reason = |link: &Link| link.failure.clone().unwrap_or_else(|| "no answer in time".into());
+        self.links.iter().map(|link| (link.address.clone(), reason(link))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(version: u64, nodes: &[u64]) -> Members {
+        Members {
+            version,
+            nodes: nodes.iter().map(|node| (*node, format!("n{node}"))).collect(),
+            replication: 3,
+        }
+    }
+
+    /// A pool whose endpoint has led to node 1 of four.
+    fn pool() -> Pool {
+        let mut pool = Pool::default();
+        pool.add_endpoint("endpoint".into());
+        pool.up(0, NodeId(1), true);
+        pool.on_members(members(1, &[1, 2, 3, 4]));
+        pool
+    }
+
+    /// Dials the links that are wanted, in vain.
+    fn dialed(pool: &mut Pool) -> Vec<String> {
+        pool.settle();
+        let wanted = Vec::from_iter((0..pool.len()).filter(|at| pool[*at].state == State::Wanted));
+        wanted.iter().for_each(|at| pool.down(*at, "refused".into()));
+        wanted.iter().map(|at| pool[*at].address.clone()).collect()
+    }
+
+    #[test]
+    fn a_node_is_dialed_when_a_request_would_go_there_or_no_other_one_serves() {
+        let mut pool = pool();
+        assert_eq!((pool.choose(0, Some(NodeId(1)), None), dialed(&mut pool).len()), (Some(0), 0));
+        assert_eq!(pool.choose(0, Some(NodeId(3)), None), Some(0), "the request doesn't wait");
+        assert_eq!(dialed(&mut pool), ["n3"]);
+        assert!(dialed(&mut pool).is_empty(), "nothing needs it any more");
+        assert_eq!(pool.choose(0, Some(NodeId(1)), Some(0)), Some(0));
+        assert_eq!(dialed(&mut pool), ["n2", "n3", "n4"]);
+        pool.down(0, "closed".into());
+        assert_eq!(dialed(&mut pool), ["endpoint", "n1", "n2", "n3", "n4"]);
+    }
+
+    #[test]
+    fn nodes_that_have_left_are_forgotten_and_an_older_list_brings_none_back() {
+        let mut pool = pool();
+        for version in 2..100 {
+            pool.on_members(members(version, &[version + 1, version + 2, version + 3]));
+            pool.on_members(members(1, &[1, 2, 3, 4]));
+        }
+        assert_eq!((pool.len(), pool.spare().len()), (5, 0), "the last connection stays");
+        let mut left = dialed(&mut pool);
+        left.sort();
+        assert_eq!(left, ["n100", "n101", "n102"]);
+        let at = pool.iter().position(|link| link.address == "n100").unwrap();
+        pool.up(at, NodeId(100), true);
+        assert_eq!(
+            (pool.spare(), pool.choose(0, None, None), pool.choose(0, None, None)),
+            (vec![0], Some(at), Some(at))
+        );
+    }
+}

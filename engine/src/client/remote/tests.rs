@@ -1,0 +1,175 @@
+//! Remote clients of a node whose map is large. The node has four real shards. Its atlas is told that the second one
+//! has split many times, so the last two lie beyond the first page.
+
+use super::*;
+use crate::codec::{FRAME_BYTES_MAX, Info};
+use crate::control::listing::PAGE_BYTES;
+use crate::transport::{self, Hello};
+use crate::{Client, Config, Engine, ScanOptions, WriteBatch, WriteError};
+use floe_shard::{Epoch, KEY_BYTES_MAX, NodeId, ShardId};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+const GUARD: Duration = Duration::from_secs(60);
+const IN_THIRD: &[u8] = b"\x90";
+const IN_FOURTH: &[u8] = b"\xD0";
+
+struct Site {
+    engine: Engine,
+    /// Bytes that the node has sent to the clients of [`Site::client`].
+    received: Arc<AtomicUsize>,
+    _dir: tempfile::TempDir,
+}
+
+impl Site {
+    /// The second shard is in `parts`, whose boundaries have `key_bytes`.
+    fn new(parts: u32, key_bytes: usize) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let listen = Some(TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string());
+        let mut config =
+            Config { listen, shards: 4, cores: 1, timeout: GUARD, ..Config::embedded(dir.path()) };
+        (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (256 << 10, 256 << 10);
+        let engine = Engine::open(config).unwrap();
+        let client = engine.client();
+        let whole = client.atlas().map().get(ShardId(2)).unwrap().clone();
+        let bound = |part: u32| match part {
+            0 => whole.range.start.clone(),
+            _ if part == parts => whole.range.end.clone(),
+            _ => [&[0x41][..], &part.to_be_bytes(), &vec![0; key_bytes - 5]].concat().into(),
+        };
+        let part = |part: u32| Descriptor {
+            shard: if part == 0 { whole.shard } else { ShardId(1000 + u64::from(part)) },
+            range: KeyRange { start: bound(part), end: bound(part + 1) },
+            epoch: Epoch { range: 2, ..whole.epoch },
+            ..whole.clone()
+        };
+        client.atlas().learn(&Vec::from_iter((0..parts).map(part)));
+        Self { engine, received: Arc::default(), _dir: dir }
+    }
+
+    fn address(&self) -> &str {
+        self.engine.address().unwrap()
+    }
+
+    /// A new client, behind a relay that counts.
+    fn client(&self) -> Client {
+        let (relay, received) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::clone(&self.received));
+        let (endpoint, address) = (relay.local_addr().unwrap().to_string(), self.address().to_owned());
+        thread::spawn(move || {
+            let (client, node) = (relay.accept().unwrap().0, TcpStream::connect(address).unwrap());
+            thread::scope(|scope| {
+                scope.spawn(|| pass_on(&client, &node, &AtomicUsize::new(0)));
+                pass_on(&node, &client, &received);
+            });
+        });
+        Client::connect(&[endpoint]).unwrap().with_timeout(GUARD)
+    }
+
+    fn take_received(&self) -> usize {
+        self.received.swap(0, Ordering::SeqCst)
+    }
+}
+
+fn pass_on(mut from: &TcpStream, mut to: &TcpStream, count: &AtomicUsize) {
+    let mut buffer = vec![0; 64 << 10];
+    while let Ok(got @ 1..) = from.read(&mut buffer) {
+        count.fetch_add(got, Ordering::SeqCst);
+        if to.write_all(&buffer[..got]).is_err() {
+            break;
+        }
+    }
+    let _ = to.shutdown(Shutdown::Both);
+}
+
+#[test]
+fn a_new_client_of_a_hundred_thousand_shards_gets_two_pages_for_its_first_call_and_no_map_after_a_split() {
+    let site = Site::new(100_000, 8);
+    let client = site.client();
+    client.put_blocking(IN_FOURTH, "first").unwrap();
+    let bytes = site.take_received();
+    assert!((PAGE_BYTES..3 * PAGE_BYTES).contains(&bytes), "{bytes} bytes for the first call");
+
+    let here = site.engine.client();
+    here.split_blocking(IN_FOURTH).unwrap();
+    let (until, mut gets) = (clock::now() + GUARD.as_nanos() as Nanos, 0);
+    while client.shard_of(IN_FOURTH) != here.shard_of(IN_FOURTH) {
+        assert!(clock::now() < until, "the client keeps its old route");
+        assert_eq!(client.get_blocking(IN_FOURTH).unwrap().unwrap(), "first");
+        gets += 1;
+    }
+    let bytes = site.take_received();
+    assert!(bytes < 4096 + 512 * gets, "{bytes} bytes for a split and {gets} gets");
+}
+
+#[test]
+fn calls_all_over_the_keys_fetch_each_range_once() {
+    let site = Site::new(20_000, 8);
+    let (client, here) = (site.client(), site.engine.client());
+    for step in 0..20_000_u32 {
+        let key = [&[0x41][..], &(step * 7919 % 20_000).to_be_bytes(), b"\xFF"].concat();
+        assert_eq!(client.shard_of(&key), here.shard_of(&key));
+    }
+    let (bytes, map) = (site.take_received(), here.atlas().map());
+    let needed: usize = map.iter().map(|shard| shard.encode().len() + 16).sum();
+    assert!(bytes < needed + needed / 10, "{bytes} bytes for a map of {needed}");
+}
+
+#[test]
+fn every_kind_of_call_finds_its_shard_in_a_map_beyond_a_frame() {
+    let site = Site::new(800, KEY_BYTES_MAX);
+    let here = site.engine.client();
+    site.client().exactly_once().put_blocking(IN_THIRD, "3").unwrap();
+    assert_eq!(site.client().add_blocking(IN_FOURTH, 4), Ok(4));
+    assert_eq!(site.client().get_blocking(IN_THIRD).unwrap().unwrap(), "3");
+    let upper = || ScanOptions { start: Bytes::from_static(b"\x80\0"), ..ScanOptions::default() };
+    let keys = |options| {
+        Vec::from_iter(site.client().scan_blocking(options).unwrap().into_iter().map(|row| row.key))
+    };
+    assert_eq!(keys(upper()), [IN_THIRD, IN_FOURTH]);
+    assert_eq!(keys(upper().reverse()), [IN_FOURTH, IN_THIRD]);
+    let parted = site.client().write_blocking(WriteBatch::new().delete(IN_THIRD).delete(IN_FOURTH));
+    assert_eq!(parted, Err(WriteError::SpansShards { boundary: Bytes::from_static(b"\xC0\0") }));
+    site.client().write_blocking(WriteBatch::new().delete_range(IN_THIRD, "")).unwrap();
+    assert_eq!(keys(upper()), [IN_FOURTH], "an empty end is the end of the shard");
+    site.client().transfer_leadership_blocking(ShardId(4), NodeId(1)).unwrap();
+    let unknown = |client: &Client| client.transfer_leadership_blocking(ShardId(99), NodeId(1)).unwrap_err();
+    assert_eq!(unknown(&site.client()), unknown(&here));
+
+    assert!(site.client().shards() == here.shards());
+    let map = ask_map(site.address(), GUARD).unwrap();
+    assert!(map.shards.iter().map(Vec::len).sum::<usize>() > FRAME_BYTES_MAX);
+    assert!(map.shards.iter().cloned().eq(here.atlas().map().iter().map(|shard| shard.encode().to_vec())));
+    assert_eq!((map.leaders.len(), map.leaders[802], map.nodes), (803, 1, vec![1]));
+}
+
+#[test]
+fn older_clients_get_the_whole_map_while_it_fits_and_are_told_to_upgrade_after_that() {
+    let connect = |site: &Site, protocol_max| {
+        let hello = Hello { protocol_max, ..Hello::of_client(0) };
+        transport::connect(site.address(), &hello, None).map(drop).map_err(|error| error.to_string())
+    };
+    let ask = |site: &Site, known| {
+        Connector::default().converse(site.address(), GUARD)?.ask(&Info::AskMap { known })
+    };
+    let fitting = Site::new(750, KEY_BYTES_MAX);
+    assert_eq!(connect(&fitting, 5), Ok(()));
+    let Ok(Info::Map(whole)) = ask(&fitting, 0) else { panic!("no map") };
+    let paged = ask_map(fitting.address(), GUARD).unwrap();
+    assert!((whole.version, whole.shards, whole.addresses) == (paged.version, paged.shards, paged.addresses));
+
+    let large = Site::new(800, KEY_BYTES_MAX);
+    for protocol in [1, 5] {
+        assert!(connect(&large, protocol).unwrap_err().ends_with("upgrade the client"));
+    }
+    let kept = ask(&large, whole.version);
+    assert!(matches!(kept, Ok(Info::Map(map)) if map.shards.is_empty()), "a client that has a map goes on");
+}
+
+#[test]
+fn a_write_that_waits_for_its_range_in_vain_is_surely_not_done() {
+    let site = Site::new(20_000, 8);
+    let client = site.client().with_timeout(Duration::from_millis(50));
+    drop(site);
+    assert_eq!(client.put_blocking(IN_FOURTH, "late"), Err(WriteError::TimedOut));
+}

@@ -1,0 +1,203 @@
+//! What a node tells clients of its members, ranges, leaders and replicas. Clients of protocol 6 get it in pages
+//! (`control/listing.rs`). Older ones get it whole, as long as it fits into a frame.
+
+use super::{Gateway, Visit};
+use crate::codec::{FRAME_BYTES_MAX, Info, MapInfo, NodeStatus, ReplicaStatus, encode_info};
+use crate::control::listing::{LEADERS_MAX, Listing, Lookup, Members, PAGE_BYTES, Page};
+use floe_shard::{Descriptor, KeyRange, ShardId};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// What a client up to protocol 5 is told if the map doesn't fit into a frame.
+pub(super) const UPGRADE: &str = "the cluster's shard map is too large for this client: upgrade the client";
+/// What such a client is told in place of a node's replicas.
+const UPGRADE_FOR_STATUS: &str = "the node has too many replicas for this client to show: upgrade the client";
+/// What a shard takes in a frame besides its descriptor: pointer, length and leader.
+const ENTRY_BYTES: usize = 16;
+/// What a map's frame may need for all but its shards.
+const MEMBERS_BYTES_MAX: usize = 256 << 10;
+
+impl Visit {
+    /// Serves a lookup. What takes time or may wait is left to a thread.
+    pub(super) fn on_lookup(&self, lookup: Lookup) -> Result<(), String> {
+        self.session.begin_question()?;
+        let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
+        match lookup {
+            Lookup::Members => {
+                if !self.is_spare {
+                    gateway.sessions.lock().subscribed.insert(session.number);
+                }
+                session.reply(Listing::Members(gateway.members()).encode());
+                Ok(())
+            }
+            Lookup::Ranges { start, end, from } => self.gateway.readers.run(move || {
+                let within = KeyRange { start: start.into(), end: end.into() };
+                session.reply(Listing::Ranges(gateway.ranges(&within, from)).encode());
+            }),
+            Lookup::Leaders(shards) if shards.len() > LEADERS_MAX => {
+                Err(format!("a client asked for more than {LEADERS_MAX} leaders at once"))
+            }
+            Lookup::Leaders(shards) => {
+                self.gateway.readers.run(move || session.reply(gateway.leaders(&shards).encode()))
+            }
+            Lookup::Status => self.gateway.clerks.run(move || session.reply(status_pages(gateway.status()))),
+        }
+    }
+}
+
+impl Gateway {
+    pub(super) fn members(&self) -> Members {
+        let Some(board) = &self.shared.board else { return Members { replication: 1, ..Members::default() } };
+        let registry = board.registry();
+        Members {
+            version: registry.as_ref().map_or(0, |registry| registry.version),
+            nodes: board.members().into_iter().map(|(node, address)| (node.0, address)).collect(),
+            replication: registry.as_ref().map_or(&board.setup.policy, |it| &it.policy).replication,
+        }
+    }
+
+    /// The node that leads a shard; 0 = that isn't known here.
+    fn leader_of(&self, shard: ShardId) -> u64 {
+        let core = self.metrics.get(usize::from(shard.core(self.shared.cores)));
+        core.and_then(|core| *core.leaders.lock().get(&shard)?).map_or(0, |node| node.0)
+    }
+
+    /// Takes shards while the page has `room`.
+    fn fill<'a>(
+        &self,
+        room: &mut usize,
+        mut shards: impl Iterator<Item = &'a Descriptor>,
+    ) -> Vec<(Vec<u8>, u64)> {
+        let mut taken = Vec::new();
+        while *room > 0
+            && let Some(shard) = shards.next()
+        {
+            let encoded = shard.encode().to_vec();
+            *room = room.saturating_sub(encoded.len() + ENTRY_BYTES);
+            taken.push((encoded, self.leader_of(shard.shard)));
+        }
+        taken
+    }
+
+    /// The reply to [`Lookup::Ranges`].
+    fn ranges(&self, within: &KeyRange, from: Option<Vec<u8>>) -> Page {
+        let (map, mut room) = (self.shared.cells.atlas.map(), PAGE_BYTES);
+        let first = from.map_or_else(|| map.last_below(&within.end), |key| map.locate(&key));
+        let Some(first) = first else { return Page::default() };
+        let above = KeyRange { start: first.range.start.clone(), end: within.end.clone() };
+        let mut shards = VecDeque::from(self.fill(&mut room, map.covering(&above)));
+        let next_below = |shard: &&Descriptor| {
+            (shard.range.start > within.start).then(|| map.last_below(&shard.range.start)).flatten()
+        };
+        let below = self.fill(&mut room, std::iter::successors(Some(first), next_below).skip(1));
+        below.into_iter().for_each(|shard| shards.push_front(shard));
+        Page { shards: shards.into() }
+    }
+
+    /// The reply to [`Lookup::Leaders`].
+    fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
+        let (map, mut room) = (self.shared.cells.atlas.map(), PAGE_BYTES);
+        let newer =
+            |&(shard, epoch): &(u64, u64)| map.get(ShardId(shard)).filter(|it| it.epoch.range > epoch);
+        Listing::Leaders {
+            leaders: shards.iter().map(|&(shard, _)| (shard, self.leader_of(ShardId(shard)))).collect(),
+            split: Page { shards: self.fill(&mut room, shards.iter().filter_map(newer)) },
+        }
+    }
+
+    /// Whether the whole map fits into a frame. O(what fits).
+    pub(super) fn map_fits_a_frame(&self) -> bool {
+        let take = |room: usize, shard: &Descriptor| room.checked_sub(shard.encode().len() + ENTRY_BYTES);
+        self.shared.cells.atlas.map().iter().try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take).is_some()
+    }
+
+    /// The reply to [`Info::AskMap`]. If the map has outgrown a frame, a client that has a `known` one is left with
+    /// that: this node reroutes its gets and batches. Any other client gets `None`.
+    pub(super) fn map_frame(&self, known: u64) -> Option<Vec<u8>> {
+        let (map, Members { nodes, replication, .. }) = (self.shared.cells.atlas.map(), self.members());
+        let (nodes, addresses) = nodes.into_iter().unzip();
+        let version = MapInfo::version_of(map.iter());
+        let mut info = MapInfo { nodes, addresses, version, replication, ..MapInfo::default() };
+        if known == version || self.map_fits_a_frame() {
+            info.shards =
+                map.iter().filter(|_| known != version).map(|shard| shard.encode().to_vec()).collect();
+            info.leaders = map.iter().map(|shard| self.leader_of(shard.shard)).collect();
+        } else if known == 0 {
+            return None;
+        }
+        encode_info(&Info::Map(info))
+    }
+}
+
+/// The reply to [`Lookup::Status`]: one frame for each page.
+fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
+    let (mut replicas, mut frames) = (std::mem::take(&mut status.shards).into_iter(), Vec::new());
+    loop {
+        let (mut page, mut bytes) = (status.clone(), 0);
+        while bytes < PAGE_BYTES
+            && let Some(replica) = replicas.next()
+        {
+            bytes += size_of_val(&replica)
+                + replica.fault.len()
+                + 8 * (replica.voters.len() + replica.others.len());
+            page.shards.push(replica);
+        }
+        let is_last = replicas.len() == 0;
+        frames.extend(Listing::Status { page, is_last }.encode()?);
+        if is_last {
+            return Some(frames);
+        }
+    }
+}
+
+/// The reply to [`Info::AskStatus`]. If the replicas don't fit, one is sent whose fault says so, because clients of all
+/// versions show faults.
+pub(super) fn status_frame(status: NodeStatus) -> Option<Vec<u8>> {
+    let first =
+        status.shards.first().map(|it| ReplicaStatus { fault: UPGRADE_FOR_STATUS.into(), ..it.clone() });
+    let short = NodeStatus { shards: Vec::from_iter(first), cores: status.cores.clone(), ..status };
+    encode_info(&Info::Status(status)).or_else(|| encode_info(&Info::Status(short)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::frames::{Frame, FrameReader};
+    use crate::control::ControlMessage;
+
+    fn frames_in(mut bytes: &[u8]) -> Vec<Frame> {
+        let (mut reader, mut buffer, mut frames) = (FrameReader::default(), vec![0; 1 << 20], Vec::new());
+        while reader.read(&mut bytes, &mut buffer, &mut frames).is_ok() {}
+        frames
+    }
+
+    #[test]
+    fn a_status_beyond_a_frame_comes_in_pages_and_an_older_client_is_told_to_upgrade() {
+        let replica = |shard| ReplicaStatus {
+            shard,
+            fault: "x".repeat(120),
+            voters: vec![1, 2, 3],
+            ..Default::default()
+        };
+        let status =
+            NodeStatus { node: 7, shards: (1..=100_000).map(replica).collect(), ..Default::default() };
+        assert_eq!(encode_info(&Info::Status(status.clone())), None, "it fits into a frame");
+        let mut replicas = Vec::new();
+        for frame in frames_in(&status_pages(status.clone()).unwrap()) {
+            let Frame::Control(body) = frame else { panic!("no control frame") };
+            assert!(body.len() < 2 * PAGE_BYTES, "{}", body.len());
+            let Ok(ControlMessage::Listing(Listing::Status { page, is_last })) =
+                ControlMessage::decode(&body)
+            else {
+                panic!("no page of a status")
+            };
+            replicas.extend(page.shards);
+            assert_eq!((page.node, is_last), (7, replicas.len() == 100_000));
+        }
+        assert!(replicas == status.shards);
+        let [Frame::Info(Info::Status(short))] = &frames_in(&status_frame(status).unwrap())[..] else {
+            panic!("no status")
+        };
+        assert_eq!((short.node, &short.shards[0].fault[..]), (7, UPGRADE_FOR_STATUS));
+    }
+}
