@@ -26,7 +26,8 @@ pub(super) enum Tree<T> {
 /// Items in order, each with its head.
 #[derive(Clone)]
 pub(super) struct Row<T> {
-    heads: Vec<u64>,
+    /// Inline, which saves a search one pointer on each level. A row has one item too many before it splits.
+    heads: [u64; WIDTH + 1],
     items: Vec<T>,
 }
 
@@ -45,18 +46,31 @@ impl<T: Clone> Item for Child<T> {
 
 impl<T: Item> Row<T> {
     fn of(items: impl Iterator<Item = (u64, T)>) -> Self {
-        let (heads, items) = items.unzip();
+        let mut heads = [0; WIDTH + 1];
+        let items = items.zip(&mut heads).map(|((head, item), place)| {
+            *place = head;
+            item
+        });
+        let items = items.collect();
         Self { heads, items }
     }
 
     /// How many items have a lower head, or this head and a key that `is_before`.
+    #[inline]
     fn count_before(&self, head: u64, is_before: &impl Fn(&[u8]) -> bool) -> usize {
-        let lower = self.heads.partition_point(|other| *other < head);
-        if self.heads.get(lower) != Some(&head) {
+        let heads = &self.heads[..self.items.len()];
+        // Under a long common prefix all heads of a row are equal, and only its keys need a search.
+        let lower =
+            if heads.first() == Some(&head) { 0 } else { heads.partition_point(|other| *other < head) };
+        if heads.get(lower) != Some(&head) {
             return lower;
         }
-        let alike = self.heads[lower..].partition_point(|other| *other == head);
-        lower + self.items[lower..lower + alike].partition_point(|item| is_before(item.key()))
+        let upper = if heads.last() == Some(&head) {
+            heads.len()
+        } else {
+            heads.partition_point(|other| *other <= head)
+        };
+        lower + self.items[lower..upper].partition_point(|item| is_before(item.key()))
     }
 
     fn first(&self) -> (u64, Bytes) {
@@ -65,13 +79,12 @@ impl<T: Item> Row<T> {
 
     /// Returns the upper half if the row has become too long.
     fn insert(&mut self, at: usize, head: u64, item: T) -> Option<Self> {
-        self.heads.reserve_exact(1);
+        self.heads.copy_within(at..self.items.len(), at + 1);
+        self.heads[at] = head;
         self.items.reserve_exact(1);
-        self.heads.insert(at, head);
         self.items.insert(at, item);
         (self.items.len() > WIDTH).then(|| {
-            let upper =
-                Self { heads: self.heads.split_off(WIDTH / 2), items: self.items.split_off(WIDTH / 2) };
+            let upper = Self::of(self.heads[WIDTH / 2..].iter().copied().zip(self.items.drain(WIDTH / 2..)));
             self.items.shrink_to_fit();
             upper
         })
@@ -80,7 +93,7 @@ impl<T: Item> Row<T> {
 
 impl<T> Default for Tree<T> {
     fn default() -> Self {
-        Self::Leaf(Row { heads: Vec::new(), items: Vec::new() })
+        Self::Leaf(Row { heads: [0; WIDTH + 1], items: Vec::new() })
     }
 }
 
