@@ -32,7 +32,7 @@ const IDLE_PAUSES: u32 = 8;
 
 /// Writes of this mean size count as large. Zeros gained 9 % with writes of 32 KiB, and lost 36 % with 1 MiB. (Measured
 /// with ext4 on virtio.)
-pub(super) const LARGE_WRITE: u64 = 96 << 10;
+const LARGE_WRITE: u64 = 96 << 10;
 
 /// What a core's log writes. Only that core changes it.
 #[derive(Default)]

@@ -14,9 +14,10 @@
 
 use crate::processes::GUARD;
 use std::fs::File;
+use std::io::Read;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// `EXT4_IOC_SHUTDOWN`, the same number as `XFS_IOC_GOINGDOWN`: `_IOR('X', 125, u32)`.
@@ -27,6 +28,16 @@ const NO_LOG_FLUSH: u32 = 2;
 /// One disk.
 pub struct LoopDisk {
     dir: PathBuf,
+}
+
+/// A disk stalls for as long as this lives.
+pub struct Stall(Child);
+
+impl Drop for Stall {
+    fn drop(&mut self) {
+        // Waiting closes the child's input first.
+        let _ = self.0.wait();
+    }
 }
 
 impl LoopDisk {
@@ -58,6 +69,17 @@ impl LoopDisk {
         // told.
         let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &raw const flags) };
         assert_eq!(result, 0, "the file system's shutdown: {}", std::io::Error::last_os_error());
+    }
+
+    /// Stalls the disk: its writes wait until the result is dropped.
+    pub fn stall(&self) -> Stall {
+        // A process of its own ends the stall, so that a test that is killed leaves nothing frozen behind.
+        let script = r#"fsfreeze --freeze "$0" && echo && { timeout 300 cat; fsfreeze --unfreeze "$0"; }"#;
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(self.dir.join("outer")).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).expect("the file system is frozen");
+        Stall(child)
     }
 
     /// The power comes back. Whoever used the disk has been killed.

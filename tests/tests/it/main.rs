@@ -46,6 +46,7 @@ mod sessions;
 mod sim_command;
 mod slow_network;
 mod splits;
+mod stalled_journal;
 mod swarm;
 mod tidy;
 mod tls;

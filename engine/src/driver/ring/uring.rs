@@ -6,7 +6,6 @@
 
 #![allow(unsafe_code)]
 
-use super::super::zeros::LARGE_WRITE;
 use super::connection::ConnectionId;
 use super::files::DiskWrite;
 use crate::access::desk::Door;
@@ -237,12 +236,13 @@ fn describe(work: &mut Work, takes_hints: bool) -> squeue::Entry {
         }
         Work::Write(write) => {
             let (offset, rest) = write.rest();
-            // A large write may go to a segment without zeros, where ext4 makes its submitter wait for the extents.
-            let is_large = rest.len() as u64 >= LARGE_WRITE;
+            // A thread of the kernel submits the write, because ext4 may make the submitter wait for its journal: to
+            // set the file's time, or to change extents. It does so in spite of RWF_NOWAIT, and for as long as the disk
+            // stalls. The detour adds 6 us to a synced write of 130 us. (Measured with ext4 on virtio.)
             opcode::Write::new(Fd(write.file().as_raw_fd()), rest.as_ptr(), len(rest.len()))
                 .offset(offset)
                 .build()
-                .flags(if is_large { squeue::Flags::ASYNC } else { squeue::Flags::empty() })
+                .flags(squeue::Flags::ASYNC)
         }
     }
 }
