@@ -70,6 +70,7 @@
 //! A `Seal` is written when the log is idle and at a clean stop. It proves all frames before it. So a damaged frame can
 //! look like a torn write only if it is one of the last K frames and no seal follows it.
 
+mod bases;
 mod bounds;
 pub mod frame;
 mod layout;

@@ -33,7 +33,22 @@ impl SegmentIndex {
         self.by.first_key_value().map(|(&segment, shards)| (segment, shards))
     }
 
-    /// Shards in segments below `segment`.
+    /// How many shards there are.
+    pub fn len(&self) -> usize {
+        self.of.len()
+    }
+
+    /// How many shards are in `segment`.
+    pub fn count_in(&self, segment: u64) -> usize {
+        self.by.get(&segment).map_or(0, BTreeSet::len)
+    }
+
+    /// How many shards are in segments below `segment`.
+    pub fn count_below(&self, segment: u64) -> usize {
+        self.by.range(..segment).map(|(_, shards)| shards.len()).sum()
+    }
+
+    /// Shards in segments below `segment`, the oldest segment first.
     pub fn below(&self, segment: u64) -> impl Iterator<Item = ShardId> + '_ {
         self.by.range(..segment).flat_map(|(_, shards)| shards.iter().copied())
     }

@@ -16,6 +16,8 @@ pub const TABLE_ROW: usize = 16;
 /// The highest index that a record may name. No log gets this long, and sums with such an index don't overflow.
 pub(super) const INDEX_MAX: u64 = u64::MAX / 2;
 const RESET_FIXED: usize = 80;
+/// Bytes of a tombstone.
+pub(super) const TOMBSTONE_BYTES: u64 = RECORD_HEAD as u64 + 8;
 const MUST_UNDERSTAND: u8 = 1;
 
 /// Kind numbers; part of the format. `CheckpointLease` and `SegmentFooter` are reserved.
@@ -111,6 +113,11 @@ pub fn item_len(item: &Item) -> usize {
             Item::Seal => 0,
             Item::Record(Record::ShardReset(_)) | Item::Skipped => unreachable!("{item:?} is never written"),
         }
+}
+
+/// Bytes of a shard's reset without its entries.
+pub(super) fn bare_reset_len(state: &ShardState) -> usize {
+    RECORD_HEAD + RESET_FIXED + aligned(state.descriptor.len())
 }
 
 struct Head {

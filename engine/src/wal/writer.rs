@@ -11,7 +11,7 @@
 //! But each write costs processor time, whatever it holds. So a small frame keeps a gap to the one before it, as long
 //! as that one is in flight. A fast disk then has one small write in flight, and a slow disk or a heavy load has K.
 
-use super::bounds::Bounds;
+use super::bases::Bases;
 use super::frame::{FrameHeader, FrameRecipe, frame_bytes};
 use super::ops::{Ops, Purpose};
 use super::pins::{PinMove, Pins};
@@ -20,14 +20,15 @@ use super::recovered::Recovered;
 use super::segment::{FRAMES_AT, SegmentFile};
 use super::stats::{WalFailure, WalStats};
 use super::supply::{Position, Supply};
-use super::{FrameSeq, Record, ShardState, StreamEnd, WalConfig, salt};
+use super::{FrameSeq, StreamEnd, WalConfig, salt};
 use crate::seam::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
 use crate::seam::tuning::CoreTuning;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::ShardId;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 mod append;
+mod freeing;
 
 const LATENCIES_MAX: usize = 65_536;
 /// A frame with fewer bytes than this keeps the gap.
@@ -99,7 +100,7 @@ pub struct Wal {
     /// Segments below this id aren't needed. It never goes back.
     oldest: u64,
     pins: Pins,
-    bounds: BTreeMap<ShardId, Bounds>,
+    bases: Bases,
     /// The lowest accepted replica of each shard whose base doesn't state it.
     tombstones: BTreeMap<ShardId, u64>,
     promise: Option<u64>,
@@ -153,7 +154,7 @@ impl Wal {
             durable: seq_next - 1,
             link: end.link,
             pins: left.pins,
-            bounds: recovered.map(bounds_of).unwrap_or_default(),
+            bases: recovered.map(|found| found.shards.values().collect()).unwrap_or_default(),
             tombstones: recovered.map(|found| found.tombstones.clone()).unwrap_or_default(),
             promise: recovered.map(|found| found.promise_ns),
             discarded: left.discarded,
@@ -404,36 +405,6 @@ impl Wal {
         }
     }
 
-    /// Finds the oldest segment that is still needed. Records of the whole stream are repeated if only they keep older
-    /// segments. Segments are freed once a durable frame says that they aren't needed.
-    fn advance_oldest(&mut self) {
-        let Some(current) = &self.current else { return };
-        let pinned = self.pins.oldest_of_shards().filter(|_| !is_planted(Planted::FreedTooEarly));
-        let of_shards = pinned.unwrap_or(current.file.id);
-        let of_stream = self.pins.oldest_of_stream().unwrap_or(current.file.id);
-        // Tombstones and promises become pins only once they are durable.
-        let in_flight = self.in_flight.iter().find(|frame| !frame.moves.is_empty());
-        let oldest = of_shards.min(of_stream).min(in_flight.map_or(current.file.id, |frame| frame.segment));
-        assert!(oldest >= self.oldest, "segment {oldest} is needed again, {} was stated", self.oldest);
-        self.oldest = oldest;
-        if of_stream < of_shards.min(current.file.id) && self.durable >= self.repeated {
-            self.repeat_below(of_shards.min(current.file.id));
-        }
-    }
-
-    fn repeat_below(&mut self, segment: u64) {
-        if self.pins.promise.is_some_and(|at| at < segment)
-            && let Some(largest_ns) = self.promise
-        {
-            self.push(Item::Record(Record::Promise { largest_ns }), Some(PinMove::Promise));
-        }
-        let shards: Vec<ShardId> = self.pins.tombstones.below(segment).collect();
-        for shard in shards {
-            self.push_tombstone(shard, false);
-        }
-        self.repeated = self.barrier();
-    }
-
     /// Does what is due at this time: a seal, or another attempt after the disk was full.
     pub fn tick(&mut self, now: Nanos, calls: &mut DiskCalls) {
         let idle = self.in_flight.is_empty() && self.waiting.is_empty() && self.open.is_none();
@@ -484,23 +455,6 @@ impl Wal {
     /// Whether everything appended is durable and the last frame says so.
     pub fn is_sealed(&self) -> bool {
         self.sealed && self.in_flight.is_empty()
-    }
-
-    /// The shards whose bases keep the oldest segment, if the segments in use take more than `bytes_max`; else none. A
-    /// new `ShardReset` frees the segment of a shard; a shard with much log is flushed first. Shards whose reset is on
-    /// its way are left out.
-    pub fn pinning(&self, bytes_max: u64) -> Vec<ShardId> {
-        let none = BTreeSet::new();
-        let pinning = match self.pins.bases.oldest() {
-            Some((segment, shards)) if self.bytes_in_use() > bytes_max && self.is_past(segment) => shards,
-            _ => &none,
-        };
-        pinning.iter().copied().filter(|shard| !self.resets_pending.contains_key(shard)).collect()
-    }
-
-    /// Whether frames no longer go to this segment.
-    fn is_past(&self, segment: u64) -> bool {
-        self.current.as_ref().is_some_and(|current| segment < current.file.id)
     }
 
     /// Bytes of the segments that a restart reads.
@@ -562,9 +516,4 @@ impl Wal {
     pub fn failure(&self) -> Option<&WalFailure> {
         self.failure.as_ref()
     }
-}
-
-fn bounds_of(recovered: &Recovered) -> BTreeMap<ShardId, Bounds> {
-    let of = |state: &ShardState| Bounds::of(state).expect("recovery has checked the states it hands out");
-    recovered.shards.iter().map(|(&shard, state)| (shard, of(state))).collect()
 }

@@ -49,7 +49,7 @@ impl Running {
             () if is_short => 2 * self.config.wal.segment_bytes_max,
             () => self.log_bytes_max,
         };
-        self.multi.free_bases(&self.wal.pinning(log_bytes_max));
+        self.multi.free_bases(&self.wal.bases_due(log_bytes_max));
         self.multi.maybe_flush_deleted();
         let pressure = self.multi.pressure();
         if pressure > Pressure::None || is_short && now >= self.flush_at {

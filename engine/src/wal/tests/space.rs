@@ -9,7 +9,11 @@ use floe_shard::ShardId;
 
 /// Flushes and resets every shard that pins the log.
 fn unpin(node: &mut Node, bytes_max: u64) {
-    for shard in node.wal.pinning(bytes_max) {
+    flush_and_reset(node, node.wal.pinning(bytes_max));
+}
+
+fn flush_and_reset(node: &mut Node, shards: Vec<ShardId>) {
+    for shard in shards {
         let mut live = node.model.shards[&shard].clone();
         let last = live.flushed.index + live.entries.len() as u64;
         if let Some(entry) = live.entries.last() {
@@ -108,6 +112,67 @@ fn tombstones_in_flight_keep_their_segment_while_the_next_one_is_begun() {
     }
     assert!(node.wal.durable() >= barrier);
     assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+}
+
+/// Lets a log rest, and resets the shards that are due. Fails unless it then writes nothing any more.
+fn come_to_rest(node: &mut Node, bytes_max: u64) {
+    node.now += 20_000_000_000;
+    for _ in 0..5000 {
+        flush_and_reset(node, node.wal.bases_due(bytes_max));
+        node.tick();
+        if node.pending.is_empty() {
+            return assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+        }
+        node.complete(0);
+    }
+    panic!("the log goes on writing: {} frames so far", node.wal.stats().frames);
+}
+
+#[test]
+fn tombstones_that_fill_many_segments_come_to_rest_and_still_let_later_segments_go() {
+    let mut node = Node::boot(Disk::default(), config);
+    for shard in 100..8100 {
+        node.append(Record::ShardTombstone { shard: ShardId(shard), lowest_replica: 2 });
+    }
+    come_to_rest(&mut node, 600 << 10);
+    let used = write_much(&mut node, 3000, 600 << 10);
+    assert!(used < 4 << 20, "{used} bytes after more than 10 MiB were written");
+    come_to_rest(&mut node, 600 << 10);
+}
+
+#[test]
+fn bases_that_take_more_than_the_log_may_have_come_to_rest() {
+    let mut node = Node::boot(Disk::default(), config);
+    for shard in (0..3000).chain([u64::MAX - 1]) {
+        node.append(Record::ShardReset(Box::new(state(shard, 1))));
+    }
+    come_to_rest(&mut node, 200 << 10);
+    let mut node = Node::boot(node.disk, config);
+    node.append(Record::ShardTombstone { shard: ShardId(u64::MAX - 1), lowest_replica: 2 });
+    come_to_rest(&mut node, 200 << 10);
+}
+
+#[test]
+fn shards_that_were_created_together_get_their_new_bases_evenly_and_once_per_lap() {
+    const SHARDS: u64 = 1000;
+    const LAP: u64 = 8 * (192 << 10);
+    let mut node = Node::boot(Disk::default(), config);
+    (0..SHARDS).for_each(|shard| node.append(Record::ShardReset(Box::new(state(shard, 1)))));
+    // The resets in each sixteenth of a lap.
+    let mut resets = [0; 6 * 16];
+    let mut index = 0;
+    while let Some(count) = resets.get_mut((node.wal.stats().bytes / (LAP / 16)) as usize) {
+        index += 1;
+        node.append(append(0, 1, entries(1, index, 1, &[3; 7000])));
+        let due = node.wal.bases_due(LAP);
+        *count += due.len() as u64;
+        flush_and_reset(&mut node, due);
+        node.settle();
+        assert!(node.wal.bytes_in_use() <= LAP + 2 * (192 << 10));
+    }
+    assert!(resets.iter().all(|&count| count <= SHARDS / 8), "a wave: {resets:?}");
+    assert!(resets.iter().sum::<u64>() <= 8 * SHARDS, "too often: {resets:?}");
+    assert_eq!(resets[..2], [0, 0], "a young log is left alone");
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Appending: records are checked against those before them, split where they are long, and put into frames.
 
 use super::{Open, Wal};
-use crate::wal::bounds::Bounds;
 use crate::wal::frame::FRAME_HEAD;
 use crate::wal::layout::mix;
 use crate::wal::pins::PinMove;
@@ -36,7 +35,7 @@ impl Wal {
 
     fn check(&mut self, record: &Record) {
         let shard = record.shard().expect("the stream's own records are handled before");
-        let bounds = self.bounds.get_mut(&shard);
+        let bounds = self.bases.bounds_mut(shard);
         let bounds = bounds.unwrap_or_else(|| panic!("{shard} has no base: a ShardReset comes first"));
         let before = *bounds;
         if let Err(reason) = bounds.step(record) {
@@ -60,7 +59,7 @@ impl Wal {
 
     fn append_reset(&mut self, state: ShardState) {
         let shard = state.shard;
-        let bounds = Bounds::of(&state).unwrap_or_else(|reason| panic!("{shard}: {reason}"));
+        self.bases.set(&state);
         let mut clears_tombstone = false;
         if let Some(&lowest) = self.tombstones.get(&shard) {
             assert!(
@@ -73,7 +72,6 @@ impl Wal {
         if clears_tombstone {
             self.tombstones.remove(&shard);
         }
-        self.bounds.insert(shard, bounds);
         *self.resets_pending.entry(shard).or_default() += 1;
         self.push_reset_parts(state, clears_tombstone);
     }
@@ -105,7 +103,7 @@ impl Wal {
 
     fn append_tombstone(&mut self, shard: ShardId, lowest_replica: u64) {
         let mut destroys = false;
-        if let Some(live) = self.bounds.remove(&shard) {
+        if let Some(live) = self.bases.remove(shard) {
             let replica = live.replica;
             assert!(
                 lowest_replica > replica.get(),

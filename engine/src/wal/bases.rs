@@ -1,0 +1,83 @@
+//! What the writer knows of each shard that has a base. Every record looks its shard up here.
+//!
+//! A cluster numbers its shards from 0 on, so the table is indexed by that number. It takes 8 bytes for each number up
+//! to the highest one of this stream. Very high numbers are kept in a tree.
+
+use super::ShardState;
+use super::bounds::Bounds;
+use super::record::bare_reset_len;
+use floe_shard::ShardId;
+use std::collections::BTreeMap;
+
+/// Shards with lower numbers are in the table.
+const INDEXED: u64 = 1 << 20;
+
+struct Base {
+    bounds: Bounds,
+    /// Bytes of the shard's last reset without its entries.
+    bytes: u64,
+}
+
+/// The shards that have a base.
+#[derive(Default)]
+pub(super) struct Bases {
+    table: Vec<Option<Box<Base>>>,
+    others: BTreeMap<ShardId, Box<Base>>,
+    /// The sum of all [`Base::bytes`].
+    bytes: u64,
+}
+
+impl Bases {
+    /// Takes a shard's new base.
+    ///
+    /// # Panics
+    /// If the state makes no sense.
+    pub fn set(&mut self, state: &ShardState) {
+        let shard = state.shard;
+        let bounds = Bounds::of(state).unwrap_or_else(|reason| panic!("{shard}: {reason}"));
+        let base = Box::new(Base { bounds, bytes: bare_reset_len(state) as u64 });
+        self.remove(shard);
+        self.bytes += base.bytes;
+        let Some(at) = place(shard) else { return drop(self.others.insert(shard, base)) };
+        if self.table.len() <= at {
+            self.table.resize_with(at + 1, || None);
+        }
+        self.table[at] = Some(base);
+    }
+
+    /// What the shard's next record must fit.
+    pub fn bounds_mut(&mut self, shard: ShardId) -> Option<&mut Bounds> {
+        let base = match place(shard) {
+            Some(at) => self.table.get_mut(at)?.as_mut(),
+            None => self.others.get_mut(&shard),
+        };
+        Some(&mut base?.bounds)
+    }
+
+    /// Forgets a shard, and returns its last bounds.
+    pub fn remove(&mut self, shard: ShardId) -> Option<Bounds> {
+        let base = match place(shard) {
+            Some(at) => self.table.get_mut(at)?.take(),
+            None => self.others.remove(&shard),
+        }?;
+        self.bytes -= base.bytes;
+        Some(base.bounds)
+    }
+
+    /// The least that it takes to write all bases anew.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
+impl<'a> FromIterator<&'a ShardState> for Bases {
+    fn from_iter<States: IntoIterator<Item = &'a ShardState>>(states: States) -> Self {
+        let mut bases = Self::default();
+        states.into_iter().for_each(|state| bases.set(state));
+        bases
+    }
+}
+
+fn place(shard: ShardId) -> Option<usize> {
+    (shard.0 < INDEXED).then_some(shard.0 as usize)
+}
