@@ -193,7 +193,7 @@ table! {
     /// The store's other settings are for "lsm", and for all shards together.
     "store.kind": [config.store], Text, 0..=ANY, Never;
     /// Memory for what isn't in tables yet. From half of it on, the shards with the most are flushed. At all of it,
-    /// writes are refused as busy.
+    /// writes are refused as busy. Give it 256 KiB for each shard that is written, or flushes make tiny tables.
     "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
     /// Memory for blocks that were read from tables. With more, fewer reads need the disk.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;

@@ -146,6 +146,7 @@ impl LsmStore {
             active.set_all(effects.iter().zip(&mut places).filter_map(row), |rows| {
                 self.deletions.on_rows(rows)
             });
+            active.maybe_sort(clock::now, self.stores.budget());
             if let Some(EffectView::DeleteRange { start, end }) = effects.last()
                 && let Some((low, high)) = clip(start, end, range)
             {
@@ -311,6 +312,7 @@ impl StateMachine for LsmStore {
         }
         let active = std::mem::take(self.active.get_mut().sorted());
         if !active.is_empty() {
+            self.charge.set(active.bytes());
             let charge = std::mem::replace(&mut self.charge, Charge::new(self.stores.budget()));
             self.sealed.insert(0, Sealed::new(active, charge));
         }
@@ -392,7 +394,7 @@ impl StateMachine for LsmStore {
 
     fn size_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.bytes()).sum();
-        self.active.lock().bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
+        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
     }
 
     fn state_hash(&self) -> u64 {

@@ -10,6 +10,7 @@
 
 use super::ranges::Ranges;
 use bytes::Bytes;
+use floe_raft::Nanos;
 use floe_shard::{Pressure, RowTree, StoredKey, Versioned};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,6 +20,10 @@ const OVERHEAD_BYTES: u64 = 128;
 
 /// Rows that wait for the tree at the most. A read sorts them in first.
 const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
+/// The same for a shard that is seldom written. With thousands of such shards, long lists would fill the budget.
+const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 32 };
+/// A shard gets the long list if it would fill that within this time.
+const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
 
 /// A row: a value, or `None` for a key that was deleted.
 pub(super) type Entry = Option<Versioned>;
@@ -121,6 +126,10 @@ pub(super) struct Active {
     /// From old to new, and newer than everything in `memtable`.
     unsorted: Vec<(StoredKey, Entry)>,
     unsorted_bytes: u64,
+    /// Whether the list was filled quickly the last time.
+    is_busy: bool,
+    /// When the list was last found full.
+    filled_at: Option<Nanos>,
 }
 
 impl Active {
@@ -133,24 +142,41 @@ impl Active {
         let before = self.unsorted.len();
         self.unsorted.extend(rows.inspect(|(key, entry)| self.unsorted_bytes += row_bytes(key.len(), entry)));
         see(&self.unsorted[before..]);
-        if self.unsorted.len() >= UNSORTED_MAX {
-            self.sorted();
+    }
+
+    /// Sorts the waiting rows in if there are enough of them. Only then it asks for the time.
+    pub(super) fn maybe_sort(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
+        let rows = self.unsorted.len();
+        if rows < if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW } {
+            return;
+        }
+        let (now, allowed_ns) = (now(), FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos);
+        self.is_busy = self.filled_at.replace(now).is_some_and(|at| now.saturating_sub(at) <= allowed_ns);
+        self.sorted();
+        if self.is_busy && budget.pressure() == Pressure::None {
             self.unsorted.reserve_exact(UNSORTED_MAX);
         }
     }
 
-    /// The memtable with all rows in it.
+    /// The memtable with all rows in it. The list's memory is given back.
     pub(super) fn sorted(&mut self) -> &mut Memtable {
-        if !self.unsorted.is_empty() {
-            self.memtable.set_all(std::mem::take(&mut self.unsorted));
+        let rows = std::mem::take(&mut self.unsorted);
+        if !rows.is_empty() {
+            self.memtable.set_all(rows);
             self.unsorted_bytes = 0;
         }
         &mut self.memtable
     }
 
-    /// What it takes in memory, roughly.
-    pub(super) fn bytes(&self) -> u64 {
+    /// What its rows and ranges take in memory, roughly.
+    pub(super) fn row_bytes(&self) -> u64 {
         self.memtable.bytes() + self.unsorted_bytes
+    }
+
+    /// The same with the room that the list has for further rows.
+    pub(super) fn bytes(&self) -> u64 {
+        let spare = self.unsorted.capacity() - self.unsorted.len();
+        self.row_bytes() + (spare * size_of::<(StoredKey, Entry)>()) as u64
     }
 
     /// How many rows say "deleted", roughly, and the ranges that were deleted.
@@ -321,6 +347,33 @@ mod tests {
         assert_eq!(budget.used(), 510);
         drop(view);
         assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn only_a_shard_that_is_written_quickly_has_a_long_list_and_its_room_counts() {
+        let (budget, mut active, mut now) = (Budget::new(1 << 20), Active::default(), 0);
+        // Writes rows with this pause between them. Returns the most rows that waited.
+        let mut write = |active: &mut Active, rows: usize, pause_ns: Nanos| {
+            let one = |_| {
+                now += pause_ns;
+                active.set_all([(key("a"), None)].into_iter(), |_| {});
+                let waiting = active.unsorted.len();
+                active.maybe_sort(|| now, &budget);
+                waiting
+            };
+            (0..rows).map(one).max()
+        };
+        assert_eq!(write(&mut active, 4 * UNSORTED_SLOW, FILLED_WITHIN_NS), Some(UNSORTED_SLOW));
+        assert_eq!((active.unsorted.capacity(), active.bytes()), (0, active.row_bytes()));
+        assert_eq!(write(&mut active, UNSORTED_SLOW + UNSORTED_MAX, 1), Some(UNSORTED_MAX));
+        let reserved = (UNSORTED_MAX * size_of::<(StoredKey, Entry)>()) as u64;
+        assert_eq!(active.bytes(), active.row_bytes() + reserved);
+        write(&mut active, UNSORTED_MAX, FILLED_WITHIN_NS);
+        assert_eq!(active.unsorted.capacity(), 0, "it has cooled down");
+        let mut charge = Charge::new(&budget);
+        charge.set(1 << 20);
+        write(&mut active, UNSORTED_SLOW, 1);
+        assert_eq!(active.unsorted.capacity(), 0, "memory is short");
     }
 
     #[test]

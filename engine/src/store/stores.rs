@@ -21,11 +21,11 @@ use crate::sys;
 use parking_lot::{Condvar, Mutex};
 use std::any::Any;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
@@ -70,10 +70,23 @@ struct Due {
     changed: Condvar,
 }
 
+/// A waiting tree's place: more runs in level 0 come first, and of equals the tree that has waited longest. Only a
+/// flush adds a run, and it ranks its tree anew.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    runs: Reverse<usize>,
+    joined: u64,
+    tree: u64,
+}
+
 #[derive(Default)]
 struct Waiting {
-    /// In the order in which they came.
-    homes: Vec<Weak<Home>>,
+    /// The tree that is next comes first.
+    homes: BTreeMap<Rank, Weak<Home>>,
+    /// The keys of `homes`, by the numbers of the trees.
+    ranks: BTreeMap<u64, Rank>,
+    /// How many trees have joined `homes` so far.
+    joined: u64,
     /// Trees that join `homes` at the given time, the earliest first.
     later: VecDeque<(Instant, Weak<Home>)>,
     /// The threads are to end.
@@ -266,10 +279,8 @@ fn clean_up(tasks: &Receiver<Task>) {
 
 impl Due {
     fn add(&self, home: &Arc<Home>) {
-        if !home.awaits_compaction.swap(true, Ordering::Relaxed) {
-            self.trees.lock().homes.push(Arc::downgrade(home));
-            self.changed.notify_one();
-        }
+        self.trees.lock().add(home);
+        self.changed.notify_one();
     }
 
     fn add_later(&self, home: &Arc<Home>, pause: Duration) {
@@ -284,8 +295,7 @@ impl Due {
         self.changed.notify_all();
     }
 
-    /// Waits for trees to compact, and takes the one in which most tables wait. `None` = the thread is to end. O(trees
-    /// that wait).
+    /// Waits for trees to compact, and takes the one in which most tables wait. `None` = the thread is to end.
     fn next(&self) -> Option<Arc<Home>> {
         let mut waiting = self.trees.lock();
         loop {
@@ -294,8 +304,6 @@ impl Due {
             }
             waiting.ripen(Instant::now());
             if let Some(home) = waiting.take() {
-                // A flush that comes after this puts the tree into the queue again.
-                home.awaits_compaction.store(false, Ordering::Relaxed);
                 return Some(home);
             }
             match waiting.later.front() {
@@ -307,19 +315,35 @@ impl Due {
 }
 
 impl Waiting {
+    /// Takes a tree in, or ranks it anew. O(log trees).
+    fn add(&mut self, home: &Arc<Home>) {
+        self.joined += 1;
+        let mut rank = Rank { runs: Reverse(home.level0_runs()), joined: self.joined, tree: home.number };
+        if let Some(former) = self.ranks.get(&home.number) {
+            self.homes.remove(former);
+            rank.joined = former.joined;
+        }
+        self.ranks.insert(home.number, rank);
+        self.homes.insert(rank, Arc::downgrade(home));
+    }
+
     /// Takes in what was put off until now.
     fn ripen(&mut self, now: Instant) {
         while let Some((_, home)) = self.later.pop_front_if(|(at, _)| *at <= now) {
-            let is_new = |home: &Arc<Home>| !home.awaits_compaction.swap(true, Ordering::Relaxed);
-            self.homes.extend(home.upgrade().filter(is_new).map(|home| Arc::downgrade(&home)));
+            if let Some(home) = home.upgrade() {
+                self.add(&home);
+            }
         }
     }
 
     fn take(&mut self) -> Option<Arc<Home>> {
-        self.homes.retain(|home| home.strong_count() > 0);
-        let runs = |home: &Weak<Home>| home.upgrade().map_or(0, |home| home.level0_runs());
-        let most = (0..self.homes.len()).max_by_key(|&at| (runs(&self.homes[at]), Reverse(at)))?;
-        self.homes.remove(most).upgrade().or_else(|| self.take())
+        loop {
+            let (rank, home) = self.homes.pop_first()?;
+            self.ranks.remove(&rank.tree);
+            if let Some(home) = home.upgrade() {
+                return Some(home);
+            }
+        }
     }
 }
 
@@ -343,8 +367,6 @@ fn compact_all(due: &Due) {
 pub(super) struct Home {
     number: u64,
     tree: OnceLock<Tree>,
-    /// Whether the tree is in the queue for compaction.
-    awaits_compaction: AtomicBool,
     /// Set when the tree is removed: its directory goes with its last holder.
     removed_by: OnceLock<Weak<Stores>>,
 }
@@ -360,7 +382,7 @@ impl Drop for Home {
 impl Home {
     fn new(number: u64) -> Self {
         let (tree, removed_by) = (OnceLock::new(), OnceLock::new());
-        Self { number, tree, awaits_compaction: AtomicBool::new(false), removed_by }
+        Self { number, tree, removed_by }
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -422,6 +444,17 @@ mod tests {
     }
 
     #[test]
+    fn a_small_first_table_is_not_moved_to_another_level() {
+        let dir = tempfile::tempdir().unwrap();
+        let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+        for (number, bytes, step) in [(1, 100, Step::Idle), (2, 2 << 20, Step::Done)] {
+            let tree = Tree::create(&stores.path(number), &stores.shared).unwrap();
+            tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]), None).unwrap();
+            assert_eq!(tree.compact(), Ok(step));
+        }
+    }
+
+    #[test]
     fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
@@ -450,6 +483,15 @@ mod tests {
         due.add(&least);
         due.add(&least);
         assert_eq!((number(due.next()), due.trees.lock().homes.len()), (least.number(), 0));
+        // One that is flushed while it waits moves up.
+        due.add(&first);
+        due.add(&least);
+        for _ in 0..2 {
+            let tree = least.tree_or_new(&stores).unwrap();
+            tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
+            due.add(&least);
+        }
+        assert_eq!([number(due.next()), number(due.next())], [least.number(), first.number()]);
         // One that is put off comes once its time has come.
         due.add_later(&least, Duration::from_secs(1000));
         due.add_later(&first, Duration::ZERO);

@@ -407,8 +407,8 @@ fn memory_is_given_back_once_it_lies_in_tables() {
         put(&mut store, index, &format!("k{index:05}"), &"v".repeat(100));
     }
     assert!(index < 8_000, "{index} rows of over 230 bytes fit 1 MiB");
-    let unflushed = store.unflushed_bytes();
-    // A flush that can't be saved frees nothing, and leaves it for the next one.
+    let unflushed = store.size_bytes();
+    // A flush that can't be saved frees no row, and leaves all for the next one.
     drop(store.flush(&head(index)));
     store.flush_ended();
     assert_eq!((store.unflushed_bytes(), store.pressure()), (unflushed, floe_shard::Pressure::Full));

@@ -62,6 +62,8 @@ const META_KEY: [u8; 2] = [0xFF, 1];
 const NEWEST: SeqNo = SeqNo::MAX >> 1;
 /// Runs of level 0 beyond which nothing is flushed until compaction has caught up. (From 255 on a tree can't be read.)
 pub(super) const LEVEL0_RUNS_MAX: usize = 30;
+/// A smaller tree stays in level 0 until it has enough tables for a merge.
+const MOVED_BYTES_MIN: u64 = 1 << 20;
 /// With fewer deletions than this a tree's tables are never written anew.
 const REWRITE_MIN: u64 = 100;
 /// The file in a tree's directory that names the newest version. Without it the library would begin with an empty tree,
@@ -226,6 +228,9 @@ impl Tree {
             let Some(_alone) = self.merging.try_write() else { return Ok(Step::Blocked) };
             return self.rewrite();
         }
+        if !is_rewrite_due && self.tables().are_few_and_small(self.limiter.compact_after_tables()) {
+            return Ok(Step::Idle);
+        }
         let Some(_beside_others) = self.merging.try_read() else { return Ok(Step::Blocked) };
         let leveled = Leveled::default()
             .with_l0_threshold(self.limiter.compact_after_tables())
@@ -384,6 +389,14 @@ impl Tables {
     /// Whether flushes must wait for compaction.
     pub(super) fn are_piled_up(&self) -> bool {
         self.level0_runs >= LEVEL0_RUNS_MAX
+    }
+
+    /// Whether there is only a little in level 0. The library would move a tree's first table down for five syncs.
+    fn are_few_and_small(&self, compact_after: u8) -> bool {
+        let is_all_in_level0 = self.level0_runs == self.runs.len();
+        is_all_in_level0
+            && self.numbers().count() < usize::from(compact_after)
+            && self.bytes < MOVED_BYTES_MIN
     }
 
     /// Runs that wait for compaction.

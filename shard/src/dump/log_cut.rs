@@ -7,6 +7,9 @@
 //! A busy shard is never copied forward if its machine has files, because a flush writes only what is new. So it drops
 //! an entry from memory as soon as the entry is applied and every replica holds it. The next entries then take the same
 //! memory, which is still in the processor's cache.
+//!
+//! Once the logs of a core take a quarter of their budget, every such shard that has a turn does the same. Otherwise
+//! thousands of shards would be flushed for their logs' memory, each with a few rows.
 
 use super::schedule::Dumping;
 use crate::group::Replica;
@@ -19,6 +22,8 @@ use floe_raft::Entry;
 const RESET_BYTES_MAX: usize = 1 << 20;
 /// A shard is busy once this part of `flush_log_bytes` was applied since its last dump.
 const BUSY_PART: usize = 32;
+/// Beyond this part of the budget for logs, every shard that is written counts as busy.
+const CROWDED_PART: usize = 4;
 /// Shards that one pass copies forward at most. With a pass every 20 ms ten thousand cold ones take less than a second.
 const RESETS_PER_PASS: usize = 256;
 /// Bytes of log after which a pass copies no further shard.
@@ -38,6 +43,16 @@ impl MultiRaft {
             if resets == RESETS_PER_PASS || bytes >= RESET_BYTES_PER_PASS {
                 return;
             }
+        }
+    }
+
+    /// Drops applied entries from memory, if the shard is busy or the logs of all shards take much.
+    pub(crate) fn maybe_drop_applied(&mut self, slot: usize) {
+        let is_crowded = self.log_bytes() > self.config.core_log_bytes_max / CROWDED_PART;
+        let replica = &mut self.replicas[slot];
+        let kept_bytes = if is_crowded { 0 } else { self.config.flush_log_bytes / BUSY_PART };
+        if replica.dumping.undumped_bytes > kept_bytes && replica.machine.has_files() {
+            replica.drop_applied();
         }
     }
 
@@ -80,14 +95,9 @@ impl Replica {
         self.raft.slice(log).ok()?.try_fold(0, add)
     }
 
-    /// Drops the applied entries of a busy shard from memory, as far as no follower and no `Reset` can need them.
-    pub(crate) fn maybe_drop_applied(&mut self, flush_log_bytes: usize) {
-        let is_busy = self.dumping.undumped_bytes > flush_log_bytes / BUSY_PART && self.machine.has_files();
-        if !is_busy
-            || self.work.splitting.is_some()
-            || self.install.is_some()
-            || !self.work.outgoing.is_empty()
-        {
+    /// Drops applied entries from memory, as far as no follower and no `Reset` can need them.
+    fn drop_applied(&mut self) {
+        if self.work.splitting.is_some() || self.install.is_some() || !self.work.outgoing.is_empty() {
             return;
         }
         // A `Reset` may follow the dump that is being saved, with all entries after the dump's mark.

@@ -17,10 +17,14 @@ use crate::multi_raft::MultiRaft;
 use crate::output::{DumpSave, Output};
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Planted, is_planted};
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 
 /// Whole states of machines with files that are saved at a time.
 const FOR_FOLLOWERS_MAX: usize = 1;
+/// A search for the largest shards picks one in so many. So the searches cost the same per dump with any number of
+/// shards.
+const SHARDS_PER_PICK: usize = 64;
 /// Pause after a dump that couldn't be saved, a flush that the machine doesn't want now, or a file that can't be read.
 pub(crate) const RETRY_AFTER_NS: Nanos = 1_000_000_000;
 /// Pause between looks at how much of the machines' files is deleted. A shard whose rows come and go is dumped that
@@ -44,13 +48,27 @@ pub(super) enum DumpKind {
 /// Shards that wait to be dumped, by their slots, and how many of the queue's dumps are being saved.
 #[derive(Default)]
 pub(super) struct DumpQueue {
-    waiting: VecDeque<usize>,
+    /// With each slot, whether a search for the largest shards has picked it.
+    waiting: VecDeque<(usize, bool)>,
+    /// How many of those were picked.
+    picked: usize,
     saving: usize,
 }
 
 impl DumpQueue {
     fn may_start(&self, saving_max: usize) -> bool {
         self.saving < saving_max && !self.waiting.is_empty()
+    }
+
+    fn push(&mut self, slot: usize, is_picked: bool) {
+        self.picked += usize::from(is_picked);
+        self.waiting.push_back((slot, is_picked));
+    }
+
+    fn pop(&mut self) -> Option<usize> {
+        let (slot, is_picked) = self.waiting.pop_front()?;
+        self.picked -= usize::from(is_picked);
+        Some(slot)
     }
 
     pub(super) fn on_ended(&mut self) {
@@ -117,6 +135,10 @@ impl MultiRaft {
 
     /// Puts the shard into a queue, unless it is in one or a dump of it is being saved.
     pub(crate) fn want_dump(&mut self, slot: usize) {
+        self.queue_dump(slot, false);
+    }
+
+    fn queue_dump(&mut self, slot: usize, is_picked: bool) {
         let replica = &mut self.replicas[slot];
         if !replica.dumping.is_queued && replica.dumping.saving.is_none() {
             replica.dumping.is_queued = true;
@@ -124,19 +146,37 @@ impl MultiRaft {
                 (replica.machine.has_files() || replica.work.splitting.is_some()) && replica.awaits_dump();
             let dumps = &mut self.dumps;
             let queue = if is_for_follower { &mut dumps.for_followers } else { &mut dumps.for_log };
-            queue.waiting.push_back(slot);
+            queue.push(slot, is_picked);
         }
     }
 
-    /// Dumps the replica of which `bytes` is the most. O(shards of this core).
+    /// Dumps the replicas of which `bytes` is the most: the largest one, and of many shards some more that are above
+    /// the mean. O(shards of this core), unless enough of those that were picked before still wait.
     pub(super) fn dump_where_most(&mut self, bytes: impl Fn(&Replica) -> u64) {
+        let picks = self.slots.len().div_ceil(SHARDS_PER_PICK);
+        if self.dumps.for_log.picked >= picks {
+            return;
+        }
         let may = |replica: &Replica| {
             replica.takes_part() && replica.may_name_dump() && replica.dumping.may_queue(self.now)
         };
-        let sized = self.slots.values().map(|&slot| (bytes(&self.replicas[slot]), slot));
-        let largest = sized.filter(|&(bytes, slot)| bytes > 0 && may(&self.replicas[slot])).max();
-        if let Some((_, slot)) = largest {
-            self.want_dump(slot);
+        let (mut sum, mut largest) = (0, BinaryHeap::with_capacity(picks + 1));
+        for &slot in self.slots.values() {
+            let size = bytes(&self.replicas[slot]);
+            sum += size;
+            let is_large = largest.len() < picks || largest.peek() > Some(&Reverse((size, slot)));
+            if size > 0 && is_large && may(&self.replicas[slot]) {
+                largest.push(Reverse((size, slot)));
+                if largest.len() > picks {
+                    largest.pop();
+                }
+            }
+        }
+        let mean = sum / self.slots.len() as u64;
+        for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
+            if rank == 0 || size >= mean {
+                self.queue_dump(slot, true);
+            }
         }
     }
 
@@ -146,7 +186,8 @@ impl MultiRaft {
         first.map_or(Pressure::None, |(_, &slot)| self.replicas[slot].machine.pressure())
     }
 
-    /// Flushes the machine that holds the most of that memory on this core. O(shards of this core).
+    /// Flushes the machines that hold the most of that memory on this core: up to one in 64. O(shards of this core),
+    /// unless as many still wait for their turn.
     pub fn flush_largest(&mut self) {
         self.dump_where_most(|replica| replica.machine.unflushed_bytes());
     }
@@ -182,7 +223,7 @@ impl MultiRaft {
             let is_for_follower = self.may_dump_for_follower();
             let dumps = &mut self.dumps;
             let queue = if is_for_follower { &mut dumps.for_followers } else { &mut dumps.for_log };
-            let Some(slot) = queue.waiting.pop_front() else { return };
+            let Some(slot) = queue.pop() else { return };
             self.replicas[slot].dumping.is_queued = false;
             let replica = &self.replicas[slot];
             let is_wanted = if is_for_follower { replica.awaits_dump() } else { replica.may_name_dump() };

@@ -54,7 +54,7 @@ impl MultiRaft {
             return self.note_progress(slot);
         }
         self.note_awake(slot);
-        self.replicas[slot].maybe_drop_applied(self.config.flush_log_bytes);
+        self.maybe_drop_applied(slot);
         self.propose_held(slot, out);
         self.ask_reads(slot);
         let mut ready = std::mem::take(&mut self.ready);

@@ -11,6 +11,7 @@ mod jobs;
 mod laggards;
 mod leaderships;
 mod log_budget;
+mod many_flushes;
 mod members;
 mod memory;
 mod moves;

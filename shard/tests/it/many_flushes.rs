@@ -1,0 +1,141 @@
+//! A core with many written shards finds many to flush per search, and flushes none for its log's memory alone.
+
+use crate::cluster::addr;
+use bytes::Bytes;
+use floe_raft::Mark;
+use floe_shard::output::Output;
+use floe_shard::*;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+const SHARDS: usize = 640;
+
+/// A machine with files that only counts: its unflushed bytes, and how often any machine was asked for them.
+struct Counting {
+    unflushed: u64,
+    looks: Arc<AtomicUsize>,
+}
+
+impl StateMachine for Counting {
+    fn check(&self, _: &[u8], _: &KeyRange) -> Result<(), BadPayload> {
+        Ok(())
+    }
+    fn apply(&mut self, _: Mark, payload: &[u8], _: &KeyRange) -> CommandResult {
+        self.unflushed += payload.len() as u64;
+        CommandResult::Written
+    }
+    fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
+        MemoryStore::default().read(query, range)
+    }
+    fn dump(&self) -> Box<dyn Dump> {
+        Box::new(Bytes::new())
+    }
+    fn has_files(&self) -> bool {
+        true
+    }
+    fn flush(&mut self, _: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.unflushed = 0;
+        Some(self.dump())
+    }
+    fn unflushed_bytes(&self) -> u64 {
+        self.looks.fetch_add(1, Ordering::Relaxed);
+        self.unflushed
+    }
+    fn restore(&mut self, _: &Bytes) -> Result<(), BadPayload> {
+        Ok(())
+    }
+    fn size_bytes(&self) -> u64 {
+        0
+    }
+    fn state_hash(&self) -> u64 {
+        0
+    }
+}
+
+/// The only node of a cluster. Its log and its dumps are durable at once.
+struct Core {
+    multi: MultiRaft,
+    shards: Vec<ShardId>,
+    looks: Arc<AtomicUsize>,
+    /// The places in `shards` of those that were flushed, in order.
+    flushed: Vec<usize>,
+    now: u64,
+}
+
+impl Core {
+    fn new(config: ShardConfig) -> Self {
+        let (mut multi, looks) = (MultiRaft::new(addr(0), config, 1, 7), Arc::<AtomicUsize>::default());
+        let descriptors = pre_split(&[addr(0).node], SHARDS as u32, 1);
+        let shards = descriptors.iter().map(|descriptor| descriptor.shard).collect();
+        for descriptor in descriptors {
+            multi.bootstrap(0, descriptor, Box::new(Counting { unflushed: 0, looks: looks.clone() }));
+        }
+        let mut core = Self { multi, shards, looks, flushed: Vec::new(), now: 0 };
+        while core.multi.leaders() < SHARDS {
+            core.tick();
+        }
+        core
+    }
+
+    fn tick(&mut self) {
+        self.now += 10_000_000;
+        self.multi.tick(self.now);
+        self.turns();
+    }
+
+    fn turns(&mut self) {
+        while self.multi.has_work() {
+            let mut out = Output::default();
+            self.multi.collect(self.now, &mut out);
+            self.multi.persisted(&out.persists);
+            for save in out.dump_saves {
+                self.flushed.extend(self.shards.iter().position(|&shard| shard == save.shard));
+                self.multi.dump_saved(save.shard, save.replica, save.generation, Ok(100));
+            }
+        }
+    }
+
+    fn write(&mut self, place: usize, bytes: usize) {
+        let command = encode_put(1, b"k", &vec![7; bytes]).expect("a small put");
+        self.now += 1;
+        let request = Request::Write { shard: self.shards[place], command };
+        self.multi.submit(self.now, RequestId(self.now), request).expect("it leads, and has room");
+        self.turns();
+    }
+}
+
+#[test]
+fn one_search_finds_many_shards_to_flush_and_none_is_made_while_they_wait() {
+    let mut core = Core::new(ShardConfig::default());
+    (0..SHARDS).for_each(|place| core.write(place, 16 * place));
+    (0..5).for_each(|_| core.multi.flush_largest());
+    assert_eq!(core.looks.load(Ordering::Relaxed), SHARDS, "one search");
+    core.turns();
+    core.multi.flush_largest();
+    core.turns();
+    assert_eq!(core.flushed, Vec::from_iter((SHARDS - 20..SHARDS).rev()));
+}
+
+#[test]
+fn small_shards_are_not_flushed_along_with_one_that_takes_the_memory() {
+    let mut core = Core::new(ShardConfig::default());
+    (0..SHARDS).for_each(|place| core.write(place, if place == 7 { 1 << 20 } else { 10 }));
+    core.multi.flush_largest();
+    core.turns();
+    assert_eq!(core.flushed, [7]);
+}
+
+#[test]
+fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
+    const BUDGET: usize = 8 << 20;
+    let mut core = Core::new(ShardConfig { core_log_bytes_max: BUDGET, ..ShardConfig::default() });
+    for _ in 0..20 {
+        (0..SHARDS).for_each(|place| core.write(place, 1000));
+        (0..5).for_each(|_| core.tick());
+        assert!(core.multi.log_bytes() < BUDGET / 2, "{} bytes", core.multi.log_bytes());
+    }
+    assert_eq!(core.flushed, [0; 0]);
+    core.multi.free_bases(&core.shards.clone());
+    core.turns();
+    assert_eq!(core.flushed.len(), SHARDS, "a log that was dropped can't be copied forward");
+}
