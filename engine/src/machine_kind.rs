@@ -14,7 +14,7 @@
 //! Until then, a dump that can't be restored shows which kind wrote it ([`unreadable`]).
 
 use crate::codec::checksum;
-use crate::store::{LSM_DUMP_MAGIC, LSM_KIND};
+use crate::store::{CHECKPOINT_MAGIC, LSM_DUMP_MAGIC, LSM_KIND};
 use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -100,7 +100,7 @@ fn decode(bytes: &[u8]) -> Result<&str, String> {
 /// Why a machine of the kind `is` can't restore an intact dump. `None` = the dump is of that kind, so a file that it
 /// names must be damaged.
 pub(crate) fn unreadable(body: &[u8], is: &str) -> Option<String> {
-    let kinds = [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_DUMP_MAGIC, LSM_KIND)];
+    let kinds = [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_DUMP_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
     match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
         Some((_, was)) if was == is => None,
         Some((_, was)) => Some(refusal(was, is)),

@@ -6,6 +6,7 @@
 //! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
 //! - `flush`, `staging`, `dump_format`: how a memtable or a leader's dump gets into the tables, and what dumps look
 //!   like;
+//! - `checkpoint`: how a small memtable is saved without a table;
 //! - `tree`, `changes`, `limiter`: the tables, and the only users of lsm-tree;
 //! - `stores`: what the shards of a node share, and the threads that compact.
 //!
@@ -13,6 +14,7 @@
 //! A tree says itself up to which log entry its rows go: that mark is written together with them.
 
 mod changes;
+mod checkpoint;
 mod dump_format;
 mod flush;
 mod gaps;
@@ -28,6 +30,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use checkpoint::CHECKPOINT_MAGIC;
 pub(crate) use dump_format::LSM_DUMP_MAGIC;
 pub(crate) use lsm_store::LSM_KIND;
 pub use lsm_store::LsmStore;

@@ -1,4 +1,5 @@
-//! What the durable store's dumps hold: either all rows, for a follower, or the name of a tree on this node.
+//! What the durable store's dumps hold: either all rows, for a follower, or the name of a tree on this node. A third
+//! kind is in `checkpoint`.
 //!
 //! ```text
 //!  0  magic "FLOELSM2"
@@ -10,7 +11,7 @@
 //! These bytes have no checksum of their own: the dump's file has one.
 
 use super::view::LsmView;
-use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX, Versioned};
+use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX};
 use std::io::{self, Write};
 
 /// The first bytes of a dump.
@@ -132,10 +133,10 @@ impl RowReader {
 }
 
 /// Key, version and value of a row.
-type RawRow<'a> = (&'a [u8], u64, &'a [u8]);
+pub(super) type RawRow<'a> = (&'a [u8], u64, &'a [u8]);
 
 /// Takes the first row off these bytes; `None` = they hold no whole row.
-fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, String> {
+pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, String> {
     let Some((head, after)) = rest.split_first_chunk::<ROW_HEAD_BYTES>() else { return Ok(None) };
     let len_at = |at: usize| head[at..].first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
     let (key_len, value_len) = (len_at(0), len_at(4));
@@ -170,19 +171,20 @@ impl Dump for WholeDump {
         let KeyRange { start, end } = &self.range;
         let read =
             self.view.visit((start, (!end.is_empty()).then_some(end)), false, u64::MAX, &mut |key, found| {
-                written = write_row(out, &key, &found);
+                written = write_row(out, &key, found.version, &found.value);
                 written.is_ok()
             });
         written.and(read.map(drop).map_err(io::Error::other))
     }
 }
 
-fn write_row(out: &mut dyn Write, key: &[u8], row: &Versioned) -> io::Result<()> {
+/// Writes one row.
+pub(super) fn write_row(out: &mut dyn Write, key: &[u8], version: u64, value: &[u8]) -> io::Result<()> {
     out.write_all(&(key.len() as u32).to_le_bytes())?;
-    out.write_all(&(row.value.len() as u32).to_le_bytes())?;
-    out.write_all(&row.version.to_le_bytes())?;
+    out.write_all(&(value.len() as u32).to_le_bytes())?;
+    out.write_all(&version.to_le_bytes())?;
     out.write_all(key)?;
-    out.write_all(&row.value)
+    out.write_all(value)
 }
 
 #[cfg(test)]

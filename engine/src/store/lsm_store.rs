@@ -9,6 +9,7 @@
 //! equal on replicas that applied the same commands with the same results; unlike the memory store's it doesn't look at
 //! the rows, which would take a read per write.
 
+use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, MEMTABLE_BYTES_MAX, Saved};
 use super::dump_format::{self, WholeDump};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
@@ -191,6 +192,27 @@ impl LsmStore {
         Ok(())
     }
 
+    /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
+    fn open_checkpoint(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let saved = Saved::read(bytes)?;
+        if let Some((number, needed)) = saved.tree {
+            self.open_tree(number)?;
+            let index = self.found.as_ref().map_or(0, |(head, _)| head.mark.index);
+            if index >= saved.index {
+                return Ok(());
+            }
+            if index < needed {
+                (self.home, self.hash, self.found) = (self.stores.new_home(), 0, None);
+                return Err(format!("tree {number} stands at index {index}, but was flushed up to {needed}"));
+            }
+        }
+        (self.hash, self.range, self.found) = (saved.hash, saved.range, None);
+        let memtable = self.active.get_mut().sorted();
+        memtable.set_all(saved.rows);
+        self.charge.set(memtable.bytes());
+        Ok(())
+    }
+
     fn retire_home(&mut self) {
         self.origin = None;
         let home = std::mem::replace(&mut self.home, self.stores.new_home());
@@ -328,6 +350,28 @@ impl StateMachine for LsmStore {
         }))
     }
 
+    /// `None` if the memtable is large or has deleted ranges, or if a failure or a split has left work for a flush.
+    fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.release_flushed();
+        let (tables, memtable) = (self.home.tables(), self.active.get_mut().sorted());
+        self.charge.set(memtable.bytes());
+        let is_small = memtable.bytes() <= MEMTABLE_BYTES_MAX && memtable.ranges().is_empty();
+        let is_settled = self.sealed.is_empty()
+            && self.origin.is_none()
+            && self.retired.is_empty()
+            && tables.as_ref().is_none_or(|tables| tables.are_kept_to(&head.descriptor));
+        if !is_small || !is_settled {
+            return None;
+        }
+        Some(Box::new(Checkpoint {
+            hash: self.hash,
+            index: head.mark.index,
+            range: head.descriptor.range.clone(),
+            tree: tables.map(|tables| (self.home.number(), tables)),
+            memtable: memtable.clone(),
+        }))
+    }
+
     fn flush_ended(&mut self) {
         self.origin.take_if(|_| self.home.tables().is_some());
         self.release_flushed();
@@ -369,6 +413,9 @@ impl StateMachine for LsmStore {
         (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
         self.charge.set(0);
         self.range = KeyRange::all();
+        if let Some(bytes) = dump.strip_prefix(CHECKPOINT_MAGIC) {
+            return self.open_checkpoint(bytes).map_err(BadPayload::Malformed);
+        }
         let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
         let (hash, number) = dump_format::tree_of(dump).ok_or_else(no_name)?;
         self.take_tree(number, hash)

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+mod checkpoints;
 mod disk_space;
 mod failures;
 mod file_calls;
@@ -160,6 +161,14 @@ fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
     }
 }
 
+/// Restores a dump that was made at this index, and returns the index.
+fn restore_at(store: &mut LsmStore, index: u64, dump: &Bytes) -> u64 {
+    store.restore(dump).unwrap();
+    let in_tree = store.newer().map(|head| head.mark.index);
+    assert_eq!(in_tree, Some(index).filter(|_| !dump.starts_with(CHECKPOINT_MAGIC)));
+    index
+}
+
 fn model_run(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let (mut stores_now, mut janitor) = stores(dir.path());
@@ -200,6 +209,10 @@ fn model_run(seed: u64) {
         }
         if random.below(60) == 0 {
             dump = store.flush(&head(index)).map(|flush| (index, saved(flush))).or(dump);
+        } else if random.below(10) == 0
+            && let Some(checkpoint) = store.checkpoint(&head(index))
+        {
+            dump = Some((index, saved(checkpoint)));
         } else if random.below(200) == 0 {
             // As if it came from a leader that stands just here.
             let rows = saved(store.dump());
@@ -214,11 +227,7 @@ fn model_run(seed: u64) {
             drop((store, stores_now, janitor));
             (stores_now, janitor) = stores(dir.path());
             store = LsmStore::new(shard(), &stores_now);
-            let from = dump.as_ref().map_or(0, |(at, bytes)| {
-                store.restore(bytes).unwrap();
-                assert_eq!(store.newer().map(|head| head.mark.index), Some(*at));
-                *at
-            });
+            let from = dump.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
             janitor.remove_strays();
             for (at, command) in log.iter().enumerate().skip(from as usize) {
                 apply(&mut store, at as u64 + 1, command);

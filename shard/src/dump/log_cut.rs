@@ -11,7 +11,7 @@
 //! Once the logs of a core take a quarter of their budget, every such shard that has a turn does the same. Otherwise
 //! thousands of shards would be flushed for their logs' memory, each with a few rows.
 
-use super::schedule::Dumping;
+use super::schedule::{Dumping, Reason};
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::multi_raft::MultiRaft;
@@ -68,7 +68,7 @@ impl MultiRaft {
         }
         replica.dumping.reset_after = true;
         if replica.install.is_none() && replica.dumping.not_before <= self.now {
-            self.want_dump(slot);
+            self.queue_dump(slot, Reason::PinsLog);
         }
         None
     }

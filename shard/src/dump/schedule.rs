@@ -8,11 +8,14 @@
 //! dump merely names them, so that dump is of no use to another node. When a follower needs a dump of such a machine,
 //! the whole state is dumped for it. That takes as long as the state is large. So these dumps have a queue of their
 //! own, and no other shard waits for them.
+//!
+//! A shard that is dumped only because it keeps an old segment of the log may take a *checkpoint* instead of a flush:
+//! the dump itself then holds the little that the files lack.
 
 use super::file::DumpFile;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::machine::{DumpHead, Pressure};
+use crate::machine::{Dump, DumpHead, Pressure};
 use crate::multi_raft::MultiRaft;
 use crate::output::{DumpSave, Output};
 use bytes::Bytes;
@@ -43,6 +46,16 @@ pub(super) enum DumpKind {
     /// The whole state of a machine with files, or the state before an unfinished split. Only followers take it, and no
     /// record names it.
     ForFollower,
+}
+
+/// Why a dump is wanted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    /// The shard keeps an old segment of the log.
+    PinsLog,
+    /// A search for the largest shards has picked it.
+    Picked,
+    Other,
 }
 
 /// Shards that wait to be dumped, by their slots, and how many of the queue's dumps are being saved.
@@ -90,6 +103,8 @@ pub(crate) struct Dumping {
     pub(super) reset_after: bool,
     /// What was applied since the last dump was copied forward once. If it pins the log again, the shard is dumped.
     pub(super) is_copied: bool,
+    /// Since the last dump began, one was wanted for more than the log's sake. A checkpoint won't do.
+    needs_flush: bool,
 }
 
 impl Dumping {
@@ -135,18 +150,20 @@ impl MultiRaft {
 
     /// Puts the shard into a queue, unless it is in one or a dump of it is being saved.
     pub(crate) fn want_dump(&mut self, slot: usize) {
-        self.queue_dump(slot, false);
+        self.queue_dump(slot, Reason::Other);
     }
 
-    fn queue_dump(&mut self, slot: usize, is_picked: bool) {
+    /// [`Self::want_dump`] with a reason.
+    pub(super) fn queue_dump(&mut self, slot: usize, reason: Reason) {
         let replica = &mut self.replicas[slot];
+        replica.dumping.needs_flush |= reason != Reason::PinsLog;
         if !replica.dumping.is_queued && replica.dumping.saving.is_none() {
             replica.dumping.is_queued = true;
             let is_for_follower =
                 (replica.machine.has_files() || replica.work.splitting.is_some()) && replica.awaits_dump();
             let dumps = &mut self.dumps;
             let queue = if is_for_follower { &mut dumps.for_followers } else { &mut dumps.for_log };
-            queue.push(slot, is_picked);
+            queue.push(slot, reason == Reason::Picked);
         }
     }
 
@@ -175,7 +192,7 @@ impl MultiRaft {
         let mean = sum / self.slots.len() as u64;
         for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
             if rank == 0 || size >= mean {
-                self.queue_dump(slot, true);
+                self.queue_dump(slot, Reason::Picked);
             }
         }
     }
@@ -316,7 +333,7 @@ impl Replica {
         };
         let body = match before {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
-            None if kind == DumpKind::FileNames => self.machine.flush_with(&head, results.clone())?,
+            None if kind == DumpKind::FileNames => self.flush(&head, &results)?,
             None => self.machine.dump(),
         };
         let generation = self.take_generation();
@@ -330,6 +347,15 @@ impl Replica {
         }));
         let is_long = kind == DumpKind::ForFollower;
         Some(DumpSave { shard: self.shard, replica: self.id, generation, data, is_long })
+    }
+
+    /// Takes a checkpoint if that is enough and the machine offers one; else flushes.
+    fn flush(&mut self, head: &DumpHead, results: &Bytes) -> Option<Box<dyn Dump>> {
+        let is_enough = self.dumping.reset_after && !self.dumping.needs_flush && !self.work.is_unborn;
+        let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
+        let body = checkpoint.or_else(|| self.machine.flush_with(head, results.clone()))?;
+        self.dumping.needs_flush = false;
+        Some(body)
     }
 
     /// Where the state stands that is dumped.

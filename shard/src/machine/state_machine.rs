@@ -171,6 +171,14 @@ pub trait StateMachine: Send {
         self.flush(head)
     }
 
+    /// A cheaper way than a flush to let the log go, asked for when only that is wanted. The dump names the machine's
+    /// files as they are, and itself holds what they lack up to `head`. No memory need be freed. After
+    /// [`StateMachine::restore`] from such a dump, [`StateMachine::newer`] is `None` unless the files have reached
+    /// `head` since. `None` = the machine is flushed instead.
+    fn checkpoint(&mut self, _head: &DumpHead) -> Option<Box<dyn Dump>> {
+        None
+    }
+
     /// The results that were flushed with [`StateMachine::newer`]; empty if there are none. `None` = the machine
     /// doesn't keep results. If it has files, its shards then refuse writes that are to count once.
     fn newer_results(&self) -> Option<Bytes> {

@@ -37,6 +37,9 @@ impl StateMachine for Counting {
         self.unflushed = 0;
         Some(self.dump())
     }
+    fn checkpoint(&mut self, _: &DumpHead) -> Option<Box<dyn Dump>> {
+        Some(self.dump())
+    }
     fn unflushed_bytes(&self) -> u64 {
         self.looks.fetch_add(1, Ordering::Relaxed);
         self.unflushed
@@ -138,4 +141,18 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
     core.multi.free_bases(&core.shards.clone());
     core.turns();
     assert_eq!(core.flushed.len(), SHARDS, "a log that was dropped can't be copied forward");
+}
+
+#[test]
+fn a_shard_that_only_pins_the_log_takes_a_checkpoint_and_is_still_flushed_for_its_memory() {
+    let mut core = Core::new(ShardConfig::default());
+    core.write(7, 2 << 20);
+    core.multi.free_bases(&[core.shards[7]]);
+    core.turns();
+    assert_eq!(core.flushed, [7]);
+    for _ in 0..2 {
+        core.multi.flush_largest();
+        core.turns();
+        assert_eq!(core.flushed, [7, 7], "the checkpoint has left its memory, and the flush takes it");
+    }
 }

@@ -39,3 +39,37 @@ fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
     }
     engine.shutdown();
 }
+
+#[test]
+fn many_shards_with_few_rows_let_the_log_go_without_a_table_and_come_back() {
+    const SHARDS: u8 = 64;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut config = Config::embedded(dir.path());
+    (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (SEGMENT_BYTES, SEGMENT_BYTES);
+    (config.wal.bytes_max, config.shards) = (LOG_BYTES_MAX, u32::from(SHARDS));
+    let engine = Engine::open(config.clone()).unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    let value = |round: u8| vec![round; 2 << 10];
+    // So much that a log which kept all of it would refuse writes.
+    for round in 0..160 {
+        let until = Instant::now() + GUARD;
+        loop {
+            let puts = Vec::from_iter((0..SHARDS).map(|shard| client.put([4 * shard + 1], value(round))));
+            let errors = Vec::from_iter(puts.into_iter().filter_map(|put| put.wait().err()));
+            if errors.is_empty() {
+                break;
+            }
+            let are_busy = errors.iter().all(|error| matches!(error, WriteError::Busy(_)));
+            assert!(are_busy && Instant::now() < until, "{errors:?}");
+        }
+    }
+    engine.shutdown();
+    assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 0, "trees were made");
+    assert!(fs::read_dir(dir.path().join("dump")).unwrap().count() >= usize::from(SHARDS));
+    let engine = Engine::open(config).unwrap();
+    let client = engine.client().with_timeout(GUARD);
+    for shard in 0..SHARDS {
+        assert_eq!(client.get_blocking([4 * shard + 1]).unwrap().as_deref(), Some(&value(159)[..]));
+    }
+    engine.shutdown();
+}

@@ -36,6 +36,31 @@ fn count(store: &dyn StateMachine, range: &KeyRange) -> usize {
 }
 
 #[test]
+fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_its_rows() {
+    for has_tree in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (stores, _) = stores(dir.path());
+        let mut parent = LsmStore::new(shard(), &stores);
+        fill(&mut parent, 1, 0..20);
+        if has_tree {
+            saved(parent.flush(&head(1)).unwrap());
+        }
+        let (mut child, heads) = split(&mut parent, 5);
+        assert!(child.checkpoint(&heads[1]).is_none());
+        if has_tree {
+            assert!(parent.checkpoint(&heads[0]).is_none());
+            saved(parent.flush(&heads[0]).unwrap());
+        }
+        let dump = saved(parent.checkpoint(&heads[0]).unwrap());
+        let rows = saved(parent.dump());
+        drop((parent, child));
+        let mut again = LsmStore::new(shard(), &stores);
+        again.restore(&dump).unwrap();
+        assert_eq!((count(&again, &heads[0].descriptor.range), saved(again.dump())), (5, rows));
+    }
+}
+
+#[test]
 fn each_half_counts_sends_and_keeps_only_its_own_rows() {
     let dir = tempfile::tempdir().unwrap();
     // Without their janitor nobody compacts.

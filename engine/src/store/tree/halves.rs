@@ -18,6 +18,12 @@ const FOREIGN_BYTES_MIN: u64 = 256 << 10;
 pub(in crate::store) struct Kept(pub(super) Vec<u8>, pub(super) Vec<u8>);
 
 impl Kept {
+    /// `None` = the shard has never split, so everything is kept.
+    fn of(Descriptor { range, epoch, .. }: &Descriptor) -> Option<Self> {
+        let end = if range.end.is_empty() { META_KEY.to_vec() } else { stored(&range.end).into() };
+        (epoch.range > 1).then(|| Self(stored(&range.start).into(), end))
+    }
+
     /// Whether the range has no key from `first` to `last`, both included.
     pub(super) fn excludes(&self, first: &[u8], last: &[u8]) -> bool {
         last < &self.0[..] || first >= &self.1[..]
@@ -30,6 +36,11 @@ impl Kept {
 }
 
 impl Tables {
+    /// Whether the tree's newest flush has this descriptor's range.
+    pub(in crate::store) fn are_kept_to(&self, descriptor: &Descriptor) -> bool {
+        self.kept == Kept::of(descriptor)
+    }
+
     fn foreign_bytes(&self) -> u64 {
         self.outlines.values().map(|outline| outline.foreign_bytes).sum()
     }
@@ -70,9 +81,8 @@ impl Tree {
     }
 
     /// The tree's newest flush has this descriptor, so no restart needs rows outside of its range.
-    pub(in crate::store) fn keep_to(&self, Descriptor { range, epoch, .. }: &Descriptor) {
-        let end = if range.end.is_empty() { META_KEY.to_vec() } else { stored(&range.end).into() };
-        let kept = (epoch.range > 1).then(|| Kept(stored(&range.start).into(), end));
+    pub(in crate::store) fn keep_to(&self, descriptor: &Descriptor) {
+        let kept = Kept::of(descriptor);
         if std::mem::replace(&mut *self.changes.kept.lock(), kept.clone()) != kept {
             self.is_trimmed.store(false, Ordering::Relaxed);
             self.publish();

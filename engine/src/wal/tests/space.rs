@@ -135,8 +135,9 @@ fn tombstones_that_fill_many_segments_come_to_rest_and_still_let_later_segments_
         node.append(Record::ShardTombstone { shard: ShardId(shard), lowest_replica: 2 });
     }
     come_to_rest(&mut node, 600 << 10);
-    let used = write_much(&mut node, 3000, 600 << 10);
-    assert!(used < 4 << 20, "{used} bytes after more than 10 MiB were written");
+    // They take 0.43 MiB. The log has a lap of four times that, as much again before it, the copies, and the spares.
+    let used = write_much(&mut node, 6000, 600 << 10);
+    assert!(used < 6 << 20, "{used} bytes after more than 20 MiB were written");
     come_to_rest(&mut node, 600 << 10);
 }
 

@@ -1,0 +1,90 @@
+//! Small memtables that are saved in their dumps.
+
+use super::*;
+
+fn restored(stores: &Arc<Stores>, dump: &Bytes) -> LsmStore {
+    let mut store = LsmStore::new(shard(), stores);
+    store.restore(dump).unwrap();
+    store
+}
+
+fn state(store: &LsmStore) -> (Vec<Row>, u64) {
+    (all_rows(&*store.view().unwrap()), store.state_hash())
+}
+
+#[test]
+fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    put(&mut store, 1, "a", "1");
+    put(&mut store, 2, "empty", "");
+    let checkpoint = store.checkpoint(&head(2)).unwrap();
+    let (before, used) = (state(&store), stores.budget().used());
+    put(&mut store, 3, "a", "too late");
+    let dump = saved(checkpoint);
+    drop(store);
+    assert_eq!(std::fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
+    let store = restored(&stores, &dump);
+    assert_eq!((state(&store), stores.budget().used(), store.newer().is_none()), (before, used, true));
+    for cut in [8, 39, 40, dump.len() - 1] {
+        assert!(LsmStore::new(shard(), &stores).restore(&dump.slice(..cut)).is_err(), "cut at {cut}");
+    }
+}
+
+#[test]
+fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    put(&mut store, 1, "gone", "1");
+    saved(store.flush(&head(1)).unwrap());
+    put(&mut store, 2, "in the tree", "2");
+    saved(store.flush(&head(2)).unwrap());
+    apply(&mut store, 3, &payload(WriteBatch::new().delete("gone").put("a", "3")));
+    let (dump, at_3) = (saved(store.checkpoint(&head(3)).unwrap()), state(&store));
+    assert_eq!(at_3.0.len(), 2);
+    drop(store);
+
+    let mut store = restored(&stores, &dump);
+    assert_eq!((state(&store), store.newer().is_none()), (at_3, true));
+    put(&mut store, 4, "a", "4");
+    // The process ends before a record names this flush.
+    saved(store.flush(&head(4)).unwrap());
+    let at_4 = state(&store);
+    drop(store);
+
+    let store = restored(&stores, &dump);
+    assert_eq!((state(&store), store.newer().unwrap().mark.index), (at_4, 4));
+    drop(store);
+
+    // The tree as an older backup has it.
+    let other = tempfile::tempdir().unwrap();
+    let (stores, _) = super::stores(other.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    put(&mut store, 1, "gone", "1");
+    saved(store.flush(&head(1)).unwrap());
+    drop(store);
+    let refused = format!("{:?}", LsmStore::new(shard(), &stores).restore(&dump).unwrap_err());
+    assert!(refused.contains("tree 1 stands at index 1, but was flushed up to 2"), "{refused}");
+}
+
+#[test]
+fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    let batches = [
+        payload(WriteBatch::new().put("a", vec![7; 200 << 10])),
+        payload(WriteBatch::new().delete_range("a", "b")),
+    ];
+    for (index, batch) in (1..).zip(batches) {
+        apply(&mut store, index, &batch);
+        assert!(store.checkpoint(&head(index)).is_none());
+        saved(store.flush(&head(index)).unwrap());
+        assert!(store.checkpoint(&head(index)).is_some());
+    }
+    put(&mut store, 3, "b", "3");
+    drop(store.flush(&head(3)));
+    assert!(store.checkpoint(&head(3)).is_none(), "a flush has failed");
+}
