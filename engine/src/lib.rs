@@ -96,7 +96,10 @@ pub use config::{Config, Driver, LsmSettings, Member, Setting, Settings, Store, 
 pub use control::{Notice, SettingSource, SettingStatus};
 pub use engine::Engine;
 pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, WriteOutcome};
-pub use meta::{Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin};
+pub use meta::{
+    Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, Policy, RangePin,
+    StuckOrder,
+};
 pub use metrics::Metrics;
 pub use seam::StartReport;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};

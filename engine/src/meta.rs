@@ -14,7 +14,7 @@
 //! - `directory`: the newest descriptor of each shard that a leader has reported.
 //! - `question`: what nodes and operators ask.
 //! - `steward`: answers questions, and changes the registry.
-//! - `planner`: finds moves that repair, drain and spread.
+//! - `planner`: finds moves that repair, drain and spread, among the shards that `sweep` picks.
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
 //! - `stalls`: which orders make no progress.
 //! - `status`: what operators see.
@@ -33,6 +33,7 @@ mod splits;
 mod stalls;
 mod status;
 mod steward;
+mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -43,5 +44,5 @@ pub use question::{Card, Change, Question, Reply, Report, ShardReport};
 pub(crate) use question::{pack, pack_behind, unpack, unpack_behind};
 pub use range_pin::RangePin;
 pub use registry::{Balance, NodeRecord, Policy, Registry, Standing};
-pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState};
+pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};
 pub(crate) use steward::Steward;

@@ -42,6 +42,8 @@ pub(crate) struct Dumps {
     for_followers: DumpQueue,
     /// When machines are asked next whether most of their files is deleted.
     look_for_deleted_at: Nanos,
+    /// The shard at which the round of such looks goes on.
+    look_for_deleted_from: Option<crate::ids::ShardId>,
     /// Chunks that are being read for followers, by the number that the worker reports.
     reads: BTreeMap<u64, ChunkRead>,
     read_next: u64,

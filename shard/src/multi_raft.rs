@@ -87,6 +87,7 @@ pub struct MultiRaft {
     /// Bytes of the entries that this turn has applied.
     pub(crate) applied_bytes: usize,
     pub(crate) next_output: NextOutput,
+    pub(crate) changed: moves::Changed,
 
     // Requests.
     pub(crate) callers: Callers,
@@ -179,6 +180,7 @@ impl MultiRaft {
             jobs: Jobs::default(),
             sessions: Sessions::default(),
             next_output: NextOutput::default(),
+            changed: moves::Changed::default(),
             admission: Admission::default(),
             wedged: false,
             is_meta_alive: false,

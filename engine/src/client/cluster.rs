@@ -5,7 +5,7 @@ use crate::access::change;
 use crate::access::mailbox::{Slot, Wait};
 use crate::control::{ControlReply, legacy};
 use crate::error::ClusterError;
-use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, Policy, Question, Reply};
+use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, Policy, Question, Reply, StuckOrder};
 use floe_shard::request::Answer;
 use floe_shard::{NodeId, ShardId};
 
@@ -14,6 +14,17 @@ impl Client {
     pub fn cluster(&self) -> Call<ClusterStatus, ClusterError> {
         self.ask(&Question::Status, |answer| match reply(answer)? {
             Reply::Status(status) => Ok(status),
+            _ => Err(misfit()),
+        })
+    }
+
+    /// The moves, splits, drains and evictions that have made no progress for 30 s.
+    ///
+    /// # Errors
+    /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
+    pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
+        self.ask(&Question::Stuck, |answer| match reply(answer)? {
+            Reply::Stuck(orders) => Ok(orders),
             _ => Err(misfit()),
         })
     }
@@ -70,6 +81,19 @@ impl Client {
     ) -> Result<(), ClusterError> {
         let epoch = self.explain(shard).wait()?.epoch;
         self.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).wait()
+    }
+
+    /// Cancels the shard's move or split, and drops the boundaries that were asked for within it. A shard without such
+    /// an order is no error. Done once the cluster has noted that. The shard's leader then undoes what was begun.
+    ///
+    /// It may be too late: a move whose new replica votes is finished, and so is a split that is in the shard's log.
+    /// The cluster orders a new move or split if the shard still needs one, and so does a [`Client::split`] that still
+    /// waits.
+    ///
+    /// # Errors
+    /// There is no such shard, or a node has to be upgraded first. Nothing is cancelled then.
+    pub fn cancel_order(&self, shard: ShardId) -> Call<(), ClusterError> {
+        self.change(Change::Cancel(shard.0))
     }
 
     /// Has all replicas move away from a node, which may be dead. Done once the cluster has noted that. The node may be

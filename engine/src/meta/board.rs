@@ -77,6 +77,8 @@ pub(crate) struct Pins {
     starts: BTreeMap<u64, u64>,
     /// This node runs on an older copy of its directory, so it doesn't show its card.
     pub is_older_copy: bool,
+    /// The nodes whose last connection was with a protocol before version 6.
+    pub outdated: BTreeSet<NodeId>,
 }
 
 /// A shard whose voter on this node doesn't exist.
@@ -141,6 +143,12 @@ impl Board {
         let mut pins = self.pins();
         pins.starts.insert(node.0, boot_epoch);
         pins.shown.retain(|_, card| card.node != node.0 || card.boot_epoch == boot_epoch);
+    }
+
+    /// Notes whether a peer that has connected speaks protocol version 6.
+    pub(crate) fn note_protocol(&self, node: NodeId, is_current: bool) {
+        let nodes = &mut self.pins().outdated;
+        _ = if is_current { nodes.remove(&node) } else { nodes.insert(node) };
     }
 
     /// The random identity of the cluster: the store of its first steward. A lone founder is that steward. Founders

@@ -1,7 +1,8 @@
 //! The directory: the newest descriptor of each shard that the steward has heard of.
 //!
 //! Descriptors are rows of the meta shard, by start key, so the next steward also knows shards without a leader.
-//! Leaders and sizes change too often for a log: the next steward is told them anew.
+//! Leaders and sizes change too often for a log: the next steward is told them anew. Sums and indexes follow each
+//! report, so that nobody has to walk all shards.
 //!
 //! ```text
 //! "shard/" start key            the descriptor
@@ -9,15 +10,17 @@
 //! ```
 
 use super::question::ShardReport;
-use super::registry::{MoveRecord, Registry};
-use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaRole, ShardId, WriteBatch};
+use super::registry::MoveRecord;
+use bytes::Bytes;
+use floe_shard::{BadDescriptor, Descriptor, KEY_BYTES_MAX, NodeId, ReplicaRole, ShardId, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 pub(crate) const DIRECTORY_START: &[u8] = b"shard/";
 pub(crate) const DIRECTORY_END: &[u8] = b"shard;";
 const BY_ID: &[u8] = b"shard:";
 /// Descriptors in one write, and the bytes after which it takes no further one.
-const ROWS_MAX: usize = 256;
+const ROWS_MAX: usize = 1024;
 const WRITE_BYTES_MAX: usize = 256 << 10;
 /// No shard counts as larger, so that no sum of sizes overflows.
 const BYTES_MAX: u64 = 1 << 42;
@@ -44,7 +47,7 @@ impl Listing {
     }
 
     /// Whether a leader has told the shard's size.
-    pub fn is_measured(&self) -> bool {
+    fn is_measured(&self) -> bool {
         self.term > 0
     }
 
@@ -78,25 +81,120 @@ impl Listing {
     }
 }
 
+/// What one node has. The figures leave the meta shard out.
+#[derive(Default)]
+pub(super) struct Holding {
+    /// The shards with a replica on the node, the meta shard included.
+    pub shards: BTreeSet<u64>,
+    pub bytes: u64,
+    pub leads: u64,
+}
+
+impl Holding {
+    pub fn replicas(&self) -> u64 {
+        (self.shards.len() - usize::from(self.shards.contains(&0))) as u64
+    }
+}
+
+/// What all listings add up to.
+#[derive(Default)]
+struct Sums {
+    holdings: BTreeMap<u64, Holding>,
+    /// How many shards each node has said last that it leads.
+    led: BTreeMap<u64, u64>,
+    /// The size of all shards but the meta shard.
+    bytes: u64,
+    measured: u64,
+    /// Shards whose leaders want them to split.
+    wishes: BTreeSet<u64>,
+}
+
+impl Sums {
+    /// Counts a listing in, or out again.
+    fn count(&mut self, listing: &Listing, is_in: bool) {
+        let add =
+            |sum: &mut u64, part| *sum = if is_in { sum.wrapping_add(part) } else { sum.wrapping_sub(part) };
+        let note = |set: &mut BTreeSet<u64>| {
+            _ = if is_in { set.insert(listing.shard()) } else { set.remove(&listing.shard()) };
+        };
+        let bytes = if listing.is_meta() { 0 } else { listing.bytes };
+        for node in listing.nodes() {
+            let holding = self.holdings.entry(node).or_default();
+            note(&mut holding.shards);
+            add(&mut holding.bytes, bytes);
+            add(&mut holding.leads, (listing.leader == Some(node) && !listing.is_meta()).into());
+        }
+        if let Some(leader) = listing.leader {
+            add(self.led.entry(leader).or_default(), 1);
+        }
+        add(&mut self.bytes, bytes);
+        add(&mut self.measured, listing.is_measured().into());
+        if listing.split_at.is_some() && !listing.is_meta() {
+            note(&mut self.wishes);
+        }
+    }
+}
+
+#[derive(Default)]
 pub(super) struct Directory {
     shards: BTreeMap<u64, Listing>,
     /// Shards whose rows are out of date.
     unstored: BTreeSet<u64>,
+    sums: Sums,
+    /// All shards but the meta shard, by their first keys.
+    starts: BTreeMap<Bytes, u64>,
+    /// Boundaries at which no known shard begins. Shards never merge, so a boundary stays one.
+    gaps: BTreeSet<Bytes>,
+    /// Rises with each new descriptor.
+    version: u64,
+    /// Listings that were looked at.
+    #[cfg(test)]
+    pub visits: std::cell::Cell<u64>,
 }
 
 impl Directory {
     pub fn new(stored: impl Iterator<Item = Descriptor>) -> Self {
-        let shards = stored.map(|descriptor| (descriptor.shard.0, Listing::new(descriptor))).collect();
-        Self { shards, unstored: BTreeSet::new() }
+        let mut directory = Self { gaps: [Bytes::new()].into(), ..Self::default() };
+        for descriptor in stored {
+            let listing = directory.take(descriptor.shard.0).unwrap_or_else(|| Listing::new(descriptor));
+            directory.index(&listing.descriptor);
+            directory.put(listing);
+        }
+        directory
+    }
+
+    fn take(&mut self, shard: u64) -> Option<Listing> {
+        self.shards.remove(&shard).inspect(|listing| self.sums.count(listing, false))
+    }
+
+    fn put(&mut self, listing: Listing) {
+        self.sums.count(&listing, true);
+        self.shards.insert(listing.shard(), listing);
+    }
+
+    fn index(&mut self, Descriptor { shard, range, .. }: &Descriptor) {
+        self.version += 1;
+        if *shard != ShardId::META {
+            self.starts.insert(range.start.clone(), shard.0);
+            self.gaps.remove(&range.start);
+            if !self.is_known_end(&range.end) {
+                self.gaps.insert(range.end.clone());
+            }
+        }
     }
 
     /// Takes in what a node says of a shard. Returns the encoded descriptor if it is newer than the node's.
-    pub fn hear(&mut self, node: u64, report: &ShardReport) -> Option<Vec<u8>> {
-        let told = Descriptor::decode(&report.descriptor).ok()?;
+    ///
+    /// # Errors
+    /// The descriptor can't be read.
+    pub fn hear(&mut self, node: u64, report: &ShardReport) -> Result<Option<Vec<u8>>, BadDescriptor> {
+        let told = Descriptor::decode(&report.descriptor)?;
         let (shard, epoch) = (told.shard.0, told.epoch);
-        let is_news = self.get(shard).is_none_or(|known| known.descriptor.epoch < epoch);
-        let listing = self.shards.entry(shard).or_insert_with(|| Listing::new(told.clone()));
+        let known = self.take(shard);
+        let is_news = known.as_ref().is_none_or(|known| known.descriptor.epoch < epoch);
+        let mut listing = known.unwrap_or_else(|| Listing::new(told.clone()));
         if is_news {
+            self.index(&told);
             (listing.descriptor, listing.split_at) = (told, None);
             self.unstored.extend((!listing.is_meta()).then_some(shard));
         }
@@ -112,7 +210,9 @@ impl Directory {
             Some(_) => {}
             None => listing.leader = listing.leader.filter(|&leader| leader != node),
         }
-        (listing.descriptor.epoch > epoch).then(|| listing.descriptor.encode().to_vec())
+        let newer = (listing.descriptor.epoch > epoch).then(|| listing.descriptor.encode().to_vec());
+        self.put(listing);
+        Ok(newer)
     }
 
     /// Hands rows that are out of date to `write`, which says whether they have entered the log.
@@ -128,7 +228,8 @@ impl Directory {
             }
         }
         if !batch.is_empty() && write(&batch) {
-            self.unstored.retain(|&shard| shard > last);
+            self.unstored = self.unstored.split_off(&last);
+            self.unstored.remove(&last);
         }
     }
 
@@ -138,6 +239,8 @@ impl Directory {
     }
 
     pub fn get(&self, shard: u64) -> Option<&Listing> {
+        #[cfg(test)]
+        self.visits.set(self.visits.get() + 1);
         self.shards.get(&shard)
     }
 
@@ -147,37 +250,87 @@ impl Directory {
         self.get(shard).filter(|_| !self.unstored.contains(&shard))
     }
 
-    /// All shards, the meta shard first.
-    pub fn all(&self) -> impl Iterator<Item = &Listing> {
-        self.shards.values()
+    /// The shards from this id on. The meta shard has the lowest.
+    pub fn ids_from(&self, first: u64) -> impl Iterator<Item = u64> {
+        self.shards.range(first..).map(|(&shard, _)| shard)
     }
 
-    /// All shards but the meta shard.
-    pub fn of_users(&self) -> impl Iterator<Item = &Listing> {
-        self.shards.range(1..).map(|(_, listing)| listing)
+    /// How many shards there are, with the meta shard.
+    pub fn count(&self) -> u64 {
+        self.shards.len() as u64
     }
 
-    /// The keys at which shards begin.
-    pub fn boundaries(&self) -> BTreeSet<&[u8]> {
-        self.of_users().map(|shard| &shard.descriptor.range.start[..]).collect()
+    /// How many shards there are, without the meta shard.
+    pub fn count_of_users(&self) -> u64 {
+        self.count() - u64::from(self.shards.contains_key(&0))
     }
 
-    /// A shard whose nodes aren't known. Those of the meta shard count if its leader has told them. A shard that is yet
-    /// to be split off has its parent's. O(shards).
-    pub fn lacking(&self, registry: &Registry) -> Option<u64> {
-        let is_unborn = |shard| {
-            let mut orders = registry.splits.iter().filter(|order| order.child == shard);
-            orders.any(|it| self.get(it.shard).is_some_and(|of| of.descriptor.epoch.range == it.range_epoch))
-        };
-        (0..registry.next_shard).find(|&shard| match self.get(shard) {
-            Some(known) => known.is_meta() && known.leader.is_none(),
-            None => !is_unborn(shard),
-        })
+    pub fn version(&self) -> u64 {
+        self.version
     }
 
-    /// Whether the nodes of every shard are known.
-    pub fn is_complete(&self, registry: &Registry) -> bool {
-        self.lacking(registry).is_none()
+    /// The size of all shards but the meta shard.
+    pub fn bytes(&self) -> u64 {
+        self.sums.bytes
+    }
+
+    pub fn holding(&self, node: u64) -> &Holding {
+        static NOTHING: Holding = Holding { shards: BTreeSet::new(), bytes: 0, leads: 0 };
+        self.sums.holdings.get(&node).unwrap_or(&NOTHING)
+    }
+
+    /// The nodes that have replicas.
+    pub fn hosts(&self) -> impl Iterator<Item = u64> {
+        self.sums.holdings.iter().filter(|(_, holding)| !holding.shards.is_empty()).map(|(&node, _)| node)
+    }
+
+    /// Whether every shard is led by a node that counts.
+    pub fn are_all_led(&self, counts: impl Fn(u64) -> bool) -> bool {
+        let led = self.sums.led.iter().filter(|(node, _)| counts(**node));
+        self.is_complete() && led.map(|(_, shards)| shards).sum::<u64>() == self.count()
+    }
+
+    /// Whether leaders have told the sizes of all shards.
+    pub fn is_measured(&self) -> bool {
+        self.is_complete() && self.sums.measured == self.count()
+    }
+
+    /// The shards whose leaders want them to split.
+    pub fn wishes(&self) -> impl Iterator<Item = &Listing> {
+        self.sums.wishes.iter().filter_map(|&shard| self.get(shard))
+    }
+
+    /// Whether a known shard begins at this key.
+    pub fn is_boundary(&self, key: &[u8]) -> bool {
+        self.starts.contains_key(key)
+    }
+
+    /// Whether it is known what follows a range with this end.
+    pub fn is_known_end(&self, end: &[u8]) -> bool {
+        end.is_empty() || self.is_boundary(end)
+    }
+
+    /// The shard that has this key.
+    pub fn owner_of(&self, key: &[u8]) -> Option<&Listing> {
+        let (_, &shard) = self.starts.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        self.get(shard).filter(|known| known.descriptor.range.contains(key))
+    }
+
+    /// The shard that ends at this key.
+    pub fn ending_at(&self, key: &[u8]) -> Option<&Listing> {
+        let (_, &shard) = self.starts.range::<[u8], _>((Unbounded, Excluded(key))).next_back()?;
+        self.get(shard).filter(|known| known.descriptor.range.end == key)
+    }
+
+    /// The first key of a shard that no node has reported. A shard that is yet to be split off isn't missed, since its
+    /// parent still has its keys. Ids don't tell: that of a cancelled split is never used.
+    pub fn first_gap(&self) -> Option<&Bytes> {
+        self.gaps.first()
+    }
+
+    /// Whether the nodes of every shard are known. Those of the meta shard count if its leader has told them.
+    pub fn is_complete(&self) -> bool {
+        self.gaps.is_empty() && self.get(0).is_some_and(|meta| meta.leader.is_some())
     }
 }
 

@@ -13,7 +13,7 @@ use super::range_pin::RangePin;
 use super::registry::{Balance, MoveRecord, NodeRecord, Registry, Standing};
 use super::status::{NodeState, mebibytes};
 use floe_raft::Nanos;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// For this long a shard doesn't return, for the sake of load, to the node that it has left.
 pub(super) const REST_NS: Nanos = 600_000_000_000;
@@ -22,6 +22,10 @@ const EVEN_PART: u64 = 20;
 /// [`SMALL_PER_MOVE`] shards below this size count as one move.
 const SMALL_BYTES: u64 = 1 << 20;
 const SMALL_PER_MOVE: u32 = 8;
+/// Moves that get on at a time. All moves lie in the registry's one row, which every node is sent when it changes.
+pub(super) const MOVES_MAX: usize = 256;
+/// Moves in the registry, with those that are held up.
+pub(super) const MOVE_RECORDS_MAX: usize = 2048;
 
 /// What the steward knows of a node besides the registry.
 #[derive(Clone, Copy)]
@@ -67,9 +71,10 @@ type Need = Option<Result<MoveRecord, String>>;
 pub(super) struct Plan {
     /// Moves that may begin now.
     pub moves: Vec<MoveRecord>,
-    /// Further moves wait for their turn.
-    pub has_more: bool,
-    pub hindrance: Option<String>,
+    /// Shards whose moves wait for their turn, the most urgent first.
+    pub waiting: Vec<u64>,
+    /// A shard that needs a move which can't be made, and why.
+    pub hindrance: Option<(u64, String)>,
 }
 
 pub(super) struct Planner<'a> {
@@ -82,60 +87,70 @@ pub(super) struct Planner<'a> {
     fixed_load: u64,
     /// Whether leaders have told every shard's size, or have had the time to.
     knows_loads: bool,
+    /// The shards that have an order.
+    ordered: BTreeSet<u64>,
+    /// How many more moves may begin.
+    moves_left: usize,
 }
 
 impl<'a> Planner<'a> {
-    /// `has_waited` = a shard whose size isn't told by now has no leader. O(replicas).
+    /// `has_waited` = a shard whose size isn't told by now has no leader. `is_stuck` says that of a shard's move.
+    /// O(nodes + orders).
     pub fn new(
         registry: &'a Registry,
         directory: &'a Directory,
         left: &'a BTreeMap<(u64, u64), Nanos>,
         has_waited: bool,
         health: impl Fn(u64) -> Health,
+        is_stuck: impl Fn(u64) -> bool,
     ) -> Self {
+        let fixed_load = SMALL_BYTES + directory.bytes() / registry.next_shard.max(1) / 4;
         let host = |record: &'a NodeRecord| {
-            (
-                record.card.node,
-                Host { record, health: health(record.card.node), load: 0, sending: 0, receiving: 0 },
-            )
+            let (node, holding) = (record.card.node, directory.holding(record.card.node));
+            let load = holding.bytes + holding.replicas() * fixed_load;
+            (node, Host { record, health: health(node), load, sending: 0, receiving: 0 })
         };
-        let bytes: u64 = directory.of_users().map(|shard| shard.bytes).sum();
-        let fixed_load = SMALL_BYTES + bytes / registry.next_shard.max(1) / 4;
-        let hosts = registry.nodes.iter().map(host).collect();
-        let knows_loads =
-            has_waited || directory.is_complete(registry) && directory.all().all(Listing::is_measured);
-        let mut planner = Self { registry, directory, left, hosts, fixed_load, knows_loads };
-        for shard in directory.all() {
-            let weight = planner.weight(shard);
-            shard.nodes().for_each(|node| planner.change(Some(node), |host| host.load += weight));
-        }
+        let (hosts, ordered) = (registry.nodes.iter().map(host).collect(), registry.ordered());
+        let knows_loads = has_waited || directory.is_measured();
+        let mut planner =
+            Self { registry, directory, left, hosts, fixed_load, knows_loads, ordered, moves_left: 0 };
         registry.moves.iter().for_each(|record| planner.book(record));
+        // A move that is held up keeps no other one waiting.
+        let gets_on = |record: &&MoveRecord| {
+            directory.get(record.shard).is_some_and(|shard| planner.leader(shard).is_some())
+                && record.to.is_none_or(|to| planner.is_up(to))
+                && !is_stuck(record.shard)
+        };
+        let free = MOVES_MAX.saturating_sub(registry.moves.iter().filter(gets_on).count());
+        planner.moves_left = free.min(MOVE_RECORDS_MAX.saturating_sub(registry.moves.len()));
         planner
     }
 
-    /// O(shards × nodes).
-    pub fn plan(mut self) -> Plan {
-        let (mut plan, registry) = (Plan::default(), self.registry);
-        let mut open: Vec<_> =
-            self.directory.all().filter(|shard| !registry.has_order(shard.shard())).collect();
+    /// Plans for these shards. O(shards × nodes).
+    pub fn plan(mut self, shards: impl Iterator<Item = u64>) -> Plan {
+        let (mut plan, directory) = (Plan::default(), self.directory);
+        let free = shards.filter(|shard| !self.ordered.contains(shard));
+        let mut open = Vec::from_iter(free.filter_map(|shard| directory.get(shard)));
         for concern in CONCERNS {
             open.retain(|shard| {
                 match self.need(shard, concern) {
-                    Some(Ok(record)) if self.is_due(shard, &record) => {
+                    Some(Ok(record)) if self.moves_left > 0 && self.is_due(shard, &record) => {
+                        self.moves_left -= 1;
                         self.book(&record);
                         plan.moves.push(record);
                     }
-                    Some(Ok(_)) => plan.has_more = true,
+                    Some(Ok(_)) => plan.waiting.push(shard.shard()),
                     other => {
                         // A lesser concern may still be met.
-                        plan.hindrance = plan.hindrance.take().or(other.and_then(Result::err));
+                        let hindrance = other.and_then(Result::err).map(|why| (shard.shard(), why));
+                        plan.hindrance = plan.hindrance.take().or(hindrance);
                         return true;
                     }
                 }
                 false
             });
             // Until repairs and drains have begun, it isn't known where their load goes.
-            if plan.has_more && concern != Concern::Repair {
+            if !plan.waiting.is_empty() && concern != Concern::Repair {
                 break;
             }
         }
@@ -285,7 +300,7 @@ impl<'a> Planner<'a> {
             is_learner || others().filter(|&node| self.is_up(node)).count() >= self.voters_wanted(shard);
         let to = self.target(shard, Some(from)).filter(|_| !is_spare);
         // The meta shard shrinks with its cluster, but it is the last to leave a node.
-        let is_last = || !self.directory.of_users().any(|other| other.is_on(from.node()));
+        let is_last = || self.directory.holding(from.node()).replicas() == 0;
         if to.is_some() || is_spare || shard.is_meta() && others().count() > 0 && is_last() {
             return Some(Ok(record(shard, Some(from), to, reason)));
         }

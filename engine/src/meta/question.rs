@@ -5,7 +5,7 @@
 
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
-use super::status::{ClusterStatus, Explanation, MoveStatus};
+use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
 use bytes::Bytes;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -83,6 +83,8 @@ pub enum Question {
     Ranges(u64),
     /// The registry is to change if it still has this version. `None` only asks for the version.
     ChangeAt(Option<u64>, Change),
+    /// Which orders make no progress?
+    Stuck,
 }
 
 /// A change of the registry.
@@ -113,6 +115,9 @@ pub enum Change {
     Pin(RangePin),
     /// The range that begins at this key has no rules any more.
     Unpin(Vec<u8>),
+    /// This shard's move or split is to end, and the boundaries that wait within it are dropped. Only a
+    /// [`Question::ChangeAt`] may ask for this.
+    Cancel(u64),
 }
 
 /// The reply to a [`Question`] that isn't refused.
@@ -145,6 +150,8 @@ pub enum Reply {
     Swap(Vec<Card>, Option<Registry>),
     /// To [`Question::ChangeAt`]: nothing was changed, since the registry has this version.
     Version(u64),
+    /// To [`Question::Stuck`].
+    Stuck(Vec<StuckOrder>),
 }
 
 pub(crate) fn pack(

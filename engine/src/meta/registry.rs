@@ -170,7 +170,14 @@ pub(super) struct SplitRecord {
     pub shard: u64,
     pub range_epoch: u64,
     pub child: u64,
+    /// Empty once the split is cancelled.
     pub key: Vec<u8>,
+}
+
+impl SplitRecord {
+    pub fn is_cancelled(&self) -> bool {
+        self.key.is_empty()
+    }
 }
 
 /// A cluster's nodes, settings, moves and splits.
@@ -186,7 +193,7 @@ pub struct Registry {
     pub(super) boundaries: Vec<Vec<u8>>,
     /// The kind of the shards' state machine.
     pub(super) machine: String,
-    /// The lowest id that no shard has had.
+    /// The id that the next split gets.
     pub(super) next_shard: u64,
     /// The settings of the cluster.
     pub policy: Policy,
@@ -256,9 +263,10 @@ impl Registry {
         self.moves.iter().map(MoveRecord::order)
     }
 
-    /// The splits under way.
+    /// The splits under way that aren't cancelled.
     pub fn splits(&self) -> impl Iterator<Item = Split> {
-        self.splits.iter().map(|&SplitRecord { shard, range_epoch, child, ref key }| Split {
+        let wanted = self.splits.iter().filter(|order| !order.is_cancelled());
+        wanted.map(|&SplitRecord { shard, range_epoch, child, ref key }| Split {
             shard: ShardId(shard),
             range_epoch,
             child: ShardId(child),
@@ -266,7 +274,19 @@ impl Registry {
         })
     }
 
-    /// Whether the shard is to move, or has a part in a split.
+    /// The parent and the range epoch of each split that is being cancelled.
+    pub(crate) fn cancelled_splits(&self) -> impl Iterator<Item = (ShardId, u64)> {
+        let cancelled = self.splits.iter().filter(|order| order.is_cancelled());
+        cancelled.map(|order| (ShardId(order.shard), order.range_epoch))
+    }
+
+    /// The shards that are to move, or have a part in a split.
+    pub(super) fn ordered(&self) -> BTreeSet<u64> {
+        let splitting = self.splits.iter().flat_map(|order| [order.shard, order.child]);
+        self.moves.iter().map(|record| record.shard).chain(splitting).collect()
+    }
+
+    /// Whether the shard is to move, or has a part in a split. O(orders): use [`Self::ordered`] for many shards.
     pub(super) fn has_order(&self, shard: u64) -> bool {
         self.move_of(shard).is_some()
             || self.splits.iter().any(|order| [order.shard, order.child].contains(&shard))

@@ -2,18 +2,25 @@
 //!
 //! A boundary that an operator wants is a *cut*, and waits in the registry. Leaders report the keys at which their
 //! shards should split by size or by load. Either becomes an order, which gives the next shard id to one parent, one
-//! range epoch and one key. An order is never taken back, so ids have no gaps. A shard has one order at a time, to
-//! split or to move.
+//! range epoch and one key. A shard has one order at a time, to split or to move.
+//!
+//! A cancelled order stays in the registry, because a leader with an older copy may still carry it out. It asks the
+//! parent to raise its range epoch without a split. The parent's log decides which of the two happens. Either way the
+//! child's id is never given again.
 
-use super::directory::Directory;
+use super::directory::{Directory, Listing};
 use super::question::Reply;
 use super::range_pin::RangePin;
 use super::registry::{Balance, Registry, SplitRecord, Standing};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
 
-/// Orders under way at a time.
+/// Orders that get on at a time.
 const ORDERS_MAX: usize = 16;
+/// Orders in the registry, with those that are held up, and the bytes of their keys after which none is added.
+const ORDER_RECORDS_MAX: usize = 1024;
+const ORDER_BYTES_MAX: usize = 1 << 20;
 /// What cuts may take of the registry, and what pins may.
 const CUT_BYTES_MAX: usize = 256 << 10;
 const PIN_BYTES_MAX: usize = 64 << 10;
@@ -53,9 +60,9 @@ impl Registry {
                 key.len()
             ));
         }
-        let (keys, boundaries) =
-            (BTreeSet::from_iter(keys.iter().map(|key| &key[..])), directory.boundaries());
-        for &key in keys.difference(&boundaries) {
+        let keys = BTreeSet::from_iter(keys.iter().map(|key| &key[..]));
+        let lacking = Vec::from_iter(keys.iter().filter(|key| !directory.is_boundary(key)));
+        for &key in &lacking {
             self.check_abilities()?;
             if let Some(pin) = self.pin_against(key) {
                 return Err(format!(
@@ -71,30 +78,35 @@ impl Registry {
                 self.cuts.len()
             ));
         }
-        self.plan_splits(directory);
-        if !keys.is_subset(&boundaries) || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
+        if !lacking.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
             return Ok(Reply::NotYet);
         }
-        let is_beside = |shard: &&Descriptor| {
-            keys.contains(&shard.range.start[..]) || keys.contains(&shard.range.end[..])
-        };
-        let beside = directory.of_users().map(|shard| &shard.descriptor).filter(is_beside);
-        Ok(Reply::Ranges(0, beside.map(|shard| shard.encode().to_vec()).collect()))
+        let beside =
+            keys.iter().flat_map(|key| [directory.ending_at(key), directory.owner_of(key)]).flatten();
+        let beside = BTreeMap::from_iter(beside.map(|shard| (shard.shard(), &shard.descriptor)));
+        Ok(Reply::Ranges(0, beside.values().map(|shard| shard.encode().to_vec()).collect()))
     }
 
     pub(super) fn pin(&mut self, pin: &RangePin, directory: &Directory) -> Result<(), String> {
         pin.validate()?;
-        let is_within = |order: &&SplitRecord| {
-            let is_done =
-                directory.get(order.shard).is_some_and(|it| it.descriptor.epoch.range > order.range_epoch);
-            !pin.may_split && pin.contains(&order.key) && pin.start != order.key && !is_done
+        let open = |order: &SplitRecord| {
+            let parent = directory.get(order.shard).filter(|_| !pin.may_split);
+            parent.map(|it| &it.descriptor).filter(|it| it.epoch.range <= order.range_epoch)
         };
-        if let Some(SplitRecord { shard, key, .. }) = self.splits.iter().find(is_within) {
-            return Err(format!(
-                "shard {shard} is being split at \"{}\", within the range, and that can't be taken back: pin the \
-                 range when the split is done",
-                key.escape_ascii()
-            ));
+        for order @ SplitRecord { shard, key, .. } in &self.splits {
+            let Some(Descriptor { range, .. }) = open(order) else { continue };
+            if order.is_cancelled() && (pin.contains(&range.start) || range.contains(&pin.start)) {
+                return Err(format!(
+                    "the split of shard {shard} is still being cancelled: pin the range when that is done"
+                ));
+            }
+            if pin.contains(key) && pin.start != *key && !order.is_cancelled() {
+                return Err(format!(
+                    "shard {shard} is being split at \"{}\", within the range: pin the range when the split is \
+                     done, or after `floe cancel {shard}`",
+                    key.escape_ascii()
+                ));
+            }
         }
         self.pins.retain(|other| (&other.start, &other.end) != (&pin.start, &pin.end));
         if let Some(other) =
@@ -111,45 +123,96 @@ impl Registry {
         self.cut(&ends, directory).map(drop)
     }
 
-    /// Ends the splits that are over, and orders the next ones. O(shards).
-    pub(super) fn plan_splits(&mut self, directory: &Directory) {
-        self.splits.retain(|order| {
-            directory
-                .stored(order.shard)
-                .is_none_or(|parent| parent.descriptor.epoch.range <= order.range_epoch)
-                || directory.stored(order.child).is_none_or(|child| child.leader.is_none())
-        });
-        let is_able = self.check_abilities().is_ok();
-        for listing in directory.of_users() {
-            let (shard, Descriptor { range, epoch, .. }) = (listing.shard(), &listing.descriptor);
-            self.cuts.remove(&range.start[..]);
-            let has_reason = !self.cuts.is_empty() || listing.split_at.is_some();
-            if !has_reason
-                || !is_able
-                || listing.leader.is_none()
-                || self.splits.len() >= ORDERS_MAX
-                || self.has_order(shard)
-            {
-                continue;
+    /// Cancels the split of a shard, and drops the cuts within it. `outdated` is a node of an earlier release.
+    pub(super) fn cancel_splits(&mut self, parent: &Listing, outdated: Option<u64>) -> Result<(), String> {
+        let (shard, Descriptor { range, epoch, .. }) = (parent.shard(), &parent.descriptor);
+        let is_open = |order: &&mut SplitRecord| order.shard == shard && epoch.range <= order.range_epoch;
+        if let Some(order) = self.splits.iter_mut().find(is_open).filter(|order| !order.is_cancelled()) {
+            if let Some(node) = outdated {
+                return Err(format!(
+                    "no split under way can be cancelled while node {node} runs an earlier release: upgrade it, or \
+                     drain it"
+                ));
             }
-            // The middle one first, so that both halves go on side by side.
-            let cuts =
-                Vec::from_iter(self.cuts.range(range.start.to_vec()..).take_while(|key| range.contains(key)));
-            let wish = listing
-                .split_at
-                .as_ref()
-                .filter(|key| range.is_parted_by(key) && self.pin_against(key).is_none());
-            let Some(key) = cuts.get(cuts.len() / 2).copied().or(wish).cloned() else { continue };
-            if cuts.is_empty() && std::mem::take(&mut self.policy.balance_after_split) {
+            order.key.clear();
+        }
+        self.cuts.retain(|key| parent.is_meta() || !range.contains(key));
+        Ok(())
+    }
+
+    /// The shards that have cuts within them, in order of their keys. O(log shards) for each.
+    pub(super) fn shards_to_cut<'a>(&'a self, directory: &'a Directory) -> impl Iterator<Item = &'a Listing> {
+        let mut last: Option<&Listing> = None;
+        self.cuts.iter().filter_map(move |key| {
+            if last.is_some_and(|shard| shard.descriptor.range.contains(key)) {
+                return None;
+            }
+            last = directory.owner_of(key);
+            last
+        })
+    }
+
+    /// Ends the splits that are over, and orders the next ones. `is_led` says whether a shard has a leader that
+    /// reports, and `is_stuck` whether its split has made no progress for long. O(orders + cuts).
+    pub(super) fn plan_splits(
+        &mut self,
+        directory: &Directory,
+        is_led: impl Fn(&Listing) -> bool,
+        is_stuck: impl Fn(u64) -> bool,
+    ) {
+        self.splits.retain(|order| !order.is_over(directory));
+        self.cuts.retain(|key| !directory.is_boundary(key));
+        if self.check_abilities().is_err() {
+            return;
+        }
+        // An order that is held up keeps no other one waiting.
+        let gets_on = |order: &&SplitRecord| {
+            !order.is_cancelled() && directory.get(order.shard).is_some_and(&is_led) && !is_stuck(order.shard)
+        };
+        let free = ORDERS_MAX.saturating_sub(self.splits.iter().filter(gets_on).count());
+        let free = free.min(ORDER_RECORDS_MAX.saturating_sub(self.splits.len()));
+        if self.splits.iter().map(|order| order.key.len()).sum::<usize>() >= ORDER_BYTES_MAX {
+            return;
+        }
+        let mut ordered = self.ordered();
+        let wanting = self.shards_to_cut(directory).chain(directory.wishes());
+        let next = wanting
+            .filter(|it| is_led(it) && ordered.insert(it.shard()))
+            .filter_map(|it| Some((it.shard(), it.descriptor.epoch.range, self.key_to_split_at(it)?)));
+        for (shard, range_epoch, key) in Vec::from_iter(next.take(free)) {
+            if !self.cuts.contains(&key) && std::mem::take(&mut self.policy.balance_after_split) {
                 self.policy.balance = Balance::Full;
             }
-            self.splits.push(SplitRecord { shard, range_epoch: epoch.range, child: self.next_shard, key });
+            self.splits.push(SplitRecord { shard, range_epoch, child: self.next_shard, key });
             self.next_shard += 1;
         }
+    }
+
+    fn key_to_split_at(&self, shard: &Listing) -> Option<Vec<u8>> {
+        let range = &shard.descriptor.range;
+        let from_start = self.cuts.range::<[u8], _>((Included(&range.start[..]), Unbounded));
+        let cuts = Vec::from_iter(from_start.take_while(|key| range.contains(key)));
+        let wish =
+            shard.split_at.as_ref().filter(|key| range.is_parted_by(key) && self.pin_against(key).is_none());
+        // The middle one first, so that both halves go on side by side.
+        cuts.get(cuts.len() / 2).copied().or(wish).cloned()
     }
 
     /// Boundaries that are wanted, or are being made.
     pub(super) fn splits_pending(&self) -> u64 {
         (self.cuts.len() + self.splits.iter().filter(|order| !self.cuts.contains(&order.key)).count()) as u64
+    }
+}
+
+impl SplitRecord {
+    /// Whether the parent has left the order's range epoch, and the next steward finds what has come of that.
+    fn is_over(&self, directory: &Directory) -> bool {
+        let parent = directory.stored(self.shard).map(|parent| &parent.descriptor);
+        let Some(parent) = parent.filter(|it| it.epoch.range > self.range_epoch) else { return false };
+        match directory.get(self.child) {
+            Some(child) => child.leader.is_some() && directory.stored(self.child).is_some(),
+            // After a split the parent would end where the child begins.
+            None => self.is_cancelled() && directory.is_known_end(&parent.range.end),
+        }
     }
 }

@@ -3,29 +3,13 @@
 //! The planner says how far each order is and what it waits for. An order is *stuck* once it has stayed at one point
 //! for [`STUCK_AFTER`] intervals. That time begins anew with each leader of the meta shard.
 
-use super::status::STUCK;
+use super::status::{Order, StuckOrder};
 use floe_raft::Nanos;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Intervals between reports after which an order without progress is stuck.
 const STUCK_AFTER: Nanos = 30;
-/// Stuck orders that are named. The status goes to every node with each reply.
-const NAMED_MAX: usize = 8;
-
-/// Something that the cluster is to do.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Order {
-    /// A write to the meta shard.
-    Write,
-    /// The split that makes this shard.
-    Split(u64),
-    /// The boundaries that no split is ordered for yet.
-    Cuts,
-    /// The move of this shard.
-    Move(u64),
-    /// The drain or the eviction of this node.
-    Leave(u64),
-}
 
 /// An order that waits for something.
 pub(super) struct Waiting {
@@ -50,14 +34,19 @@ impl Stalls {
         }
     }
 
-    /// Adds a line for each stuck order to a hindrance.
-    pub fn tell(&self, now: Nanos, interval_ns: Nanos, hindrance: &mut String) {
-        let mut stuck = self.0.values().filter(|(since, _)| now >= since + STUCK_AFTER * interval_ns);
-        let mut texts = Vec::from_iter(stuck.by_ref().take(NAMED_MAX).map(|(_, it)| it.text.clone()));
-        texts.extend(Some(stuck.count()).filter(|&more| more > 0).map(|more| format!("{more} more orders")));
-        for text in texts {
-            let separator = if hindrance.is_empty() { "" } else { "\n" };
-            *hindrance += &format!("{separator}{STUCK}{text}");
-        }
+    /// Whether the order is stuck.
+    pub fn has(&self, now: Nanos, interval_ns: Nanos, order: Order) -> bool {
+        self.0.get(&order).is_some_and(|(since, _)| now >= since + STUCK_AFTER * interval_ns)
+    }
+
+    /// The orders that are stuck.
+    pub fn stuck(&self, now: Nanos, interval_ns: Nanos) -> Vec<StuckOrder> {
+        let stuck = self.0.values().filter(|(_, waiting)| self.has(now, interval_ns, waiting.order));
+        let show = |(since, waiting): &(Nanos, Waiting)| StuckOrder {
+            order: waiting.order,
+            stuck_for: Duration::from_nanos(now - since),
+            reason: waiting.text.clone(),
+        };
+        stuck.map(show).collect()
     }
 }

@@ -4,9 +4,7 @@ use super::range_pin::RangePin;
 use super::registry::Policy;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
-
-/// Begins each line of [`ClusterStatus::hindrance`] that names a stuck order.
-pub(super) const STUCK: &str = "stuck: ";
+use std::time::Duration;
 
 /// How a cluster stands, as the leader of its meta shard knows it. Figures are up to a second old.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -28,12 +26,12 @@ pub struct ClusterStatus {
     pub pins: Vec<RangePin>,
     /// Shards in the directory, without the meta shard.
     pub shards: u64,
-    /// The lowest id that no shard has had.
+    /// The id that the next new shard gets. That of a cancelled split stays unused.
     pub next_shard: u64,
-    /// Shards with fewer voters on nodes that are heard than [`Policy::replication`].
+    /// Shards with fewer voters on nodes that are heard than [`Policy::replication`]. In a cluster of more than 2,048
+    /// shards they are counted in slices, which takes some seconds.
     pub under_replicated: u64,
-    /// Why a replica that should move doesn't; empty if none is held up. Each order that is
-    /// [stuck](Self::stuck) adds a line.
+    /// Why a replica that should move doesn't; empty if none is held up.
     pub hindrance: String,
     /// Whether every shard has a leader, no move or split is under way, and none waits for its turn.
     pub is_settled: bool,
@@ -44,10 +42,39 @@ impl ClusterStatus {
     pub fn node(&self, node: u64) -> Option<&ClusterNode> {
         self.nodes.iter().find(|other| other.node == node)
     }
+}
 
-    /// The moves, splits, drains and evictions that have made no progress for 30 s, each with its reason, in words.
-    pub fn stuck(&self) -> impl Iterator<Item = &str> {
-        self.hindrance.lines().filter(|line| line.starts_with(STUCK))
+/// Something that a cluster is to do.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Order {
+    /// A write to the meta shard.
+    MetaWrite,
+    /// The drain or the eviction of this node.
+    Leave(u64),
+    /// The boundaries that were asked for, and for which no split has begun.
+    Boundaries,
+    /// The split of this shard.
+    Split(u64),
+    /// The move of this shard.
+    Move(u64),
+}
+
+/// An order that has made no progress for 30 s.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StuckOrder {
+    /// The order.
+    pub order: Order,
+    /// For how long it has made no progress. That time begins anew with each leader of the meta shard.
+    pub stuck_for: Duration,
+    /// The order, what it waits for and how to end it, in words.
+    pub reason: String,
+}
+
+impl fmt::Display for StuckOrder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "stuck: {}", self.reason)
     }
 }
 

@@ -4,13 +4,14 @@
 //! the steward takes nothing for done that it doesn't find in the committed registry.
 
 use super::directory::{Directory, Listing};
-use super::planner::{Health, Planner, REST_NS};
+use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
 use super::question::{Card, Change, Question, Reply, Report};
 use super::registry::{Balance, MoveRecord, NodeRecord, Policy, Registry, Standing};
-use super::stalls::{Order, Stalls, Waiting};
-use super::status::{ClusterStatus, NodeState};
+use super::stalls::{Stalls, Waiting};
+use super::status::{ClusterStatus, NodeState, Order};
+use super::sweep::Sweep;
 use floe_raft::{Nanos, Planted, is_planted};
-use floe_shard::{Descriptor, WriteBatch};
+use floe_shard::{Descriptor, NodeId, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Intervals without a report after which a node is silent.
@@ -49,6 +50,9 @@ pub(crate) struct Steward {
     /// The shard, the epoch and the target of each move whose bytes count against the rate.
     charged: BTreeSet<(u64, u64, Option<u64>)>,
     stalls: Stalls,
+    sweep: Sweep,
+    /// The nodes that are known to run a release which can't cancel a split.
+    pub(crate) outdated: BTreeSet<NodeId>,
     /// Why a write to the meta shard has failed since the last survey.
     write_error: Option<String>,
     /// The last survey, and its time.
@@ -77,6 +81,8 @@ impl Steward {
             left,
             charged,
             stalls: Stalls::default(),
+            sweep: Sweep::default(),
+            outdated: BTreeSet::new(),
             write_error: None,
             surveyed,
         }
@@ -87,6 +93,9 @@ impl Steward {
     pub fn answer(&mut self, now: Nanos, question: &Question, draft: &mut Registry) -> Result<Reply, String> {
         Ok(match question {
             Question::Report(report) => self.hear(now, report, draft)?,
+            Question::Change(Change::Cancel(_)) => {
+                return Err("the meta shard's leader has just changed: cancel the order again".into());
+            }
             Question::Change(change) => {
                 self.change(now, change, draft).map(|()| Reply::Changed(draft.clone()))?
             }
@@ -98,10 +107,17 @@ impl Steward {
             Question::Plan => {
                 let mut trial = draft.clone();
                 trial.policy.balance = Balance::Full;
-                let (plan, planner) = (self.planner(now, &trial).plan(), self.planner(now, draft));
+                let plan = self.planner(now, &trial).plan(self.directory.ids_from(0));
+                let planner = self.planner(now, draft);
                 Reply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
             }
-            Question::Split(keys) => draft.cut(keys, &self.directory)?,
+            Question::Split(keys) => {
+                self.plan_splits(now, draft);
+                let reply = draft.cut(keys, &self.directory)?;
+                self.plan_splits(now, draft);
+                reply
+            }
+            Question::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
             Question::Swap(..) | Question::Ranges(_) => return Err("nodes ask that among themselves".into()),
         })
     }
@@ -111,8 +127,7 @@ impl Steward {
         let has_all = || {
             registry.members().all(|record| {
                 self.is_heard(now, record.card.node) && registry.can_split.contains_key(&record.card.node)
-            }) && self.directory.is_complete(registry)
-                && self.directory.all().all(|shard| shard.leader.is_some())
+            }) && self.directory.are_all_led(|_| true)
         };
         now >= self.began_at + 2 * self.interval_ns || has_all()
     }
@@ -120,6 +135,12 @@ impl Steward {
     /// Hands rows of the directory to `write`, which says why they haven't entered the log.
     pub fn store_directory(&mut self, write: impl FnOnce(&WriteBatch) -> Result<(), String>) {
         self.directory.store(|rows| write(rows).map_err(|why| self.write_error = Some(why)).is_ok());
+    }
+
+    /// How many listings were looked at.
+    #[cfg(test)]
+    pub fn visits(&self) -> u64 {
+        self.directory.visits.get()
     }
 
     /// A write hasn't entered the meta shard's log. If that lasts, the status says so.
@@ -163,21 +184,28 @@ impl Steward {
 
     fn planner<'a>(&'a self, now: Nanos, registry: &'a Registry) -> Planner<'a> {
         let has_waited = now >= self.began_at + SIZES_WITHIN * self.interval_ns;
-        Planner::new(registry, &self.directory, &self.left, has_waited, |node| {
-            self.health(now, registry, node)
-        })
+        let health = |node| self.health(now, registry, node);
+        let is_stuck = |shard| self.stalls.has(now, self.interval_ns, Order::Move(shard));
+        Planner::new(registry, &self.directory, &self.left, has_waited, health, is_stuck)
+    }
+
+    fn plan_splits(&self, now: Nanos, draft: &mut Registry) {
+        let is_led = |shard: &Listing| shard.leader.is_some_and(|node| self.is_heard(now, node));
+        let is_stuck = |shard| self.stalls.has(now, self.interval_ns, Order::Split(shard));
+        draft.plan_splits(&self.directory, is_led, is_stuck);
     }
 
     /// How the cluster stands, and the moves that may begin now.
-    fn survey(&self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
-        let (mut status, moves) = self.planner(now, registry).survey(self.me);
-        self.stalls.tell(now, self.interval_ns, &mut status.hindrance);
-        (status, moves)
+    fn survey(&mut self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
+        let mut sweep = std::mem::take(&mut self.sweep);
+        let surveyed = self.planner(now, registry).survey(self.me, &mut sweep);
+        self.sweep = sweep;
+        surveyed
     }
 
     fn note_stalls(&mut self, now: Nanos, registry: &Registry) {
         let write = self.write_error.take().map(|why| Waiting {
-            order: Order::Write,
+            order: Order::MetaWrite,
             progress: [registry.version, 0],
             text: format!("the meta shard takes no write; {why}"),
         });
@@ -194,7 +222,11 @@ impl Steward {
         }
         record.card = checked(&report.card)?;
         draft.can_split.insert(node, report.can_split);
-        let newer = report.shards.iter().filter_map(|shard| self.directory.hear(node, shard)).collect();
+        let mut newer = Vec::new();
+        for shard in &report.shards {
+            let heard = self.directory.hear(node, shard);
+            newer.extend(heard.map_err(|error| format!("a shard in the report can't be read: {error}"))?);
+        }
         let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
         let notes = self.notes.entry(node).or_default();
         (notes.heard_at, notes.room, notes.replicas) = (Some(now), report.room, report.replicas);
@@ -210,7 +242,7 @@ impl Steward {
 
     /// Ends the moves that are over, lets empty nodes go, and begins the next moves.
     fn look_after(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
-        let hosts: BTreeSet<u64> = self.directory.all().flat_map(Listing::nodes).collect();
+        let hosts: BTreeSet<u64> = self.directory.hosts().collect();
         let heard = draft.members().filter(|record| self.is_heard(now, record.card.node)).count();
         // If many are silent at once, the network is likelier to be broken than they are.
         if heard < 2 * hosts.iter().filter(|&&node| !self.is_heard(now, node)).count() {
@@ -218,9 +250,9 @@ impl Steward {
         }
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
-        draft.plan_splits(&self.directory);
+        self.plan_splits(now, draft);
         // The next steward must find the rows that show a node to be empty.
-        let knows_hosts = self.directory.is_complete(draft) && self.directory.is_stored();
+        let knows_hosts = self.directory.is_complete() && self.directory.is_stored();
         for record in draft.nodes.iter_mut().filter(|_| knows_hosts) {
             let node = record.card.node;
             let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
@@ -263,17 +295,15 @@ impl Steward {
         self.left.retain(|_, at| now < *at + REST_NS);
         let is_informed = self.is_informed(now, draft);
         for mut record in std::mem::take(&mut draft.moves) {
-            if let Some(shard) = self.directory.stored(record.shard) {
-                record.maybe_follow_learner(&shard.descriptor);
+            let stored = self.directory.stored(record.shard).map(|shard| &shard.descriptor);
+            if let Some(descriptor) = stored {
+                record.maybe_follow_learner(descriptor);
             }
-            if self
-                .directory
-                .stored(record.shard)
-                .is_some_and(|shard| record.order().is_over(&shard.descriptor))
-            {
+            if stored.is_some_and(|descriptor| record.order().is_over(descriptor)) {
                 // A node that comes back from the dead is to get its part again.
-                let from = record.from.filter(|&from| self.is_heard(now, from));
-                self.left.extend(from.map(|from| ((record.shard, from), now)));
+                let left = if record.is_given_up { record.to } else { record.from };
+                let left = left.filter(|&node| self.is_heard(now, node));
+                self.left.extend(left.map(|node| ((record.shard, node), now)));
                 continue;
             }
             // A removal is one step under one epoch. If a leader with an old copy of the order still takes it, any
@@ -282,10 +312,12 @@ impl Steward {
                 shard.descriptor.epoch.membership == record.epoch
                     && shard.blocker(&record, |node| self.is_heard(now, node)).is_some()
             };
-            if is_informed && self.directory.get(record.shard).is_some_and(is_blocked) {
+            // Earlier releases put no bound on removals.
+            let is_surplus = record.to.is_none() && draft.moves.len() >= MOVE_RECORDS_MAX;
+            if is_surplus || is_informed && self.directory.get(record.shard).is_some_and(is_blocked) {
                 continue;
             }
-            if let Some(to) = record.to {
+            if let Some(to) = record.to.filter(|_| !record.is_given_up) {
                 let Health { state, room, .. } = self.health(now, draft, to);
                 let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
                 let is_leaving = draft.node(to).is_none_or(|target| target.standing != Standing::Active);
@@ -334,17 +366,22 @@ impl Steward {
                 draft.pins.retain(|pin| pin.start != *start);
                 Ok(())
             }
+            Change::Cancel(shard) => self.cancel(shard, draft),
             Change::Move { shard, epoch, from, to } => {
                 let listing = self.listing(shard)?;
                 let votes = |node| listing.voters().any(|voter| voter == node);
                 let has_changed =
                     listing.descriptor.epoch.membership != epoch || listing.descriptor.is_joint();
                 let refusal = match draft.move_of(shard) {
+                    Some(known) if known.is_given_up => Some("its last move is still being undone".into()),
                     Some(known) if (known.from, known.to) == (Some(from), Some(to)) => return Ok(()),
                     Some(_) => Some("another move of it is under way".into()),
                     None if has_changed && votes(to) && !listing.is_on(from) => return Ok(()),
                     None if draft.has_order(shard) => Some("it is being split".into()),
                     None if has_changed => Some("its members have just changed".into()),
+                    None if draft.moves.len() >= MOVE_RECORDS_MAX => {
+                        Some(format!("{MOVE_RECORDS_MAX} moves are under way, which is the most"))
+                    }
                     None if !votes(from) => Some(format!("node {from} has no voting replica of it")),
                     None => {
                         self.planner(now, draft).objection(listing, to).map(|why| format!("node {to} {why}"))
@@ -356,6 +393,20 @@ impl Steward {
                 Ok(())
             }
         }
+    }
+
+    fn cancel(&self, shard: u64, draft: &mut Registry) -> Result<(), String> {
+        let is_outdated = |record: &&NodeRecord| {
+            record.standing != Standing::Evicted && self.outdated.contains(&NodeId(record.card.node))
+        };
+        let outdated = draft.members().find(is_outdated).map(|record| record.card.node);
+        draft.cancel_splits(self.listing(shard)?, outdated)?;
+        // A removal is withdrawn. Any other move has to be undone by the shard's leader.
+        draft.moves.retain(|record| record.shard != shard || record.to.is_some());
+        for record in draft.moves.iter_mut().filter(|record| record.shard == shard && !record.is_given_up) {
+            (record.is_given_up, record.reason) = (true, "cancelled by the operator".into());
+        }
+        Ok(())
     }
 
     fn join(&mut self, now: Nanos, card: &Card, machine: &str, draft: &mut Registry) -> Result<(), String> {

@@ -1,9 +1,12 @@
 //! The steward and its planner, with nodes that report each second and carry out each move at once.
 
+mod cancels;
+mod scale;
+
 use super::*;
 use crate::seam::boot_record::{self, BootRecord, Founding, Stage};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: u64 = 1_000_000_000;
 const MIB: u64 = 1 << 20;
@@ -26,6 +29,8 @@ struct Play {
     idle: BTreeSet<u64>,
     /// Whether the meta shard takes the directory's rows.
     takes_rows: bool,
+    /// The epoch that each node has told of each shard, if nodes tell only news.
+    told: Option<BTreeMap<(u64, ShardId), floe_shard::Epoch>>,
 }
 
 fn setup(shards: u32) -> BoardSetup {
@@ -56,6 +61,7 @@ impl Play {
             unled: BTreeSet::new(),
             idle: BTreeSet::new(),
             takes_rows: true,
+            told: None,
         };
         labels.iter().for_each(|labels| play.join(labels));
         play
@@ -80,14 +86,19 @@ impl Play {
         let leader = |shard: &Descriptor| {
             shard.replicas.iter().map(|it| it.node.0).find(|it| !self.silent.contains(it))
         };
-        let shards =
-            self.shards.iter().filter(|shard| leader(shard) == Some(card.node)).map(|shard| ShardReport {
+        let is_news = |shard: &&Descriptor| {
+            let told = self.told.as_mut().and_then(|told| told.insert((card.node, shard.shard), shard.epoch));
+            told != Some(shard.epoch)
+        };
+        let shards = self.shards.iter().filter(|shard| leader(shard) == Some(card.node)).filter(is_news).map(
+            |shard| ShardReport {
                 descriptor: shard.encode().to_vec(),
                 term: Some(self.now).filter(|_| !self.unled.contains(&shard.shard.0)),
                 bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
                 percent: 0,
                 split_at: self.wish.clone(),
-            });
+            },
+        );
         let (shards, room) =
             (shards.collect(), if self.cramped.contains(&card.node) { 50 * MIB } else { u64::MAX });
         let report =
@@ -95,19 +106,49 @@ impl Play {
         self.steward.answer(self.now, &Question::Report(report), &mut self.registry)
     }
 
+    fn at(&self, shard: ShardId) -> usize {
+        self.shards.binary_search_by_key(&shard, |it| it.shard).unwrap()
+    }
+
+    fn commit_split(&mut self, order: &floe_shard::Split) {
+        let at = self.at(order.shard);
+        if let Some([parent, child]) = order.halves(&self.shards[at]) {
+            let free = self.shards.binary_search_by_key(&child.shard, |it| it.shard);
+            self.shards[at] = parent;
+            self.shards.insert(free.expect_err("each id is given once"), child);
+        }
+    }
+
+    fn stuck(&mut self) -> Vec<StuckOrder> {
+        match self.steward.answer(self.now, &Question::Stuck, &mut self.registry) {
+            Ok(Reply::Stuck(orders)) => orders,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn stuck_after(&mut self, seconds: u64) -> Vec<StuckOrder> {
+        self.run(seconds);
+        self.stuck()
+    }
+
     fn run(&mut self, seconds: u64) -> ClusterStatus {
         for _ in 0..seconds {
             self.now += SECOND;
-            let obeys = |shard: ShardId| !self.unled.contains(&shard.0) && !self.idle.contains(&shard.0);
-            for order in self.registry.splits().filter(|order| obeys(order.shard)) {
-                if let Some([parent, child]) = order.halves(&self.shards[order.shard.0 as usize]) {
-                    assert_eq!(child.shard.0, self.shards.len() as u64, "each id is given once");
-                    self.shards[order.shard.0 as usize] = parent;
-                    self.shards.push(child);
-                }
+            let (registry, disobeying) = (self.registry.clone(), &self.unled | &self.idle);
+            let obeys = |shard: ShardId| !disobeying.contains(&shard.0);
+            registry.splits().filter(|order| obeys(order.shard)).for_each(|order| self.commit_split(&order));
+            for (shard, range_epoch) in registry.cancelled_splits().filter(|(shard, _)| obeys(*shard)) {
+                let at = self.at(shard);
+                self.shards[at].epoch.range = self.shards[at].epoch.range.max(range_epoch + 1);
             }
-            for order in self.registry.moves().filter(|order| obeys(order.shard)) {
-                let shard = &mut self.shards[order.shard.0 as usize];
+            for order in registry.moves().filter(|order| obeys(order.shard)) {
+                let at = self.at(order.shard);
+                let shard = &mut self.shards[at];
+                if order.is_given_up && order.to.is_some() && !order.is_over(shard) {
+                    shard.replicas =
+                        shard.replicas.iter().copied().filter(|it| Some(it.node) != order.to).collect();
+                    shard.epoch.membership = (order.epoch + 2).max(shard.epoch.membership + 1);
+                }
                 let staying = shard.replicas.iter().filter(|place| Some(place.node) != order.from);
                 let nodes = staying.map(|place| place.node).chain(order.to);
                 let lead: i32 = nodes.map(|node| if self.silent.contains(&node.0) { -1 } else { 1 }).sum();
@@ -383,14 +424,14 @@ fn an_order_without_progress_is_named_with_its_reason_until_it_gets_on() {
     ];
     for (steps, reason) in cases {
         let mut play = Play::new(1, &[""; 2]);
-        assert_eq!(play.run(60).stuck().count(), 0);
+        assert_eq!(play.stuck_after(60), []);
         steps.iter().for_each(|step| step(&mut play));
-        assert_eq!(play.run(20).stuck().count(), 0, "{reason}");
-        let status = play.run(20);
-        assert!(status.stuck().any(|line| line.contains(reason)), "{reason}: {status:?}");
+        assert_eq!(play.stuck_after(20), [], "{reason}");
+        let stuck = play.stuck_after(20);
+        assert!(stuck.iter().any(|order| order.reason.contains(reason)), "{reason}: {stuck:?}");
         (play.idle, play.unled, play.takes_rows) = (BTreeSet::new(), BTreeSet::new(), true);
         play.change(Change::Admit(3)).unwrap();
-        assert_eq!(play.run(5).stuck().count(), 0, "{reason}");
+        assert_eq!(play.stuck_after(5), [], "{reason}");
     }
 }
 
@@ -402,7 +443,7 @@ fn a_drain_that_waits_for_its_rate_is_not_stuck() {
     play.bytes = |_| 400 * MIB;
     play.change(Change::Drain(4)).unwrap();
     let status = play.run(100);
-    assert_eq!((status.nodes[3].state, status.stuck().count()), (NodeState::Draining, 0));
+    assert_eq!((status.nodes[3].state, play.stuck().len()), (NodeState::Draining, 0));
 }
 
 #[test]

@@ -181,6 +181,7 @@ impl PeerStores {
             board.on_hello(peer.node, peer.knows_splits());
             board.note_expiry(peer.node, peer.knows_expiry());
             board.on_start_of(peer.node, peer.boot_epoch);
+            board.note_protocol(peer.node, peer.has_control_frames());
         }
         let mut roster = self.roster.lock();
         let mut next = roster.clone();

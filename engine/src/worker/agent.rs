@@ -9,7 +9,7 @@ use crate::worker::requests::Origin;
 use crate::worker::running::Running;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, RequestId};
-use floe_shard::{Descriptor, Epoch, NodeId, ShardId, SplitLimits};
+use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The id of a core's own requests. No driver and no table of requests gives it out.
@@ -17,13 +17,22 @@ pub(crate) const OWN_REQUEST: RequestId = RequestId(u64::MAX - 2);
 /// Shards in one report, and the bytes after which it takes no further one.
 const SHARDS_MAX: usize = 1024;
 const REPORT_BYTES_MAX: usize = 1 << 20;
+/// Replicas that one turn looks at.
+const LOOKS_MAX: usize = 2048;
 /// Intervals between reports over which a shard's load is measured.
 const LOAD_WINDOW: u64 = 10;
 
 /// What a core has told of its shards.
 #[derive(Default)]
 pub(crate) struct Agent {
-    looked_at: Option<Nanos>,
+    /// When the last look at the shards began, and how many it took.
+    looked: Option<(Nanos, u64)>,
+    /// The shards that the look under way hasn't come to.
+    unseen: Vec<ShardId>,
+    /// Shards whose replicas knew no leader at that look. They are reported again and again.
+    unled: Vec<ShardId>,
+    /// When to look next whether missed voters may still come from replicas here.
+    look_at_missed_at: Nanos,
     /// Epoch, term, size, progress and wish to split of each shard that is led here, as the steward of `steward_term`
     /// is told them.
     told: BTreeMap<ShardId, (Epoch, u64, u64, u8, bool)>,
@@ -86,34 +95,67 @@ impl Running {
                 before.difference(&self.agent.moving).for_each(|&shard| self.multi.withdraw_move(shard));
                 registry.moves().for_each(|order| self.multi.order_move(now, order));
                 registry.splits().for_each(|order| self.multi.order_split(now, order));
+                for (shard, range_epoch) in registry.cancelled_splits() {
+                    self.multi.cancel_split(now, shard, range_epoch);
+                }
             }
             None if has_older => {}
             None => self.multi.maybe_propose_meta(now),
         }
     }
 
-    /// O(shards of this core), so a core with many looks less often.
+    /// Looks at the shards that have changed, at a slice of them in each turn. A core with many looks less often.
     fn maybe_look_at_shards(&mut self, now: Nanos, board: &Board) {
         let (agent, steward_term) = (&mut self.agent, board.pins().steward_term);
         if std::mem::replace(&mut agent.steward_term, steward_term) != steward_term {
-            (agent.told, agent.looked_at) = Default::default();
+            (agent.told, agent.looked, agent.unled) = Default::default();
+            agent.unseen = self.multi.shards().collect();
         }
-        let pause = board.pause_ns() * (1 + agent.told.len() as u64 / 1000);
-        if agent.looked_at.is_some_and(|at| now < at + pause.min(board.setup.interval_ns)) {
+        let pause_for = |shards: u64| (board.pause_ns() * (1 + shards / 2048)).min(board.setup.interval_ns);
+        if agent.unseen.is_empty() && agent.looked.is_none_or(|(at, shards)| now >= at + pause_for(shards)) {
+            let changed = self.multi.take_changed().into_iter();
+            // The progress of a transfer takes no turn.
+            let due = BTreeSet::from_iter(changed.chain(agent.unled.drain(..)).chain(agent.moving.clone()));
+            agent.looked = Some((now, due.len() as u64));
+            agent.unseen = due.into_iter().collect();
+        } else if agent.unseen.is_empty() {
             return;
         }
-        agent.looked_at = Some(now);
-        if let Some(registry) = board.registry().filter(|_| board.setup.can_split) {
-            let window_ns = LOAD_WINDOW * board.setup.interval_ns;
-            let requests = u64::from(registry.policy.split_load) * (window_ns / 1_000_000) / 1000;
-            let limits = SplitLimits { bytes: registry.policy.split_bytes, requests, window_ns };
-            self.multi
-                .look_for_splits(now, limits, |range| registry.pin_of(range).is_none_or(|pin| pin.may_split));
+        agent.looked.get_or_insert((now, 0));
+        let shards = agent.unseen.split_off(agent.unseen.len().saturating_sub(LOOKS_MAX));
+        self.look_for_splits(now, board, &shards);
+        let (news, replicas) = (self.news_of(&shards), self.multi.replica_count() as u64);
+        if now >= self.agent.look_at_missed_at {
+            self.agent.look_at_missed_at = now + pause_for(replicas) / 2;
+            self.look_at_missed(now, board);
         }
-        let (mut news, mut replicas) = (Vec::new(), 0);
-        for glance in self.multi.glances() {
-            replicas += 1;
-            let (shard, bytes, percent) = (glance.descriptor.shard, glance.bytes, glance.percent);
+        let mut pins = board.pins();
+        pins.untold.extend(news);
+        pins.cores.insert(self.config.me.core, (now, replicas));
+    }
+
+    fn look_for_splits(&mut self, now: Nanos, board: &Board, shards: &[ShardId]) {
+        let Some(registry) = board.registry().filter(|_| board.setup.can_split) else { return };
+        let window_ns = LOAD_WINDOW * board.setup.interval_ns;
+        let requests = u64::from(registry.policy.split_load) * (window_ns / 1_000_000) / 1000;
+        let limits = SplitLimits { bytes: registry.policy.split_bytes, requests, window_ns };
+        let may_split = |range: &KeyRange| registry.pin_of(range).is_none_or(|pin| pin.may_split);
+        self.multi.look_for_splits_among(now, shards, limits, may_split);
+        for (shard, why) in self.multi.take_split_failures() {
+            tracing::warn!(core = %self.config.me, %shard, "the shard is too large, and can't split: {why}");
+        }
+    }
+
+    /// What the steward is yet to be told of these shards.
+    fn news_of(&mut self, shards: &[ShardId]) -> Vec<(ShardId, ShardReport)> {
+        let (agent, mut news) = (&mut self.agent, Vec::new());
+        for &shard in shards {
+            let Some(glance) = self.multi.glance(shard) else {
+                agent.told.remove(&shard);
+                continue;
+            };
+            agent.unled.extend((!glance.knows_leader).then_some(shard));
+            let (bytes, percent) = (glance.bytes, glance.percent);
             // A split needs room before it frees any.
             let split_at =
                 glance.split_at.filter(|_| self.config.disk.fill() == Fill::Roomy).map(<[u8]>::to_vec);
@@ -132,10 +174,7 @@ impl Running {
                 ));
             }
         }
-        self.look_at_missed(now, board);
-        let mut pins = board.pins();
-        pins.untold.extend(news);
-        pins.cores.insert(self.config.me.core, (now, replicas));
+        news
     }
 
     fn maybe_report(&mut self, now: Nanos, board: &Board, effects: &mut Effects) {

@@ -88,6 +88,7 @@ impl Running {
             housekeeping_at: now,
             flush_at: now,
             look_around_at: now,
+            round: None,
             log_bytes_max: config.wal.bytes_max,
             stopping: None,
             output: Output::default(),

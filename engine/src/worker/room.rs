@@ -5,13 +5,23 @@ use crate::config::WalSettings;
 use crate::space::Fill;
 use crate::worker::running::Running;
 use floe_raft::Nanos;
-use floe_shard::BusyReason;
 use floe_shard::state_machine::Pressure;
+use floe_shard::{BusyReason, ShardId};
 
 /// How often the largest replica is flushed on a disk that is nearly full, so that deleted rows leave the tables.
 const SHORT_FLUSH_NS: Nanos = 1_000_000_000;
 /// How often the core looks after shards that nobody writes to.
 const LOOK_AROUND_NS: Nanos = 5_000_000_000;
+/// Shards that one turn looks at. So a round over very many takes longer, and costs no more per second.
+const LOOKS_MAX: usize = 128;
+
+/// A round over a core's shards that is under way.
+#[derive(Default)]
+pub(crate) struct Round {
+    last: Option<ShardId>,
+    /// The size of the states so far.
+    bytes: u64,
+}
 
 impl Running {
     /// Whether the disk has no room for new segments. Only freed ones can be used next.
@@ -39,11 +49,7 @@ impl Running {
     /// is.
     pub(crate) fn make_room(&mut self, now: Nanos) {
         let is_short = self.config.disk.fill() > Fill::Roomy;
-        if now >= self.look_around_at {
-            self.look_around_at = now + LOOK_AROUND_NS;
-            self.log_bytes_max = self.log_bytes_max(now);
-            self.renew_views();
-        }
+        self.look_around(now);
         let log_bytes_max = match () {
             () if self.lacks_segments() => 0,
             () if is_short => 2 * self.config.wal.segment_bytes_max,
@@ -61,24 +67,30 @@ impl Running {
         }
     }
 
-    /// How many bytes the log may have. At rest it may have twice the size of its shards' states at most. O(shards of
-    /// this core).
-    fn log_bytes_max(&self, now: Nanos) -> u64 {
+    /// Goes on with the round over all shards, and renews their views. Otherwise the view of a shard that nobody writes
+    /// to would for ever keep memory and tables that were flushed or merged since.
+    fn look_around(&mut self, now: Nanos) {
         let WalSettings { bytes_max, segment_bytes_min, .. } = self.config.wal;
-        if !self.wal.is_at_rest(now) {
-            return bytes_max;
-        }
-        (2 * self.multi.size_bytes()).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max)
-    }
-
-    /// Renews the views of all shards. Otherwise the view of a shard that nobody writes to would for ever keep memory
-    /// and tables that were flushed or merged since. O(shards of this core).
-    fn renew_views(&mut self) {
-        let shards: Vec<_> = self.multi.shards().collect();
-        for shard in shards {
-            if self.config.cells.refresh(shard, &self.multi) {
-                self.multi.note_read(shard);
+        if now >= self.look_around_at {
+            self.look_around_at = now + LOOK_AROUND_NS;
+            self.round.get_or_insert_default();
+            if !self.wal.is_at_rest(now) {
+                self.log_bytes_max = bytes_max;
             }
+        }
+        let Some(mut round) = self.round.take() else { return };
+        let next = Vec::from_iter(self.multi.statuses_after(round.last, LOOKS_MAX));
+        for status in &next {
+            round = Round { last: Some(status.shard), bytes: round.bytes + status.size_bytes };
+            if self.config.cells.refresh(status.shard, &self.multi) {
+                self.multi.note_read(status.shard);
+            }
+        }
+        if next.len() == LOOKS_MAX {
+            self.round = Some(round);
+        } else if self.wal.is_at_rest(now) {
+            // At rest the log may have twice the size of its shards' states at most.
+            self.log_bytes_max = (2 * round.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);
         }
     }
 }

@@ -72,6 +72,7 @@ pub struct Running {
     pub(crate) flush_at: Nanos,
     /// When to look next after shards that nobody writes to.
     pub(crate) look_around_at: Nanos,
+    pub(crate) round: Option<super::room::Round>,
     /// If the log has more bytes than this, the shards that keep its oldest segment are flushed or copied forward.
     pub(crate) log_bytes_max: u64,
     pub(crate) stopping: Option<Stopping>,

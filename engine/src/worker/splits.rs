@@ -9,7 +9,8 @@ use crate::meta::{Board, Missed, Question, Reply, ShardReport};
 use crate::seam::{CoreMessage, Effects, Parcel};
 use floe_raft::{Bug, Nanos};
 use floe_shard::{
-    Answer, CommandHead, CoreAddr, Descriptor, NodeId, PeerMessage, Refusal, Request, ShardId, SplitEvent,
+    Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, PeerMessage, Refusal, Request, ShardId,
+    SplitEvent,
 };
 use std::sync::Arc;
 
@@ -73,20 +74,22 @@ impl Running {
         }
     }
 
-    /// Tells the other cores which missed voters may still come from replicas here. O(missed × shards of this core).
+    /// Tells the other cores which missed voters may still come from replicas here. O(shards of this core × log missed)
+    /// while a voter is missed.
     pub(crate) fn look_at_missed(&self, now: Nanos, board: &Board) {
-        let descriptors = || {
-            self.multi
-                .shards()
-                .filter(|&shard| shard != ShardId::META)
-                .filter_map(|shard| self.multi.descriptor(shard))
-        };
-        board.pins().missed.retain(|&shard, Missed { start, since, .. }| {
-            if descriptors().any(|descriptor| descriptor.range.contains(start)) {
-                *since = now;
-            }
-            self.multi.raft(shard).is_none()
-        });
+        let mut pins = board.pins();
+        pins.missed.retain(|&shard, _| self.multi.raft(shard).is_none());
+        let starts = Vec::from_iter(pins.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
+        drop(pins);
+        if starts.is_empty() {
+            return;
+        }
+        let shards = self.multi.shards().filter(|&shard| shard != ShardId::META);
+        let ranges = shards.filter_map(|shard| Some(&self.multi.descriptor(shard)?.range));
+        let (covered, mut pins) = (within(starts, ranges), board.pins());
+        for shard in covered {
+            pins.missed.entry(shard).and_modify(|missed| missed.since = now);
+        }
     }
 
     /// Asks all peers for ranges, if the atlas is known to lack some.
@@ -143,5 +146,47 @@ impl Running {
             "additions and exactly-once writes need node {node} to run this release, or to be drained"
         );
         Err(Answer::Refused(Refusal::Unavailable { reason }))
+    }
+}
+
+/// The shards whose first keys lie in one of the ranges.
+fn within<'a>(
+    mut starts: Vec<(impl AsRef<[u8]>, ShardId)>,
+    ranges: impl Iterator<Item = &'a KeyRange>,
+) -> Vec<ShardId> {
+    starts.sort_by(|(one, _), (other, _)| one.as_ref().cmp(other.as_ref()));
+    let mut shards = Vec::new();
+    for range in ranges {
+        let from = &starts[starts.partition_point(|(start, _)| start.as_ref() < &range.start[..])..];
+        let inside = from.iter().take_while(|(start, _)| range.contains(start.as_ref()));
+        shards.extend(inside.map(|(_, shard)| shard));
+    }
+    shards
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    struct Counted<'a>(&'a [u8], &'a Cell<u32>);
+
+    impl AsRef<[u8]> for Counted<'_> {
+        fn as_ref(&self) -> &[u8] {
+            self.1.set(self.1.get() + 1);
+            self.0
+        }
+    }
+
+    #[test]
+    fn the_search_for_parents_of_missed_voters_does_not_grow_with_the_square() {
+        let [few, many] = [400, 4000].map(|count| {
+            let (shards, looks) = (floe_shard::pre_split(&[NodeId(1)], count, 1), Cell::new(0));
+            let starts = shards.iter().rev().map(|it| (Counted(&it.range.start, &looks), it.shard)).collect();
+            let here = || shards.iter().step_by(2);
+            assert_eq!(within(starts, here().map(|it| &it.range)), Vec::from_iter(here().map(|it| it.shard)));
+            looks.get()
+        });
+        assert!(many < 20 * few, "{few} and {many} looks at keys");
     }
 }

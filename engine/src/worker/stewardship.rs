@@ -15,7 +15,7 @@ use crate::worker::requests::Place;
 use crate::worker::running::Running;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Query, Refusal, Request, RequestId};
+use floe_shard::request::{Answer, Query, Refusal, Request, RequestId, Row};
 use floe_shard::{Descriptor, MultiRaft, ShardId, StateView, WriteBatch};
 
 const REGISTRY_KEY: &[u8] = b"registry";
@@ -51,7 +51,10 @@ impl Running {
         let (board, multi) = (self.config.board.as_ref()?, &mut self.multi);
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
-        let stored = state.view.get(REGISTRY_KEY).ok()?;
+        let stored = match state.view.get(REGISTRY_KEY) {
+            Ok(stored) => stored,
+            Err(why) => return Some(Err(format!("the meta shard's registry can't be read: {why}"))),
+        };
         // While another write is under way, a draft's condition would probably fail.
         let may_write = status.applied == status.last;
         let Some(stored) = stored else {
@@ -69,12 +72,17 @@ impl Running {
         board.offer(registry.clone());
         self.steward.take_if(|steward| steward.term != status.term);
         let (me, interval_ns) = (self.config.me.node.0, board.setup.interval_ns);
-        let steward = self.steward.get_or_insert_with(|| {
-            let stored = Vec::from_iter(directory(&state));
+        if self.steward.is_none() {
+            let stored = match directory(&state) {
+                Ok(stored) => stored,
+                Err(why) => return Some(Err(format!("the meta shard's directory can't be read: {why}"))),
+            };
             // Nobody else knows the ranges of shards whose nodes are all down.
             self.config.cells.atlas.learn(&stored);
-            Steward::new(now, me, status.term, interval_ns, stored.into_iter())
-        });
+            self.steward = Some(Steward::new(now, me, status.term, interval_ns, stored.into_iter()));
+        }
+        let steward = self.steward.as_mut()?;
+        steward.outdated.clone_from(&board.pins().outdated);
         let needs_reports = matches!(
             question,
             Question::Status
@@ -82,7 +90,7 @@ impl Running {
                 | Question::Plan
                 | Question::Split(_)
                 | Question::Change(Change::Move { .. } | Change::Pin(_))
-                | Question::ChangeAt(_, Change::Move { .. } | Change::Pin(_))
+                | Question::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
         );
         if needs_reports && !steward.is_informed(now, &registry) {
             return None;
@@ -103,11 +111,18 @@ impl Running {
     }
 }
 
-fn directory(state: &StateView) -> impl Iterator<Item = Descriptor> {
+/// The rows of the directory. A row that holds no descriptor is left out: its shard's leader reports it again.
+fn directory(state: &StateView) -> Result<Vec<Descriptor>, String> {
     let (start, end) = (Bytes::from_static(DIRECTORY_START), Bytes::from_static(DIRECTORY_END));
     let query = Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view: None };
-    let rows = if let Ok(Answer::Rows { rows, .. }) = state.read(&query) { rows } else { Vec::new() };
-    rows.into_iter().filter_map(|row| Descriptor::decode(&row.value.value).ok())
+    let Answer::Rows { rows, .. } = state.read(&query)? else { return Err("a scan brought no rows".into()) };
+    let decode = |row: &Row| {
+        let key = row.key.escape_ascii();
+        Descriptor::decode(&row.value.value)
+            .inspect_err(|error| tracing::warn!("the row \"{key}\" of the meta shard is left out: {error}"))
+            .ok()
+    };
+    Ok(rows.iter().filter_map(decode).collect())
 }
 
 fn write_registry(
@@ -129,4 +144,30 @@ fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), St
         Answer::Refused(Refusal::Unavailable { reason }) => reason,
         other => format!("{other:?}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::state_machine::{QueryResult, View};
+    use floe_shard::{KeyRange, Versioned};
+    use std::sync::Arc;
+
+    struct Unreadable;
+
+    impl View for Unreadable {
+        fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
+            Err("a table is damaged".into())
+        }
+
+        fn read(&self, _: &Query, _: &KeyRange) -> Result<QueryResult, String> {
+            Err("a table is damaged".into())
+        }
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_read_does_not_count_as_empty() {
+        let state = StateView { view: Arc::new(Unreadable), range: KeyRange::all() };
+        assert_eq!(directory(&state), Err("a table is damaged".into()));
+    }
 }

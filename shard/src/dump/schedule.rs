@@ -33,6 +33,8 @@ pub(crate) const RETRY_AFTER_NS: Nanos = 1_000_000_000;
 /// Pause between looks at how much of the machines' files is deleted. A shard whose rows come and go is dumped that
 /// often.
 const LOOK_FOR_DELETED_NS: Nanos = 5_000_000_000;
+/// Shards that one call looks at.
+const DELETED_LOOKS_MAX: usize = 128;
 /// A dump that could shrink by less isn't made anew for that.
 const DUMP_SHRINKS_MIN: u64 = 1 << 20;
 
@@ -210,18 +212,22 @@ impl MultiRaft {
     }
 
     /// Dumps the shards whose dumps or files hold mostly what was deleted since: nobody may ever write to them again.
-    /// Looks at all shards of this core, but only now and then.
+    /// Goes round the shards of this core now and then, and looks at a few of them with each call.
     pub fn maybe_flush_deleted(&mut self) {
-        if self.now < self.dumps.look_for_deleted_at {
-            return;
+        if self.dumps.look_for_deleted_from.is_none() && self.now >= self.dumps.look_for_deleted_at {
+            self.dumps.look_for_deleted_at = self.now.saturating_add(LOOK_FOR_DELETED_NS);
+            self.dumps.look_for_deleted_from = Some(ShardId::META);
         }
-        self.dumps.look_for_deleted_at = self.now.saturating_add(LOOK_FOR_DELETED_NS);
+        let Some(from) = self.dumps.look_for_deleted_from else { return };
+        let mut rest = self.slots.range(from..);
         let is_due = |&slot: &usize| {
             let replica = &self.replicas[slot];
             replica.dumping.not_before <= self.now
                 && (replica.machine.is_mostly_deleted() || replica.has_outgrown_dump())
         };
-        let due: Vec<_> = self.slots.values().copied().filter(is_due).collect();
+        let due: Vec<_> =
+            rest.by_ref().take(DELETED_LOOKS_MAX).map(|(_, &slot)| slot).filter(is_due).collect();
+        self.dumps.look_for_deleted_from = rest.next().map(|(&shard, _)| shard);
         due.into_iter().for_each(|slot| self.want_dump(slot));
     }
 

@@ -109,7 +109,7 @@ impl MultiRaft {
         match self.jobs.waiting.remove(&token) {
             Some(Waits::Command { shard, replica }) => self.fetched(token, (shard, replica), done),
             Some(Waits::Nobody) => {}
-            Some(Waits::Middle(shard)) => self.splits.finder.on_middle(shard, token, done),
+            Some(Waits::Middle(shard)) => self.on_middle(shard, token, done),
             Some(Waits::Chunk { shard, replica }) => {
                 // If there is no such replica, it was destroyed meanwhile.
                 if let Some(slot) = self.slot_of(shard, replica) {

@@ -19,6 +19,9 @@ use crate::ids::{NodeId, ShardId};
 use crate::request::{MemberChange, Seat};
 use floe_raft::{Bug, Nanos, Planted, Term, is_planted};
 
+/// Replicas that [`MultiRaft::take_changed`] adds to those that have changed.
+const UNCHANGED_PER_LOOK: usize = 1024;
+
 /// An order for a replica on one node in place of that on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
@@ -49,6 +52,32 @@ pub struct Glance<'a> {
     pub percent: u8,
     /// The key at which the shard should split, if it leads and is too large or too busy.
     pub split_at: Option<&'a [u8]>,
+}
+
+/// The replicas that [`MultiRaft::take_changed`] hands out next.
+#[derive(Default)]
+pub(crate) struct Changed {
+    /// One bit for each slot.
+    words: Vec<u64>,
+    /// The last slot that was handed out in its turn.
+    next: usize,
+}
+
+impl Changed {
+    /// The replica's glance may have changed. O(1).
+    pub(crate) fn note(&mut self, slot: usize) {
+        if slot / 64 >= self.words.len() {
+            self.words.resize(slot / 64 + 1, 0);
+        }
+        self.words[slot / 64] |= 1 << (slot % 64);
+    }
+
+    fn take(&mut self) -> impl Iterator<Item = usize> + use<> {
+        let words = std::mem::take(&mut self.words).into_iter().enumerate().filter(|(_, word)| *word != 0);
+        words.flat_map(|(at, word)| {
+            (0..64).filter(move |bit| (word >> bit) & 1 == 1).map(move |bit| 64 * at + bit)
+        })
+    }
 }
 
 enum Step {
@@ -152,18 +181,42 @@ impl MultiRaft {
 
     /// What those who plan moves need to know of each replica here. O(shards of this core).
     pub fn glances(&self) -> impl Iterator<Item = Glance<'_>> {
-        self.slots.values().map(|&slot| {
-            let replica = &self.replicas[slot];
-            let leads_in = (replica.takes_part() && replica.raft.is_leader()).then(|| replica.raft.term());
-            Glance {
-                descriptor: &replica.descriptor,
-                leads_in,
-                knows_leader: replica.raft.leader().is_some() && !self.is_forsaken(replica),
-                bytes: leads_in.map_or(0, |_| replica.machine.size_bytes()),
-                percent: percent_fed(replica).unwrap_or(0),
-                split_at: self.splits.finder.key_for(replica),
-            }
-        })
+        self.slots.values().map(|&slot| self.glance_at(&self.replicas[slot]))
+    }
+
+    /// What those who plan moves need to know of the shard's replica here.
+    pub fn glance(&self, shard: ShardId) -> Option<Glance<'_>> {
+        self.slots.get(&shard).map(|&slot| self.glance_at(&self.replicas[slot]))
+    }
+
+    fn glance_at<'a>(&'a self, replica: &'a Replica) -> Glance<'a> {
+        let leads_in = (replica.takes_part() && replica.raft.is_leader()).then(|| replica.raft.term());
+        Glance {
+            descriptor: &replica.descriptor,
+            leads_in,
+            knows_leader: replica.raft.leader().is_some() && !self.is_forsaken(replica),
+            bytes: leads_in.map_or(0, |_| replica.machine.size_bytes()),
+            percent: percent_fed(replica).unwrap_or(0),
+            split_at: self.splits.finder.key_for(replica),
+        }
+    }
+
+    /// The shards whose [glances](Self::glance) may have changed since the last call. It reads one bit of each
+    /// other replica.
+    ///
+    /// A size changes without a turn when tables are merged, and so does a leader's silence. So each call adds the next
+    /// 1,024 replicas, whether they have changed or not.
+    pub fn take_changed(&mut self) -> Vec<ShardId> {
+        for _ in 0..UNCHANGED_PER_LOOK.min(self.replicas.len()) {
+            self.changed.next = (self.changed.next + 1) % self.replicas.len();
+            self.changed.note(self.changed.next);
+        }
+        self.changed.take().map(|slot| self.replicas[slot].shard).collect()
+    }
+
+    /// How many replicas are here.
+    pub fn replica_count(&self) -> usize {
+        self.slots.len()
     }
 
     /// Whether the replica hasn't heard its leader for long. Only a campaign makes Raft forget a leader, and a learner

@@ -45,6 +45,7 @@ impl MultiRaft {
     fn turn(&mut self, slot: usize, out: &mut Output) {
         write_own_records(&mut self.replicas[slot], out);
         out.turned.push(self.replicas[slot].shard);
+        self.changed.note(slot);
         if !self.replicas[slot].raft.is_candidate() {
             self.elections.on_settled(slot);
         } else if self.replicas[slot].is_unled() {

@@ -51,6 +51,8 @@ pub(crate) struct Finder {
     window_began: Nanos,
     samples: BTreeMap<ShardId, Samples>,
     findings: BTreeMap<ShardId, Finding>,
+    /// Why the rows of shards couldn't be read.
+    failures: BTreeMap<ShardId, String>,
 }
 
 #[derive(Default)]
@@ -105,16 +107,6 @@ impl Finder {
         } else {
             samples.last.truncate(KEPT - 1);
             samples.last.push_front(span);
-        }
-    }
-
-    pub(crate) fn on_middle(&mut self, shard: ShardId, job: u64, done: Result<JobDone, String>) {
-        let Some(finding) = self.findings.get_mut(&shard).filter(|finding| finding.job == Some(job)) else {
-            return;
-        };
-        finding.job = None;
-        if let Ok(JobDone::Read(QueryResult::Rows(mut rows, _))) = done {
-            finding.key = rows.pop().map(|row| row.key);
         }
     }
 }
@@ -179,18 +171,30 @@ impl MultiRaft {
         limits: SplitLimits,
         may_split: impl Fn(&KeyRange) -> bool,
     ) {
+        let shards = Vec::from_iter(self.shards());
+        self.look_for_splits_among(now, &shards, limits, may_split);
+    }
+
+    /// [`MultiRaft::look_for_splits`] for the shards that [`MultiRaft::take_changed`] has named. O(these shards).
+    pub fn look_for_splits_among(
+        &mut self,
+        now: Nanos,
+        shards: &[ShardId],
+        limits: SplitLimits,
+        may_split: impl Fn(&KeyRange) -> bool,
+    ) {
         let finder = &mut self.splits.finder;
         if finder.limits != limits {
             let stride = if limits.requests == 0 { 0 } else { (limits.requests / BUSY_SAMPLES).max(1) };
             *finder = Finder { limits, stride, window_began: now, ..Finder::default() };
+            self.slots.values().for_each(|&slot| self.changed.note(slot));
         }
         if now >= finder.window_began + limits.window_ns {
             self.end_window(now);
         }
         let Self { splits, slots, replicas, jobs, next_output, .. } = self;
-        for replica in
-            slots.range(ShardId(1)..).take_while(|_| limits.bytes > 0).map(|(_, &slot)| &replicas[slot])
-        {
+        let by_size = shards.iter().filter(|&&shard| limits.bytes > 0 && shard != ShardId::META);
+        for replica in by_size.filter_map(|shard| slots.get(shard)).map(|&slot| &replicas[slot]) {
             let most = limits.bytes / if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
             let is_due = replica.raft.is_leader()
                 && replica.work.splitting.is_none()
@@ -209,9 +213,31 @@ impl MultiRaft {
         }
     }
 
+    pub(crate) fn on_middle(&mut self, shard: ShardId, job: u64, done: Result<JobDone, String>) {
+        let Finder { findings, failures, .. } = &mut self.splits.finder;
+        let Some(finding) = findings.get_mut(&shard).filter(|finding| finding.job == Some(job)) else {
+            return;
+        };
+        finding.job = None;
+        match done {
+            Ok(JobDone::Read(QueryResult::Rows(mut rows, _))) => finding.key = rows.pop().map(|row| row.key),
+            Ok(other) => panic!("{shard}: the search for its middle was answered by {other:?}"),
+            Err(why) => drop(failures.insert(shard, why)),
+        }
+        self.slots.get(&shard).into_iter().for_each(|&slot| self.changed.note(slot));
+    }
+
+    /// The shards that are too large and whose rows couldn't be read since the last call, each with the reason. The
+    /// next window tries again.
+    pub fn take_split_failures(&mut self) -> impl Iterator<Item = (ShardId, String)> + use<> {
+        std::mem::take(&mut self.splits.finder.failures).into_iter()
+    }
+
     fn end_window(&mut self, now: Nanos) {
         let finder = &mut self.splits.finder;
         finder.window_began = now;
+        let affected = finder.findings.keys().chain(finder.samples.keys());
+        affected.filter_map(|shard| self.slots.get(shard)).for_each(|&slot| self.changed.note(slot));
         finder.findings.retain(|_, finding| finding.job.is_some());
         for (shard, samples) in std::mem::take(&mut finder.samples) {
             if samples.count.saturating_mul(finder.stride) >= finder.limits.requests

@@ -6,13 +6,16 @@
 //! ```
 //!
 //! The child's callers wait for its first flush. `Prepare` has all replicas flush ahead, so that this one is small.
+//!
+//! A split is cancelled by an entry of version 1: the parent's descriptor under the next range epoch, with the same
+//! range. Whichever of the two entries is applied first takes the effect from the other.
 
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Nanos};
 
 use crate::cursor::Cursor;
 use crate::descriptor::{Descriptor, KeyRange};
-use crate::group::Replica;
+use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
 use crate::multi_raft::MultiRaft;
 
@@ -83,12 +86,18 @@ impl Replica {
         self.work.splitting.is_some() || self.has_unapplied(SPLIT_VERSION)
     }
 
-    /// A shard does one thing at a time.
-    fn may_split(&self) -> bool {
+    /// Whether no entry in the log is going to change the descriptor.
+    fn has_final_descriptor(&self) -> bool {
         self.applied.term == self.raft.term()
             && self.raft.membership_index() <= self.applied.index
             && !self.descriptor.is_joint()
-            && !self.is_splitting()
+            && !self.has_unapplied(SPLIT_VERSION)
+            && !self.has_unapplied(ADMIN_VERSION)
+    }
+
+    /// A shard does one thing at a time.
+    fn may_split(&self) -> bool {
+        self.work.splitting.is_none() && self.has_final_descriptor()
     }
 }
 
@@ -107,6 +116,26 @@ impl MultiRaft {
             replica.work.split_order = Some(Box::new(SplitOrder { split, prepares: 0, patient_until }));
             self.watched.insert(slot);
             self.check_split(slot);
+        }
+    }
+
+    /// Has the shard leave a range epoch without a split, so that no order for that epoch has an effect any more. A
+    /// split that is in the log already happens all the same. Does nothing if the replica doesn't lead, so repeat the
+    /// call until the range epoch has risen.
+    pub fn cancel_split(&mut self, now: Nanos, shard: ShardId, range_epoch: u64) {
+        self.advance_clock(now);
+        let Some(slot) = self.running(shard) else { return };
+        let replica = &mut self.replicas[slot];
+        if !replica.raft.is_leader() || replica.descriptor.epoch.range != range_epoch {
+            return;
+        }
+        replica.work.split_order = None;
+        let epoch = Epoch { range: range_epoch + 1, ..replica.descriptor.epoch };
+        let data = Descriptor { epoch, ..replica.descriptor.clone() }.encode();
+        if replica.has_final_descriptor()
+            && replica.raft.propose(self.now, EntryKind::Admin, ADMIN_VERSION, data).is_ok()
+        {
+            self.touch(slot);
         }
     }
 

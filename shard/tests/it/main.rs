@@ -15,6 +15,7 @@ mod many_flushes;
 mod members;
 mod memory;
 mod moves;
+mod placement;
 mod quiescence;
 mod reads;
 mod sessions;

@@ -103,3 +103,23 @@ fn a_leader_with_a_slow_disk_answers_its_callers_before_it_goes() {
     carry_out(&mut cluster, order);
     assert!(!has_replica(&cluster, leader));
 }
+
+#[test]
+fn a_move_that_is_given_up_at_any_moment_leaves_three_voters_and_no_learner() {
+    let mut outcomes = std::collections::BTreeSet::new();
+    for (ms, is_own) in (0..200).step_by(5).zip([true, false].into_iter().cycle()) {
+        let (mut cluster, leader) = four_nodes();
+        let (from, stays) = (if is_own { leader } else { others(leader)[0] }, others(leader)[1]);
+        let order = order(&cluster, from, SPARE);
+        for at in 0..1000 {
+            let order = Move { is_given_up: at >= ms, ..order };
+            cluster.nodes.iter_mut().for_each(|node| node.multi.order_move(cluster.now, order));
+            cluster.turn();
+        }
+        let roles = Vec::from_iter(descriptor(&cluster, stays).replicas.iter().map(|place| place.role));
+        assert_eq!(roles, [ReplicaRole::Voter; 3], "after {ms} ms");
+        assert_ne!(has_replica(&cluster, SPARE), has_replica(&cluster, from), "after {ms} ms");
+        outcomes.insert(has_replica(&cluster, SPARE));
+    }
+    assert_eq!(outcomes.len(), 2, "some were given up in time, and some too late");
+}

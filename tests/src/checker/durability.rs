@@ -175,6 +175,7 @@ impl Durability {
         replayed: &mut Replayed,
     ) -> Result<(), Violation> {
         let (shard, after, children) = (at.shard, at.index, history.children(at.shard));
+        let range_epochs = BTreeMap::from_iter(history.range_epochs(shard));
         for (index, committed) in history.history(shard).filter(|(index, _)| *index > after) {
             at.index += 1;
             if index != at.index {
@@ -183,6 +184,7 @@ impl Durability {
                     format!("{shard}: nobody ever had the committed entry {}", at.index),
                 ));
             }
+            at.range_epoch = at.range_epoch.max(range_epochs.get(&index).copied().unwrap_or(0));
             if let Some(&child) = children.get(&index) {
                 at.range_epoch += 1;
                 self.replay_from(founder, Position { shard: child, ..at.clone() }, history, replayed)?;

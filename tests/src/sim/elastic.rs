@@ -29,6 +29,8 @@ pub(crate) const OPERATOR: ClientId = ClientId::MAX;
 pub(crate) const REPORT_EVERY_NS: Nanos = 300 * MS;
 /// Nodes that run at a time.
 const NODES_MAX: usize = 6;
+/// How many of the registries with orders are followed by a cancel.
+const CANCEL_PERCENT: u64 = 20;
 
 /// What the simulator knows of a changing cluster.
 #[derive(Debug, Default)]
@@ -54,7 +56,7 @@ impl Cluster {
             }
             FaultKind::Drain => self.ask_for(Change::Admit(id)),
             FaultKind::Move if !active.is_empty() => {
-                let shard = ShardId(self.random.below(self.shards.len() as u64 + 1));
+                let shard = *self.random.pick(&Vec::from_iter(self.shard_ids()));
                 let Some(descriptor) = self.newest_descriptor(shard).cloned() else { return };
                 let (from, to) = (self.random.pick(&descriptor.replicas).node.0, *self.random.pick(&active));
                 self.ask_for(Change::Move { shard: shard.0, epoch: descriptor.epoch.membership, from, to });
@@ -242,8 +244,19 @@ impl Cluster {
                 self.switch_off(id)?;
             }
         }
+        self.maybe_cancel(&registry);
         self.elastic.registry = Some(registry);
         Ok(())
+    }
+
+    /// The operator cancels one of the orders in a new registry, now and then.
+    fn maybe_cancel(&mut self, registry: &Registry) {
+        let splits = registry.splits().map(|order| order.shard);
+        let shards = Vec::from_iter(splits.chain(registry.moves().map(|order| order.shard)));
+        if self.faults_on && !shards.is_empty() && self.random.percent(CANCEL_PERCENT) {
+            let change = Change::Cancel(self.random.pick(&shards).0);
+            self.ask_steward(OPERATOR, Question::ChangeAt(Some(registry.version), change));
+        }
     }
 
     fn switch_off(&mut self, node: NodeId) -> Result<(), Violation> {

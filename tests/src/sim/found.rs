@@ -33,6 +33,8 @@ pub struct Found {
     pub strangers: u64,
     /// Splits that were committed.
     pub splits: u64,
+    /// Splits that were cancelled in time.
+    pub cancelled_splits: u64,
     /// Copies of writes that count once, sent after a doubt.
     pub second_copies: u64,
     /// Committed expiries that ended sessions.
@@ -58,6 +60,7 @@ impl std::ops::AddAssign for Found {
         self.strays += other.strays;
         self.strangers += other.strangers;
         self.splits += other.splits;
+        self.cancelled_splits += other.cancelled_splits;
         self.second_copies += other.second_copies;
         self.expiries += other.expiries;
         self.refused_at_bound += other.refused_at_bound;

@@ -17,7 +17,7 @@ use floe::dumps::dump_shard;
 use floe::meta::{Change, Question};
 use floe::seam::disk::DiskCall;
 use floe_raft::{Index, Nanos, ReplicaId};
-use floe_shard::{Descriptor, MultiRaft, ShardId, ShardStatus, Split, open_dump};
+use floe_shard::{Descriptor, MultiRaft, ShardId, ShardMap, ShardStatus, Split, open_dump};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -103,6 +103,7 @@ impl Cluster {
 
     /// Follows the splits in all logs, after a step of a node.
     pub(crate) fn follow_splits(&mut self, node: usize) -> Result<(), Violation> {
+        self.follow_cancels();
         for (index, split, is_committed) in self.safety.open_splits() {
             let at =
                 self.shards.iter().position(|known| known.shard == split.shard).expect("a parent was born");
@@ -152,6 +153,17 @@ impl Cluster {
             self.splits.slow.insert((slow, child), until);
             let key = self.random.between((keys.start + 1).into(), (keys.end - 1).into());
             self.split_at(&[key as u32]);
+        }
+    }
+
+    /// A split that is cancelled in time raises its shard's range epoch.
+    fn follow_cancels(&mut self) {
+        for at in (0..self.shards.len()).filter(|_| self.plan.splits) {
+            let next = self.shards[at].epoch.range + 1;
+            if self.safety.range_epochs(self.shards[at].shard).any(|(_, epoch)| epoch == next) {
+                Arc::make_mut(&mut self.shards)[at].epoch.range = next;
+                self.found.cancelled_splits += 1;
+            }
         }
     }
 
@@ -280,7 +292,12 @@ impl Cluster {
             .iter()
             .filter(|node| !node.is_condemned)
             .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.atlas.map())));
-        let lacking = maps.find(|(_, map)| self.shards.iter().any(|shard| map.lacks(shard)));
+        // Only callers learn the epoch that a cancel has raised.
+        let knows = |map: &ShardMap, shard: &Descriptor| {
+            map.locate(&shard.range.start)
+                .is_some_and(|it| (it.shard, &it.range) == (shard.shard, &shard.range) && it.epoch.range > 0)
+        };
+        let lacking = maps.find(|(_, map)| !self.shards.iter().all(|shard| knows(map, shard)));
         lacking.map(|(node, map)| format!("{node} lacks ranges: {map:?}"))
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::elastic::{address, await_cluster, await_rest, next_round};
 use crate::processes::{GUARD, Process, consecutive_ports, floe, http, temp_dir};
-use floe::Client;
+use floe::{Client, NodeId, ShardId};
 
 /// What a command prints. It must succeed.
 pub fn said(endpoint: &str, line: &str) -> String {
@@ -78,10 +78,43 @@ fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
     let second = crate::elastic::join(dir.path(), "2", &first);
     await_rest(&first.client(), 2);
     first.client().drain(second.node()).wait().unwrap();
-    await_cluster(&first.client(), |cluster| cluster.stuck().count() > 0);
+    let stuck = || Vec::from_iter(first.client().stuck_orders().wait().unwrap().iter().map(|it| it.order));
+    await_cluster(&first.client(), |_| stuck() == [floe::Order::Leave(2)]);
     let status = floe().args(["status", "--endpoints", &at]).output().unwrap();
     let why = String::from_utf8(status.stderr).unwrap();
     assert!(status.status.code() == Some(1) && why.contains("`floe drain 2 --cancel` ends it"), "{why}");
     said(&at, "drain 2 --cancel");
-    await_cluster(&first.client(), |cluster| cluster.stuck().count() == 0);
+    await_cluster(&first.client(), |_| stuck().is_empty());
+}
+
+#[test]
+fn a_move_and_a_split_are_cancelled_while_the_shards_only_node_is_away() {
+    let (dir, at) = (temp_dir(), address());
+    let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
+    let first =
+        floe::Engine::open(crate::elastic::small(floe::Config { shards: 2, replication: 1, ..config }));
+    let first = first.unwrap();
+    let client = first.client();
+    said(&at, "balance --mode off");
+    let [second, _third] = ["2", "3"].map(|name| crate::elastic::join(dir.path(), name, &first));
+    await_rest(&client, 3);
+    next_round(&client, 0);
+    said(&at, "move 1 --from 1 --to 2");
+    said(&at, "move 2 --from 1 --to 2");
+    await_rest(&client, 3);
+    drop(second);
+    // The split is ordered while the node still counts as up. Later it would only wait, and be dropped by the cancel.
+    let short = client.with_timeout(std::time::Duration::from_millis(200));
+    let ordered = await_cluster(&client, |it| it.splits_pending > 0 || short.split_blocking("P").is_ok());
+    client.move_replica_blocking(ShardId(2), NodeId(2), NodeId(3)).unwrap();
+    said(&at, "cancel 1");
+    said(&at, "cancel 2");
+    let _second = crate::elastic::join(dir.path(), "2", &first);
+    let cluster = await_rest(&client, 3);
+    assert_eq!(Vec::from_iter(cluster.nodes.iter().map(|node| node.replicas)), [0, 2, 0]);
+    next_round(&client, 1);
+    assert!(said(&at, "split Q").starts_with(&format!("shard {}:", ordered.next_shard)));
+    next_round(&client, 2);
+    said(&at, "drain 2");
+    next_round(&Client::connect(&[&at]).unwrap().with_timeout(GUARD), 3);
 }

@@ -1,10 +1,12 @@
-//! `floe move`, `drain`, `explain` and `balance`: where replicas are. The cluster does the work, and a command only
-//! watches it. So the work goes on if the command is interrupted.
+//! `floe move`, `drain`, `cancel`, `explain` and `balance`: where replicas are. The cluster does the work, and a
+//! command only watches it. So the work goes on if the command is interrupted.
 
 use crate::Failure;
 use crate::cluster::Cluster;
 use crate::members::number;
-use crate::status::overview::{listed, move_json, pin_json, policy_json, policy_text};
+use crate::status::overview::{
+    listed, move_json, pin_json, policy_json, policy_text, stuck_lines, unless_older,
+};
 use clap::{Args, ValueEnum};
 use floe::rows::escape;
 use floe::{Balance, Client, ClusterError, ClusterNode, NodeId, NodeState, ShardId};
@@ -49,6 +51,20 @@ pub struct DrainArgs {
     /// End a drain that isn't done: the node may have replicas again.
     #[arg(long)]
     cancel: bool,
+}
+
+/// Cancels a shard's move or split, and drops the boundaries that were asked for within it.
+///
+/// The shard's leader then undoes what was begun; `floe explain` shows how far that is. It is too late for a move whose
+/// new replica votes, and for a split that is in the shard's log. The cluster orders a new move or split if the shard
+/// still needs one. End a `floe split` that still waits first, or it asks again.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe cancel --endpoints 127.0.0.1:7401 7")]
+pub struct CancelArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The shard, as `floe status` names it.
+    shard: u64,
 }
 
 /// Says where a shard is, why, and what happens to it next.
@@ -159,6 +175,14 @@ pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
     say(&format!("shard {shard} has moved from node {from} to node {to}; {place}"))
 }
 
+pub fn cancel(args: &CancelArgs) -> Result<(), Failure> {
+    let (client, shard) = (args.cluster.administer()?, args.shard);
+    client.cancel_order(ShardId(shard)).wait()?;
+    say(&format!(
+        "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows what comes of it"
+    ))
+}
+
 pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
     let (client, node) = (args.cluster.administer()?, args.node);
     if args.cancel {
@@ -179,7 +203,7 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
             ));
         };
         let first = first.get_or_insert_with(|| now.clone());
-        let stuck = Vec::from_iter(cluster.stuck()).join("\n");
+        let stuck = stuck_lines(&unless_older(client.stuck_orders().wait())?).join("\n");
         let outlook = match estimate(first, now, began.elapsed()) {
             _ if !stuck.is_empty() => stuck,
             _ if cluster.moves.is_empty() && !cluster.hindrance.is_empty() => {

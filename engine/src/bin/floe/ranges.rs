@@ -4,7 +4,7 @@ use crate::Failure;
 use crate::bytes::Form;
 use crate::cluster::Cluster;
 use crate::placement::{say, watch};
-use crate::status::overview::pin_json;
+use crate::status::overview::{pin_json, stuck_lines, unless_older};
 use clap::Args;
 use floe::rows::escape;
 use floe::{ClusterError, RangePin};
@@ -77,7 +77,8 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
         watch(|| match client.with_timeout(ASK_FOR).split_all_blocking(&keys) {
             Err(ClusterError::Unanswered(_)) => {
                 let cluster = client.cluster().wait()?;
-                let stuck = String::from_iter(cluster.stuck().map(|line| format!("\n{line}")));
+                let stuck = stuck_lines(&unless_older(client.stuck_orders().wait())?);
+                let stuck = String::from_iter(stuck.iter().flat_map(|line| ["\n", line.as_str()]));
                 let left = cluster.splits_pending;
                 Ok(ControlFlow::Continue(format!(
                     "{left} splits are left; each needs its shard to have a leader and no move{stuck}"

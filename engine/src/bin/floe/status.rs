@@ -6,7 +6,7 @@ mod tls;
 use crate::Failure;
 use crate::cluster::Cluster;
 use clap::Args;
-use floe::{Balance, ClusterStatus, MapInfo, NodeStatus, Notice, ReplicaStatus, TlsStatus};
+use floe::{Balance, ClusterStatus, MapInfo, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -128,6 +128,7 @@ struct Picture {
     replication: usize,
     /// What the meta shard says.
     cluster: Result<ClusterStatus, String>,
+    stuck: Vec<StuckOrder>,
 }
 
 impl Picture {
@@ -149,12 +150,14 @@ impl Picture {
             node.status.as_ref().ok().map(|it| it.shards.iter().filter(|it| it.is_leader).count())
         };
         let asked = nodes.iter().max_by_key(leads).ok_or("the cluster has no nodes")?;
-        let cluster = args
-            .cluster
-            .connector()?
-            .ask_cluster(&asked.address, args.cluster.limit().min(ASK_LIMIT))
-            .map_err(|error| error.to_string());
-        Ok(Self { nodes, shards, replication: map.replication as usize, cluster })
+        let (connector, limit) = (args.cluster.connector()?, args.cluster.limit().min(ASK_LIMIT));
+        let mut stuck = Vec::new();
+        let cluster = connector.ask_cluster(&asked.address, limit).and_then(|cluster| {
+            stuck = overview::unless_older(connector.ask_stuck_orders(&asked.address, limit))?;
+            Ok(cluster)
+        });
+        let cluster = cluster.map_err(|error| error.to_string());
+        Ok(Self { nodes, shards, replication: map.replication as usize, cluster, stuck })
     }
 
     fn verdict(&self) -> Result<(), String> {
@@ -190,7 +193,7 @@ impl Picture {
         let refused =
             |node: &Node| Some(format!("node {}: {}", node.id, node.tls.as_ref()?.refused.as_ref()?));
         wrong.extend(self.nodes.iter().filter_map(refused).chain(self.faults()));
-        wrong.extend(self.cluster.iter().flat_map(ClusterStatus::stuck).map(str::to_owned));
+        wrong.extend(overview::stuck_lines(&self.stuck));
         if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n      ")) }
     }
 
@@ -276,9 +279,9 @@ impl Picture {
     }
 
     fn overview(&self) -> String {
+        let text = |cluster| overview::text(cluster, &self.stuck);
         let mut out =
-            self.cluster.as_ref().map_or_else(|reason| format!("meta shard: {reason}"), overview::text)
-                + "\n";
+            self.cluster.as_ref().map_or_else(|reason| format!("meta shard: {reason}"), text) + "\n";
         let should = self.replication;
         let few = self.shards.iter().filter(|shard| shard.leader > 0 && shard.voters.len() < should).count();
         if few > 0 && !self.cluster.as_ref().is_ok_and(|cluster| cluster.policy.balance > Balance::Off) {
@@ -326,7 +329,8 @@ impl Picture {
                 "replicas": replicas.collect::<Vec<_>>(),
             })
         });
-        let cluster = self.cluster.as_ref().map_or_else(|reason| json!({ "reason": reason }), overview::json);
+        let described = |cluster| overview::json(cluster, &self.stuck);
+        let cluster = self.cluster.as_ref().map_or_else(|reason| json!({ "reason": reason }), described);
         json!({ "nodes": nodes.collect::<Vec<_>>(), "shards": shards.collect::<Vec<_>>(), "cluster": cluster })
     }
 }
@@ -421,8 +425,13 @@ mod tests {
             replicas: Vec::new(),
         };
         let nodes = vec![node(1, Ok(NodeStatus::default())), node(2, down()), node(4, down())];
-        let mut picture =
-            Picture { nodes, shards: vec![shard(0), shard(1)], replication: 1, cluster: Err(String::new()) };
+        let mut picture = Picture {
+            nodes,
+            shards: vec![shard(0), shard(1)],
+            replication: 1,
+            cluster: Err(String::new()),
+            stuck: Vec::new(),
+        };
         let said = picture.verdict().unwrap_err();
         assert!(said.contains("no answer from node 2, 4: is") && said.contains("that answers: 1."), "{said}");
         picture.nodes.truncate(1);

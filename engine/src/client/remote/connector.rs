@@ -8,7 +8,7 @@ use crate::client::{Backend, Client};
 use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::control::{ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
-use crate::meta::{ClusterStatus, Question, Reply};
+use crate::meta::{ClusterStatus, Question, Reply, StuckOrder};
 use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_shard::NodeId;
 use std::sync::Arc;
@@ -129,6 +129,17 @@ impl Connector {
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
         match self.ask_question(endpoint, &Question::Status, limit)? {
             Reply::Status(status) => Ok(status),
+            _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
+        }
+    }
+
+    /// [`Client::stuck_orders`] through one node.
+    ///
+    /// # Errors
+    /// As there, and as [`Connector::ask_cluster`].
+    pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
+        match self.ask_question(endpoint, &Question::Stuck, limit)? {
+            Reply::Stuck(orders) => Ok(orders),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
     }

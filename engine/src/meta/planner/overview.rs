@@ -4,20 +4,26 @@ use super::{CONCERNS, EVEN_PART, Host, Planner};
 use crate::meta::directory::Listing;
 use crate::meta::registry::{Balance, MoveRecord};
 use crate::meta::status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, mebibytes};
-use std::collections::BTreeMap;
+use crate::meta::sweep::{Circumstances, Sweep};
 
 impl Planner<'_> {
-    /// How the cluster stands, and the moves that may begin now.
-    pub fn survey(self, steward: u64) -> (ClusterStatus, Vec<MoveRecord>) {
+    /// Takes the sweep's next look. Returns how the cluster stands, and the moves that may begin now.
+    pub fn survey(self, steward: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
         let (registry, directory) = (self.registry, self.directory);
-        let all_are_led =
-            directory.is_complete(registry) && directory.all().all(|shard| self.leader(shard).is_some());
-        let is_short = |shard: &&Listing| {
-            shard.voters().filter(|&node| self.is_up(node)).count() < self.voters_wanted(shard)
-        };
-        let (nodes, under_replicated) = (self.nodes(), directory.of_users().filter(is_short).count() as u64);
+        let all_are_led = directory.are_all_led(|node| self.is_up(node));
+        let shards = sweep.begin(directory, self.circumstances());
+        for shard in shards.range(1..).filter_map(|&shard| directory.get(shard)) {
+            let up = shard.voters().filter(|&node| self.is_up(node)).count();
+            sweep.note_short(shard.shard(), up < self.voters_wanted(shard));
+        }
+        let nodes = self.hosts.values().map(|host| self.row(host)).collect();
         let moves: Vec<_> = registry.moves.iter().map(|record| self.show(record)).collect();
-        let plan = self.plan();
+        let plan = self.plan(shards.into_iter());
+        let (hindered, hindrance) = plan.hindrance.unzip();
+        let has_found_moves = !plan.moves.is_empty() || !plan.waiting.is_empty();
+        // Planned moves may never reach the registry.
+        let planned = plan.moves.iter().map(|record| record.shard);
+        sweep.end(directory, hindered.into_iter().chain(planned).chain(plan.waiting), has_found_moves);
         let status = ClusterStatus {
             meta_leader: steward,
             meta_voters: directory.get(0).into_iter().flat_map(Listing::voters).collect(),
@@ -28,35 +34,37 @@ impl Planner<'_> {
             is_settled: all_are_led
                 && registry.splits_pending() == 0
                 && moves.is_empty()
-                && plan.moves.is_empty()
-                && !plan.has_more,
+                && !has_found_moves
+                && sweep.is_through(),
             moves,
-            shards: directory.of_users().count() as u64,
+            shards: directory.count_of_users(),
             next_shard: registry.next_shard,
-            under_replicated,
-            hindrance: plan.hindrance.unwrap_or_default(),
+            under_replicated: sweep.under_replicated(),
+            hindrance: hindrance.unwrap_or_default(),
         };
         (status, plan.moves)
     }
 
-    fn nodes(&self) -> Vec<ClusterNode> {
-        let row = |(&node, host): (&u64, &Host)| {
-            let (address, labels) = (host.record.card.address.clone(), host.record.card.labels.clone());
-            (
-                node,
-                ClusterNode { node, address, labels, state: host.state(), replicas: 0, leads: 0, bytes: 0 },
-            )
-        };
-        let mut rows: BTreeMap<_, _> = self.hosts.iter().map(row).collect();
-        for shard in self.directory.of_users() {
-            for node in shard.nodes() {
-                let Some(row) = rows.get_mut(&node) else { continue };
-                row.replicas += 1;
-                row.leads += u64::from(shard.leader == Some(node));
-                row.bytes += shard.bytes;
-            }
+    fn circumstances(&self) -> Circumstances {
+        Circumstances {
+            policy: self.registry.policy.clone(),
+            pins: self.registry.pins.clone(),
+            nodes: self.hosts.values().map(|host| (host.record.standing, host.health.state)).collect(),
+            directory_version: self.directory.version(),
         }
-        rows.into_values().collect()
+    }
+
+    fn row(&self, host: &Host) -> ClusterNode {
+        let holding = self.directory.holding(host.node());
+        ClusterNode {
+            node: host.node(),
+            address: host.record.card.address.clone(),
+            labels: host.record.card.labels.clone(),
+            state: host.state(),
+            replicas: holding.replicas(),
+            leads: holding.leads,
+            bytes: holding.bytes,
+        }
     }
 
     pub fn show(&self, record: &MoveRecord) -> MoveStatus {
@@ -89,7 +97,10 @@ impl Planner<'_> {
     fn verdict(&self, shard: &Listing) -> String {
         let silent = shard.voters().find(|&node| !self.is_up(node));
         match (CONCERNS.into_iter().find_map(|concern| self.need(shard, concern)), silent) {
-            _ if self.registry.has_order(shard.shard()) => "the shard is being split".into(),
+            _ if self.registry.cancelled_splits().any(|(parent, _)| parent.0 == shard.shard()) => {
+                "the shard's split is being cancelled".into()
+            }
+            _ if self.ordered.contains(&shard.shard()) => "the shard is being split".into(),
             (Some(Ok(record)), _) => format!("when it has its turn, {}", self.show(&record)),
             (Some(Err(hindrance)), _) => hindrance,
             (None, Some(node)) if self.balance(shard) > Balance::Off => {

@@ -3,10 +3,12 @@
 use super::{Concern, Host, Planner};
 use crate::meta::directory::Listing;
 use crate::meta::registry::{MoveRecord, SplitRecord, Standing};
-use crate::meta::stalls::{Order, Waiting};
+use crate::meta::stalls::Waiting;
+use crate::meta::status::Order;
+use crate::meta::sweep::SLICE;
 
 impl Planner<'_> {
-    /// O(shards × nodes) for each node that leaves.
+    /// O(orders), and O(slice × nodes) for each node that leaves.
     pub fn waiting(&self) -> Vec<Waiting> {
         let moves = self.registry.moves.iter().map(|record| self.waiting_move(record));
         let splits = self.registry.splits.iter().map(|record| self.waiting_split(record));
@@ -37,7 +39,7 @@ impl Planner<'_> {
         Waiting {
             order: Order::Move(record.shard),
             progress: shard.map_or([0; 2], |it| [it.descriptor.epoch.membership, it.percent.into()]),
-            text: format!("{}; {why}", self.show(record)),
+            text: format!("{}; {why}{}", self.show(record), way_out(record.shard, !record.is_given_up)),
         }
     }
 
@@ -46,25 +48,27 @@ impl Planner<'_> {
         let has_split = self.directory.get(shard).is_some_and(|it| it.descriptor.epoch.range > range_epoch);
         let why = self.obstacle(shard).or_else(|| self.obstacle(child).filter(|_| has_split));
         let why = why.as_deref().unwrap_or("its leader doesn't carry it out: see that node's log");
+        let what = if record.is_cancelled() { "cancelled split" } else { "split" };
+        let way_out = way_out(shard, !record.is_cancelled() && !has_split);
         Waiting {
-            order: Order::Split(child),
-            progress: [has_split.into(), 0],
-            text: format!("the split of shard {shard}; {why}"),
+            order: Order::Split(shard),
+            progress: [child, has_split.into()],
+            text: format!("the {what} of shard {shard}; {why}{way_out}"),
         }
     }
 
     fn waiting_cuts(&self) -> Option<Waiting> {
-        let cuts = &self.registry.cuts;
-        cuts.first()?;
-        let is_cut = |shard: &&Listing| {
-            let range = &shard.descriptor.range;
-            cuts.range(range.start.to_vec()..).next().is_some_and(|key| range.contains(key))
-                && !self.registry.has_order(shard.shard())
+        let mut to_cut = self.registry.shards_to_cut(self.directory).map(Listing::shard).peekable();
+        let first = to_cut.peek().copied();
+        let (shard, why) = match self.registry.check_abilities() {
+            Err(why) if !self.registry.cuts.is_empty() => (first, why),
+            _ => to_cut
+                .filter(|shard| !self.ordered.contains(shard))
+                .find_map(|shard| Some((Some(shard), self.obstacle(shard)?)))?,
         };
-        let of_shard = || self.directory.of_users().filter(is_cut).find_map(|it| self.obstacle(it.shard()));
-        let why = self.registry.check_abilities().err().or_else(of_shard)?;
-        let text = format!("a split that was asked for; {why}");
-        Some(Waiting { order: Order::Cuts, progress: [0; 2], text })
+        let way_out = shard.map(|shard| way_out(shard, true)).unwrap_or_default();
+        let text = format!("a split that was asked for; {why}{way_out}");
+        Some(Waiting { order: Order::Boundaries, progress: [0; 2], text })
     }
 
     fn waiting_node(&self, host: &Host) -> Option<Waiting> {
@@ -74,15 +78,20 @@ impl Planner<'_> {
             Standing::Evicting => ("eviction", format!("floe admit {node}")),
             Standing::Active | Standing::Evicted | Standing::Gone => return None,
         };
-        let left = Vec::from_iter(self.directory.all().filter(|shard| shard.is_on(node)));
-        let hindrance = |shard: &&Listing| self.need(shard, Concern::Drain)?.err();
-        let why = match self.directory.lacking(self.registry) {
-            _ if host.record.standing == Standing::Evicting && left.iter().any(|it| !it.is_meta()) => {
+        let holding = self.directory.holding(node);
+        let left = &holding.shards;
+        let hindrance = |&shard: &u64| self.need(self.directory.get(shard)?, Concern::Drain)?.err();
+        let why = match self.directory.first_gap() {
+            _ if host.record.standing == Standing::Evicting && holding.replicas() > 0 => {
                 format!("it is still a member of shards: run `floe evict {node}` again")
             }
-            Some(shard) if left.is_empty() => self.obstacle(shard)?,
-            None if left.is_empty() && self.is_up(node) => "it still has replicas that were removed".into(),
-            _ => left.iter().filter(|it| !self.registry.has_order(it.shard())).find_map(hindrance)?,
+            // Shards that can't leave are the first ones sooner or later.
+            _ if !left.is_empty() => {
+                left.iter().take(SLICE).filter(|shard| !self.ordered.contains(shard)).find_map(hindrance)?
+            }
+            Some(key) => format!("no node has reported the shard that begins at \"{}\"", key.escape_ascii()),
+            None if !self.directory.is_complete() => self.obstacle(0)?,
+            None => self.is_up(node).then(|| "it still has replicas that were removed".into())?,
         };
         Some(Waiting {
             order: Order::Leave(node),
@@ -90,4 +99,8 @@ impl Planner<'_> {
             text: format!("the {what} of node {node}; {why}. `{undo}` ends it"),
         })
     }
+}
+
+fn way_out(shard: u64, can_be_cancelled: bool) -> String {
+    if can_be_cancelled { format!(". `floe cancel {shard}` ends it") } else { String::new() }
 }

@@ -2,8 +2,8 @@
 
 use super::RaftSafety;
 use crate::checker::Violation;
-use floe_raft::{Entry, Index, Term};
-use floe_shard::{ShardId, Split};
+use floe_raft::{Entry, EntryKind, Index, Term};
+use floe_shard::{Descriptor, ShardId, Split};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -13,6 +13,8 @@ pub(super) struct Lineage {
     /// Splits in anybody's log that may yet have an effect.
     open: BTreeMap<(Index, Term), Split>,
     children: BTreeMap<Index, ShardId>,
+    /// The range epochs of descriptors in anybody's log. One that is higher than the shard's cancels a split.
+    range_epochs: BTreeMap<(Index, Term), u64>,
 }
 
 impl Lineage {
@@ -20,6 +22,11 @@ impl Lineage {
         let split =
             Split::of(entry).filter(|split| self.children.values().all(|child| *child != split.child));
         self.open.extend(split.map(|split| ((entry.mark.index, entry.mark.term), split)));
+        if (entry.kind, entry.version) == (EntryKind::Admin, 1)
+            && let Ok(descriptor) = Descriptor::decode(&entry.data)
+        {
+            self.range_epochs.insert((entry.mark.index, entry.mark.term), descriptor.epoch.range);
+        }
     }
 }
 
@@ -31,6 +38,14 @@ impl RaftSafety {
             |shard, index, term| self.committed(shard, index).is_some_and(|it| it.term == term);
         open.map(|(&(index, term), split)| (index, split.clone(), is_committed(split.shard, index, term)))
             .collect()
+    }
+
+    /// The range epochs of the descriptors that are committed in a shard's log, by their index.
+    pub fn range_epochs(&self, shard: ShardId) -> impl Iterator<Item = (Index, u64)> {
+        let noted = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.lineage.range_epochs);
+        noted.filter_map(move |(&(index, term), &epoch)| {
+            (self.committed(shard, index)?.term == term).then_some((index, epoch))
+        })
     }
 
     /// The split that is committed at this index has an effect.

@@ -1,9 +1,38 @@
 //! What the meta shard says of the cluster, as text and as JSON.
 
 use floe::rows::escape;
-use floe::{ClusterStatus, MoveStatus, NodeState, Policy, RangePin};
+use floe::{ClusterError, ClusterStatus, MoveStatus, NodeState, Order, Policy, RangePin, StuckOrder};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
+
+/// Stuck orders that get a line of their own.
+const STUCK_NAMED_MAX: usize = 8;
+
+/// The stuck orders in a reply. Nodes of earlier releases refuse the question, and know of none.
+pub fn unless_older(reply: Result<Vec<StuckOrder>, ClusterError>) -> Result<Vec<StuckOrder>, ClusterError> {
+    if matches!(reply, Err(ClusterError::Refused(_))) { Ok(Vec::new()) } else { reply }
+}
+
+pub fn stuck_lines(orders: &[StuckOrder]) -> Vec<String> {
+    let more = orders.len().saturating_sub(STUCK_NAMED_MAX);
+    let named = orders.iter().take(STUCK_NAMED_MAX).map(ToString::to_string);
+    named
+        .chain((more > 0).then(|| format!("stuck: {more} more orders; `floe status --json` has all")))
+        .collect()
+}
+
+fn stuck_json(stuck: &StuckOrder) -> Value {
+    let (order, shard, node) = match stuck.order {
+        Order::MetaWrite => ("meta-write", None, None),
+        Order::Leave(node) => ("leave", None, Some(node)),
+        Order::Boundaries => ("boundaries", None, None),
+        Order::Split(shard) => ("split", Some(shard), None),
+        Order::Move(shard) => ("move", Some(shard), None),
+        _ => ("other", None, None),
+    };
+    let seconds = stuck.stuck_for.as_secs();
+    json!({ "order": order, "shard": shard, "node": node, "seconds": seconds, "reason": stuck.reason })
+}
 
 pub fn listed(nodes: &[u64]) -> String {
     let mut nodes = nodes.to_vec();
@@ -27,7 +56,7 @@ pub fn policy_text(policy: &Policy) -> String {
     )
 }
 
-pub fn text(cluster: &ClusterStatus) -> String {
+pub fn text(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> String {
     let ClusterStatus { meta_leader, shards, next_shard, under_replicated, .. } = cluster;
     let voters = listed(&cluster.meta_voters);
     let mut lines = vec![
@@ -55,6 +84,7 @@ pub fn text(cluster: &ClusterStatus) -> String {
     );
     lines.extend(cluster.moves.iter().map(ToString::to_string));
     lines.extend((!cluster.hindrance.is_empty()).then(|| cluster.hindrance.clone()));
+    lines.extend(stuck_lines(stuck));
     lines.join("\n")
 }
 
@@ -82,7 +112,7 @@ pub fn move_json(moving: &MoveStatus) -> Value {
     json!({ "shard": shard, "from": from, "to": to, "bytes": bytes, "percent": percent, "reason": reason })
 }
 
-pub fn json(cluster: &ClusterStatus) -> Value {
+pub fn json(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> Value {
     let nodes = cluster.nodes.iter().map(|node| {
         json!({
             "node": node.node, "address": node.address, "labels": node.labels, "state": node.state.to_string(),
@@ -95,7 +125,7 @@ pub fn json(cluster: &ClusterStatus) -> Value {
         "pins": Vec::from_iter(cluster.pins.iter().map(pin_json)),
         "splits_pending": cluster.splits_pending,
         "shards": cluster.shards, "next_shard": cluster.next_shard, "under_replicated": cluster.under_replicated,
-        "stuck": Vec::from_iter(cluster.stuck()),
+        "stuck": Vec::from_iter(stuck.iter().map(stuck_json)),
         "hindrance": cluster.hindrance, "settled": cluster.is_settled,
     })
 }

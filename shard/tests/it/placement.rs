@@ -1,0 +1,68 @@
+//! What a core does for those who place shards: it cancels splits, and names the replicas that have changed.
+
+use crate::cluster::{Cluster, MS};
+use crate::members::descriptor;
+use crate::quiescence::quiet_cluster;
+use crate::{S1, one_shard};
+use floe_shard::*;
+
+#[test]
+fn of_a_split_and_its_cancel_only_the_first_in_the_log_has_an_effect() {
+    let split = Split { shard: S1, range_epoch: 1, child: ShardId(2), key: "m".into() };
+    for is_in_time in [true, false] {
+        let mut cluster = one_shard();
+        let leader = cluster.await_leader(S1);
+        cluster.run(100);
+        if is_in_time {
+            cluster.nodes[leader].multi.cancel_split(cluster.now, S1, 1);
+        }
+        for _ in 0..200 {
+            cluster.nodes[leader].multi.order_split(cluster.now, split.clone());
+            cluster.nodes[leader].multi.cancel_split(cluster.now, S1, 1);
+            cluster.turn();
+        }
+        for node in 0..3 {
+            let events = cluster.nodes[node].multi.take_split_events();
+            let halves = events.iter().filter(|event| matches!(event, SplitEvent::Half(_))).count();
+            let Descriptor { range, epoch, .. } = descriptor(&cluster, node);
+            let expected: (&[u8], _) = if is_in_time { (b"", 0) } else { (b"m", 1) };
+            assert_eq!(((&range.end[..], halves), epoch.range), (expected, 2));
+        }
+    }
+}
+
+#[test]
+fn a_look_takes_the_replicas_that_have_changed_and_as_few_others_at_any_size() {
+    let [few, many] = [1500, 6000].map(|shards| {
+        let mut cluster = quiet_cluster(shards);
+        assert_eq!(cluster.nodes[0].multi.take_changed().len(), shards as usize);
+        let mut seen = std::collections::BTreeSet::new();
+        let mut most = 0;
+        for round in 0..6 {
+            let key = [round * 40];
+            let written = cluster.map.locate(&key).unwrap().shard;
+            let leader = cluster.await_leader(written);
+            cluster.put(leader, written, &key, b"v");
+            cluster.run(5);
+            let taken = cluster.nodes[0].multi.take_changed();
+            assert!(taken.contains(&written), "{written}");
+            most = most.max(taken.len());
+            seen.extend(taken);
+        }
+        assert_eq!(seen.len(), shards as usize, "each replica has its turn");
+        most
+    });
+    assert!(many < few * 5 / 4, "{few} and {many} replicas in a look");
+}
+
+#[test]
+fn rows_that_cannot_be_read_for_a_split_are_told_of() {
+    let mut cluster = Cluster::alone(1);
+    let leader = cluster.await_leader(S1);
+    cluster.put(leader, S1, b"k", &[7; 100]);
+    let (multi, mut out) = (&mut cluster.nodes[leader].multi, Output::default());
+    multi.look_for_splits(cluster.now, SplitLimits { bytes: 8, requests: 0, window_ns: 1000 * MS }, |_| true);
+    multi.collect(cluster.now, &mut out);
+    multi.job_done(out.jobs[0].0, Err("table 9 is damaged".into()));
+    assert_eq!(Vec::from_iter(multi.take_split_failures()), [(S1, "table 9 is damaged".into())]);
+}
