@@ -1,6 +1,6 @@
 //! The wire codec. A frame between two cores carries one [`PeerBatch`]: everything that one core has for the other in
-//! one turn. Between a client and a node, a frame carries a batch of requests or answers, one [`Info`], or one
-//! control message.
+//! one turn; or a heartbeat and an answer (`support.rs`). Between a client and a node, a frame carries a batch of
+//! requests or answers, one [`Info`], or one control message.
 //!
 //! ```text
 //! frame = header (32 bytes) + body
@@ -11,7 +11,8 @@
 //!  6  kind (0 = batch,   1          8  metadata: an rkyv archive, its root at its end
 //!     1 = info,
 //!     2 = piece,
-//!     3 = control)
+//!     3 = control,
+//!     4 = support)
 //!  7  flags              1         ..  payloads back to back, each padded with zeros to 8
 //!  8  metadata length    4
 //! 12  payload length     4         The lengths are repeated so that the body can be decoded
@@ -36,6 +37,7 @@ mod encode;
 pub(crate) mod frames;
 mod info;
 mod pieces;
+mod support;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -44,7 +46,8 @@ pub(crate) use archive::{decode_archive, encode_archive};
 pub use decode::decode;
 pub use encode::encode;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
-pub use pieces::{PIECE_BYTES, PeerHead, cut, parse_peer_header};
+pub use pieces::{PIECE_BYTES, PIECES_VERSION, PeerHead, cut, parse_peer_header};
+pub use support::{SUPPORT_VERSION, decode_support, encode_support};
 
 use bytes::Bytes;
 #[cfg(doc)]
@@ -58,8 +61,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
-/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, and hellos that name the
-/// cluster's identity.
+/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, and
+/// hellos that name the cluster's identity.
 pub const PROTOCOL_VERSION: u16 = 6;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
@@ -70,6 +73,7 @@ const KIND_INFO: u8 = 1;
 /// Part of a cut frame: `pieces.rs`.
 const KIND_PIECE: u8 = 2;
 const KIND_CONTROL: u8 = 3;
+const KIND_SUPPORT: u8 = 4;
 /// The version that headers state. Frames are the same in both protocol versions.
 const FRAME_VERSION: u16 = 1;
 /// Flags that a receiver must know; none is defined yet.
@@ -164,17 +168,25 @@ pub enum FrameKind {
     Info = KIND_INFO,
     /// A control request or its reply; only between a client and a node.
     Control = KIND_CONTROL,
+    /// A heartbeat or its answer; only between cores.
+    Support = KIND_SUPPORT,
 }
 
 /// A frame's header, after it was checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHead {
+    kind: FrameKind,
     meta_len: u32,
     payload_len: u32,
     body_crc: u32,
 }
 
 impl FrameHead {
+    /// What the frame carries.
+    pub fn kind(&self) -> FrameKind {
+        self.kind
+    }
+
     /// Bytes of the body that follows; at most [`FRAME_BYTES_MAX`].
     pub fn body_len(&self) -> usize {
         PROLOGUE_LEN + self.meta_len as usize + self.payload_len as usize
@@ -197,10 +209,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 /// # Errors
 /// Names what is wrong with the header. Nothing has been allocated then.
 pub fn parse_header(header: &[u8; HEADER_LEN]) -> Result<FrameHead, CodecError> {
-    match parse_client_header(header)? {
-        (head, FrameKind::Batch) => Ok(head),
-        (_, other) => Err(CodecError::Kind(other as u8)),
-    }
+    parse_header_of(&[FrameKind::Batch, FrameKind::Support], header)
 }
 
 /// Checks a header of a frame between a client and a node, as [`parse_header`].
@@ -208,6 +217,11 @@ pub fn parse_header(header: &[u8; HEADER_LEN]) -> Result<FrameHead, CodecError> 
 /// # Errors
 /// Names what is wrong with the header. Nothing has been allocated then.
 pub fn parse_client_header(header: &[u8; HEADER_LEN]) -> Result<(FrameHead, FrameKind), CodecError> {
+    let head = parse_header_of(&[FrameKind::Batch, FrameKind::Info, FrameKind::Control], header)?;
+    Ok((head, head.kind))
+}
+
+fn parse_header_of(kinds: &[FrameKind], header: &[u8; HEADER_LEN]) -> Result<FrameHead, CodecError> {
     if header[..4] != MAGIC {
         return Err(CodecError::Magic);
     }
@@ -218,12 +232,7 @@ pub fn parse_client_header(header: &[u8; HEADER_LEN]) -> Result<(FrameHead, Fram
     if u32_at(header, 28) != checksum(&header[..28]) {
         return Err(CodecError::HeaderChecksum);
     }
-    let kind = match header[6] {
-        KIND_BATCH => FrameKind::Batch,
-        KIND_INFO => FrameKind::Info,
-        KIND_CONTROL => FrameKind::Control,
-        other => return Err(CodecError::Kind(other)),
-    };
+    let kind = *kinds.iter().find(|kind| **kind as u8 == header[6]).ok_or(CodecError::Kind(header[6]))?;
     if header[7] & FLAGS_MUST != 0 {
         return Err(CodecError::Flags(header[7]));
     }
@@ -232,7 +241,7 @@ pub fn parse_client_header(header: &[u8; HEADER_LEN]) -> Result<(FrameHead, Fram
     if body > FRAME_BYTES_MAX as u64 {
         return Err(CodecError::TooLong(body));
     }
-    Ok((FrameHead { meta_len, payload_len, body_crc: u32_at(header, 16) }, kind))
+    Ok(FrameHead { kind, meta_len, payload_len, body_crc: u32_at(header, 16) })
 }
 
 /// Checks a body's length and checksum against its header.

@@ -119,10 +119,10 @@ pub struct Config {
     pub election_timeout_min: Duration,
     /// Upper bound of the randomized election timeout. Default 300 ms.
     pub election_timeout_max: Duration,
-    /// Longest time between two messages of a leader. Default 30 ms; below half of `election_timeout_min`.
+    /// Time between two heartbeats of a core. Default 30 ms; below half of `election_timeout_min`.
     pub heartbeat_interval: Duration,
-    /// A shard goes quiet after this long without a write or a linearizable read. It then costs neither messages nor
-    /// processor time until somebody uses it again. Default 1 s; `Duration::MAX` = never.
+    /// Within this time, and 1 s at most, followers learn of the last commit of a shard that has become idle. A shard
+    /// with a member on an older release goes quiet after this long without use. Default 1 s; `Duration::MAX` = never.
     pub quiet_after: Duration,
     /// Whether to read under leader leases: on the caller's own thread, without a round over the network. Without
     /// leases, each turn's reads take one round (ReadIndex). Turn leases off where machines may be suspended, because

@@ -110,6 +110,16 @@ numbers! {
     /// Elections that replicas of this node began because their leader asked them to, to stop its node or to spread
     /// leaders.
     counter hand_overs,
+    /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
+    /// support.
+    counter support_lapses,
+    /// Epochs of other cores' support. One begins when a core starts, or has voted against a leader of this node.
+    counter support_epochs,
+    /// Shards that are led here and have heartbeats of their own: somebody waits for their followers, or a member
+    /// runs an older release.
+    gauge groups_retrying,
+    /// Shards that are led here and have a follower that is still to be brought up to date.
+    gauge groups_settling,
     /// Dumps that replicas of this node installed from their leaders, because they had fallen behind the log.
     counter dumps_installed,
     /// Flushes put off by a second because tables waited for compaction.

@@ -8,8 +8,8 @@ pub mod boot_record;
 pub mod disk;
 pub mod tuning;
 
-use crate::codec::CodecError;
 pub use crate::codec::OutFrame;
+use crate::codec::{CodecError, FrameKind};
 use crate::seam::disk::{DiskCalls, DiskResult, OpId};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -39,6 +39,8 @@ pub enum Input {
         peer: CoreAddr,
         /// How many cores its node has.
         cores: u16,
+        /// The newest protocol version that it speaks.
+        version: u16,
     },
     /// The connection is gone; frames in either direction may be lost.
     PeerDown {
@@ -52,6 +54,13 @@ pub enum Input {
     },
     /// A whole frame whose header and checksum are right ([`crate::codec`]).
     Frame {
+        /// Who sent it.
+        from: CoreAddr,
+        /// The frame's body, aligned to 8 bytes.
+        body: Bytes,
+    },
+    /// As `Frame`, for a heartbeat or its answer.
+    Support {
         /// Who sent it.
         from: CoreAddr,
         /// The frame's body, aligned to 8 bytes.
@@ -80,6 +89,13 @@ pub enum Input {
     Tune(Arc<tuning::CoreTuning>),
     /// Shut down cleanly: refuse new requests, seal the log, then report `Event::Stopped`.
     Shutdown,
+}
+
+impl Input {
+    /// The input for a frame between cores.
+    pub fn of_frame(from: CoreAddr, kind: FrameKind, body: Bytes) -> Self {
+        if kind == FrameKind::Support { Self::Support { from, body } } else { Self::Frame { from, body } }
+    }
 }
 
 /// What cores of one node say to each other. Always delivered, in order.

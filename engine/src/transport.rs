@@ -369,14 +369,7 @@ impl Hello {
     fn connection(&self, channel: Channel) -> io::Result<PeerSocket> {
         let (socket, cipher) = channel.hand_over()?;
         let peer = CoreAddr { node: self.node, core: self.core };
-        // Protocol version 2 has pieces.
-        Ok(PeerSocket {
-            socket: socket.into(),
-            cipher,
-            peer,
-            cores: self.cores,
-            takes_pieces: self.protocol_max >= 2,
-        })
+        Ok(PeerSocket { socket: socket.into(), cipher, peer, cores: self.cores, version: self.protocol_max })
     }
 
     /// The newest protocol version that both sides speak.

@@ -109,8 +109,8 @@ pub struct Worker {
     config: WorkerConfig,
     seed: u64,
     phase: Phase,
-    /// Connections that came up before the core runs.
-    early_peers: BTreeMap<CoreAddr, u16>,
+    /// Connections that came up before the core runs, with the peers' core counts and protocol versions.
+    early_peers: BTreeMap<CoreAddr, (u16, u16)>,
     early_core_messages: Vec<CoreMessage>,
     early_tuning: Option<Arc<CoreTuning>>,
 }
@@ -210,10 +210,10 @@ impl Worker {
     fn take(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
         match (&mut self.phase, input) {
             (Phase::Running(running), input) => running.take(now, input, effects),
-            (_, Input::PeerUp { peer, cores }) => {
+            (_, Input::PeerUp { peer, cores, version }) => {
                 // A connection that states another core count is left over from the node's former process.
-                self.early_peers.retain(|other, stated| other.node != peer.node || *stated == cores);
-                self.early_peers.insert(peer, cores);
+                self.early_peers.retain(|other, stated| other.node != peer.node || stated.0 == cores);
+                self.early_peers.insert(peer, (cores, version));
                 Ok(())
             }
             (_, Input::PeerDown { peer }) => {
@@ -284,8 +284,8 @@ impl Worker {
         if let Some(tuning) = self.early_tuning.take() {
             running.tune(now, &tuning);
         }
-        for (peer, cores) in std::mem::take(&mut self.early_peers) {
-            running.peer_up(now, peer, cores);
+        for (peer, (cores, version)) in std::mem::take(&mut self.early_peers) {
+            running.peer_up(now, peer, cores, version);
         }
         for message in std::mem::take(&mut self.early_core_messages) {
             running.on_core(now, &message, effects);

@@ -277,7 +277,7 @@ impl Script for NeverIdle {
                     let write = write_call("log", (number % 16) as usize, number as u8);
                     effects.disk.push((op(number + 1), write));
                 }
-                Input::PeerUp { peer, cores } => {
+                Input::PeerUp { peer, cores, .. } => {
                     assert_eq!((peer, cores), (self.peer, 1));
                     if self.serves {
                         effects.sends.push((peer, frame(1)));

@@ -81,9 +81,14 @@ impl Raft {
         let (id, votes) = (self.id, &*votes);
         let vote = |voter| if voter == id { Some(true) } else { votes.of(voter) };
         match quorum::vote_result_joint(&self.members.current, vote) {
+            // The support has resumed meanwhile.
+            VoteResult::Won if self.is_supporting() => self.rejoin(self.now),
             VoteResult::Won => self.become_candidate(false),
             VoteResult::Lost => self.become_follower(self.term, None),
             VoteResult::Pending => {}
+        }
+        if !granted {
+            self.pause_longer();
         }
     }
 

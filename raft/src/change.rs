@@ -259,7 +259,7 @@ fn is_ready(peer: &Progress, view: &View<'_>) -> bool {
 
 /// It was heard within an election timeout.
 fn is_alive(peer: &Progress, view: &View<'_>) -> bool {
-    view.now < peer.heard_at.saturating_add(view.config.election_timeout_max_ns)
+    view.now < peer.alive_at().saturating_add(view.config.election_timeout_max_ns)
 }
 
 /// It is fed from the log, and lacks little of what is committed.

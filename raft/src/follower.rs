@@ -3,7 +3,7 @@
 use crate::lazy::Lazy;
 use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp, LeaderStamp, Message};
-use crate::planted::{self, Planted};
+use crate::planted::{self, Bug, Planted};
 use crate::raft::{Raft, Role};
 use crate::read_index::Forwarded;
 use crate::ready::{ReadState, SnapshotInstall};
@@ -99,6 +99,10 @@ impl Raft {
             let body = Body::PreVoteReply { granted: true };
             self.outbox.messages.push(Message { from: self.id, to: from, term, body });
         } else {
+            if would_vote {
+                // The candidate's log is too short, and this one may be the only one that can win.
+                self.plan_campaign(self.now);
+            }
             self.send(from, Body::PreVoteReply { granted: false });
         }
     }
@@ -112,6 +116,7 @@ impl Raft {
             if matches!(self.role, Role::PreCandidate(_)) {
                 self.become_follower(self.term, None);
             }
+            self.break_tie(transfer || Bug::VoteKeepsEpoch.is_planted());
             self.vote = Some(from);
             self.timer.restart(self.now);
         }
@@ -132,6 +137,7 @@ impl Raft {
         self.timer.restart(self.now);
         self.leader_heard_at = Some(self.now);
         self.renew_promise();
+        self.drop_older_tie();
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("{}: follows {from} in term {}", self.id, self.term)
         };

@@ -5,11 +5,11 @@
 
 use crate::config::Config;
 use crate::error::Refused;
-use crate::follower::can_wait_for_room;
+use crate::feed::{feed_probe, feed_replicate, send_heartbeat};
 use crate::lease;
 use crate::log::Log;
 use crate::membership::Membership;
-use crate::message::{Body, FollowerStamp, LeaderStamp};
+use crate::message::{Body, FollowerStamp};
 use crate::output::Outbox;
 use crate::planted::{self, Planted};
 use crate::progress::{Feed, FeedState, Progress};
@@ -46,6 +46,16 @@ struct Transfer {
     told: bool,
 }
 
+/// What a tick means for a leadership.
+#[derive(Default)]
+enum Tenure {
+    #[default]
+    GoesOn,
+    Ends,
+    /// TimeoutNow came to nothing, and this term has no lease any more: the leader succeeds itself.
+    BeginsAnew,
+}
+
 /// A leader's own data.
 #[derive(Debug)]
 pub(crate) struct Leader {
@@ -63,6 +73,8 @@ pub(crate) struct Leader {
     transfer: Option<Transfer>,
     /// When CheckQuorum is due; it may then turn out to be due later.
     pub(crate) check_quorum_at: Nanos,
+    /// It waits to hear a quorum after this time: see `support.rs`.
+    pub(crate) doubted_at: Option<Nanos>,
     /// Sizes of the proposals that are not committed yet.
     uncommitted_bytes: usize,
     /// `flush` may have something to do.
@@ -84,6 +96,7 @@ impl Leader {
             has_told_successor: false,
             transfer: None,
             check_quorum_at: view.now.saturating_add(view.config.election_timeout_max_ns),
+            doubted_at: None,
             uncommitted_bytes: inherited.map(proposal_size).sum(),
             needs_flush: true,
         }
@@ -99,12 +112,15 @@ impl Leader {
             return Err(Refused::TooManyUncommittedBytes);
         }
         self.uncommitted_bytes += size;
+        if entry.kind != EntryKind::Command {
+            self.peers.iter_mut().for_each(|peer| peer.awaited = entry.mark.index);
+        }
         self.needs_flush = true;
         Ok(())
     }
 
     /// Takes a read into the next round.
-    pub(crate) fn ask_read(&mut self, asked: Asked) {
+    fn ask_read(&mut self, asked: Asked) {
         self.reads.ask(asked);
         self.needs_flush = true;
     }
@@ -142,7 +158,14 @@ impl Leader {
         self.transfer.is_none() && self.reads.are_none()
     }
 
-    fn peer(&mut self, id: ReplicaId) -> Option<&mut Progress> {
+    /// Gives back the memory that an idle leader doesn't need.
+    pub(crate) fn shrink(&mut self) {
+        self.reads.shrink();
+        self.peers.shrink_to_fit();
+        self.peers.iter_mut().for_each(Progress::shrink);
+    }
+
+    pub(crate) fn peer(&mut self, id: ReplicaId) -> Option<&mut Progress> {
         self.peers.iter_mut().find(|peer| peer.id == id)
     }
 
@@ -205,26 +228,38 @@ impl Leader {
             self.quorum_of(view, newest, |peer| peer.read_round)
         };
         while let Some(round) = self.reads.pop_confirmed(confirmed) {
-            for Asked { context, from } in round.asked {
-                let index = round.index;
-                match from {
-                    None => outbox.reads.push(ReadState { context, index }),
-                    Some(to) => outbox.send(view, to, Body::ReadIndexReply { context, index }),
-                }
+            for asked in round.asked {
+                self.answer_read(asked, round.index, view, outbox);
             }
         }
     }
 
-    /// CheckQuorum (thesis §6.2) and the end of a transfer. Returns whether leadership is lost.
-    fn tick(&mut self, view: &View<'_>) -> bool {
+    /// The read may be served once `index` is applied. A follower that asked is told of that commit at once.
+    pub(crate) fn answer_read(&mut self, asked: Asked, index: Index, view: &View<'_>, outbox: &mut Outbox) {
+        let Asked { context, from } = asked;
+        let Some(to) = from else { return outbox.reads.push(ReadState { context, index }) };
+        outbox.send(view, to, Body::ReadIndexReply { context, index });
+        if let Some(peer) = self.peer(to).filter(|peer| peer.is_confirmed() && peer.told_commit < index) {
+            peer.awaited = peer.awaited.max(index);
+            self.needs_flush = true;
+        }
+    }
+
+    /// CheckQuorum (thesis §6.2) and the end of a transfer.
+    fn tick(&mut self, view: &View<'_>) -> Tenure {
         if self.check_quorum_at <= view.now {
-            let heard_at = self.quorum_of(view, view.now, |peer| peer.heard_at);
+            let heard_at = self.quorum_of(view, view.now, Progress::alive_at);
             self.check_quorum_at = heard_at.saturating_add(view.config.election_timeout_max_ns);
         }
         let gave_up = self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
         // Who doesn't vote any more led on only to hand over.
         let is_out = gave_up && !view.membership.is_voter(view.id);
-        is_out || self.check_quorum_at <= view.now
+        let misses_lease = gave_up && self.has_told_successor && view.config.leases;
+        match () {
+            () if is_out || self.check_quorum_at <= view.now => Tenure::Ends,
+            () if misses_lease && self.peers.iter().any(Progress::is_confirmed) => Tenure::BeginsAnew,
+            () => Tenure::GoesOn,
+        }
     }
 
     /// The new commit index, if it rises: what a quorum holds durably, but only through an entry of
@@ -262,103 +297,16 @@ fn proposal_size(entry: &Entry) -> usize {
     }
 }
 
-fn stamp_for(peer: &Progress, view: &View<'_>) -> LeaderStamp {
-    LeaderStamp { sent_at_ns: view.now, echo: peer.stamps.echo }
-}
-
-fn send_heartbeat(peer: &mut Progress, read_round: u64, view: &View<'_>, outbox: &mut Outbox) {
-    let commit = view.tellable.min(peer.matched);
-    peer.told_commit = peer.told_commit.max(commit);
-    peer.sent_at = view.now;
-    let mut stamp = stamp_for(peer, view);
-    if commit < view.tellable && !planted::is(Planted::StampBesideLess) {
-        stamp.echo = 0;
-    }
-    outbox.send(view, peer.id, Body::Heartbeat { commit, read_round, stamp });
-}
-
-/// Sends entries from `peer.next` on, at most `max_bytes` of them (`None` = no entries). Returns the
-/// last index sent and the bytes; `None` if the entry before is no longer in the log.
-fn send_append(
-    peer: &mut Progress,
-    held_by_all: Index,
-    max_bytes: Option<usize>,
-    view: &View<'_>,
-    outbox: &mut Outbox,
-) -> Option<(Index, usize)> {
-    let prev = Mark::new(view.log.term_at(peer.next - 1)?, peer.next - 1);
-    let entries_max = if max_bytes.is_some() { view.append_entries_max } else { 0 };
-    let to = view.log.last_index().min(prev.index + u64::from(entries_max));
-    let slice = view.log.slice(peer.next, to, max_bytes.unwrap_or(0));
-    let is_full = peer.full_until.is_some();
-    let can_wait = |entry: &Entry| can_wait_for_room(entry, view.term, view.tellable);
-    let first_to_wait = || view.log.slice(peer.next, to, usize::MAX).position(can_wait);
-    let room = is_full.then(first_to_wait).flatten().unwrap_or(usize::MAX);
-    let entries: Vec<_> = slice.take(room).cloned().collect();
-    let sent = (prev.index + entries.len() as u64, entries.iter().map(Entry::size).sum());
-    peer.told_commit = view.tellable;
-    peer.sent_at = view.now;
-    let stamp = stamp_for(peer, view);
-    let commit = view.tellable;
-    outbox.send(view, peer.id, Body::Append { prev, commit, held_by_all, entries, stamp });
-    Some(sent)
-}
-
-/// Sends one append, or asks for a snapshot, if nothing is outstanding.
-fn feed_probe(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
-    let Feed::Probe { sent_at: None, bare } = peer.feed else { return };
-    if peer.full_until.is_some_and(|until| view.now < until) {
-        return;
-    }
-    let max_bytes = (!bare).then_some(view.config.append_bytes_max);
-    if send_append(peer, held_by_all, max_bytes, view, outbox).is_some() {
-        peer.feed = Feed::Probe { sent_at: Some(view.now), bare };
-    } else if is_worth_a_snapshot(peer, view) {
-        peer.become_snapshot();
-        outbox.snapshots_needed.push(peer.id);
-    }
-}
-
-/// A transfer is expensive: not to a replica that is silent, nor right after one that failed.
-fn is_worth_a_snapshot(peer: &Progress, view: &View<'_>) -> bool {
-    let silent_at = peer.heard_at.saturating_add(view.config.election_timeout_max_ns);
-    view.now >= peer.snapshot_not_before && view.now < silent_at
-}
-
-/// Sends all there is, within the window; else news of the commit index, if there is any. While memory runs short, who
-/// holds less than what is committed without it gets one append at a time.
-fn feed_replicate(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
-    let is_paced = view.pressed && peer.matched < view.commit;
-    let mut sent = false;
-    loop {
-        let Feed::Replicate { window, nudge, .. } = &mut peer.feed else { return };
-        let room = if is_paced { window.in_flight().0 == 0 } else { !window.is_full(view.config) };
-        let has_entries = room && peer.next <= view.log.last_index();
-        let has_news = room && peer.told_commit < view.tellable;
-        if !has_entries && (sent || !(has_news || *nudge)) {
-            return;
-        }
-        *nudge = false;
-        let max_bytes = has_entries.then_some(view.config.append_bytes_max);
-        let Some((last, bytes)) = send_append(peer, held_by_all, max_bytes, view, outbox) else {
-            peer.become_probe(peer.next);
-            return feed_probe(peer, held_by_all, view, outbox);
-        };
-        sent = true;
-        if has_entries {
-            peer.sent_entries(last, bytes, view.now);
-        }
-    }
-}
-
 impl Raft {
     /// The leader's part of a tick.
     pub(crate) fn tick_leader(&mut self) {
-        let is_deposed = self.with_leader(|leader, view, _| leader.tick(view));
-        if is_deposed {
-            self.become_follower(self.term, None);
-        } else {
-            self.after_membership_commit();
+        match self.with_leader(|leader, view, _| leader.tick(view)) {
+            Tenure::Ends => self.become_follower(self.term, None),
+            Tenure::BeginsAnew if self.may_campaign() => {
+                self.become_follower(self.term, None);
+                self.become_candidate(true);
+            }
+            Tenure::GoesOn | Tenure::BeginsAnew => self.after_membership_commit(),
         }
     }
 
@@ -573,6 +521,9 @@ impl Raft {
         let needs_flush = peer.alive(now, patience);
         self.with_leader(|leader, view, outbox| {
             leader.needs_flush |= needs_flush;
+            if stamp.echo_ns == 0 {
+                leader.doubted_at = Some(view.now); // a call: it answers nothing
+            }
             leader.confirm_reads(view, outbox);
         });
     }
@@ -585,6 +536,15 @@ impl Raft {
         if leader.reads.waiting_of(from) >= waiting_max {
             return self.send(from, Body::ReadIndexRefused { context });
         }
-        leader.ask_read(Asked { context, from: Some(from) });
+        self.take_read(Asked { context, from: Some(from) });
+    }
+
+    /// A leader answers a read under its lease, or takes it into the next round.
+    pub(crate) fn take_read(&mut self, asked: Asked) {
+        let is_leased = self.reads_by_support();
+        self.with_leader(|leader, view, outbox| match is_leased {
+            true => leader.answer_read(asked, view.commit, view, outbox),
+            false => leader.ask_read(asked),
+        });
     }
 }

@@ -32,7 +32,7 @@ use crate::config::Config;
 use crate::leader::{Leader, View};
 use crate::planted::{self, Planted};
 use crate::raft::{Raft, Role};
-use crate::types::{Index, Nanos, Term};
+use crate::types::{Nanos, Term};
 
 /// The right to read the applied state without asking anybody.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,12 +75,18 @@ impl Raft {
     /// unless it is the only voter: it has forgotten what it was promised. Ask again after
     /// every input: it may end early at any of them.
     pub fn lease(&self) -> Option<Lease> {
-        let Role::Leader(leader) = &self.role else { return None };
-        if self.members.since > self.applied || !self.members.current.is_voter(self.id) {
-            return None;
-        }
-        let until = leader.lease_end(&self.view(), self.applied)?;
+        let until = self.leased_leader()?.lease_end(&self.view());
         (until > self.now).then_some(Lease { term: self.term, until })
+    }
+
+    /// The leader, if it may read by itself for as long as a quorum is bound.
+    pub(crate) fn leased_leader(&self) -> Option<&Leader> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let members_change = self.members.since > self.applied || !self.members.current.is_voter(self.id);
+        let handed_over = leader.has_told_successor && !planted::is(Planted::LeaseOutlivesTransfer);
+        let told = if planted::is(Planted::CommitToldEarly) { 0 } else { leader.told };
+        let is_behind = self.applied < leader.term_start.max(told) && !planted::is(Planted::LeaseBeforeNoop);
+        (self.config.leases && !members_change && !handed_over && !is_behind).then_some(leader)
     }
 
     /// Whether a promise runs: no vote, no campaign.
@@ -88,9 +94,13 @@ impl Raft {
         self.now < self.bound_until()
     }
 
-    /// When the last promise ends.
+    /// When the last promise ends; never, while the replica is tied to a support that runs.
     pub(crate) fn bound_until(&self) -> Nanos {
-        if planted::is(Planted::PromiseBroken) { 0 } else { self.promise.until }
+        match () {
+            () if planted::is(Planted::PromiseBroken) => 0,
+            () if self.is_supporting() => Nanos::MAX,
+            () => self.promise.until,
+        }
     }
 
     /// What an answer promises to the leader; 0 = nothing. An answer may leave long after the message came. If the
@@ -113,17 +123,12 @@ impl Raft {
 }
 
 impl Leader {
-    /// Until when nobody else can lead; `None` if this leader mustn't read by itself.
-    fn lease_end(&self, view: &View<'_>, applied: Index) -> Option<Nanos> {
-        let handed_over = self.has_told_successor && !planted::is(Planted::LeaseOutlivesTransfer);
-        let told = if planted::is(Planted::CommitToldEarly) { 0 } else { self.told };
-        let is_behind = applied < self.term_start.max(told);
-        if !view.config.leases || handed_over || (is_behind && !planted::is(Planted::LeaseBeforeNoop)) {
-            return None;
-        }
-        // Ourselves we help as long as we lead.
-        let end = self.quorum_of(view, Nanos::MAX, |peer| peer.promised_until);
-        if end == Nanos::MAX { Some(end) } else { end.checked_sub(view.config.lease_slack_ns) }
+    /// Until when nobody else can lead. The leader itself helps nobody for as long as it leads.
+    fn lease_end(&self, view: &View<'_>) -> Nanos {
+        self.quorum_of(view, Nanos::MAX, |peer| {
+            let promised = peer.promised_until.saturating_sub(view.config.lease_slack_ns);
+            promised.max(peer.support.as_ref().map_or(0, |support| support.until()))
+        })
     }
 }
 

@@ -38,7 +38,8 @@
 //! (`Raft::meet_term`; thesis §4.2.3) and CheckQuorum (`Leader::tick`; thesis §6.2), so a replica that
 //! was cut off raises nobody's term when it comes back, and a leader that was cut off stops leading.
 //!
-//! A group with nothing to do goes quiet and then costs nothing (`quiescence.rs`).
+//! A group with nothing to do costs nothing. Either the cores of its replicas support each other, and it has neither
+//! heartbeats nor timers (`support.rs`); or it goes quiet, and has no lease until it wakes (`quiescence.rs`).
 //!
 //! On top of that: pipelined appends within a window (`progress.rs`; thesis §10.2.1), ReadIndex
 //! (`read_index.rs`; thesis §6.4), leader leases (`lease.rs`; thesis §6.4.1), a bound on how old a replica's state is
@@ -137,6 +138,7 @@ mod candidate;
 mod change;
 mod config;
 mod error;
+mod feed;
 mod follower;
 mod freshness;
 mod lazy;
@@ -157,6 +159,7 @@ mod read_index;
 mod ready;
 mod restored;
 mod status;
+mod support;
 mod timer;
 mod tuning;
 mod types;
@@ -181,5 +184,7 @@ pub use raft::Raft;
 pub use ready::{Leadership, ReadState, Ready, SnapshotInstall};
 pub use restored::Restored;
 pub use status::{PeerStatus, RoleKind, Status};
+#[doc(hidden)]
+pub use support::{Given, Support};
 pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId};
 pub use validation::{ENTRY_BYTES_MAX, Nonsense};

@@ -128,7 +128,10 @@ impl Log {
 
     /// Gives back the memory that holds no entry.
     pub(crate) fn shrink(&mut self) {
-        self.entries.shrink_to_fit();
+        // A long log that is at least half full stays: the next entry would only copy it again.
+        if self.entries.len() < 64.max(self.entries.capacity() / 2) {
+            self.entries.shrink_to_fit();
+        }
     }
 
     /// Drops everything; the log starts after `base`.

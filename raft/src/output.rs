@@ -5,7 +5,7 @@ use crate::lazy::Part;
 use crate::leader::View;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
-use crate::planted::{self, Planted};
+use crate::planted::{self, Bug, Planted};
 use crate::raft::{Raft, Role};
 use crate::ready::{Leadership, ReadState, Ready};
 use crate::status::RoleKind;
@@ -142,7 +142,7 @@ impl Raft {
     }
 
     fn may_apply_to(&self) -> Index {
-        self.commit.min(self.writes.durable())
+        if Bug::FlushAheadOfLog.is_planted() { self.commit } else { self.commit.min(self.writes.durable()) }
     }
 
     fn ballot(&self) -> Ballot {

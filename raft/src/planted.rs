@@ -304,6 +304,47 @@ pub enum Bug {
     OriginNotChecked,
     /// A node takes a newer registry of any cluster.
     ForeignRegistryTaken,
+    // --- support: the tests `support.rs` of this crate and of the shard layer plant these, too
+    /// A tied replica votes in the same epoch, so the leader that was replaced reads again when its support resumes.
+    VoteKeepsEpoch,
+    /// A tied replica stands in the same epoch.
+    StandKeepsEpoch,
+    /// A pre-vote ends a tie, so the replica later votes while its leader counts on it.
+    PreVoteUnties,
+    /// A higher term ends a tie.
+    TermUnties,
+    /// A learner isn't tied, although its leader may have promoted it.
+    LearnerUntied,
+    /// An answer from before an epoch confirms a follower in it.
+    OldAnswerCounts,
+    /// A new epoch extends the support of the one before.
+    SupportReused,
+    /// A follower is confirmed with the support of the core that its shard has now, not of the one that answered.
+    SupportByRoute,
+    /// Support counts from when the answer came in.
+    SupportFromReceipt,
+    /// A restart begins no new epoch.
+    EpochOfFormerBoot,
+    /// Followers are released before readers have lost the lease.
+    ReleaseBeforePublish,
+    /// A late release ends the tie of a later term.
+    ReleaseOfAnyTerm,
+    /// A replica applies, and so dumps, what its own log doesn't hold durably.
+    FlushAheadOfLog,
+    /// A release that is lost isn't repeated.
+    ReleaseOnce,
+    /// A removed replica isn't released.
+    RemovedNotReleased,
+    /// A late append ties a replica that was released.
+    TieAfterRelease,
+    /// A core asks for the support of a core that it doesn't hear.
+    AsksWhenDeaf,
+    /// A bound replica doesn't call its leader when it is asked for a pre-vote.
+    NoCall,
+    /// No pass plans elections when a support lapses.
+    NoLapsePass,
+    /// No pass lists leaders when a peer returns or has a new epoch.
+    NoSettlePass,
 }
 
 impl Bug {
@@ -316,6 +357,17 @@ impl Bug {
         Self::IdentityByAddress,
         Self::OriginNotChecked,
         Self::ForeignRegistryTaken,
+        Self::VoteKeepsEpoch,
+        Self::StandKeepsEpoch,
+        Self::PreVoteUnties,
+        Self::TermUnties,
+        Self::LearnerUntied,
+        Self::OldAnswerCounts,
+        Self::SupportReused,
+        Self::SupportFromReceipt,
+        Self::EpochOfFormerBoot,
+        Self::ReleaseOfAnyTerm,
+        Self::FlushAheadOfLog,
     ];
 
     /// All that the simulator hunts.

@@ -9,8 +9,10 @@
 
 use crate::config::Config;
 use crate::freshness::Stamps;
+use crate::support::Support;
 use crate::types::{Index, Nanos, ReplicaId};
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// One follower, as its leader sees it.
 #[derive(Debug)]
@@ -34,6 +36,12 @@ pub(crate) struct Progress {
     pub(crate) read_round: u64,
     /// The highest commit index that was told to it.
     pub(crate) told_commit: Index,
+    /// All messages from this time on have told it the whole of `told_commit`; `Nanos::MAX` = the last one hasn't.
+    told_at: Nanos,
+    /// Up to here it is told of commits at once. Later ones travel with the next message, if it is confirmed.
+    pub(crate) awaited: Index,
+    /// The support of its core, once an answer has confirmed that it is tied (`support.rs`).
+    pub(crate) support: Option<Arc<Support>>,
     /// The stamps it has sent, to be echoed back to it.
     pub(crate) stamps: Stamps,
     /// When the newest message of this term that it has answered was sent; 0 = it has answered none.
@@ -132,6 +140,9 @@ impl Progress {
             sent_at: 0,
             read_round: 0,
             told_commit: 0,
+            told_at: Nanos::MAX,
+            awaited: next,
+            support: None,
             stamps: Stamps::NONE,
             answered_at: 0,
             promised_until: 0,
@@ -247,6 +258,44 @@ impl Progress {
     pub(crate) fn is_level(&self, last: Index) -> bool {
         let is_fed = matches!(self.feed, Feed::Replicate { .. });
         is_fed && self.matched == last && self.told_commit == last
+    }
+
+    /// A message leaves from which the follower can learn of commits up to `reach`, of `commit` in all.
+    pub(crate) fn note_sent(&mut self, reach: Index, commit: Index, now: Nanos) {
+        self.sent_at = now;
+        if reach < commit {
+            self.told_at = Nanos::MAX;
+        } else if self.told_commit < commit || self.told_at == Nanos::MAX {
+            self.told_at = now;
+        }
+    }
+
+    /// Whether news of the commit index is worth a message of its own.
+    pub(crate) fn awaits_commit(&self) -> bool {
+        self.support.is_none() || self.told_commit < self.awaited
+    }
+
+    /// Whether it is known to be tied, in the newest epoch of its core.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.support.as_ref().is_some_and(|support| !support.is_over())
+    }
+
+    /// Whether nothing is left to tell it: it is confirmed, holds the log up to `last`, and has answered `commit`.
+    pub(crate) fn is_settled(&self, last: Index, commit: Index) -> bool {
+        let is_fed = matches!(self.feed, Feed::Replicate { .. }) && self.matched == last;
+        is_fed && self.told_commit >= commit && self.answered_at >= self.told_at && self.is_confirmed()
+    }
+
+    /// When it was heard last. A confirmed follower is heard whenever its core is.
+    pub(crate) fn alive_at(&self) -> Nanos {
+        self.heard_at.max(self.support.as_ref().map_or(0, |support| support.heard_at()))
+    }
+
+    /// Gives back the memory of an empty window.
+    pub(crate) fn shrink(&mut self) {
+        if let Feed::Replicate { window, .. } = &mut self.feed {
+            window.appends.shrink_to_fit();
+        }
     }
 
     /// The kind of state it is in.

@@ -137,7 +137,7 @@ impl Raft {
         let earliest = self.now.saturating_sub(LATE_MAX * patience);
         match &self.role {
             Role::Leader(_) => self.with_leader(|leader, view, _| {
-                let alive_at = |peer: &Progress| match peer.heard_at {
+                let alive_at = |peer: &Progress| match peer.alive_at() {
                     at if at > earliest => at.max(heard_at(peer.id)),
                     at => at,
                 };

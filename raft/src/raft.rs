@@ -16,10 +16,11 @@ use crate::log::Log;
 use crate::membership_log::MembershipLog;
 use crate::message::{Body, FollowerStamp, Message};
 use crate::output::Outbox;
-use crate::planted::{self, Planted};
+use crate::planted::{self, Bug, Planted};
 use crate::read_index::{Asked, Forwarded};
 use crate::restored::Restored;
 use crate::status::RoleKind;
+use crate::support::Tie;
 use crate::timer::ElectionTimer;
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term, WriteId};
 use crate::validation::Nonsense;
@@ -84,6 +85,10 @@ pub struct Raft {
     pub(crate) quiet: bool,
     /// What this replica has promised to leaders.
     pub(crate) promise: Promise,
+    /// What binds it to its leader's core; see `support.rs`.
+    pub(crate) tie: Option<Tie>,
+    /// The newest leadership that has released it.
+    pub(crate) released: Option<(Term, ReplicaId)>,
     /// How old its applied state is.
     pub(crate) freshness: Freshness,
     /// There is no room for commands: see [`Raft::set_full`].
@@ -149,6 +154,8 @@ impl Raft {
             wedged: false,
             quiet: false,
             promise: Promise::default(),
+            tie: None,
+            released: None,
             freshness: Freshness::new(now, seed),
             full: false,
             pressed: false,
@@ -222,6 +229,11 @@ impl Raft {
             return Err(nonsense);
         }
         self.wake_by(from);
+        if matches!(message.body, Body::PreVote { .. }) && self.is_supporting() {
+            self.call_leader();
+            self.send(from, Body::PreVoteReply { granted: false });
+            return Ok(());
+        }
         if !self.meet_term(&message) {
             return Ok(());
         }
@@ -289,7 +301,7 @@ impl Raft {
     pub fn read_index(&mut self, now: Nanos, context: u64) -> Result<(), Refused> {
         self.wake(now, now);
         match &mut self.role {
-            Role::Leader(leader) => leader.ask_read(Asked { context, from: None }),
+            Role::Leader(_) => self.take_read(Asked { context, from: None }),
             Role::Follower(Follower { leader: Some(leader), forwarded, .. }) => {
                 let leader = *leader;
                 if forwarded.len() >= self.config.peer_reads_max {
@@ -426,7 +438,7 @@ impl Raft {
 
     /// A campaign waits for its timer, and for the end of every promise.
     fn campaign_due_at(&self) -> Nanos {
-        self.timer.due_at().max(self.bound_until())
+        self.campaign_planned_at().unwrap_or(self.timer.due_at()).max(self.bound_until())
     }
 
     fn maybe_campaign(&mut self) {
@@ -461,6 +473,11 @@ impl Raft {
             }
             _ => {
                 self.become_follower(message.term, None);
+                self.tie
+                    .take_if(|_| Bug::TermUnties.is_planted() && !matches!(message.body, Body::Vote { .. }));
+                if !matches!(message.body, Body::Vote { transfer: true, .. }) {
+                    self.call_leader();
+                }
                 true
             }
         }
@@ -521,6 +538,8 @@ impl Raft {
         self.leave_role();
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
+        self.plan_campaign(0);
+        self.tie.take_if(|_| Bug::PreVoteUnties.is_planted());
         self.role = Role::PreCandidate(Votes::default());
         self.ask_for_pre_votes();
     }
@@ -531,6 +550,7 @@ impl Raft {
         assert!(self.may_campaign(), "{}: is no voter of {:?}", self.id, self.members.current);
         let (now, bound_until) = (self.now, self.bound_until());
         assert!(transfer || now >= bound_until, "{}: stands at {now}, bound until {bound_until}", self.id);
+        self.break_tie(transfer || Bug::StandKeepsEpoch.is_planted());
         self.leave_role();
         (self.term, self.vote) = (self.term + 1, Some(self.id));
         self.leader_heard_at = None;

@@ -27,7 +27,8 @@ pub struct ShardConfig {
     /// Dumps that are saved at the same time. One more may be for followers, if a machine with files makes it.
     /// Default 2.
     pub dumps_in_flight: usize,
-    /// A group in which nothing was written or read for so long goes quiet; `Nanos::MAX` = never. Default 1 s.
+    /// A group in which nothing was written or read for so long goes quiet; `Nanos::MAX` = never. Between cores that
+    /// support each other it is the time within which idle groups are settled, and 1 s at most. Default 1 s.
     pub quiet_after_ns: Nanos,
     /// Bytes of proposals that one replica may put into one turn; one is always admitted. Default 1 MiB.
     pub turn_bytes_max: usize,

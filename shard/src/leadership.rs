@@ -1,27 +1,36 @@
-//! Who leads which shard, and whether that node lives.
+//! Who leads which shard, and whether that node lives. A group costs time only for a request or a failure.
 //!
-//! - `heartbeat`: one beat per pair of cores, whatever the number of groups;
-//! - `peers`: which cores can be reached, and when each was last heard;
-//! - `quiescence`: groups with nothing to do, which cost nothing;
+//! - `support`: heartbeats between cores, on which leases and election timers rest;
+//! - `passes`: what a lapse, a return or the end of a leadership means for the replicas;
+//! - `lists`: the leaders that have something left to do;
 //! - `elections`: who campaigns when thousands want to;
+//! - `heartbeat`: what a core does in each interval, and the heartbeats of single groups;
+//! - `peers`: which cores can be reached, and when each was last heard;
 //! - `spreading`: leaders of a node that stops go elsewhere, and afterwards spread again;
-//! - `standstill`: a replica that can't apply what is committed leaves leading to others.
+//! - `stall`: a core whose disk doesn't answer gives up leading, if others do better;
+//! - `standstill`: a replica that can't apply what is committed leaves leading to others;
+//! - `older`: groups with a member on a node that takes no part in support.
 //!
-//! Each beat of the core ([`MultiRaft::tick`](crate::MultiRaft::tick)) goes through all of it; words of peers come in
-//! through `multi_raft/receive.rs`.
-//!
-//! Invariant: only liveness depends on this room. Whatever it gets wrong, Raft's own rules keep a shard's log right.
+//! Leases depend on the rules of `support` and `passes`. Only liveness depends on the rest.
 
 mod elections;
 mod heartbeat;
+mod lists;
+mod older;
+mod passes;
 mod peers;
-mod quiescence;
 mod spreading;
+mod stall;
 mod standstill;
+pub mod support;
 
 pub(crate) use elections::Elections;
 pub(crate) use heartbeat::post;
+pub(crate) use lists::Lists;
+pub(crate) use older::Older;
+pub use passes::Liveness;
 pub(crate) use peers::Peers;
-pub(crate) use quiescence::Quiet;
 pub(crate) use spreading::Leaderships;
+pub(crate) use stall::Stall;
 pub(crate) use standstill::Behind;
+pub(crate) use support::Supports;

@@ -41,7 +41,7 @@
 //!
 //! # The way of a read
 //!
-//! All linearizable reads of one replica that come in between two turns share one ReadIndex round
+//! A leader with a lease answers at once. Otherwise all reads that come in between two turns share one ReadIndex round
 //! (thesis §6.4): `group/reads.rs`. Its heartbeats leave with the turn's [`Beat`]; the reads are served once the
 //! index is confirmed and applied. A follower or learner asks its leader for the index, once for all of them
 //! ([`Consistency::LinearizableLocal`]). Stale reads are served at once, on any replica.
@@ -88,12 +88,16 @@ pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaR
 pub use dump::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use group::FOUNDED_AT;
 pub use ids::{CoreAddr, Epoch, NodeId, ShardId};
+#[doc(hidden)]
+pub use leadership::{Liveness, support};
 pub use machine::state_machine;
 pub use machine::{
     BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
     check_command, is_within, only_deletes,
 };
+#[doc(hidden)]
+pub use multi_raft::LeaseSupports;
 pub use multi_raft::{Glance, Move, MultiRaft, Readable, ShardStatus, Stats};
 pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,

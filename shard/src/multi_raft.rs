@@ -26,13 +26,14 @@ mod ready_queue;
 mod receive;
 mod replicas;
 mod sessions;
+mod slots;
 mod status;
 mod submit;
 mod timers;
 mod turn;
 
 pub use moves::{Glance, Move};
-pub use readable::Readable;
+pub use readable::{LeaseSupports, Readable};
 pub(crate) use ready_queue::ReadyQueue;
 pub use status::{ShardStatus, Stats};
 
@@ -40,7 +41,8 @@ use crate::config::{BatchLimits, ShardConfig};
 use crate::dump::Dumps;
 use crate::group::{Interner, Lifecycle, OnDurable, Replica};
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::leadership::{Behind, Elections, Leaderships, Peers, Quiet};
+use crate::leadership::support::Boot;
+use crate::leadership::{Behind, Elections, Leaderships, Lists, Older, Peers, Stall, Supports};
 use crate::output::PersistToken;
 use crate::request::{Answer, UnknownReason};
 use crate::split::Splits;
@@ -50,6 +52,7 @@ use floe_raft::{Index, Nanos, Ready, ReplicaId, WriteId};
 use jobs::Jobs;
 use next_output::NextOutput;
 use sessions::Sessions;
+use slots::Slots;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use timers::Timers;
@@ -68,7 +71,7 @@ pub struct MultiRaft {
     pub(crate) stats: Stats,
 
     // Replicas.
-    pub(crate) slots: BTreeMap<ShardId, usize>,
+    pub(crate) slots: Slots,
     #[expect(clippy::vec_box, reason = "a vector grows by its half, and replicas are large")]
     pub(crate) replicas: Vec<Box<Replica>>,
     /// Slots whose replicas are gone. The next replicas get them.
@@ -103,26 +106,30 @@ pub struct MultiRaft {
     pub(crate) deaf_until: Nanos,
     /// When the next beat is due.
     pub(crate) beat_at: Nanos,
-    /// A beat is due with the next turn.
-    pub(crate) beat_owed: bool,
+    pub(crate) supports: Supports,
+    /// The next tick looks at all replicas: see `leadership/passes.rs`.
+    pub(crate) is_pass_due: bool,
+    pub(crate) lists: Lists,
     pub(crate) elections: Elections,
     pub(crate) leaderships: Leaderships,
-    pub(crate) quiet: Quiet,
-    /// Slots whose replica leads and isn't quiet.
-    pub(crate) leaders: BTreeSet<usize>,
+    pub(crate) older: Older,
+    /// How many replicas lead.
+    pub(crate) leading: usize,
     /// Slots whose replicas may have been removed without knowing it, and how often each still asks the other
     /// members: see [`MultiRaft::ask_members`].
     pub(crate) unled: BTreeMap<usize, u8>,
     /// Slots whose replicas have something to apply, or take no part: see `leadership/standstill.rs`.
     pub(crate) behind: BTreeMap<usize, Behind>,
-    /// The log's disk doesn't answer: see [`MultiRaft::set_wedged`].
+    /// Is there while the log's disk doesn't answer.
+    pub(crate) stall: Option<Stall>,
+    /// The core has given up leading: see [`MultiRaft::set_wedged`].
     pub(crate) wedged: bool,
     /// See [`MultiRaft::note_meta_alive`].
     is_meta_alive: bool,
     /// See [`MultiRaft::take_destroyed`].
     destroyed: BTreeSet<ShardId>,
     /// For how long replicas may promise leaders not to help elect anyone else. That much is durable.
-    promise_allowed_ns: Nanos,
+    pub(crate) promise_allowed_ns: Nanos,
     /// For how long promises of an earlier boot may bind.
     promise_owed_ns: Nanos,
 
@@ -157,7 +164,7 @@ impl MultiRaft {
             seed,
             now: 0,
             deaf_until: 0,
-            slots: BTreeMap::new(),
+            slots: Slots::default(),
             replicas: Vec::new(),
             free: Vec::new(),
             booting: 0,
@@ -168,12 +175,15 @@ impl MultiRaft {
             elections: Elections::default(),
             leaderships: Leaderships::default(),
             callers: Callers::default(),
-            quiet: Quiet::default(),
-            leaders: BTreeSet::new(),
+            older: Older::default(),
+            leading: 0,
             unled: BTreeMap::new(),
             behind: BTreeMap::new(),
             beat_at: 0,
-            beat_owed: false,
+            supports: Supports::new(Boot { epoch: boot_epoch, nonce: seed }),
+            is_pass_due: false,
+            lists: Lists::default(),
+            stall: None,
             watched: BTreeSet::new(),
             splits: Splits::default(),
             dumps: Dumps::default(),
@@ -242,6 +252,8 @@ impl MultiRaft {
     pub fn peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
         self.advance_clock(now);
         self.peers.up(node, cores);
+        self.older.note(node);
+        self.is_pass_due = true;
         self.leaderships.on_unrest(self.now);
         for slot in 0..self.replicas.len() {
             if self.replicas[slot].has_member_on(node) {
@@ -254,16 +266,19 @@ impl MultiRaft {
     pub fn peer_down(&mut self, now: Nanos, peer: CoreAddr) {
         self.advance_clock(now);
         for slot in 0..self.replicas.len() {
-            let gone = self.replicas[slot].routes.iter().find(|(_, addr)| *addr == peer);
-            // A quiet replica has nothing in flight that could be lost.
-            if let Some(&(id, _)) = gone.filter(|_| self.replicas[slot].quiet_on.is_none()) {
+            let replica = &self.replicas[slot];
+            let gone = replica.routes.iter().find(|(_, addr)| *addr == peer);
+            let raft = &replica.raft;
+            let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
+            // Only what is in flight can be lost.
+            if let Some(&(id, _)) = gone.filter(|(id, _)| lags(*id) || replica.has_business()) {
                 self.replicas[slot].raft.report_unreachable(id);
                 self.end_transfers_with(slot, id);
                 self.touch(slot);
             }
         }
         self.peers.down(peer);
-        self.leaderships.on_unrest(self.now);
+        self.supports.disconnect(peer);
         for replica in &mut self.replicas {
             if replica.routes.iter().any(|(_, addr)| *addr == peer) {
                 replica.routes = replica.routes.iter().copied().filter(|(_, addr)| *addr != peer).collect();
@@ -280,19 +295,16 @@ impl MultiRaft {
         if self.now >= self.silence_at() {
             self.wake_orphans();
         }
+        if self.now >= self.pass_at() {
+            self.pass();
+        }
         while let Some(slot) = self.timers.pop_due(self.now) {
-            if self.replicas[slot].raft.deadline() <= self.now {
+            if self.timer_at(slot) <= self.now {
                 self.vouch(slot);
             }
-            let replica = &mut self.replicas[slot];
-            let deadline = replica.raft.deadline();
-            if deadline > self.now {
-                self.timers.arm(slot, deadline);
-            } else if !replica.raft.is_leader() {
-                self.elections.on_due(slot);
-            } else if replica.takes_part() {
-                replica.raft.tick(self.now);
-                self.touch(slot);
+            match self.timer_at(slot) {
+                later if later > self.now => self.timers.arm(slot, later),
+                _ => self.elections.on_due(slot),
             }
         }
         if self.now >= self.beat_at {
@@ -307,7 +319,12 @@ impl MultiRaft {
         if self.may_hold_election() {
             return self.now;
         }
-        self.timers.next().min(self.beat_at).min(self.silence_at()).min(self.sessions.deadline())
+        self.timers
+            .next()
+            .min(self.beat_at)
+            .min(self.silence_at())
+            .min(self.sessions.deadline())
+            .min(self.pass_at())
     }
 
     // --- durability
@@ -318,10 +335,11 @@ impl MultiRaft {
             let Some(&slot) = self.slots.get(&token.shard) else { continue };
             if Replica::is_own(token.write) {
                 self.own_persisted(slot, token.write);
+                self.touch(slot);
             } else {
                 self.raft_persisted(slot, token.write);
+                self.touch_if_ready(slot);
             }
-            self.touch(slot);
         }
     }
 
@@ -408,10 +426,23 @@ impl MultiRaft {
     /// The replica may have something to do, and its deadline may have moved.
     pub(crate) fn touch(&mut self, slot: usize) {
         self.queue.push(slot);
+        self.timers.arm(slot, self.timer_at(slot));
+    }
+
+    /// [`MultiRaft::touch`] after an input for Raft alone. A leader that has nothing to do for it gets no turn.
+    pub(crate) fn touch_if_ready(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
-        if replica.takes_part() {
-            self.timers.arm(slot, replica.raft.deadline());
+        if replica.leads && replica.raft.is_leader() && !replica.raft.has_ready() {
+            self.list(slot);
+        } else {
+            self.touch(slot);
         }
+    }
+
+    /// When the replica's timer runs out. A leader has none: the lists look after it.
+    pub(crate) fn timer_at(&self, slot: usize) -> Nanos {
+        let replica = &self.replicas[slot];
+        if replica.takes_part() && !replica.raft.is_leader() { replica.raft.deadline() } else { Nanos::MAX }
     }
 
     /// The slot of this very replica; `None` = it was destroyed.

@@ -53,6 +53,7 @@ mod older_copy;
 pub mod plan;
 pub mod run;
 mod splits;
+pub mod support;
 mod theme;
 pub mod trace;
 mod tuning;

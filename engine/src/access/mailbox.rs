@@ -48,8 +48,8 @@ pub struct PeerSocket {
     pub peer: CoreAddr,
     /// How many cores the peer's node has.
     pub cores: u16,
-    /// The peer understands frames that were cut into pieces.
-    pub takes_pieces: bool,
+    /// The newest protocol version that the peer speaks.
+    pub version: u16,
 }
 
 /// A message to a core that doesn't come from a caller. The queue has no bound of its own; the senders bound what they

@@ -7,6 +7,8 @@
 //!   that end, nobody else led when the view was taken, so the view has every write that was acknowledged (see
 //!   `raft/src/lease.rs`). A grant is of one term and one range epoch. It is extended while both last, and ends for
 //!   good as soon as either does. So a view of an older term can't be read under the lease of a newer one.
+//! - A grant also names the supports of the leader's confirmed voters (`raft/src/support.rs`). While enough of them
+//!   run, the lease goes on without the core publishing anything. All shards share these supports.
 //! - A reader that accepts a stale state reads its clock after the load, and compares it with the time at which the
 //!   view was up to date. Each view has a time of its own, which moves on only until a newer view is published
 //!   (`raft/src/freshness.rs` says where it comes from). Every replica has such views, even without a lease.
@@ -21,7 +23,7 @@
 use crate::access::atlas::Atlas;
 use crate::access::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
-use floe_raft::{Index, Nanos, Planted, Term, is_planted};
+use floe_raft::{Index, Nanos, Planted, Support, Term, is_planted};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, ViewId};
@@ -37,28 +39,61 @@ struct Grant {
     /// 0 = there is no lease, and never will be under this grant.
     term: Term,
     range_epoch: u64,
-    /// The end by this node's clock; 0 for good once the grant has ended.
+    /// The lease holds until then by this node's clock, whatever the supports say; 0 for good once the grant has ended.
     until: AtomicU64,
+    /// It also holds while `needed` of these run.
+    supports: Box<[Arc<Support>]>,
+    needed: usize,
+}
+
+/// What a core can publish of a shard at the moment.
+struct Current<'a> {
+    multi: &'a MultiRaft,
+    shard: ShardId,
+    readable: Readable,
+    /// The term of its lease, even if the supports for that have lapsed; 0 = none.
+    term: Term,
+}
+
+impl<'a> Current<'a> {
+    fn of(multi: &'a MultiRaft, shard: ShardId) -> Option<Self> {
+        let readable = multi.readable(shard)?;
+        let term = readable.lease.map(|lease| lease.term).or_else(|| Some(multi.lease_supports(shard)?.term));
+        Some(Self { multi, shard, readable, term: term.unwrap_or(0) })
+    }
+
+    /// A time in the past keeps a grant alive that rests on supports alone.
+    fn until(&self) -> Nanos {
+        self.readable.lease.map_or(Nanos::from(self.term > 0), |lease| lease.until)
+    }
+
+    /// How many of which supports the lease needs.
+    fn supports(&self) -> (usize, impl Iterator<Item = &'a Arc<Support>> + use<'a>) {
+        let lease = self.multi.lease_supports(self.shard);
+        (lease.as_ref().map_or(usize::MAX, |it| it.needed), lease.into_iter().flat_map(|it| it.supports))
+    }
 }
 
 impl Grant {
-    fn new(now: &Readable) -> Arc<Self> {
-        let until = AtomicU64::new(until(now));
-        Arc::new(Self { term: term(now), range_epoch: now.range_epoch, until })
+    fn new(now: &Current<'_>) -> Arc<Self> {
+        let (needed, supports) = now.supports();
+        let (until, supports) = (AtomicU64::new(now.until()), supports.cloned().collect());
+        Arc::new(Self { term: now.term, range_epoch: now.readable.range_epoch, until, supports, needed })
     }
 
-    fn is_of(&self, now: &Readable) -> bool {
-        let same_term = self.term == term(now) || is_planted(Planted::GrantOutlivesTerm);
-        same_term && self.range_epoch == now.range_epoch
+    fn is_of(&self, now: &Current<'_>) -> bool {
+        let (needed, supports) = now.supports();
+        let same_supports =
+            needed == self.needed && supports.map(Arc::as_ptr).eq(self.supports.iter().map(Arc::as_ptr));
+        let same_lease = self.term == now.term && same_supports || is_planted(Planted::GrantOutlivesTerm);
+        same_lease && self.range_epoch == now.readable.range_epoch
     }
-}
 
-fn term(now: &Readable) -> Term {
-    now.lease.map_or(0, |lease| lease.term)
-}
-
-fn until(now: &Readable) -> Nanos {
-    now.lease.map_or(0, |lease| lease.until)
+    fn holds(&self, now: Nanos) -> bool {
+        let until = self.until.load(Ordering::SeqCst);
+        let running = self.supports.iter().filter(|support| now < support.until());
+        now < until || until > 0 && running.take(self.needed).count() == self.needed
+    }
 }
 
 /// A shard's state as it may be read now.
@@ -71,8 +106,6 @@ pub struct Open {
     fresh_at: AtomicU64,
     /// Somebody has read it.
     used: AtomicBool,
-    /// Somebody has read it under the lease since the core last looked.
-    read_lately: AtomicBool,
 }
 
 /// Where one shard's core and its readers meet.
@@ -173,25 +206,26 @@ impl ReadCells {
         Some(open)
     }
 
-    /// Publishes the state of one of this core's shards after a turn, before anything of that turn leaves. Returns
-    /// whether somebody has read the shard under its lease since the last call. Such a shard must be kept awake
-    /// ([`MultiRaft::note_read`]): otherwise it would go quiet and lose its lease, and all its readers would have to
-    /// ask the core.
-    pub fn refresh(&self, shard: ShardId, multi: &MultiRaft) -> bool {
-        let Some(cell) = self.cell_or_new(shard) else { return false };
+    /// Publishes the state of one of this core's shards after a turn, before anything of that turn leaves.
+    pub fn refresh(&self, shard: ShardId, multi: &MultiRaft) {
+        let Some(cell) = self.cell_or_new(shard) else { return };
         let open = cell.open.load_full();
-        let Some(now) = multi.readable(shard) else {
-            cell.close(open);
-            return false;
-        };
-        match open {
-            Some(open) => cell.renew(multi, shard, &now, open),
-            None if cell.is_wanted(&now) => {
-                cell.publish(multi, shard, &now, Grant::new(&now));
-                false
-            }
-            None => false,
+        let is_asked = cell.wanted.load(Ordering::Relaxed) || cell.wanted_leased.load(Ordering::Relaxed);
+        if open.is_none() && !is_asked {
+            return;
         }
+        match (Current::of(multi, shard), open) {
+            (None, open) => cell.close(open),
+            (Some(now), Some(open)) => cell.renew(&now, open),
+            (Some(now), None) if cell.is_wanted(&now) => cell.publish(&now, Grant::new(&now)),
+            (Some(_), None) => {}
+        }
+    }
+
+    /// The term of the lease under which a reader could read the shard at `now`, if any. For checkers.
+    pub fn leased_term(&self, shard: ShardId, now: Nanos) -> Option<Term> {
+        let open = self.cell(shard)?.open.load();
+        open.as_ref().filter(|open| open.grant.holds(now)).map(|open| open.grant.term)
     }
 
     /// Withdraws what was published of these shards, because their core has ended.
@@ -203,37 +237,37 @@ impl ReadCells {
 }
 
 impl Cell {
-    /// Brings what is published up to date. Returns whether the shard was read under its lease since the last call.
-    fn renew(&self, multi: &MultiRaft, shard: ShardId, now: &Readable, open: Arc<Open>) -> bool {
-        let was_read = open.read_lately.load(Ordering::Relaxed);
-        if was_read {
-            open.read_lately.store(false, Ordering::Relaxed);
-        }
+    /// Brings what is published up to date.
+    fn renew(&self, now: &Current<'_>, open: Arc<Open>) {
         let goes_on = open.grant.is_of(now);
-        open.grant.until.store(if goes_on { until(now) } else { 0 }, Ordering::SeqCst);
-        let is_same = goes_on && open.applied == now.applied;
+        open.grant.until.store(if goes_on { now.until() } else { 0 }, Ordering::SeqCst);
+        let is_same = goes_on && open.applied == now.readable.applied;
         if is_same && !open.state.view.is_outdated() {
-            open.fresh_at.store(now.fresh_at, Ordering::Relaxed);
+            open.fresh_at.store(now.readable.fresh_at, Ordering::Relaxed);
         } else if is_same || open.used.load(Ordering::Relaxed) || self.is_wanted(now) {
             let grant = if goes_on { open.grant.clone() } else { Grant::new(now) };
-            self.publish(multi, shard, now, grant);
+            self.publish(now, grant);
         } else {
             self.close(Some(open));
         }
-        was_read
     }
 
     /// Whether somebody has looked for what could be published now.
-    fn is_wanted(&self, now: &Readable) -> bool {
-        let leased = now.lease.is_some() && self.wanted_leased.swap(false, Ordering::Relaxed);
+    fn is_wanted(&self, now: &Current<'_>) -> bool {
+        let leased = now.term > 0 && self.wanted_leased.swap(false, Ordering::Relaxed);
         self.wanted.swap(false, Ordering::Relaxed) || leased
     }
 
-    fn publish(&self, multi: &MultiRaft, shard: ShardId, now: &Readable, grant: Arc<Grant>) {
-        let Some(state) = multi.view(shard) else { return };
-        let (applied, fresh_at) = (now.applied, AtomicU64::new(now.fresh_at));
-        let (used, read_lately) = (AtomicBool::new(false), AtomicBool::new(false));
-        self.open.store(Some(Arc::new(Open { grant, state, applied, fresh_at, used, read_lately })));
+    fn publish(&self, now: &Current<'_>, grant: Arc<Grant>) {
+        let Some(state) = now.multi.view(now.shard) else { return };
+        let (applied, fresh_at) = (now.readable.applied, AtomicU64::new(now.readable.fresh_at));
+        self.open.store(Some(Arc::new(Open {
+            grant,
+            state,
+            applied,
+            fresh_at,
+            used: AtomicBool::new(false),
+        })));
     }
 
     fn close(&self, open: Option<Arc<Open>>) {
@@ -246,7 +280,7 @@ impl Cell {
 
 impl fmt::Debug for Open {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Grant { term, range_epoch, until } = &*self.grant;
+        let Grant { term, range_epoch, until, .. } = &*self.grant;
         let Self { applied, fresh_at, .. } = self;
         write!(
             f,
@@ -268,13 +302,9 @@ impl Open {
         if range_epoch != self.grant.range_epoch {
             return false;
         }
-        let is_leased = now < self.grant.until.load(Ordering::SeqCst);
-        let may = is_leased || consistency.allows(self.age_ns(now));
+        let may = self.grant.holds(now) || consistency.allows(self.age_ns(now));
         if may {
             raise(&self.used);
-        }
-        if is_leased && consistency.is_linearizable() {
-            raise(&self.read_lately);
         }
         may
     }
@@ -413,21 +443,5 @@ mod tests {
             assert_eq!(get(&cells, late), None, "ended early: {has_ended}");
             assert_eq!(read(&cells, late), None, "ended early: {has_ended}");
         }
-    }
-
-    #[test]
-    fn the_core_learns_once_that_somebody_has_read_under_the_lease() {
-        let descriptors = pre_split(&[NodeId(1)], 1, 1);
-        let (multi, cells) = (sole_leader(&descriptors), ReadCells::new(NodeId(1), 1, &descriptors));
-        let linearizable = Consistency::Linearizable;
-        assert!(cells.load(SHARD, linearizable).is_none());
-        assert!(!cells.refresh(SHARD, &multi), "it was looked for, not read");
-        let open = cells.load(SHARD, linearizable).expect("it was looked for");
-        assert!(!cells.refresh(SHARD, &multi));
-        assert_eq!(open.get(1, b"a", Consistency::ANY_AGE, 20), Some(None));
-        assert!(!cells.refresh(SHARD, &multi), "that needs no lease");
-        assert_eq!(open.get(1, b"a", linearizable, 20), Some(None));
-        assert!(cells.refresh(SHARD, &multi));
-        assert!(!cells.refresh(SHARD, &multi), "not since");
     }
 }

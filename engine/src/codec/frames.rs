@@ -94,6 +94,7 @@ impl FrameReader {
                     FrameKind::Batch => Frame::Batch(codec::decode(Bytes::from_owner(body))?),
                     FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
                     FrameKind::Control => Frame::Control(body),
+                    FrameKind::Support => return Err(CodecError::Kind(kind as u8)),
                 });
             }
         }

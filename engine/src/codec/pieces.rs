@@ -10,6 +10,8 @@ use super::{
 use crate::codec::OutFrame;
 use bytes::{Bytes, BytesMut};
 
+/// The first protocol version with pieces.
+pub const PIECES_VERSION: u16 = 2;
 /// The most bytes that a piece carries. At 100 Mbit/s they take 5 ms.
 pub const PIECE_BYTES: usize = 64 << 10;
 

@@ -67,11 +67,11 @@ table! {
     "election_timeout_min": [config.election_timeout_min], Time, 0..=ANY, LiveUpTo(MINUTE);
     /// Longest election timeout: above `election_timeout_min`. A wider span splits fewer votes, but elects later.
     "election_timeout_max": [config.election_timeout_max], Time, 0..=ANY, LiveUpTo(2 * MINUTE);
-    /// Longest time between two messages of a leader: below half of every node's `election_timeout_min`. A shorter one
+    /// Time between two heartbeats of a core: below half of every node's `election_timeout_min`. A shorter one
     /// bears more lost messages, but costs more processor time.
     "heartbeat_interval": [config.heartbeat_interval], Time, 1..=ANY, Live;
-    /// A shard that nobody uses for this long goes quiet, and costs nothing until it is used again. Its next read then
-    /// takes a round over the network. "never" is possible.
+    /// Within this time, and 1 s at most, followers learn of the last commit of a shard that has become idle. A shard
+    /// with a member on an older release goes quiet after this long without use. "never" is possible.
     "quiet_after": [config.quiet_after], Time, 0..=ANY, Live;
     /// Whether leaders read under leases, without a round over the network. Turn it off where machines may be
     /// suspended, or where their hardware's clocks run more than 1 % apart.
@@ -182,8 +182,9 @@ table! {
     /// Bytes that may wait for the log before requests are refused as busy. More take up longer bursts, but wait
     /// longer.
     "wal.queued_bytes_max": [config.wal.queued_bytes_max], Bytes, 0..=ANY, Live;
-    /// A core stops leading while a write to its log takes longer than this: at least `heartbeat_interval`. "auto"
-    /// = `election_timeout_max`. A shorter time leaves a dead disk sooner, but moves leaders for mere stalls.
+    /// A core stops leading if a write to its log takes longer than this while other nodes commit: at least
+    /// `heartbeat_interval`. "auto" = `election_timeout_max`. A shorter time leaves a dead disk sooner, but moves
+    /// leaders for mere stalls.
     "wal.stuck_after": [config.wal.stuck_after], Time, 0..=ANY, Live;
     /// An idle log is sealed after this time. Until then, damage to its last writes looks like a torn write. A shorter
     /// time costs more synced writes.

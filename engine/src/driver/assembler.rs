@@ -6,7 +6,7 @@
 //!
 //! Long frames arrive cut, and others come between their pieces (`send_queue.rs`): two frames are under way at most.
 
-use crate::codec::{self, CodecError, FrameHead, HEADER_LEN, PIECE_BYTES, PeerHead};
+use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, PIECE_BYTES, PeerHead};
 use crate::tls::Cipher;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
@@ -70,7 +70,11 @@ impl Partial {
     }
 
     /// Takes bytes of the body, if one is under way. Returns whether one was.
-    fn fill_body(&mut self, bytes: &mut &[u8], each: &mut impl FnMut(Bytes)) -> Result<bool, CodecError> {
+    fn fill_body(
+        &mut self,
+        bytes: &mut &[u8],
+        each: &mut impl FnMut(FrameKind, Bytes),
+    ) -> Result<bool, CodecError> {
         let Some(body) = &mut self.body else { return Ok(false) };
         let (taken, rest) = bytes.split_at(body.missing().min(bytes.len()));
         body.bytes.extend_from_slice(taken);
@@ -79,10 +83,10 @@ impl Partial {
         Ok(true)
     }
 
-    fn finish_body(&mut self, each: &mut impl FnMut(Bytes)) -> Result<(), CodecError> {
+    fn finish_body(&mut self, each: &mut impl FnMut(FrameKind, Bytes)) -> Result<(), CodecError> {
         if let Some(Body { head, bytes }) = self.body.take_if(|body| body.missing() == 0) {
             codec::check_body(&head, &bytes)?;
-            each(Bytes::from_owner(bytes));
+            each(head.kind(), Bytes::from_owner(bytes));
         }
         Ok(())
     }
@@ -127,7 +131,7 @@ impl Assembler {
         &mut self,
         landing: Landing,
         got: usize,
-        each: &mut impl FnMut(Bytes),
+        each: &mut impl FnMut(FrameKind, Bytes),
     ) -> Result<(), CodecError> {
         let Landing { mut buffer, from, whole } = landing;
         if !whole {
@@ -147,7 +151,7 @@ impl Assembler {
         Ok(())
     }
 
-    fn feed(&mut self, mut bytes: &[u8], each: &mut impl FnMut(Bytes)) -> Result<(), CodecError> {
+    fn feed(&mut self, mut bytes: &[u8], each: &mut impl FnMut(FrameKind, Bytes)) -> Result<(), CodecError> {
         while !bytes.is_empty() {
             if self.piece_left > 0 {
                 let (piece, rest) = bytes.split_at(self.piece_left.min(bytes.len()));
@@ -164,7 +168,11 @@ impl Assembler {
         Ok(())
     }
 
-    fn feed_cut(&mut self, mut piece: &[u8], each: &mut impl FnMut(Bytes)) -> Result<(), CodecError> {
+    fn feed_cut(
+        &mut self,
+        mut piece: &[u8],
+        each: &mut impl FnMut(FrameKind, Bytes),
+    ) -> Result<(), CodecError> {
         while !piece.is_empty() {
             if !self.cut.fill_body(&mut piece, each)? && self.cut.fill_header(&mut piece) {
                 let head = codec::parse_header(&self.cut.header)?;
@@ -201,7 +209,7 @@ mod tests {
             let got = piece.min(into.len()).min(stream.len());
             into[..got].copy_from_slice(&stream[..got]);
             stream = &stream[got..];
-            assembler.take_back(landing, got, &mut |body| bodies.push(body))?;
+            assembler.take_back(landing, got, &mut |_, body| bodies.push(body))?;
         }
         Ok(bodies)
     }

@@ -220,9 +220,9 @@ impl CoreHost {
     }
 
     /// A connection works: the worker may send.
-    pub(super) fn on_connected(&mut self, peer: CoreAddr, cores: u16) {
+    pub(super) fn on_connected(&mut self, peer: CoreAddr, cores: u16, version: u16) {
         tracing::info!(%peer, "connected");
-        self.inputs.push(Input::PeerUp { peer, cores });
+        self.inputs.push(Input::PeerUp { peer, cores, version });
     }
 
     /// A connection that worked is gone; `dropped` frames didn't fit into its queue.

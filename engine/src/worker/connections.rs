@@ -1,8 +1,8 @@
 //! The connections of a core, and the search for those that are stuck.
 //!
-//! Frames come in on every sound connection all the time: a core sends beats to each core that it is connected to, or,
-//! while its disk doesn't answer, an empty frame now and then. A connection that is silent for too long is closed, and
-//! the dialing side makes a new one.
+//! Frames come in on every sound connection all the time: a core sends heartbeats to each core that it is connected to.
+//! If it has given up leading, it sends an older node an empty frame now and then instead. A connection that is silent
+//! for too long is closed, and the dialing side makes a new one.
 //!
 //! TCP notices a peer that is gone, but not a stuck connection. Linux doesn't send a segment that is larger than the
 //! window of a receiver that was short of buffers (on a loopback device segments have up to 64 KiB). And it tries no

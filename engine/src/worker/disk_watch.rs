@@ -1,8 +1,10 @@
 //! Watches whether the log's disk answers.
 //!
-//! A core whose disk doesn't answer can't do its work. It stops beating and leading until the disk answers, so that
-//! other nodes can lead. A disk that is merely slow answers other calls meanwhile. Then the oldest call may take
-//! [`SLOW_TIMES`] as long. Otherwise leaderships would move under heavy load, to disks that are just as busy.
+//! After half of its patience without an answer the disk is *stalled*, and the core finds out whether other nodes do
+//! better (`shard/src/leadership/stall.rs`). After all of it the disk is *stuck*, and the operator is told.
+//!
+//! A disk that is merely slow answers other calls meanwhile. Then the oldest call may take [`SLOW_TIMES`] as long.
+//! Otherwise leaderships would move under heavy load, to disks that are just as busy.
 //!
 //! A call's time counts from the first turn *after* the one that issued it, since the driver carries calls out when the
 //! turn is over. Otherwise a call that has only just begun would look old if the thread had lost its processor during
@@ -92,6 +94,15 @@ impl DiskWatch {
     /// Whether the disk is taken for stuck.
     pub(crate) fn is_stuck(&self) -> bool {
         self.stuck_since.is_some()
+    }
+
+    /// Whether the disk was stalled at the last turn.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.oldest.is_some_and(|oldest| oldest.is_overdue_at(self.half_patience()) <= self.turned_at)
+    }
+
+    pub(crate) fn half_patience(&self) -> Nanos {
+        self.patience / 2
     }
 
     /// When to look again, given the oldest call's issue; `Nanos::MAX` = when something comes in.

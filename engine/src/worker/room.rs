@@ -82,9 +82,7 @@ impl Running {
         let next = Vec::from_iter(self.multi.statuses_after(round.last, LOOKS_MAX));
         for status in &next {
             round = Round { last: Some(status.shard), bytes: round.bytes + status.size_bytes };
-            if self.config.cells.refresh(status.shard, &self.multi) {
-                self.multi.note_read(status.shard);
-            }
+            self.config.cells.refresh(status.shard, &self.multi);
         }
         if next.len() == LOOKS_MAX {
             self.round = Some(round);

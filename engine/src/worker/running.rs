@@ -96,12 +96,20 @@ impl Running {
                 self.admit(now, Origin::Local(id), deadline, park_until, request, effects);
             }
             Input::Frame { from, body } => self.on_frame(now, from, body, effects),
+            Input::Support { from, body } => {
+                add(&self.config.metrics.frames_received, 1);
+                self.connections.heard(from);
+                match codec::decode_support(&body) {
+                    Ok(message) => self.multi.receive_support(now, from, message),
+                    Err(error) => effects.disconnects.push((from, error.into())),
+                }
+            }
             Input::Arriving { from } => {
                 self.connections.heard(from);
                 self.multi.on_arriving(now, from);
             }
             Input::Disk { op, result } => self.on_disk(now, op, result, effects)?,
-            Input::PeerUp { peer, cores } => self.peer_up(now, peer, cores),
+            Input::PeerUp { peer, cores, version } => self.peer_up(now, peer, cores, version),
             Input::PeerDown { peer } => self.peer_down(now, peer, effects),
             Input::FrameDropped { peer } => self.frame_dropped(peer),
             Input::Core { message, .. } => self.on_core(now, &message, effects),
@@ -170,9 +178,12 @@ impl Running {
     }
 
     /// A connection is up.
-    pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16) {
+    pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16, version: u16) {
         self.connections.up(peer, cores);
-        self.multi.peer_up(now, peer.node, cores);
+        match version >= codec::SUPPORT_VERSION {
+            true => self.multi.supporting_peer_up(now, peer, cores),
+            false => self.multi.peer_up(now, peer.node, cores),
+        }
         self.housekeeping_at = now;
     }
 
@@ -215,22 +226,22 @@ impl Running {
         self.multi.has_work() || (self.stopping.is_some() && !self.batches.is_empty())
     }
 
-    /// Stops leading while the log's disk doesn't answer.
+    /// Tells the replicas whether the log's disk stalls, and the operator whether it is stuck.
     fn watch_disk(&mut self, now: Nanos) {
         let core = self.config.me;
         match self.disk_watch.turn(now, self.wal.waiting_since(), self.wal.answers()) {
-            None => return,
+            None => {}
             Some(Change::Stuck) => {
                 add(&self.config.metrics.wal_stuck, 1);
                 let why = if self.lacks_segments() { "is full" } else { "doesn't answer" };
-                tracing::error!(%core, "the log's disk {why}: this core stops leading until that ends");
+                tracing::error!(%core, "the log's disk {why}: this core stops leading if other nodes do better");
             }
             Some(Change::Answers { after }) => {
                 let ms = after / MS;
                 tracing::warn!(%core, ms, "the log's disk answers again: this core may lead again");
             }
         }
-        self.multi.set_wedged(now, self.disk_watch.is_stuck());
+        self.multi.set_stalled(now, self.disk_watch.is_stalled(), self.disk_watch.half_patience());
     }
 
     /// Releases, in order, what has waited for the log to become durable.
@@ -251,9 +262,7 @@ impl Running {
         self.refuse_what_is_too_much();
         self.multi.collect(now, &mut output);
         for &shard in &output.turned {
-            if self.config.cells.refresh(shard, &self.multi) {
-                self.multi.note_read(shard);
-            }
+            self.config.cells.refresh(shard, &self.multi);
         }
         self.pass_splits_on(now, effects);
         for write in output.writes.drain(..) {
@@ -305,6 +314,10 @@ impl Running {
 
     /// Sends each peer one frame per turn, and a second one for messages that must not wait behind the rest.
     fn send(&mut self, effects: &mut Effects) {
+        self.multi.take_support(|peer, message| {
+            self.connections.said(peer);
+            effects.urgent_sends.push((peer, counted(&self.config, codec::encode_support(&message))));
+        });
         for (peer, mut batch) in std::mem::take(&mut self.batches) {
             let is_due = !batch.is_empty() || self.connections.is_owed(peer);
             if !is_due || !self.connections.is_up(peer) {
@@ -313,19 +326,12 @@ impl Running {
             self.connections.said(peer);
             let urgent = batch.take_urgent();
             if !urgent.is_empty() || batch.is_empty() {
-                effects.urgent_sends.push((peer, self.encode(&urgent)));
+                effects.urgent_sends.push((peer, counted(&self.config, codec::encode(&urgent))));
             }
             if !batch.is_empty() {
-                effects.sends.push((peer, self.encode(&batch)));
+                effects.sends.push((peer, counted(&self.config, codec::encode(&batch))));
             }
         }
-    }
-
-    fn encode(&self, batch: &PeerBatch) -> OutFrame {
-        let frame = codec::encode(batch);
-        add(&self.config.metrics.frames_sent, 1);
-        add(&self.config.metrics.bytes_sent, frame.len() as u64);
-        frame
     }
 
     fn housekeep(&mut self, now: Nanos, effects: &mut Effects) {
@@ -414,6 +420,11 @@ impl Running {
         set(&metrics.reads, shard.reads);
         set(&metrics.read_rounds, shard.read_rounds);
         set(&metrics.messages_refused, shard.messages_refused);
+        let liveness = self.multi.liveness();
+        set(&metrics.support_lapses, liveness.lapses);
+        set(&metrics.support_epochs, liveness.epochs);
+        set(&metrics.groups_retrying, liveness.retrying as u64);
+        set(&metrics.groups_settling, liveness.settling as u64);
     }
 
     /// When a turn is wanted without input.
@@ -454,6 +465,13 @@ impl Running {
             CoreMessage::SplitFinished { parent, child } => self.multi.finish_split(*parent, *child),
         }
     }
+}
+
+/// Counts a frame as sent.
+fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
+    add(&config.metrics.frames_sent, 1);
+    add(&config.metrics.bytes_sent, frame.len() as u64);
+    frame
 }
 
 fn merge(into: &mut PeerBatch, mut from: PeerBatch) {

@@ -18,8 +18,8 @@ use crate::output::{LogWrite, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{EXPIRY_VERSION, Expiry, Results};
 use bytes::Bytes;
-use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, WriteId, is_planted};
-use std::num::{NonZero, NonZeroU64};
+use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Planted, Raft, ReplicaId, Term, WriteId, is_planted};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// Ids of writes with this bit are this crate's own. Raft never gets that far.
@@ -102,13 +102,12 @@ pub(crate) struct Replica {
     pub(crate) routes: Arc<[(ReplicaId, CoreAddr)]>,
     /// `routes` were made for the membership at this index.
     pub(crate) routes_since: Index,
-    /// When the shard was last written or read; `None` = never since this replica leads. See
-    /// `leadership/quiescence.rs`.
-    pub(crate) active_at: Option<NonZero<Nanos>>,
-    /// `active_at` is the time of a read, and nothing had happened for a while before.
-    pub(crate) read_once: bool,
-    /// While the replica is quiet: the core whose leader it relies on, or its own core, if it leads.
-    pub(crate) quiet_on: Option<CoreAddr>,
+    /// It led at its last turn.
+    pub(crate) leads: bool,
+    /// The last term that it has led in this boot; 0 = none.
+    pub(crate) led_term: Term,
+    /// Its next turn releases the followers of `led_term`.
+    pub(crate) owes_releases: bool,
     /// Campaigns that may still begin ahead of time: see `leadership/elections.rs`.
     pub(crate) head_starts: u8,
     /// Raft has handed out the committed entries up to here. They are beyond `applied` only while a command waits for
@@ -165,15 +164,35 @@ impl Replica {
             work: Lazy::default(),
             routes: Arc::default(),
             routes_since: 0,
-            active_at: None,
-            read_once: false,
-            quiet_on: None,
+            leads: false,
+            led_term: 0,
+            owes_releases: false,
             apply_to: state.flushed.index,
             dumping: Dumping::default(),
             log_bytes_counted: 0,
             incoming: None,
             install: None,
         }
+    }
+
+    /// Whether something is under way that Raft doesn't know of.
+    pub(crate) fn has_business(&self) -> bool {
+        !self.work.held.is_empty()
+            || self.work.reads.len() > 0
+            || self.work.fetching.is_some()
+            || !self.work.outgoing.is_empty()
+            || self.incoming.is_some()
+            || self.install.is_some()
+            || self.work.handing_over.is_some()
+            || self.work.asked_change.is_some()
+            || self.work.moving.is_some()
+    }
+
+    /// Gives back memory that an idle replica doesn't need.
+    pub(crate) fn shrink(&mut self) {
+        self.work.give_back();
+        self.results.give_back();
+        self.raft.shrink();
     }
 
     pub(crate) fn break_down(&mut self, why: String) {
@@ -270,7 +289,7 @@ impl Replica {
     }
 
     /// The members and where they live: those of the applied descriptor, and those who come with changes in the log.
-    fn members(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
         let applied = self.descriptor.replicas.iter().map(|place| (place.replica, place.node));
         applied.chain(self.newcomers())
     }

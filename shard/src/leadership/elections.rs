@@ -11,10 +11,15 @@
 //! A campaign is in flight until the replica is no candidate any more, or its timer has run out again. A campaign
 //! that reaches no majority floods nobody and doesn't count: shards that can't elect take no room from those that
 //! can.
+//!
+//! When a support lapses, the voters of each group *rank* themselves by a hash of shard and term. The first campaigns
+//! one interval later, and each next one a minimum election timeout after that. So votes seldom split, and the new
+//! leaders are spread evenly. A tied replica that hears no majority campaigns once, and then waits for the next pass.
+//! Shards with a waiting request go first.
 
 use crate::group::Replica;
 use crate::multi_raft::{MultiRaft, ReadyQueue};
-use floe_raft::RoleKind;
+use floe_raft::{LATE_MAX, Nanos, ReplicaId, RoleKind};
 use std::collections::BTreeSet;
 
 /// Slots whose replicas campaign, or want to.
@@ -22,6 +27,8 @@ use std::collections::BTreeSet;
 pub(crate) struct Elections {
     /// Their replicas want to campaign, and wait for room.
     waiting: ReadyQueue,
+    /// Those of them for which a request waits.
+    urgent: ReadyQueue,
     /// Their replicas campaign, and reach a majority.
     in_flight: BTreeSet<usize>,
     /// Their replicas have head starts left.
@@ -45,7 +52,7 @@ impl Elections {
         self.waiting.shrink();
     }
 
-    /// The replica is no candidate any more.
+    /// The replica is no candidate any more, or was refused.
     pub(crate) fn on_settled(&mut self, slot: usize) {
         self.in_flight.remove(&slot);
     }
@@ -58,19 +65,75 @@ impl MultiRaft {
     }
 
     fn room_in_flight(&self) -> usize {
-        self.config.campaigns_per_turn_max.saturating_sub(self.elections.in_flight.len())
+        let ration =
+            if self.stall.is_some() && !self.wedged { 0 } else { self.config.campaigns_per_turn_max };
+        ration.saturating_sub(self.elections.in_flight.len())
+    }
+
+    /// Plans the election of a tied replica whose support doesn't run. Unless it has only just lapsed, that may make
+    /// the election earlier, but not later.
+    pub(crate) fn plan_election(&mut self, slot: usize, has_just_lapsed: bool) {
+        let replica = &self.replicas[slot];
+        let (raft, config) = (&replica.raft, &self.config.raft);
+        let lot = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
+        let is_ahead = |id: &ReplicaId| {
+            let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
+            !is_leader && lot(*id) < lot(replica.id) && self.hears(replica, *id)
+        };
+        let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
+        let at =
+            self.now.saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
+        if has_just_lapsed || at < raft.deadline() {
+            self.replicas[slot].raft.plan_campaign(at);
+            self.timers.arm(slot, self.timer_at(slot));
+        }
+    }
+
+    fn hears(&self, replica: &Replica, id: ReplicaId) -> bool {
+        id == replica.id || replica.route(id).is_some_and(|core| !self.is_silent(self.peers.heard_at(core)))
+    }
+
+    fn hears_quorum(&self, replica: &Replica) -> bool {
+        let voters = &replica.raft.membership().voters;
+        voters.iter().filter(|&&id| self.hears(replica, id)).count() > voters.len() / 2
+    }
+
+    /// A request has come for the replica. Its election goes first; one that has lost its leader looks for it.
+    pub(crate) fn hurry_election(&mut self, slot: usize) {
+        if self.elections.waiting.contains(slot) {
+            self.elections.urgent.push(slot);
+        }
+        let raft = &mut self.replicas[slot].raft;
+        if raft.leader().is_none() && raft.is_supporting() {
+            raft.rejoin(self.now);
+            self.touch(slot);
+        }
+    }
+
+    /// In a new shard the voter with the head starts is to lead, although thousands may be ahead of it in its queue.
+    pub(crate) fn yield_to_first_voter(&mut self, slot: usize) {
+        let (replica, config) = (&mut self.replicas[slot], &self.config.raft);
+        if replica.head_starts == 0 {
+            let timeout = replica.raft.deadline().saturating_sub(self.now);
+            replica
+                .raft
+                .set_election_timeout(timeout.saturating_add(LATE_MAX * config.election_timeout_max_ns));
+        }
     }
 
     /// Lets waiting replicas campaign, in order, as many as may.
     pub(crate) fn hold_elections(&mut self) {
         let mut left = self.room_in_flight();
         while left > 0
-            && let Some(slot) = self.elections.waiting.pop()
+            && let Some(slot) = self.elections.urgent.pop().or_else(|| self.elections.waiting.pop())
         {
             if self.campaign_for(slot) {
                 left -= 1;
                 self.stats.campaigns += 1;
-                if self.replicas[slot].reaches_quorum() {
+                let replica = &self.replicas[slot];
+                if replica.raft.tied_to().is_some() && !self.hears_quorum(replica) {
+                    self.replicas[slot].raft.plan_campaign(Nanos::MAX);
+                } else if replica.reaches_quorum() {
                     self.elections.in_flight.insert(slot);
                 }
             }
@@ -120,4 +183,11 @@ impl Replica {
             && !self.raft.is_bound()
             && self.reaches_quorum()
     }
+}
+
+/// The finisher of splitmix64.
+fn mix(mut bits: u64) -> u64 {
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    bits ^ (bits >> 31)
 }

@@ -1,15 +1,13 @@
-//! Beats: one per pair of cores and interval, whatever the number of groups.
+//! What a core does in each heartbeat interval, and the heartbeats of single groups.
 //!
-//! A beat holds a row for each heartbeat that the leaders of one core have for another core; the answers travel in
-//! the same way. A beat goes to every connected core in each interval, without a row if need be, because it is the
-//! sign of life of the core itself. Rounds of ReadIndex don't wait for the interval: their heartbeats leave with the
-//! turn's beat at once.
+//! A group has heartbeats of its own only for a read round, or while it is on a list (`lists.rs`). All that one core
+//! has for another in a turn are rows of one [`Beat`], and the answers travel in the same way.
 
-use crate::ids::{Epoch, ShardId};
+use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::multi_raft::MultiRaft;
-use crate::output::Output;
 use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_raft::{Body, Message};
+use floe_raft::{Body, Message, Nanos, Planted, is_planted};
+use std::sync::Arc;
 
 /// Puts one message of a group into a batch. Heartbeats and their answers become rows of the beat.
 pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch: Epoch, message: Message) {
@@ -35,21 +33,16 @@ pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch
 }
 
 impl MultiRaft {
-    /// The core's beat is due: its leaders beat, or go quiet, and all that is looked after from time to time is.
+    /// An interval has passed: heartbeats are due, and all that is looked after from time to time is.
     pub(crate) fn beat(&mut self) {
         self.beat_at = self.now + self.config.raft.heartbeat_interval_ns;
+        self.supports.beat(self.now, &self.config.raft);
+        self.look_after_stall();
         if self.wedged {
-            return; // a beat says that this core can do its work
+            return;
         }
-        self.beat_owed = true;
-        for slot in std::mem::take(&mut self.leaders) {
-            if !self.maybe_quiesce(slot) {
-                self.replicas[slot].raft.beat(self.now);
-                self.queue.push(slot);
-                self.leaders.insert(slot);
-                self.order_placements(slot);
-            }
-        }
+        self.older.beat();
+        self.serve_lists();
         self.ask_members();
         self.queue_head_starts();
         self.spread_leaderships();
@@ -61,15 +54,67 @@ impl MultiRaft {
         self.elections.shrink();
     }
 
-    /// Makes sure that every connected core gets a beat.
-    pub(crate) fn post_beats(&mut self, out: &mut Output) {
-        if !std::mem::take(&mut self.beat_owed) {
-            return;
+    /// A core of another node has said that it lives, and under which boot epoch.
+    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64) {
+        let before = self.peers.heard(core, boot_epoch, self.now);
+        let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
+        if let Some(before) = before.filter(|_| is_new_boot && !is_planted(Planted::LeaderRestartIgnored)) {
+            self.wake_led_from(core, before.heard_at);
         }
-        let boot_epoch = self.boot_epoch;
-        for addr in self.peers.connected() {
-            let batch = out.sends.entry(addr).or_default();
-            batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
+        if is_new_boot {
+            self.leaderships.on_unrest(self.now);
         }
+        if is_new_boot || before.is_some_and(|before| self.is_silent(before.heard_at)) {
+            self.is_pass_due = true;
+            self.wake_for(core);
+        }
+    }
+
+    /// A part of a long frame has come in from a core of another node. That core lives, and what it says to its
+    /// groups may have to wait for the rest of the frame.
+    pub fn on_arriving(&mut self, now: Nanos, core: CoreAddr) {
+        self.advance_clock(now);
+        self.peers.arriving(core, self.now);
+    }
+
+    pub(crate) fn is_silent(&self, heard_at: Nanos) -> bool {
+        self.now >= self.silent_at(heard_at)
+    }
+
+    /// A core that was heard at `heard_at` counts as silent from this time on. If this core had no turn meanwhile,
+    /// what the other one sent still has to be read, so it gets longer; but not without end, or a core that seldom
+    /// has a turn would never notice a peer's death.
+    pub(crate) fn silent_at(&self, heard_at: Nanos) -> Nanos {
+        let floe_raft::Config { election_timeout_min_ns: least, election_timeout_max_ns: most, .. } =
+            self.config.raft;
+        heard_at
+            .saturating_add(least)
+            .max(self.deaf_until.min(heard_at.saturating_add(floe_raft::LATE_MAX * most)))
+    }
+
+    /// A timer of the replica has run out. That doesn't mean yet that its leader is dead
+    /// ([`floe_raft::Raft::vouch`]). The leader's word may be late, and as long as the leader's core lives it isn't
+    /// lost:
+    /// - This core had no turn for a while, so what was sent meanwhile still has to be read.
+    /// - More replicas are here than one turn steps, as after a restart.
+    /// - A long frame is coming in from the leader's core.
+    /// - The replica has just been woken and has called its leader, on whose core thousands may be awake.
+    ///
+    /// Nobody vouches for a leader whose node has a new process: that has forgotten what the old one led.
+    pub(crate) fn vouch(&mut self, slot: usize) {
+        let is_crowded = self.slots.len() - self.older.quiet_len() > self.limits.turn_replicas_max;
+        let Self { replicas, peers, config, now, deaf_until, .. } = self;
+        let replica = &mut replicas[slot];
+        let is_late = is_crowded || replica.raft.has_called_leader();
+        let led_at =
+            replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);
+        let not_before = deaf_until.saturating_sub(config.raft.election_timeout_min_ns);
+        let routes = Arc::clone(&replica.routes);
+        replica.raft.vouch(*now, |id| match routes.iter().find(|(other, _)| *other == id) {
+            Some((_, core)) if peers.booted_at(*core) > led_at => 0,
+            Some((_, core)) if is_late => peers.heard_at(*core).max(not_before),
+            Some((_, core)) => peers.arriving_at(*core).max(not_before),
+            None => 0,
+        });
     }
 }

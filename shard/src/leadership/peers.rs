@@ -85,8 +85,12 @@ impl Peers {
 
     /// The core of `node` that owns `shard`, if it can be reached.
     pub(crate) fn route(&self, node: NodeId, shard: ShardId) -> Option<CoreAddr> {
-        let core = shard.core(*self.cores_of.get(&node)?);
-        Some(CoreAddr { node, core }).filter(|addr| self.connected.contains(addr))
+        self.home(node, shard).filter(|addr| self.connected.contains(addr))
+    }
+
+    /// The core of `node` that owned `shard` when the node was last connected.
+    pub(crate) fn home(&self, node: NodeId, shard: ShardId) -> Option<CoreAddr> {
+        Some(CoreAddr { node, core: shard.core(*self.cores_of.get(&node)?) })
     }
 
     pub(crate) fn connected(&self) -> impl Iterator<Item = CoreAddr> {

@@ -10,7 +10,7 @@
 //! and node 3, which has just started, leads none; each hands two to it.
 //!
 //! A move must leave both sides closer to each other than they were, so nothing moves to and fro. Nothing moves
-//! before no peer has come or gone for [`CALM_NS`]. Where no leader changes, nobody counts.
+//! for [`CALM_NS`] after a peer has connected or started. Where no leader changes, nobody counts.
 
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -21,28 +21,34 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Leaderships that are handed over at a time.
 const MOVING_MAX: usize = 64;
-/// Leaderships that are handed over at a time for spreading alone.
-const SPREADING_MAX: usize = 8;
 /// Times that a stopping node tries to hand over each leadership.
 const TRIES: u8 = 2;
-/// Replicas that are looked at with each beat. Ten thousand take two seconds.
+/// Replicas that are looked at with each beat, at least.
 const LOOKS_PER_BEAT: usize = 256;
-/// Time without a peer that comes or goes before leaderships spread.
+/// Beats that a count takes at most.
+const BEATS_PER_COUNT: usize = 32;
+/// Time without a new connection or boot of a peer before leaderships spread.
 const CALM_NS: Nanos = 5_000_000_000;
 /// Pause between two counts, so that each sees what came of the one before.
 const COUNT_EVERY_NS: Nanos = 2_000_000_000;
+/// That pause doubles so many times while nobody takes a leadership.
+const DOUBLINGS_MAX: u8 = 4;
 
 /// What a core knows of who leads, and of leaderships that are on their way.
 #[derive(Default)]
 pub(crate) struct Leaderships {
     /// Slots whose leadership is being handed over, and how often that was tried.
     moving: BTreeMap<usize, u8>,
-    /// Slots whose leadership somebody didn't take, since a peer came or went last. They aren't tried again, because
-    /// writers wait meanwhile.
+    /// Slots whose leadership somebody didn't take, since the last count. They aren't tried again before the
+    /// next one has ended, because writers wait meanwhile.
     refused: BTreeSet<usize>,
+    /// How many were offered since the last count.
+    tried: usize,
+    /// Rounds in a row in which all were refused.
+    rounds_in_vain: u8,
     /// If this node stops: the slots that it is still to hand over, and how often that was tried.
     leaving: Option<VecDeque<(usize, u8)>>,
-    /// A peer came or went last at this time.
+    /// A peer last connected or started at this time.
     unrest_at: Nanos,
     /// A leader has changed since the last count began, or that count has found something to move.
     are_stirred: bool,
@@ -58,10 +64,11 @@ pub(crate) struct Leaderships {
 }
 
 impl Leaderships {
-    /// A peer has come or gone.
+    /// A peer has connected or started.
     pub(crate) fn on_unrest(&mut self, now: Nanos) {
         (self.unrest_at, self.are_stirred) = (now, true);
         self.refused.clear();
+        self.count_at = self.count_at.min(now);
     }
 
     /// A shard has another leader, or none, or other members.
@@ -83,11 +90,18 @@ impl Leaderships {
     fn end_round(&mut self, handed_over: bool, now: Nanos) {
         match handed_over {
             true => self.owed.clear(),
-            false => self.share_out(),
+            false => {
+                let were_in_vain = !self.refused.is_empty() && self.refused.len() >= self.tried;
+                self.rounds_in_vain =
+                    if were_in_vain { DOUBLINGS_MAX.min(self.rounds_in_vain + 1) } else { 0 };
+                self.refused.clear();
+                self.tried = 0;
+                self.share_out();
+            }
         }
         self.are_stirred |= handed_over;
         if self.owed.is_empty() {
-            self.count_at = now.saturating_add(COUNT_EVERY_NS);
+            self.count_at = now.saturating_add(COUNT_EVERY_NS << self.rounds_in_vain);
         }
     }
 
@@ -187,7 +201,7 @@ impl MultiRaft {
     /// Goes on counting, or hands over what another node is owed. Called with each beat.
     pub(crate) fn spread_leaderships(&mut self) {
         let is_calm = self.now >= self.leaderships.unrest_at.saturating_add(CALM_NS);
-        if !is_calm || self.wedged || self.leaderships.are_leaving() {
+        if !is_calm || self.stall.is_some() || self.leaderships.are_leaving() {
             self.leaderships.counts.clear();
             self.leaderships.owed.clear();
             (self.leaderships.next, self.leaderships.are_stirred) = (0, true);
@@ -202,8 +216,8 @@ impl MultiRaft {
         if !hands_over && self.leaderships.next == 0 {
             self.leaderships.are_stirred = false;
         }
-        for _ in 0..LOOKS_PER_BEAT.min(self.replicas.len()) {
-            if hands_over && self.leaderships.moving.len() >= SPREADING_MAX {
+        for _ in 0..LOOKS_PER_BEAT.max(self.replicas.len() / BEATS_PER_COUNT).min(self.replicas.len()) {
+            if hands_over && self.leaderships.moving.len() >= MOVING_MAX {
                 return;
             }
             let slot = self.leaderships.next;
@@ -234,8 +248,10 @@ impl MultiRaft {
     }
 
     fn has_been_up(&self, core: CoreAddr) -> bool {
+        // A core that has given up leading asks for no support.
         self.now >= self.peers.booted_at(core).saturating_add(CALM_NS)
             && !self.is_silent(self.peers.heard_at(core))
+            && self.supports.given(core).is_none_or(|given| given.is_running())
     }
 
     fn maybe_spread(&mut self, slot: usize) {
@@ -251,9 +267,12 @@ impl MultiRaft {
         let owed = |node: &NodeId| self.leaderships.owed.get(node).copied().unwrap_or(0);
         let Some((node, _)) = replica.voters_elsewhere().max_by_key(|(node, _)| owed(node)) else { return };
         let to = replica.descriptor.replica_on(node).map(|place| place.replica);
-        let is_level = |id: &ReplicaId| replica.raft.matched(*id) >= replica.raft.commit();
+        // Under load a follower is seldom level at this very moment. It catches up during the transfer.
+        let raft = &replica.raft;
+        let is_level = |id: &ReplicaId| raft.matched(*id) >= raft.commit() || raft.is_ready(*id);
         if let Some(to) = to.filter(is_level).filter(|_| owed(&node) > 0) {
             self.leaderships.owed.entry(node).and_modify(|owed| *owed -= 1);
+            self.leaderships.tried += 1;
             self.move_leadership(slot, to, 0);
         }
     }

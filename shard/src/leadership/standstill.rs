@@ -47,7 +47,10 @@ impl MultiRaft {
     pub(crate) fn look_after_standing(&mut self) {
         let slots: Vec<usize> = self.behind.keys().copied().collect();
         for slot in slots {
-            if self.stands_still(slot) && !self.is_benched(slot) && self.replicas[slot].takes_part() {
+            // Whether a stalled log ends leaderships is for `stall.rs` to say.
+            let replica = &self.replicas[slot];
+            let may_bench = replica.takes_part() && (self.stall.is_none() || replica.work.fetching.is_some());
+            if self.stands_still(slot) && !self.is_benched(slot) && may_bench {
                 self.behind.entry(slot).and_modify(|behind| behind.is_benched = true);
                 self.set_slot_wedged(slot, true);
             }

@@ -223,7 +223,8 @@ impl MultiRaft {
     /// makes none.
     fn is_forsaken(&self, Replica { raft, .. }: &Replica) -> bool {
         let patience = floe_raft::LATE_MAX * self.config.raft.election_timeout_max_ns;
-        !raft.is_quiet() && raft.leader_heard_at().is_some_and(|at| self.now.saturating_sub(at) > patience)
+        let is_watched = raft.is_quiet() || raft.is_supporting();
+        !is_watched && raft.leader_heard_at().is_some_and(|at| self.now.saturating_sub(at) > patience)
     }
 }
 

@@ -5,7 +5,8 @@ use super::MultiRaft;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::StateView;
-use floe_raft::{Index, Lease, Nanos};
+use floe_raft::{Index, Lease, Nanos, Support, Term};
+use std::sync::Arc;
 
 /// How a replica's newest view may be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +19,17 @@ pub struct Readable {
     pub range_epoch: u64,
     /// The view holds the entries up to here.
     pub applied: Index,
+}
+
+/// What a lease rests on: see [`MultiRaft::lease_supports`].
+#[non_exhaustive]
+pub struct LeaseSupports<I> {
+    /// The term in which the replica leads.
+    pub term: Term,
+    /// How many of the supports must run.
+    pub needed: usize,
+    /// One for each confirmed voter.
+    pub supports: I,
 }
 
 impl Replica {
@@ -34,6 +46,16 @@ impl MultiRaft {
         let (lease, fresh_at) = (replica.raft.lease(), replica.raft.fresh_at());
         let (range_epoch, applied) = (replica.descriptor.epoch.range, replica.applied.index);
         Some(Readable { lease, fresh_at, range_epoch, applied })
+    }
+
+    /// The lease also holds whenever so many of these supports run. They change only with a turn of the replica.
+    #[doc(hidden)]
+    pub fn lease_supports(
+        &self,
+        shard: ShardId,
+    ) -> Option<LeaseSupports<impl Iterator<Item = &Arc<Support>> + Clone>> {
+        let raft = &self.replicas[self.running(shard)?].raft;
+        raft.lease_supports().map(|(needed, supports)| LeaseSupports { term: raft.term(), needed, supports })
     }
 
     /// The shard's state as it is now; `None` if it isn't here, or its machine has no views.

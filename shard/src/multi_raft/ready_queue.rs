@@ -21,6 +21,14 @@ impl ReadyQueue {
         }
     }
 
+    pub(crate) fn contains(&self, slot: usize) -> bool {
+        self.queued.get(slot) == Some(&true)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = usize> {
+        self.order.iter().copied()
+    }
+
     pub(crate) fn pop(&mut self) -> Option<usize> {
         let slot = self.order.pop_front()?;
         self.queued[slot] = false;

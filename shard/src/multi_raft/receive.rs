@@ -8,7 +8,7 @@ use crate::dump::Offer;
 use crate::ids::{CoreAddr, ShardId};
 use crate::output::{Fault, RefusedMessage};
 use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_raft::{Body, Message, Nanos, ReplicaId};
+use floe_raft::{Body, Bug, Message, Nanos, Nonsense, ReplicaId};
 
 /// Refused messages of one turn that are reported one by one.
 const REFUSED_TOLD_MAX: usize = 4;
@@ -71,7 +71,7 @@ impl MultiRaft {
     }
 
     /// The slot of `to`, if that replica takes part here and the sender may speak for `from`.
-    fn addressee(
+    pub(crate) fn addressee(
         &mut self,
         sender: CoreAddr,
         shard: ShardId,
@@ -85,13 +85,16 @@ impl MultiRaft {
     /// Hands a message to the group's Raft. `InstallSnapshot` is none that a peer sends: a replica tells its own Raft
     /// of a dump that it has pulled.
     fn step(&mut self, peer: CoreAddr, shard: ShardId, message: Message) {
-        // A node that stops takes no leadership. Whoever wants to hand one over to it gives up soon.
-        let is_unwanted = matches!(message.body, Body::TimeoutNow) && self.leaderships.are_leaving();
+        // A node that stops, or whose disk stalls, takes no leadership. Whoever offers one gives up soon.
+        let is_hand_over = matches!(message.body, Body::TimeoutNow);
+        let is_unwanted = is_hand_over && (self.leaderships.are_leaving() || self.stall.is_some());
         if is_unwanted || matches!(message.body, Body::InstallSnapshot { .. }) {
             return;
         }
         let from = message.from;
-        let is_hand_over = matches!(message.body, Body::TimeoutNow);
+        if matches!(message.body, Body::HeartbeatReply { stamp, .. } if stamp.echo_ns == 0) {
+            self.on_call(peer, shard, &message);
+        }
         if let Some(slot) = self.running(shard)
             && self.may_speak_for(peer, shard, from)
         {
@@ -105,13 +108,29 @@ impl MultiRaft {
             }
             self.replicas[slot].learn_route(from, peer);
             self.wake_by(slot, from);
-            if let Err(nonsense) = self.replicas[slot].raft.step(self.now, message) {
-                let why = Fault::Nonsense(nonsense);
-                return self.refuse(RefusedMessage { peer, shard, from, why });
+            if matches!(message.body, Body::PreVoteReply { granted: false }) {
+                self.elections.on_settled(slot);
+            }
+            match self.step_raft(slot, peer, message) {
+                Ok(true) => self.touch(slot),
+                Ok(false) => self.touch_if_ready(slot),
+                Err(nonsense) => {
+                    self.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
+                }
             }
             self.stats.hand_overs += u64::from(is_hand_over && self.replicas[slot].raft.is_candidate());
-            self.touch(slot);
+            self.release_early(slot);
         }
+    }
+
+    /// Returns whether the lease may have changed, so that readers must be told in a turn.
+    fn step_raft(&mut self, slot: usize, peer: CoreAddr, message: Message) -> Result<bool, Nonsense> {
+        let replica = &mut self.replicas[slot];
+        let Some(given) = self.supports.given(peer) else {
+            return replica.raft.step(self.now, message).map(|()| true);
+        };
+        let route = Bug::SupportByRoute.is_planted().then(|| replica.route(message.from)).flatten();
+        replica.raft.step_supported(self.now, message, given, self.supports.support(route.unwrap_or(peer)))
     }
 
     /// Whether a node may speak for a replica: not if the descriptor places that on another node. Otherwise one

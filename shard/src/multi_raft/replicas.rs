@@ -41,7 +41,9 @@ impl MultiRaft {
             entries: Vec::new(),
             lowest_replica: place.replica.get(),
         };
+        let shard = state.shard;
         self.add(now, state, descriptor, machine, true, true);
+        self.yield_to_first_voter(self.slots[&shard]);
     }
 
     /// Brings back a replica that recovery found. `machine` holds the state at `state.flushed`, and
@@ -281,7 +283,7 @@ impl MultiRaft {
         }
     }
 
-    /// Once per beat, for each leader: orders what its descriptor asks of other nodes.
+    /// For each leader that a list serves: orders what its descriptor asks of other nodes.
     pub(crate) fn order_placements(&mut self, slot: usize) {
         let Self { replicas, peers, next_output, .. } = self;
         let replica = &mut replicas[slot];
@@ -301,6 +303,9 @@ impl MultiRaft {
                 next_output.send(addr, order(place.replica));
             }
         }
+        if replica.work.farewells.is_empty() {
+            return;
+        }
         let mut farewells = std::mem::take(&mut replica.work.farewells);
         for farewell in &mut farewells {
             if let Some(addr) = peers.route(farewell.node, replica.shard) {
@@ -312,9 +317,8 @@ impl MultiRaft {
         replicas[slot].work.farewells = farewells;
     }
 
-    /// Whether a removed replica that can be reached is still to be told. The group must stay awake for that:
-    /// otherwise nobody would tell the replica, which may be quiet itself and trust the core of its former leader. A
-    /// replica that can't be reached will miss that core's beats.
+    /// Whether a removed replica that can be reached is still to be told. The leader stays on a list for that,
+    /// or nobody would tell a replica that has no timer.
     pub(crate) fn owes_farewell(&self, slot: usize) -> bool {
         let replica = &self.replicas[slot];
         replica.work.farewells.iter().any(|gone| self.peers.route(gone.node, replica.shard).is_some())
@@ -336,9 +340,8 @@ impl MultiRaft {
     /// Destroys the replica. It says nothing more, and its callers are answered. Its files go once its tombstone is
     /// durable.
     pub(crate) fn leave(&mut self, slot: usize) {
-        self.leaders.remove(&slot);
         self.unled.remove(&slot);
-        self.forget_quiet(slot);
+        self.older.on_awake(slot);
         self.end_outgoing(slot);
         self.drop_incoming(slot);
         self.forget_dump(slot);

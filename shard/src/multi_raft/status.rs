@@ -124,12 +124,18 @@ impl MultiRaft {
 
     /// How many replicas here lead.
     pub fn leaders(&self) -> usize {
-        self.leaders.len() + self.quiet.led_from(self.me)
+        self.leading
     }
 
-    /// How many replicas here are quiet.
+    /// How many replicas here are quiet: they are on no list and have no timer. O(shards of this core).
     pub fn quiet_replicas(&self) -> usize {
-        self.quiet.len()
+        let is_quiet = |slot: usize| match &self.replicas[slot].raft {
+            raft if raft.is_leader() => {
+                raft.is_quiet() || self.replicas[slot].leads && !self.lists.contains(slot)
+            }
+            raft => raft.is_quiet() || raft.is_supporting() && raft.leader().is_some(),
+        };
+        self.slots.values().filter(|&&slot| self.replicas[slot].takes_part() && is_quiet(slot)).count()
     }
 
     /// What the states take, in memory and in files. O(shards of this core).

@@ -34,6 +34,7 @@ impl MultiRaft {
         if self.replicas[slot].is_unled() {
             self.unled.entry(slot).or_insert(1);
         }
+        self.hurry_election(slot);
         if !self.replicas[slot].is_fed() && matches!(request, Request::Read { .. }) {
             return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
         }
@@ -139,7 +140,10 @@ impl MultiRaft {
 
     fn submit_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
         let replica = &mut self.replicas[slot];
-        if read.consistency.allows(replica.age_ns(self.now)) {
+        let is_leased = replica.raft.lease().is_some_and(|lease| self.now < lease.until);
+        if is_leased || read.consistency.allows(replica.age_ns(self.now)) {
+            // The turn publishes a view, so that the next reader needn't come here.
+            self.queue.push(slot);
             replica.check_read(&read.query, read.range_epoch).map_err(Answer::Refused)?;
             match replica.serve(&read.query, read.range_epoch) {
                 Served::Now(answer) => {

@@ -36,7 +36,7 @@ impl MultiRaft {
     /// Whether [`MultiRaft::collect`] would do something.
     pub fn has_work(&self) -> bool {
         !self.queue.is_empty()
-            || self.beat_owed
+            || self.older.is_beat_due()
             || !self.next_output.is_empty()
             || self.may_start_dump()
             || self.may_hand_over()
@@ -51,16 +51,21 @@ impl MultiRaft {
         } else if self.replicas[slot].is_unled() {
             self.unled.entry(slot).or_insert(1);
         }
+        self.note_tenure(slot);
         if !self.replicas[slot].takes_part() {
             return self.note_progress(slot);
         }
-        self.note_awake(slot);
+        if !self.replicas[slot].raft.is_quiet() {
+            self.older.on_awake(slot);
+        }
         self.maybe_drop_applied(slot);
         self.propose_held(slot, out);
         self.ask_reads(slot);
         let mut ready = std::mem::take(&mut self.ready);
         self.replicas[slot].raft.ready(&mut ready);
-        self.replicas[slot].work.turn_bytes = 0;
+        if self.replicas[slot].work.turn_bytes > 0 {
+            self.replicas[slot].work.turn_bytes = 0;
+        }
         if let Some(leadership) = ready.leadership {
             self.note_leadership(slot, leadership, out);
         }
@@ -76,6 +81,7 @@ impl MultiRaft {
     }
 
     fn end_turn(&mut self, slot: usize) {
+        self.note_tenure(slot);
         self.go_on_splitting(slot);
         self.maybe_want_dump(slot);
         let replica = &mut self.replicas[slot];
@@ -90,13 +96,21 @@ impl MultiRaft {
         if replica.raft.has_ready() || !replica.work.held.is_empty() || !replica.work.own_records.is_empty() {
             self.queue.push(slot);
         }
-        if replica.quiet_on.is_some() {
+        if replica.raft.is_quiet() || replica.raft.is_at_rest() {
             replica.shrink();
         }
-        self.timers.arm(slot, self.replicas[slot].raft.deadline());
+        self.list(slot);
+        self.timers.arm(slot, self.timer_at(slot));
         if self.replicas[slot].is_to_leave() {
             self.leave(slot);
         }
+    }
+
+    /// Drops the log in memory that followers no longer need. An answer that says so brings no turn.
+    pub(crate) fn trim_log(&mut self, slot: usize) {
+        self.maybe_drop_applied(slot);
+        self.replicas[slot].maybe_compact(Some(self.config.log_bytes_max));
+        self.count_log(slot);
     }
 
     /// Proposes commands that earlier turns had no room for, as far as this one has.
@@ -133,12 +147,7 @@ impl MultiRaft {
 
     fn note_leadership(&mut self, slot: usize, leadership: Leadership, out: &mut Output) {
         self.leaderships.on_change();
-        if leadership.is_self {
-            self.leaders.insert(slot);
-            self.stats.elections += u64::from(self.replicas[slot].shard != ShardId::META);
-        } else if self.leaders.remove(&slot) {
-            self.end_outgoing(slot);
-        }
+        self.stats.elections += u64::from(leadership.is_self && self.replicas[slot].shard != ShardId::META);
         let replica = &mut self.replicas[slot];
         let leader_node = leadership.leader.and_then(|leader| replica.descriptor.node_of(leader));
         out.leaders.push((replica.shard, leader_node));
@@ -146,7 +155,6 @@ impl MultiRaft {
             return;
         }
         replica.head_starts = 0;
-        replica.active_at = replica.active_at.filter(|_| !leadership.is_self);
         let other = |leader| Answer::Refused(replica.not_leader(leader));
         let settled = match replica.work.handing_over {
             Some((_, target)) if leadership.leader == Some(target) => Answer::Done,
@@ -207,6 +215,7 @@ impl MultiRaft {
         if replica.apply_to <= replica.applied.index || replica.work.fetching.is_some() {
             return;
         }
+        let mut has_written = false;
         let members_before = replica.descriptor.epoch.membership;
         for index in replica.applied.index + 1..replica.apply_to + 1 {
             let entry = replica.raft.slice(index..index + 1).map(|mut entries| entries.next().cloned());
@@ -223,9 +232,7 @@ impl MultiRaft {
             }
             stats.applied += 1;
             *applied_bytes += entry.size();
-            if entry.kind != EntryKind::Noop {
-                replica.note_write(*now);
-            }
+            has_written |= entry.kind != EntryKind::Noop;
             while let Some((id, fate)) = replica.work.proposals.settle(entry.mark) {
                 let answer = match fate {
                     Fate::Applied => {
@@ -239,9 +246,13 @@ impl MultiRaft {
             }
         }
         replica.raft.applied(replica.applied.index);
+        if has_written && replica.leads {
+            self.older.note_use(slot, *now, true, self.config.quiet_after_ns);
+        }
         if replica.descriptor.epoch.membership != members_before {
             replica.refresh_routes(peers, interner);
             self.leaderships.on_change();
+            self.release_removed(slot);
         }
     }
 
@@ -249,8 +260,8 @@ impl MultiRaft {
     pub(crate) fn answer_reads(&mut self, slot: usize, ready: &Ready, out: &mut Output) {
         let Self { replicas, callers, stats, jobs, next_output, now, config, .. } = self;
         let replica = &mut replicas[slot];
-        if !ready.reads.is_empty() {
-            replica.note_read(*now, config.quiet_after_ns);
+        if !ready.reads.is_empty() && replica.leads {
+            self.older.note_use(slot, *now, false, config.quiet_after_ns);
         }
         for read in &ready.reads {
             replica.work.reads.confirm(read.context, read.index);

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
+use floe_shard::support::SupportMessage;
 use floe_shard::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -38,6 +39,8 @@ pub struct Node {
     pub messages_per_turn: usize,
     /// Turns in which there was something to do.
     pub turns: u64,
+    /// Turns of single replicas.
+    pub replica_turns: u64,
     /// Until when its last turn takes.
     pub busy_until: Nanos,
     /// What has come in meanwhile.
@@ -66,6 +69,14 @@ pub struct Cluster {
     pub replica_turn: Nanos,
     /// With when they leave.
     network: Vec<(Nanos, CoreAddr, CoreAddr, PeerBatch)>,
+    /// Whether the nodes take part in support. If not, they treat each other as older nodes.
+    supports: bool,
+    /// From whom to whom everything but heartbeats and their answers waits.
+    pub held: BTreeSet<(usize, usize)>,
+    /// From whom to whom heartbeats and their answers wait.
+    pub support_held: BTreeSet<(usize, usize)>,
+    /// Heartbeats and answers on their way: from, to.
+    pub support_network: Vec<(usize, usize, SupportMessage)>,
     next_id: u64,
 }
 
@@ -80,20 +91,25 @@ impl Cluster {
 
     /// With `spares` nodes that have no replica at first.
     pub fn with_spares(config: ShardConfig, shards: u32, spares: usize) -> Self {
-        Self::of(3, spares, config, shards)
+        Self::of(3, spares, config, shards, false)
     }
 
     /// One node that is every shard's only voter.
     pub fn alone(shards: u32) -> Self {
-        Self::of(1, 0, ShardConfig::default(), shards)
+        Self::of(1, 0, ShardConfig::default(), shards, false)
     }
 
     /// One shard of five replicas.
     pub fn of_five() -> Self {
-        Self::of(5, 0, ShardConfig::default(), 1)
+        Self::of(5, 0, ShardConfig::default(), 1, false)
     }
 
-    fn of(members: usize, spares: usize, config: ShardConfig, shards: u32) -> Self {
+    /// Nodes that support each other, and give promises.
+    pub fn supporting(members: usize, shards: u32) -> Self {
+        Self::of(members, 0, ShardConfig::default(), shards, true)
+    }
+
+    fn of(members: usize, spares: usize, config: ShardConfig, shards: u32, supports: bool) -> Self {
         let ids: Vec<_> = (0..members).map(|node| addr(node).node).collect();
         let descriptors = pre_split(&ids, shards, members);
         let nodes = (0..members + spares).map(|node| Node::new(node, &config, 1)).collect();
@@ -109,6 +125,10 @@ impl Cluster {
             slow_disks: BTreeMap::new(),
             replica_turn: 0,
             network: Vec::new(),
+            supports,
+            held: BTreeSet::new(),
+            support_held: BTreeSet::new(),
+            support_network: Vec::new(),
             next_id: 1,
         };
         for node in 0..members {
@@ -131,15 +151,26 @@ impl Cluster {
 
     pub fn connect(&mut self, node: usize) {
         for peer in (0..self.nodes.len()).filter(|&peer| peer != node) {
-            self.nodes[node].multi.peer_up(self.now, addr(peer).node, 1);
+            let multi = &mut self.nodes[node].multi;
+            if self.supports {
+                multi.allow_promises(self.config.raft.election_timeout_min_ns);
+                multi.supporting_peer_up(self.now, addr(peer), 1);
+            } else {
+                multi.peer_up(self.now, addr(peer).node, 1);
+            }
         }
     }
 
     /// One millisecond passes.
     pub fn turn(&mut self) {
         self.now += MS;
-        let (left, on_its_way) =
-            std::mem::take(&mut self.network).into_iter().partition(|(leaves_at, ..)| *leaves_at < self.now);
+        self.deliver_support();
+        let is_held = |from: &CoreAddr, to: &CoreAddr| {
+            self.held.iter().any(|&(a, b)| (addr(a), addr(b)) == (*from, *to))
+        };
+        let (left, on_its_way) = std::mem::take(&mut self.network)
+            .into_iter()
+            .partition(|(leaves_at, from, to, _)| *leaves_at < self.now && !is_held(from, to));
         self.network = on_its_way;
         self.deliver(left);
         for (at, node) in self.nodes.iter_mut().enumerate() {
@@ -149,8 +180,22 @@ impl Cluster {
             let slower = self.slow_disks.get(&at).copied().unwrap_or(0);
             let (sends, stepped) = node.turn(self.now, self.disk_latency + slower, self.replica_turn > 0);
             node.busy_until = self.now + stepped as Nanos * self.replica_turn;
+            node.multi
+                .take_support(|to, message| self.support_network.push((at, to.node.0 as usize - 1, message)));
             let (from, leaves_at) = (node.addr, node.busy_until);
             self.network.extend(sends.into_iter().map(|(to, batch)| (leaves_at, from, to, batch)));
+        }
+    }
+
+    fn deliver_support(&mut self) {
+        let is_due = |(from, to, _): &mut (usize, usize, _)| !self.support_held.contains(&(*from, *to));
+        for (from, to, message) in self.support_network.extract_if(.., is_due) {
+            if !self.cut.contains(&(from, to))
+                && !self.isolated.contains(&from)
+                && !self.isolated.contains(&to)
+            {
+                self.nodes[to].multi.receive_support(self.now, addr(from), message);
+            }
         }
     }
 
@@ -227,6 +272,9 @@ impl Cluster {
     /// [`Self::restart`] with this boot epoch.
     pub fn restart_under(&mut self, boot_epoch: u64, node: usize, rehome: bool) {
         let before = std::mem::replace(&mut self.nodes[node], Node::new(node, &self.config, boot_epoch));
+        if self.supports {
+            self.nodes[node].multi.owe_promises(self.config.raft.election_timeout_min_ns);
+        }
         for (shard, lowest) in before.tombstones {
             self.nodes[node].multi.forbid(shard, lowest);
             self.nodes[node].tombstones.insert(shard, lowest);
@@ -271,6 +319,7 @@ impl Node {
             words_sent: 0,
             messages_per_turn: 0,
             turns: 0,
+            replica_turns: 0,
             busy_until: 0,
             inbox: Vec::new(),
             entries_per_turn: 0,
@@ -327,6 +376,7 @@ impl Node {
             }
         }
         let stepped = out.turned.len();
+        self.replica_turns += stepped as u64;
         (self.carry_out(now + disk_latency, out), stepped)
     }
 

@@ -53,7 +53,7 @@ fn leaderships_spread_after_a_restart_and_then_stay() {
 
 /// One of three nodes can't be elected, though it lives: others hear no more of it than that.
 #[test]
-fn a_node_that_takes_no_leadership_is_asked_once_for_each() {
+fn a_node_that_takes_no_leadership_is_asked_again_but_ever_more_rarely() {
     let mut cluster = quiet_cluster(12);
     let now = cluster.now;
     cluster.nodes[2].multi.retire(now);
@@ -74,8 +74,8 @@ fn a_node_that_takes_no_leadership_is_asked_once_for_each() {
             moving[at] = moves_now;
         }
     }
-    assert!(moves.iter().any(|&moves| moves > 0), "nothing was tried");
-    assert!(moves.iter().all(|&moves| moves <= 1), "writers wait each time: {moves:?}");
+    assert!(moves.iter().any(|&moves| moves > 1), "nothing was tried again");
+    assert!(moves.iter().all(|&moves| moves <= 5), "writers wait each time: {moves:?}");
 }
 
 #[test]

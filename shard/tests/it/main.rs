@@ -22,6 +22,7 @@ mod sessions;
 mod shard_map;
 mod staging;
 mod standstill;
+mod support;
 
 use bytes::Bytes;
 use cluster::{Cluster, MS, get, value_of, write};

@@ -1,12 +1,12 @@
 //! What idle replicas cost.
 
 use crate::allocator::HELD;
-use crate::quiescence::quiet_cluster;
+use crate::support::idle_cluster;
 use floe_shard::*;
 
 /// Bytes per replica, in Raft and the shard layer: all that goes when the three nodes' replicas go. It is the mean of
-/// one leader and two followers.
-const IDLE_REPLICA_BYTES_MAX: i64 = 1024;
+/// one leader, which keeps what its lease rests on, and two followers.
+const IDLE_REPLICA_BYTES_MAX: i64 = 1280;
 
 #[test]
 fn an_idle_replica_of_a_group_of_three_keeps_to_its_bytes() {
@@ -20,9 +20,9 @@ fn so_does_each_of_a_hundred_thousand() {
 }
 
 fn check(shards: u32) {
-    let mut cluster = quiet_cluster(shards);
+    let mut cluster = idle_cluster(3, shards);
     // Timers from before come up once more.
-    cluster.run(400);
+    cluster.run(1500);
     // What the fixture shares with the replicas is theirs alone now.
     cluster.map = ShardMap::new(Vec::new());
     cluster.nodes.iter_mut().for_each(|node| node.disk.clear());

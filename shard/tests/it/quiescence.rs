@@ -36,8 +36,8 @@ fn of_idle_groups_nothing_is_sent_but_one_beat_per_core_pair() {
     let mut cluster = quiet_cluster(50);
     let shards = shards(&cluster);
     let leaders: Vec<_> = shards.iter().map(|shard| cluster.leader_of(*shard).unwrap()).collect();
-    // Timers from before come up once more.
-    cluster.run(ELECTION_TIMEOUT_MS);
+    // Timers from before come up once more, and those of a new shard are long.
+    cluster.run(5 * ELECTION_TIMEOUT_MS);
     let (words, beats) = (words_sent(&cluster), cluster.nodes[0].beats_sent);
     let turns = cluster.nodes[0].turns;
     cluster.run(3000);

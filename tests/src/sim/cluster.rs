@@ -364,9 +364,11 @@ impl Cluster {
         }
         for delivery in std::mem::take(&mut self.network.deliveries) {
             let (to, input) = match delivery {
-                Delivery::Up { to, peer, cores } => (to, Input::PeerUp { peer, cores }),
+                Delivery::Up { to, peer, cores } => {
+                    (to, Input::PeerUp { peer, cores, version: self.version_between(to, peer) })
+                }
                 Delivery::Down { to, peer } => (to, Input::PeerDown { peer }),
-                Delivery::Frame { to, from, body } => (to, Input::Frame { from, body }),
+                Delivery::Frame { to, from, body: (kind, body) } => (to, Input::of_frame(from, kind, body)),
             };
             let node = index(to.node);
             let incarnation = self.nodes[node].incarnation;

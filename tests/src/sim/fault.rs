@@ -273,6 +273,9 @@ impl Cluster {
         let profile = &mut self.network.profile;
         match kind {
             FaultKind::Chaos => profile.chaos_ppm = *self.random.pick(&[10_000, 100_000, 300_000]),
+            _ if self.random.percent(40) => {
+                profile.ordinary_delay_ns = *self.random.pick(&[50 * MS, 400 * MS])
+            }
             _ => profile.delay_ns = *self.random.pick(&[5 * MS, 50 * MS, 200 * MS]),
         }
         self.queue.after(lasts, Event::Undo(Fault::Network));

@@ -6,7 +6,7 @@ use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Traffic, index};
 use crate::sim::disk::Crash;
 use crate::sim::run::LIVENESS_TIMEOUTS;
-use floe_raft::{Nanos, Raft};
+use floe_raft::Nanos;
 use floe_shard::{ReplicaPlace, ReplicaRole, ShardId};
 
 /// How long groups may take to go quiet.
@@ -58,8 +58,7 @@ impl Cluster {
     }
 
     fn is_quiet(&self) -> bool {
-        let mut rafts = self.multis().flat_map(|(_, multi)| multi.shards().filter_map(|id| multi.raft(id)));
-        rafts.all(Raft::is_quiet)
+        self.multis().all(|(_, multi)| multi.quiet_replicas() == multi.shards().count())
     }
 
     /// Shards that a node leads, and whose other voters are a quorum.

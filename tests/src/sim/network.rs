@@ -11,7 +11,7 @@
 use crate::random::Random;
 use crate::sim::clock::{MS, US};
 use bytes::Bytes;
-use floe::codec;
+use floe::codec::{self, FrameKind};
 use floe::seam::OutFrame;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId, PeerBatch, PeerMessage};
@@ -25,6 +25,8 @@ pub struct NetworkProfile {
     pub latency_ns: Nanos,
     /// Added to every latency.
     pub delay_ns: Nanos,
+    /// Added to the latency of frames that aren't urgent, as if they waited behind a long one.
+    pub ordinary_delay_ns: Nanos,
     /// What a byte takes on a connection, in each direction: 80 at 100 Mbit/s.
     pub byte_ns: Nanos,
     /// Of a million frames, how many end their connection.
@@ -35,7 +37,14 @@ pub struct NetworkProfile {
 
 impl Default for NetworkProfile {
     fn default() -> Self {
-        Self { latency_ns: 100 * US, delay_ns: 0, byte_ns: 1, loss_ppm: 0, chaos_ppm: 0 }
+        Self {
+            latency_ns: 100 * US,
+            delay_ns: 0,
+            ordinary_delay_ns: 0,
+            byte_ns: 1,
+            loss_ppm: 0,
+            chaos_ppm: 0,
+        }
     }
 }
 
@@ -44,6 +53,9 @@ const NOT_OVERTAKEN_BYTES: u64 = (codec::PIECE_BYTES + (128 << 10)) as u64;
 
 /// Two cores of different nodes, the smaller address first.
 type Pair = [CoreAddr; 2];
+
+/// What a frame carries, and its body.
+type Frame = (FrameKind, Bytes);
 
 /// What the network does later.
 #[derive(Debug)]
@@ -57,7 +69,7 @@ pub enum NetEvent {
     /// Cuts a connection if a direction is still blocked.
     KeepAlive(Pair, u64),
     /// A frame's body arrives at one side.
-    Arrive(Pair, u64, usize, Bytes),
+    Arrive(Pair, u64, usize, Frame),
 }
 
 /// What reaches a core.
@@ -85,8 +97,8 @@ pub enum Delivery {
         to: CoreAddr,
         /// Who sent it.
         from: CoreAddr,
-        /// The body, aligned.
-        body: Bytes,
+        /// The kind and the body, aligned.
+        body: Frame,
     },
 }
 
@@ -101,7 +113,7 @@ struct Link {
     /// Until when what was sent to a side takes to leave.
     busy_until: [Nanos; 2],
     /// Frames towards a side that is blocked, and whether they are urgent.
-    held: [Vec<(Bytes, bool)>; 2],
+    held: [Vec<(Frame, bool)>; 2],
     /// The connection brings nothing to a side any more, and neither end is told.
     stuck: [bool; 2],
 }
@@ -251,7 +263,7 @@ impl Network {
         }
         self.sent.frames += 1;
         self.sent.bytes_max = self.sent.bytes_max.max(frame.len());
-        let body = receive(frame);
+        let body = receive_any(frame);
         if self.random.chance_ppm(self.profile.loss_ppm) {
             return self.cut_pair(now, pair);
         }
@@ -389,13 +401,14 @@ impl Network {
         }
     }
 
-    fn schedule(&mut self, now: Nanos, pair: Pair, side: usize, body: Bytes, is_urgent: bool) {
+    fn schedule(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame, is_urgent: bool) {
         let NetworkProfile { latency_ns: usual, delay_ns, byte_ns, .. } = self.profile;
+        let delay_ns = delay_ns + if is_urgent { 0 } else { self.profile.ordinary_delay_ns };
         let latency = delay_ns + usual / 2 + self.random.skewed(usual);
         let link = self.links.get_mut(&pair).expect("frames travel on links");
         let queued = link.busy_until[side].saturating_sub(now);
         let ahead = if is_urgent { queued.min(NOT_OVERTAKEN_BYTES * byte_ns) } else { queued };
-        let takes = body.len() as u64 * byte_ns;
+        let takes = body.1.len() as u64 * byte_ns;
         link.busy_until[side] = now + queued + takes;
         let arrived_at = &mut link.arrived_at[side][usize::from(is_urgent)];
         *arrived_at = (now + ahead + takes + latency).max(*arrived_at);
@@ -403,7 +416,7 @@ impl Network {
     }
 
     /// Loses or repeats what Raft says in a frame, if that is drawn.
-    fn chaos(&mut self, now: Nanos, pair: Pair, side: usize, body: Bytes) -> Bytes {
+    fn chaos(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame) -> Frame {
         if self.profile.chaos_ppm == 0 {
             return body;
         }
@@ -412,25 +425,31 @@ impl Network {
         if !lose && !repeat {
             return body;
         }
-        let whole = codec::decode(body.clone()).expect("own frames decode");
-        let is_raft = |message: &PeerMessage| matches!(message, PeerMessage::Raft { .. });
-        let (raft, rest): (Vec<_>, Vec<_>) = whole.messages.into_iter().partition(is_raft);
-        let raft = PeerBatch { beat: whole.beat, beat_reply: whole.beat_reply, messages: raft };
-        if repeat && !raft.is_empty() {
+        let (again, rest) = match body.0 {
+            FrameKind::Support => (Some(body.clone()), PeerBatch::default()),
+            _ => {
+                let whole = codec::decode(body.1.clone()).expect("own frames decode");
+                let is_raft = |message: &PeerMessage| matches!(message, PeerMessage::Raft { .. });
+                let (raft, rest): (Vec<_>, Vec<_>) = whole.messages.into_iter().partition(is_raft);
+                let raft = PeerBatch { beat: whole.beat, beat_reply: whole.beat_reply, messages: raft };
+                let again = (!raft.is_empty()).then(|| receive_any(&codec::encode(&raft)));
+                (again, PeerBatch { messages: rest, ..PeerBatch::default() })
+            }
+        };
+        if let Some(again) = again.filter(|_| repeat) {
             let at = now + self.random.between(0, 100 * MS);
-            let generation = self.links[&pair].generation;
-            let again = receive(&codec::encode(&raft));
-            self.later.push((at, NetEvent::Arrive(pair, generation, side, again)));
+            self.later.push((at, NetEvent::Arrive(pair, self.links[&pair].generation, side, again)));
         }
-        match lose {
-            true => receive(&codec::encode(&PeerBatch { messages: rest, ..PeerBatch::default() })),
-            false => body,
-        }
+        if lose { receive_any(&codec::encode(&rest)) } else { body }
     }
 }
 
 /// The body of a frame as a receiver has it: checked and in an aligned buffer.
 pub fn receive(frame: &OutFrame) -> Bytes {
+    receive_any(frame).1
+}
+
+fn receive_any(frame: &OutFrame) -> Frame {
     let mut header = [0; codec::HEADER_LEN];
     let mut filled = 0;
     let mut body = AlignedVec::<16>::with_capacity(frame.len());
@@ -442,7 +461,7 @@ pub fn receive(frame: &OutFrame) -> Bytes {
     }
     let head = codec::parse_header(&header).expect("a core sends right headers");
     codec::check_body(&head, &body).expect("a core sends whole bodies");
-    Bytes::from_owner(body)
+    (head.kind(), Bytes::from_owner(body))
 }
 
 fn pair_of(one: CoreAddr, other: CoreAddr) -> Pair {

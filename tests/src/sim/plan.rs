@@ -15,6 +15,7 @@ use floe_shard::{NodeId, SessionLimits, ShardConfig};
 use std::collections::BTreeSet;
 
 use crate::sim::machine::Machine;
+use crate::sim::support::Older;
 use crate::sim::theme::Theme;
 
 pub use crate::sim::load::Load;
@@ -232,6 +233,8 @@ pub struct Plan {
     pub retunes: bool,
     /// Whether nodes get other settings while they run.
     pub tunes_live: bool,
+    /// Which nodes take no part in support, as nodes of an older release.
+    pub older: Older,
     /// What part the meta shard has.
     pub meta: Meta,
     /// Shards split, and writes count once.
@@ -319,6 +322,7 @@ impl Plan {
         plan.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Timeouts that don't fit together depose leaders, which leaves outcomes unknown.
         plan.tunes_live = seed % 7 >= 5 && plan.stops_are_felt;
+        plan.older = Older::of_seed(seed);
         plan.machine = Machine::of_seed(seed);
         plan.machine.suit(&mut plan);
         match seed % 11 {
@@ -404,6 +408,7 @@ impl Plan {
             drift_ppm_max: 5_000,
             retunes: true,
             tunes_live: false,
+            older: Older::None,
             meta: Meta::Absent,
             splits: false,
             sessions: SessionLimits::default(),

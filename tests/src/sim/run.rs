@@ -104,6 +104,7 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.demand_rest()?;
     cluster.wait_until_started()?;
     *recovery_ns = cluster.demand_fresh_writes()?;
+    cluster.demand_idle_leases()?;
     cluster.demand_leaders_beside_restarts()?;
     cluster.demand_rest()?;
     cluster.finish()

@@ -27,10 +27,11 @@ impl Trace {
     pub(crate) fn input(&mut self, now: Nanos, me: CoreAddr, input: &Input) {
         let words: [u64; 3] = match input {
             Input::Request { id, .. } => [10, id.0, 0],
-            Input::PeerUp { peer, cores } => [11, peer.node.0, u64::from(*cores)],
+            Input::PeerUp { peer, cores, .. } => [11, peer.node.0, u64::from(*cores)],
             Input::PeerDown { peer } => [12, peer.node.0, u64::from(peer.core)],
             Input::FrameDropped { peer } => [17, peer.node.0, u64::from(peer.core)],
             Input::Frame { from, body } => [13, from.node.0, hash_bytes(body)],
+            Input::Support { from, body } => [29, from.node.0, hash_bytes(body)],
             Input::Arriving { from } => [17, from.node.0, u64::from(from.core)],
             Input::Disk { op, result } => [14, op_number(*op), u64::from(result.is_ok())],
             Input::Core { from, .. } => [15, u64::from(*from), 0],
@@ -42,6 +43,7 @@ impl Trace {
                 Ok(batch) => format!("<- {from} {batch:?}"),
                 Err(error) => format!("<- {from} {error}"),
             },
+            Input::Support { from, body } => format!("<- {from} {:?}", floe::codec::decode_support(body)),
             Input::Disk { op, result: Ok(_) } => format!("<- {op:?} done"),
             other => format!("<- {other:?}"),
         });

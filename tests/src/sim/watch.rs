@@ -157,58 +157,30 @@ impl Cluster {
             return Err(Violation::new("nonsense", detail));
         }
         let is_new_leader = self.safety.elections > elections;
-        shards.iter().try_for_each(|shard| self.leases_exclude(node, multi, *shard, is_new_leader))
+        shards.iter().try_for_each(|&shard| {
+            self.confirmed_are_bound(node, multi, shard)?;
+            self.leases_exclude(node, multi, shard)?;
+            // A new leader may be elected while another node still reads.
+            let mut others = self.multis().filter(|(_, other)| is_new_leader && other.raft(shard).is_some());
+            others.try_for_each(|(of, other)| self.leases_exclude(index(of.id), other, shard))
+        })
     }
 
     /// A lease means that nobody leads in a later term, and that the owner's state has all that was committed
     /// in earlier ones.
-    fn leases_exclude(
-        &self,
-        node: usize,
-        multi: &MultiRaft,
-        shard: ShardId,
-        is_new_leader: bool,
-    ) -> Result<(), Violation> {
-        let Some(raft) = multi.raft(shard).filter(|raft| raft.is_leader()) else { return Ok(()) };
-        let (latest, committed) = self.safety.leadership(shard, raft.term());
-        let is_behind = raft.term() < latest;
+    fn leases_exclude(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Result<(), Violation> {
+        let Some(term) = self.leased_term(node, multi, shard) else { return Ok(()) };
+        let (latest, committed) = self.safety.leadership(shard, term);
         let lacks = multi.state_hash(shard).is_some_and(|(applied, _)| applied.index < committed);
-        if (is_behind || lacks) && self.has_lease(node, raft) {
+        if term < latest || lacks {
             let detail = format!(
-                "{} reads {shard} under a lease of term {}, though {latest} has a leader; \
+                "{} reads {shard} under a lease of term {term}, though {latest} has a leader; \
                  it must have applied {committed}, and lacks it: {lacks}",
                 self.nodes[node].id,
-                raft.term()
             );
             return Err(Violation::new("lease", detail));
         }
-        if !is_new_leader {
-            return Ok(());
-        }
-        let older = |(_, multi): &(&Node, &MultiRaft)| {
-            multi.raft(shard).is_some_and(|other| other.is_leader() && other.term() < raft.term())
-        };
-        let holds = |(of, multi): &(&Node, &MultiRaft)| {
-            multi.raft(shard).is_some_and(|other| self.has_lease(index(of.id), other))
-        };
-        match self.multis().filter(older).find(holds) {
-            None => Ok(()),
-            Some((of, _)) => {
-                let detail = format!(
-                    "{} leads {shard} in term {}, and {} may still read under its lease",
-                    self.nodes[node].id,
-                    raft.term(),
-                    of.id
-                );
-                Err(Violation::new("lease", detail))
-            }
-        }
-    }
-
-    /// Whether readers on this node may read under the lease as of now, by the node's own clock.
-    fn has_lease(&self, node: usize, raft: &Raft) -> bool {
-        let local = self.nodes[node].clock.local(self.queue.now());
-        raft.lease().is_some_and(|lease| local < lease.until)
+        Ok(())
     }
 
     /// All cores of a node have started: every replica that was durable there is there again, unless it was

@@ -171,8 +171,8 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
     let began = engines[0].metrics();
     (0..50).for_each(|_| read(b"first"));
     let rounds = engines[0].metrics().read_rounds - began.read_rounds;
-    // Were there one per read, it would be fifty times as many; an unsteady machine may lose a few leases.
-    let most = 10 * led.len() as u64;
+    // A follower that has missed a term's first append is confirmed by one round.
+    let most = led.len() as u64;
     assert!(!led.is_empty() && rounds <= most, "{rounds} rounds for {} reads", 50 * led.len());
     for round in 0..20 {
         let value = format!("{round}").into_bytes();

@@ -63,7 +63,7 @@ impl Core {
         let mut effects = Effects::default();
         let worker = Worker::new(config, 1, SEC, &mut effects);
         let disk = Disk::new(Random::new(1), DiskProfile::default());
-        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1 }];
+        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1, version: 5 }];
         let (calls, answers) = (Vec::new(), Vec::new());
         let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false };
         core.carry_out(&mut effects);
@@ -199,7 +199,7 @@ fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
     for _ in 0..100 {
         assert_eq!(core.turn(), [], "it takes nothing any more");
     }
-    core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1 }]);
+    core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1, version: 5 }]);
     core.turn();
     assert_eq!(core.answers, [], "nothing is in doubt");
     core.inputs.push(Input::Arriving { from: PEER });

@@ -47,6 +47,7 @@ mod sim_command;
 mod slow_network;
 mod splits;
 mod stalled_journal;
+mod stalls;
 mod swarm;
 mod tidy;
 mod tls;

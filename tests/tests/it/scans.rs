@@ -3,7 +3,7 @@
 use crate::processes::{GUARD, temp_dir};
 use floe::{
     Client, Config, Consistency, Engine, LsmSettings, Member, NodeId, ReadError, ScanOptions, ShardId, Store,
-    WriteBatch, WriteError,
+    WriteBatch,
 };
 use floe_tests::ports::free_ports;
 use std::future::Future;
@@ -34,17 +34,14 @@ fn cluster(dir: &Path, members: &[Member], store: &Store) -> Vec<Engine> {
     members.iter().map(open).collect()
 }
 
-/// Writes every row anew, all in one step, and one more that wasn't there. Again, if a busy machine lets the leader
-/// lose its office meanwhile.
+/// Writes every row anew, all in one step, and one more that wasn't there.
 fn write(client: &Client, version: u8) {
     let mut batch = WriteBatch::new();
     for row in 0..ROWS {
         batch.put(vec![row], vec![version; VALUE_BYTES]);
     }
     batch.put(vec![ROWS, version], "new");
-    while let Err(error) = client.write_blocking(&batch) {
-        assert!(matches!(error, WriteError::OutcomeUnknown(_)), "{error}");
-    }
+    client.write_blocking(&batch).unwrap();
 }
 
 /// Of all the rows that are there at first.

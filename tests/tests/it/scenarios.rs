@@ -231,7 +231,7 @@ fn a_starting_core_goes_by_the_core_count_of_each_peers_newest_process() {
                 cluster.input(0, cluster.node(0).incarnation, 0, input(peer));
             }
         };
-        tell(cluster, |peer| Input::PeerUp { peer, cores: 9 });
+        tell(cluster, |peer| Input::PeerUp { peer, cores: 9, version: floe::codec::PROTOCOL_VERSION });
         cluster.wait_until_started()?;
         tell(cluster, |peer| Input::PeerDown { peer });
         load(cluster, cluster.clients.counts.begun + 100)?;

@@ -101,16 +101,20 @@ impl CoreLoop {
     }
 
     fn connect(&mut self, connection: PeerSocket) {
-        let PeerSocket { socket, cipher, peer, cores, takes_pieces } = connection;
+        let PeerSocket { socket, cipher, peer, cores, version } = connection;
         // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
         self.disconnect(peer, "replaced by a new connection");
         self.connections_made += 1;
         let (number, inbox) = (self.connections_made, Rc::clone(&self.inbox));
-        let queue = SendQueue::new(self.send_queue_bytes_max, takes_pieces, cipher.clone());
+        let queue = SendQueue::new(
+            self.send_queue_bytes_max,
+            version >= crate::codec::PIECES_VERSION,
+            cipher.clone(),
+        );
         match Connection::start(socket, peer, number, queue, Assembler::new(cipher), inbox) {
             Ok(connection) => {
                 self.connections.insert(peer, connection);
-                self.host.on_connected(peer, cores);
+                self.host.on_connected(peer, cores, version);
             }
             Err(error) => self.host.on_unusable(peer, &error),
         }

@@ -264,10 +264,10 @@ async fn read_some(link: &Link, assembler: &mut Assembler) -> Result<(), ReadErr
         return Err(ReadError::Closed);
     }
     let mut is_midway = true;
-    assembler.take_back(landing, got, &mut |body| {
+    assembler.take_back(landing, got, &mut |kind, body| {
         is_midway = false;
         link.inbound_bytes.set(link.inbound_bytes.get() + body.len());
-        link.inbox.push(Input::Frame { from: link.peer, body });
+        link.inbox.push(Input::of_frame(link.peer, kind, body));
     })?;
     if is_midway {
         link.inbox.push(Input::Arriving { from: link.peer });

@@ -133,7 +133,7 @@ impl Connection {
         &mut self,
         landing: Landing,
         result: io::Result<usize>,
-        each: &mut impl FnMut(Bytes),
+        each: &mut impl FnMut(crate::codec::FrameKind, Bytes),
     ) -> Result<(), ConnectionError> {
         let got = match result {
             Ok(0) => return Err(ConnectionError::Closed),

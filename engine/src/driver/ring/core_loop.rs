@@ -132,17 +132,21 @@ impl CoreLoop {
     }
 
     fn connect(&mut self, connection: PeerSocket) {
-        let PeerSocket { socket, cipher, peer, cores, takes_pieces } = connection;
+        let PeerSocket { socket, cipher, peer, cores, version } = connection;
         // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
         self.disconnect(peer, "replaced by a new connection");
         self.connections_made += 1;
         let id = ConnectionId { peer, number: self.connections_made };
-        let queue = SendQueue::new(self.send_queue_bytes_max, takes_pieces, cipher.clone());
+        let queue = SendQueue::new(
+            self.send_queue_bytes_max,
+            version >= crate::codec::PIECES_VERSION,
+            cipher.clone(),
+        );
         match Connection::new(socket, id, queue, Assembler::new(cipher)) {
             Ok(mut connection) => {
                 connection.receive(&mut self.ring, false);
                 self.connections.insert(peer, connection);
-                self.host.on_connected(peer, cores);
+                self.host.on_connected(peer, cores, version);
             }
             Err(error) => self.host.on_unusable(peer, &error),
         }
@@ -273,7 +277,7 @@ impl CoreLoop {
         let from = of.peer;
         self.on_connection(of, |connection, ring, inputs| {
             let before = inputs.len();
-            let each = &mut |body| inputs.push(Input::Frame { from, body });
+            let each = &mut |kind, body| inputs.push(Input::of_frame(from, kind, body));
             connection.on_received(landing, result, each)?;
             if inputs.len() == before {
                 inputs.push(Input::Arriving { from });

@@ -11,16 +11,16 @@ use floe_raft::Nanos;
 impl Cluster {
     pub(super) fn hinder_disk(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
         let disk = &mut self.nodes[node].disk;
-        let mut lasts = lasts;
         match kind {
             FaultKind::SlowDisk => {
                 let slowness = *self.random.pick(&[10, 100, 3_000]);
                 return self.slow_disk(node, slowness, lasts);
             }
             FaultKind::StuckDisk => {
-                disk.profile.stuck = true;
                 // Long enough now and then for others to take over.
-                lasts = (lasts * *self.random.pick(&[1, 4])).min(LASTS_NS_MAX);
+                let lasts = (lasts * *self.random.pick(&[1, 4])).min(LASTS_NS_MAX);
+                let nodes = if self.random.percent(25) { 0..self.nodes.len() } else { node..node + 1 };
+                return nodes.for_each(|node| self.stall_disk(node, lasts));
             }
             FaultKind::WriteErrors => {
                 disk.profile.write_error_ppm = *self.random.pick(&[3_000, 100_000]);
@@ -46,7 +46,12 @@ impl Cluster {
         self.nodes[node].disk.fails_at = Some((call, nth));
     }
 
-    /// Counts only if there was something to damage.
+    /// No call to a node's disk returns for a while.
+    pub fn stall_disk(&mut self, node: usize, lasts: Nanos) {
+        self.nodes[node].disk.profile.stuck = true;
+        self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
+    }
+
     /// Calls to a node's disk that are issued from now on take so many times as long.
     pub fn slow_disk(&mut self, node: usize, slowness: u64, lasts: Nanos) {
         self.nodes[node].disk.profile.slowness = slowness;

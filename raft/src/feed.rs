@@ -1,0 +1,99 @@
+//! What a leader sends to one follower: appends, by the state of its [`Progress`], and heartbeats.
+
+use crate::follower::can_wait_for_room;
+use crate::leader::View;
+use crate::message::{Body, LeaderStamp};
+use crate::output::Outbox;
+use crate::planted::{self, Planted};
+use crate::progress::{Feed, Progress};
+use crate::types::{Entry, Index, Mark};
+
+fn stamp_for(peer: &Progress, view: &View<'_>) -> LeaderStamp {
+    LeaderStamp { sent_at_ns: view.now, echo: peer.stamps.echo }
+}
+
+pub(crate) fn send_heartbeat(peer: &mut Progress, read_round: u64, view: &View<'_>, outbox: &mut Outbox) {
+    let commit = view.tellable.min(peer.matched);
+    peer.note_sent(commit, view.tellable, view.now);
+    peer.told_commit = peer.told_commit.max(commit);
+    let mut stamp = stamp_for(peer, view);
+    if commit < view.tellable && !planted::is(Planted::StampBesideLess) {
+        stamp.echo = 0;
+    }
+    outbox.send(view, peer.id, Body::Heartbeat { commit, read_round, stamp });
+}
+
+/// Sends entries from `peer.next` on, at most `max_bytes` of them (`None` = no entries). Returns the
+/// last index sent and the bytes; `None` if the entry before is no longer in the log.
+fn send_append(
+    peer: &mut Progress,
+    held_by_all: Index,
+    max_bytes: Option<usize>,
+    view: &View<'_>,
+    outbox: &mut Outbox,
+) -> Option<(Index, usize)> {
+    let prev = Mark::new(view.log.term_at(peer.next - 1)?, peer.next - 1);
+    let entries_max = if max_bytes.is_some() { view.append_entries_max } else { 0 };
+    let to = view.log.last_index().min(prev.index + u64::from(entries_max));
+    let slice = view.log.slice(peer.next, to, max_bytes.unwrap_or(0));
+    let is_full = peer.full_until.is_some();
+    let can_wait = |entry: &Entry| can_wait_for_room(entry, view.term, view.tellable);
+    let first_to_wait = || view.log.slice(peer.next, to, usize::MAX).position(can_wait);
+    let room = is_full.then(first_to_wait).flatten().unwrap_or(usize::MAX);
+    let entries: Vec<_> = slice.take(room).cloned().collect();
+    let sent = (prev.index + entries.len() as u64, entries.iter().map(Entry::size).sum());
+    peer.note_sent(sent.0, view.tellable, view.now);
+    peer.told_commit = view.tellable;
+    let stamp = stamp_for(peer, view);
+    let commit = view.tellable;
+    outbox.send(view, peer.id, Body::Append { prev, commit, held_by_all, entries, stamp });
+    Some(sent)
+}
+
+/// Sends one append, or asks for a snapshot, if nothing is outstanding.
+pub(crate) fn feed_probe(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
+    let Feed::Probe { sent_at: None, bare } = peer.feed else { return };
+    if peer.full_until.is_some_and(|until| view.now < until) {
+        return;
+    }
+    let max_bytes = (!bare).then_some(view.config.append_bytes_max);
+    if send_append(peer, held_by_all, max_bytes, view, outbox).is_some() {
+        peer.feed = Feed::Probe { sent_at: Some(view.now), bare };
+    } else if is_worth_a_snapshot(peer, view) {
+        peer.become_snapshot();
+        outbox.snapshots_needed.push(peer.id);
+    }
+}
+
+/// A transfer is expensive: not to a replica that is silent, nor right after one that failed.
+fn is_worth_a_snapshot(peer: &Progress, view: &View<'_>) -> bool {
+    let silent_at = peer.alive_at().saturating_add(view.config.election_timeout_max_ns);
+    view.now >= peer.snapshot_not_before && view.now < silent_at
+}
+
+/// Sends all there is, within the window; else news of the commit index, if the follower awaits it. While memory runs
+/// short, who holds less than what is committed without it gets one append at a time.
+pub(crate) fn feed_replicate(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
+    let is_paced = view.pressed && peer.matched < view.commit;
+    let mut sent = false;
+    loop {
+        let awaits_commit = peer.awaits_commit();
+        let Feed::Replicate { window, nudge, .. } = &mut peer.feed else { return };
+        let room = if is_paced { window.in_flight().0 == 0 } else { !window.is_full(view.config) };
+        let has_entries = room && peer.next <= view.log.last_index();
+        let has_news = room && peer.told_commit < view.tellable && awaits_commit;
+        if !has_entries && (sent || !(has_news || *nudge)) {
+            return;
+        }
+        *nudge = false;
+        let max_bytes = has_entries.then_some(view.config.append_bytes_max);
+        let Some((last, bytes)) = send_append(peer, held_by_all, max_bytes, view, outbox) else {
+            peer.become_probe(peer.next);
+            return feed_probe(peer, held_by_all, view, outbox);
+        };
+        sent = true;
+        if has_entries {
+            peer.sent_entries(last, bytes, view.now);
+        }
+    }
+}

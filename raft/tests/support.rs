@@ -1,0 +1,187 @@
+//! The rules of `support.rs`, on single replicas. With the feature `planted`, each must fail with its bug.
+
+#![allow(clippy::unwrap_used, reason = "rules are tests, also where a planted bug runs them")]
+
+use floe_raft::*;
+use std::sync::Arc;
+
+const SECOND: Nanos = 1_000_000_000;
+const LEADER: u64 = 1;
+const RIVAL: u64 = 3;
+
+fn id(number: u64) -> ReplicaId {
+    ReplicaId::new(number).unwrap()
+}
+
+/// A replica, and the support for its leader's core.
+struct Tied {
+    raft: Raft,
+    given: Arc<Given>,
+}
+
+impl Tied {
+    /// Replica `me` of voters 1 to 3 and learner 4.
+    fn new(me: u64) -> Self {
+        let membership = Membership { learners: vec![id(4)], ..Membership::of_voters([1, 2, 3].map(id)) };
+        let (hard_state, snapshot) = (HardState::default(), Mark::ZERO);
+        let restored = Restored { hard_state, snapshot, membership, entries: Vec::new(), applied: 0 };
+        Self { raft: Raft::new(id(me), Config::default(), restored, 0, 1), given: Arc::default() }
+    }
+
+    /// A follower that has heard its leader in term 1.
+    fn following(me: u64) -> Self {
+        let mut tied = Self::new(me);
+        tied.given.set_running(true);
+        tied.hear_leader(1);
+        tied
+    }
+
+    fn hear_leader(&mut self, term: Term) {
+        let body = Body::Heartbeat { commit: 0, read_round: 0, stamp: LeaderStamp::default() };
+        self.step(0, LEADER, term, body, None);
+    }
+
+    fn step(
+        &mut self,
+        now: Nanos,
+        from: u64,
+        term: Term,
+        body: Body,
+        support: Option<&Arc<Support>>,
+    ) -> bool {
+        let message = Message { from: id(from), to: self.raft.id(), term, body };
+        self.raft.step_supported(now, message, &self.given, support).unwrap()
+    }
+
+    /// What it sends, with everything durable.
+    fn sent(&mut self) -> Vec<(u64, Body)> {
+        let mut ready = Ready::default();
+        self.raft.ready(&mut ready);
+        ready.write.into_iter().for_each(|write| self.raft.persisted(write));
+        let messages = ready.messages.into_iter().chain(ready.messages_after_persist);
+        messages.map(|message| (message.to.get(), message.body)).collect()
+    }
+
+    fn is_asked_to_vote(&mut self, transfer: bool) -> bool {
+        self.step(SECOND, RIVAL, 2, Body::Vote { last: Mark::ZERO, transfer }, None);
+        self.raft.vote() == Some(id(RIVAL))
+    }
+
+    fn is_bound_when_support_resumes(&self) -> bool {
+        self.given.set_running(true);
+        self.raft.is_bound()
+    }
+}
+
+#[test]
+fn a_bound_replica_has_no_timer_and_votes_only_for_a_successor() {
+    let mut tied = Tied::following(2);
+    assert_eq!((tied.raft.deadline(), tied.is_asked_to_vote(false)), (Nanos::MAX, false));
+    assert_eq!((tied.is_asked_to_vote(true), tied.given.epoch(), tied.raft.is_bound()), (true, 0, false));
+}
+
+#[test]
+fn a_pre_vote_that_is_won_after_support_has_resumed_starts_no_term() {
+    let mut tied = Tied::following(2);
+    tied.given.set_running(false);
+    tied.raft.tick(SECOND);
+    tied.given.set_running(true);
+    tied.step(SECOND, RIVAL, 2, Body::PreVoteReply { granted: true }, None);
+    assert_eq!((tied.raft.term(), tied.raft.leader()), (1, Some(id(LEADER))));
+}
+
+fn a_vote_begins_an_epoch() {
+    let mut tied = Tied::following(2);
+    tied.given.set_running(false);
+    assert_eq!((tied.is_asked_to_vote(false), tied.given.epoch()), (true, 1));
+}
+
+fn standing_begins_an_epoch() {
+    let mut tied = Tied::following(2);
+    tied.given.set_running(false);
+    tied.raft.tick(SECOND);
+    tied.step(SECOND, RIVAL, 2, Body::PreVoteReply { granted: true }, None);
+    assert_eq!((tied.raft.role(), tied.given.epoch()), (RoleKind::Candidate, 1));
+}
+
+fn a_tie_outlasts_a_pre_vote() {
+    let mut tied = Tied::following(2);
+    tied.given.set_running(false);
+    tied.raft.tick(SECOND);
+    assert_eq!(tied.raft.role(), RoleKind::PreCandidate);
+    assert!(tied.is_bound_when_support_resumes());
+}
+
+fn a_tie_outlasts_a_higher_term() {
+    let mut tied = Tied::following(2);
+    tied.given.set_running(false);
+    tied.step(SECOND, RIVAL, 5, Body::PreVoteReply { granted: false }, None);
+    assert_eq!(tied.raft.term(), 5);
+    assert!(tied.is_bound_when_support_resumes());
+}
+
+fn a_learner_is_tied() {
+    assert!(!Tied::following(4).is_asked_to_vote(false));
+}
+
+fn only_an_answer_from_within_the_epoch_confirms() {
+    let mut leader = Tied::new(LEADER);
+    leader.raft.campaign(0);
+    leader.step(0, 2, 1, Body::PreVoteReply { granted: true }, None);
+    leader.sent();
+    leader.step(0, 2, 1, Body::VoteReply { granted: true }, None);
+    let support = Arc::new(Support::new(100));
+    let mut answer = |echo_ns| {
+        let stamp = FollowerStamp { echo_ns, ..FollowerStamp::default() };
+        leader.step(200, 2, 1, Body::HeartbeatReply { read_round: 0, stamp }, Some(&support))
+    };
+    assert_eq!([answer(100), answer(101)], [false, true]);
+}
+
+fn a_release_ends_no_tie_of_a_later_term() {
+    let mut tied = Tied::following(2);
+    tied.hear_leader(2);
+    tied.raft.release(0, id(LEADER), 1);
+    assert!(tied.raft.is_bound());
+    tied.raft.release(0, id(LEADER), 2);
+    assert!(!tied.raft.is_bound() && tied.raft.deadline() < SECOND);
+}
+
+fn a_pre_vote_has_the_leader_called() {
+    let mut tied = Tied::following(2);
+    tied.sent();
+    tied.step(SECOND, RIVAL, 2, Body::PreVote { last: Mark::ZERO }, None);
+    let sent = tied.sent();
+    assert!(matches!(
+        sent[..],
+        [(LEADER, Body::HeartbeatReply { .. }), (RIVAL, Body::PreVoteReply { granted: false })]
+    ));
+}
+
+macro_rules! rules {
+    ($($name:ident: $bug:ident,)*) => {
+        mod holds {
+            $(#[test] fn $name() { super::$name(); })*
+        }
+
+        #[cfg(feature = "planted")]
+        #[test]
+        fn planted_bugs_break_their_rules() {
+            $(
+                Bug::plant(Some(Bug::$bug));
+                assert!(std::panic::catch_unwind($name).is_err(), "{} passes", stringify!($bug));
+            )*
+        }
+    };
+}
+
+rules! {
+    a_vote_begins_an_epoch: VoteKeepsEpoch,
+    standing_begins_an_epoch: StandKeepsEpoch,
+    a_tie_outlasts_a_pre_vote: PreVoteUnties,
+    a_tie_outlasts_a_higher_term: TermUnties,
+    a_learner_is_tied: LearnerUntied,
+    only_an_answer_from_within_the_epoch_confirms: OldAnswerCounts,
+    a_release_ends_no_tie_of_a_later_term: ReleaseOfAnyTerm,
+    a_pre_vote_has_the_leader_called: NoCall,
+}

@@ -1,0 +1,352 @@
+//! Support between cores: idle groups cost nothing and keep their leases, and nobody is held by a leader that is gone.
+
+#![allow(clippy::unwrap_used, reason = "scenarios are tests, also where a planted bug runs them")]
+
+use crate::S1;
+use crate::cluster::{Cluster, MS, addr, get, value_of, write};
+use floe_raft::{Raft, Term};
+use floe_shard::support::{Heartbeat, SupportMessage};
+use floe_shard::*;
+
+/// A cluster in which no replica has anything left to do.
+pub fn idle_cluster(members: usize, shards: u32) -> Cluster {
+    let mut cluster = Cluster::supporting(members, shards);
+    await_idle(&mut cluster);
+    cluster
+}
+
+fn await_idle(cluster: &mut Cluster) {
+    let is_idle = |multi: &MultiRaft| multi.quiet_replicas() == multi.shards().count();
+    cluster.run(100);
+    cluster
+        .run_until("idle", |it| it.now % (50 * MS) == 0 && it.nodes.iter().all(|node| is_idle(&node.multi)));
+}
+
+fn raft(cluster: &Cluster, node: usize, shard: ShardId) -> &Raft {
+    cluster.nodes[node].multi.raft(shard).unwrap()
+}
+
+fn has_lease(cluster: &Cluster, node: usize, shard: ShardId) -> bool {
+    let lease = cluster.nodes[node].multi.readable(shard).and_then(|readable| readable.lease);
+    lease.is_some_and(|lease| cluster.now < lease.until)
+}
+
+fn shards(cluster: &Cluster) -> Vec<ShardId> {
+    cluster.map.iter().map(|descriptor| descriptor.shard).collect()
+}
+
+fn terms(cluster: &Cluster) -> Vec<Term> {
+    cluster.nodes.iter().flat_map(|node| node.multi.statuses().map(|status| status.term)).collect()
+}
+
+/// Messages of groups and turns of replicas.
+fn cost(cluster: &Cluster) -> u64 {
+    cluster.nodes.iter().map(|node| node.words_sent + node.replica_turns).sum()
+}
+
+/// One idle shard: its leader, and two of its followers.
+fn one_shard(members: usize) -> (Cluster, [usize; 3]) {
+    let cluster = idle_cluster(members, 1);
+    let leader = cluster.leader_of(S1).unwrap();
+    (cluster, [0, 1, 2].map(|step| (leader + step) % members))
+}
+
+fn await_successor(cluster: &mut Cluster, of: usize) {
+    cluster
+        .run_until("another leader", |it| (0..it.nodes.len()).any(|node| node != of && it.leads(node, S1)));
+}
+
+/// Runs, and demands that a leader which was replaced never has a lease.
+fn run_without_lease(cluster: &mut Cluster, node: usize, ms: u64) {
+    for _ in 0..ms {
+        cluster.turn();
+        assert!(!has_lease(cluster, node, S1), "a leader that was replaced may read");
+    }
+}
+
+#[test]
+fn idle_groups_cost_nothing_and_are_read_under_their_leases() {
+    let mut cluster = idle_cluster(3, 200);
+    let before = cost(&cluster);
+    cluster.run(60_000);
+    assert_eq!(cost(&cluster), before, "in a minute");
+    let words = cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();
+    for shard in shards(&cluster) {
+        let (leader, key) =
+            (cluster.leader_of(shard).unwrap(), cluster.map.get(shard).unwrap().range.start.clone());
+        let (query, consistency) = (Query::Get { key }, Consistency::Linearizable);
+        let id = cluster.submit(leader, Request::Read { shard, range_epoch: 1, query, consistency });
+        assert_eq!(cluster.nodes[leader].answers.get(&id), Some(&Answer::Value(None)), "at once");
+    }
+    cluster.run(100);
+    assert_eq!(cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>(), words);
+}
+
+#[test]
+fn a_write_takes_four_messages_and_its_commit_follows_later() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    let words = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();
+    let before = words(&cluster);
+    (0..10).for_each(|_| assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. })));
+    cluster.run(5);
+    assert_eq!(words(&cluster) - before, 40);
+    cluster.put(leader, S1, b"a", b"2");
+    let asked_at = cluster.now;
+    let answer = cluster.ask(follower, get(S1, b"a", Consistency::LinearizableLocal));
+    assert_eq!(
+        (value_of(&answer), cluster.now - asked_at < 5 * MS),
+        (Some(&b"2"[..]), true),
+        "a reader is told at once"
+    );
+    cluster.run(100);
+    cluster.assert_equal_states(S1);
+}
+
+#[test]
+fn a_lapse_without_a_vote_changes_no_term_and_no_epoch() {
+    let mut cluster = idle_cluster(3, 100);
+    let before = (terms(&cluster), cluster.nodes[0].multi.liveness().epochs);
+    cluster.isolated.extend(0..3);
+    cluster.run(2000);
+    assert!(shards(&cluster).iter().all(|&shard| (0..3).all(|node| !has_lease(&cluster, node, shard))));
+    let spent = cost(&cluster);
+    cluster.run(5000);
+    assert_eq!(cost(&cluster), spent, "a replica that hears no majority campaigns once");
+    cluster.isolated.clear();
+    cluster.run(70);
+    assert!(shards(&cluster).iter().all(|&shard| (0..3).any(|node| has_lease(&cluster, node, shard))));
+    await_idle(&mut cluster);
+    assert_eq!((terms(&cluster), cluster.nodes[0].multi.liveness().epochs), before);
+}
+
+#[test]
+fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_first() {
+    let mut cluster = idle_cluster(3, 30_000);
+    let orphans = Vec::from_iter(shards(&cluster).into_iter().filter(|&shard| cluster.leads(0, shard)));
+    assert_eq!(orphans.len(), 10_000, "a new cluster begins even");
+    cluster.isolated.insert(0);
+    let (began, wanted) = (cluster.now, orphans[9_990..].to_vec());
+    while wanted.iter().any(|&shard| cluster.leader_of(shard).is_none()) {
+        assert!(cluster.now - began < 400 * MS, "shards with a waiting caller have no leader");
+        for &shard in &wanted {
+            cluster.submit(1, write(shard, b"", b""));
+        }
+        cluster.run(20);
+    }
+    cluster.run(2500 - (cluster.now - began) / MS);
+    let led = [1, 2].map(|node| orphans.iter().filter(|&&shard| cluster.leads(node, shard)).count());
+    assert!(led[0] + led[1] == 10_000 && led[0].abs_diff(led[1]) < 500, "{led:?}");
+    let split_votes = orphans.iter().filter(|&&shard| raft(&cluster, 1, shard).term() > 2).count();
+    assert!(split_votes < 100, "{split_votes} groups needed a second term");
+}
+
+#[test]
+fn a_follower_that_is_parted_from_its_leader_alone_asks_ever_more_rarely() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    let term = raft(&cluster, leader, S1).term();
+    cluster.cut_both_ways(leader, follower);
+    cluster.run(30_000);
+    let campaigns = cluster.nodes[follower].multi.stats().campaigns;
+    assert!((5..=12).contains(&campaigns), "{campaigns} campaigns");
+    assert!(has_lease(&cluster, leader, S1) && raft(&cluster, leader, S1).term() == term);
+}
+
+#[test]
+fn a_leader_whose_hand_over_comes_to_nothing_gets_a_lease_again() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    cluster.held.insert((leader, follower));
+    let answer = cluster.ask(leader, Request::TransferLeadership { shard: S1, to: addr(follower).node });
+    assert_eq!(answer, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
+    cluster.run_until("a lease", |cluster| has_lease(cluster, leader, S1));
+}
+
+fn the_shards_of_a_dead_node_elect() {
+    let (mut cluster, [leader, ..]) = one_shard(3);
+    // Until the timers of the new shard are over.
+    cluster.run(2000);
+    cluster.isolated.insert(leader);
+    await_successor(&mut cluster, leader);
+}
+
+fn a_restarted_follower_of_an_idle_shard_is_fed() {
+    let (mut cluster, [leader, follower, other]) = one_shard(3);
+    cluster.put(leader, S1, b"a", b"1");
+    await_idle(&mut cluster);
+    // Its pre-votes would have the leader called.
+    cluster.cut_both_ways(follower, other);
+    cluster.restart(follower, false);
+    cluster.run(140);
+    cluster.assert_equal_states(S1);
+}
+
+fn a_restarted_leader_holds_nobody() {
+    let (mut cluster, [leader, ..]) = one_shard(3);
+    // Its own pre-votes would free them.
+    cluster.beats_only.insert(leader);
+    cluster.restart(leader, false);
+    await_successor(&mut cluster, leader);
+}
+
+fn a_deaf_leader_holds_nobody() {
+    let (mut cluster, [leader, follower, other]) = one_shard(3);
+    cluster.cut.extend([(follower, leader), (other, leader)]);
+    await_successor(&mut cluster, leader);
+}
+
+fn a_leader_that_holds_a_minority_lets_it_go() {
+    let (mut cluster, [leader, _, dead]) = one_shard(5);
+    cluster.isolated.insert(dead);
+    [3, 4].into_iter().for_each(|step| cluster.cut_both_ways(leader, (leader + step) % 5));
+    await_successor(&mut cluster, leader);
+}
+
+/// The leader breaks down, and takes no part in what follows.
+fn break_leader(cluster: &mut Cluster, leader: usize) {
+    let now = cluster.now;
+    cluster.nodes[leader].multi.set_wedged(now, true);
+    cluster.turn();
+    cluster.nodes[leader].multi.set_wedged(now, false);
+    cluster.beats_only.insert(leader);
+}
+
+fn has_releases((.., message): &(usize, usize, SupportMessage)) -> bool {
+    matches!(&message.heartbeat, Some(Heartbeat { releases, .. }) if !releases.is_empty())
+}
+
+fn a_lost_release_is_repeated() {
+    let (mut cluster, [leader, ..]) = one_shard(3);
+    break_leader(&mut cluster, leader);
+    cluster.run_until("a release", |cluster| cluster.support_network.iter().any(has_releases));
+    cluster.support_network.clear();
+    await_successor(&mut cluster, leader);
+}
+
+fn a_late_append_ties_nobody_who_was_released() {
+    let (mut cluster, [leader, follower, other]) = one_shard(3);
+    cluster.held.extend([(leader, follower), (leader, other)]);
+    cluster.submit(leader, write(S1, b"a", b"1"));
+    cluster.turn();
+    break_leader(&mut cluster, leader);
+    cluster.run(40);
+    (cluster.held, cluster.beats_only) = Default::default();
+    cluster.turn();
+    cluster.beats_only.insert(leader);
+    await_successor(&mut cluster, leader);
+}
+
+fn a_removed_replica_that_misses_its_farewells_is_released() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    cluster.held.insert((leader, follower));
+    let changes = vec![MemberChange { node: addr(follower).node, to: Seat::Vacant }];
+    assert_eq!(
+        cluster.ask(leader, Request::ChangeMembers { shard: S1, changes, force: false }),
+        Answer::Done
+    );
+    cluster.run_until("destroyed", |cluster| cluster.nodes[follower].multi.raft(S1).is_none());
+}
+
+/// The leader is replaced while it hears nothing. Then it hears a voter's core again, but nothing of the group.
+fn support_resumes_after_an_election(restarts: bool) {
+    let (mut cluster, [leader, follower, other]) = one_shard(3);
+    cluster.isolated.insert(leader);
+    await_successor(&mut cluster, leader);
+    if restarts {
+        [follower, other].into_iter().for_each(|node| cluster.restart(node, false));
+    }
+    cluster.held.extend([(follower, leader), (other, leader)]);
+    cluster.isolated.clear();
+    run_without_lease(&mut cluster, leader, 500);
+}
+
+fn a_lease_ends_with_the_epoch() {
+    support_resumes_after_an_election(false);
+}
+
+fn a_lease_ends_with_the_boot() {
+    support_resumes_after_an_election(true);
+}
+
+fn a_late_answer_gives_no_lease() {
+    let (mut cluster, [leader, follower, other]) = one_shard(3);
+    cluster.support_held.insert((follower, leader));
+    cluster.run(40);
+    cluster.cut.extend([(leader, follower), (leader, other), (other, leader)]);
+    cluster.held.insert((follower, leader));
+    await_successor(&mut cluster, leader);
+    cluster.support_held.clear();
+    run_without_lease(&mut cluster, leader, 100);
+}
+
+fn no_release_leaves_before_its_leaders_turn() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    let (from, to) = (raft(&cluster, follower, S1).id(), raft(&cluster, leader, S1).id());
+    let row = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
+    let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![row] });
+    let (now, multi) = (cluster.now + 30 * MS, &mut cluster.nodes[leader].multi);
+    multi.receive(now, addr(follower), PeerBatch { beat_reply, ..PeerBatch::default() });
+    let mut releases_at = |now, has_turn: bool| {
+        multi.tick(now);
+        has_turn.then(|| multi.collect(now, &mut Output::default()));
+        let mut sent = false;
+        multi.take_support(|_, message| sent |= has_releases(&(0, 0, message)));
+        sent
+    };
+    assert!(!releases_at(now, false), "readers still have the grant");
+    assert!(releases_at(now + 30 * MS, true));
+}
+
+fn support_is_that_of_the_core_that_answered() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    let (from, to) = (raft(&cluster, follower, S1).id(), raft(&cluster, leader, S1).id());
+    let (term, now) = (raft(&cluster, leader, S1).term(), cluster.now);
+    let multi = &mut cluster.nodes[leader].multi;
+    // A second core of the follower's node, whose last word comes late, has promised nothing.
+    let second = CoreAddr { core: 1, ..addr(follower) };
+    multi.supporting_peer_up(now, second, 1);
+    let mut boot = None;
+    multi.take_support(|_, message| boot = Some(message.boot));
+    let (boot, heartbeat) = (boot.unwrap(), Some(Heartbeat { sent_at: 0, asks: true, releases: Vec::new() }));
+    let answer = Some(support::HeartbeatAnswer { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
+    multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
+    let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
+    let groups = vec![GroupBeatReply { shard: S1, from, to, term, read_round: 0, stamp }];
+    let beat_reply = Some(BeatReply { boot_epoch: 1, groups });
+    multi.receive(now + 1, second, PeerBatch { beat_reply, ..PeerBatch::default() });
+    let mut confirmed = multi.raft(S1).unwrap().confirmed();
+    assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
+}
+
+/// Each scenario is a test, and must fail with each of its bugs planted.
+macro_rules! scenarios {
+    ($($name:ident: $($bug:expr),+;)*) => {
+        mod holds {
+            $(#[test] fn $name() { super::$name(); })*
+        }
+
+        #[cfg(feature = "planted")]
+        #[test]
+        fn planted_bugs_break_their_scenarios() {
+            use floe_raft::{Bug, Bug::*, Planted};
+            $(for bug in [$($bug),+] {
+                Bug::plant(Some(bug));
+                assert!(std::panic::catch_unwind($name).is_err(), "{bug:?} passes {}", stringify!($name));
+            })*
+        }
+    };
+}
+
+scenarios! {
+    the_shards_of_a_dead_node_elect: NoLapsePass;
+    a_restarted_follower_of_an_idle_shard_is_fed: NoSettlePass;
+    a_restarted_leader_holds_nobody: Released(Planted::LeaderRestartIgnored);
+    a_deaf_leader_holds_nobody: AsksWhenDeaf;
+    a_leader_that_holds_a_minority_lets_it_go: NoCall;
+    a_lost_release_is_repeated: ReleaseOnce;
+    a_late_append_ties_nobody_who_was_released: TieAfterRelease;
+    a_removed_replica_that_misses_its_farewells_is_released: RemovedNotReleased;
+    a_lease_ends_with_the_epoch: SupportReused, VoteKeepsEpoch, StandKeepsEpoch;
+    a_lease_ends_with_the_boot: EpochOfFormerBoot;
+    a_late_answer_gives_no_lease: SupportFromReceipt;
+    no_release_leaves_before_its_leaders_turn: ReleaseBeforePublish;
+    support_is_that_of_the_core_that_answered: SupportByRoute;
+}
