@@ -44,11 +44,10 @@ use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::support::Boot;
 use crate::leadership::{Behind, Elections, Leaderships, Lists, Older, Peers, Stall, Supports};
 use crate::output::PersistToken;
-use crate::request::{Answer, UnknownReason};
 use crate::split::Splits;
 use admission::Admission;
 use callers::Callers;
-use floe_raft::{Index, Nanos, Ready, ReplicaId, WriteId};
+use floe_raft::{Nanos, Ready, ReplicaId, WriteId};
 use jobs::Jobs;
 use next_output::NextOutput;
 use sessions::Sessions;
@@ -377,8 +376,8 @@ impl MultiRaft {
 
     /// The core's log can't be made durable for the time being (it is *wedged*), or can again. Meanwhile the core
     /// doesn't beat, its replicas don't campaign, and its leaders step down, so that others can take over; sole
-    /// voters go on leading ([`Raft::set_wedged`](floe_raft::Raft::set_wedged)). Callers aren't left waiting for the
-    /// disk: they are told that the outcome of what is in the log is unknown. O(shards of this core).
+    /// voters go on leading ([`Raft::set_wedged`](floe_raft::Raft::set_wedged)). Proposals go on waiting: a
+    /// replica learns their outcome as a follower, once its disk answers. O(shards of this core).
     pub fn set_wedged(&mut self, now: Nanos, wedged: bool) {
         self.advance_clock(now);
         self.wedged = wedged;
@@ -390,13 +389,6 @@ impl MultiRaft {
     pub(crate) fn set_slot_wedged(&mut self, slot: usize, wedged: bool) {
         let replica = &mut self.replicas[slot];
         replica.raft.set_wedged(self.now, wedged || replica.lacks_its_half());
-        while wedged
-            && !replica.raft.is_leader()
-            && let Some((id, _)) = replica.work.proposals.skip(Index::MAX)
-        {
-            let answer = Answer::Unknown(UnknownReason::LeadershipLost);
-            self.callers.answer(id, answer, &mut self.next_output.answers);
-        }
         self.touch(slot);
     }
 

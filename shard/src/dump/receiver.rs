@@ -10,7 +10,7 @@ use crate::machine::{Dump, DumpHead, JobDone};
 use crate::multi_raft::MultiRaft;
 use crate::output::{DumpSave, LogWrite, Output};
 use crate::peer::PeerMessage;
-use crate::request::{Answer, UnknownReason};
+use crate::request::{Answer, Refusal, UnknownReason};
 use crate::results::Results;
 use bytes::Bytes;
 use floe_raft::{Body, LeaderStamp, Mark, Message, Planted, ReplicaId, SnapshotInstall, WriteId, is_planted};
@@ -317,11 +317,15 @@ impl MultiRaft {
         self.skip_proposals(slot, mark, out);
     }
 
-    /// The proposals that the new state has passed over: nobody can tell what became of them.
+    /// The proposals that the new state has passed over: nobody can tell what became of them. Those of earlier terms
+    /// beyond it are replaced, as after an applied entry.
     fn skip_proposals(&mut self, slot: usize, to: Mark, out: &mut Output) {
         while let Some((id, _)) = self.replicas[slot].work.proposals.skip(to.index) {
             let answer = Answer::Unknown(UnknownReason::LeadershipLost);
             self.callers.answer(id, answer, &mut out.answers);
+        }
+        while let Some((id, _)) = self.replicas[slot].work.proposals.settle(to) {
+            self.callers.answer(id, Answer::Refused(Refusal::Overwritten), &mut out.answers);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Replicas that apply nothing although entries are committed.
 //!
 //! Anything may hold a replica up: a file of its machine's that can't be read, or its own log that isn't durable.
-//! Operators see it ([`crate::ShardStatus::fault`], [`MultiRaft::standing_still`]). Callers are told at once, and not
-//! at their deadlines. If the replica leads, it leaves that to others until it gets on
+//! Operators see it ([`crate::ShardStatus::fault`], [`MultiRaft::standing_still`]). New requests are refused at once;
+//! writes in the log wait for their outcome. If the replica leads, it leaves that to others until it gets on
 //! ([`floe_raft::Raft::set_wedged`]).
 
 use crate::group::{Fetching, Lifecycle};

@@ -175,7 +175,7 @@ fn a_disk_that_is_nearly_full_takes_what_only_deletes() {
 }
 
 #[test]
-fn a_wedged_leader_steps_down_and_its_callers_are_told() {
+fn a_wedged_leader_steps_down_and_its_callers_learn_that_their_writes_were_replaced() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.run(100);
@@ -184,8 +184,8 @@ fn a_wedged_leader_steps_down_and_its_callers_are_told() {
     cluster.turn();
     cluster.nodes[leader].multi.set_wedged(cluster.now, true);
     cluster.turn();
-    let answer = &cluster.nodes[leader].answers[&id];
-    assert_eq!(*answer, Answer::Unknown(UnknownReason::LeadershipLost));
+    assert!(!cluster.leads(leader, S1));
+    assert_eq!(cluster.nodes[leader].answers.get(&id), None, "its outcome can still be learned");
     let beats = cluster.nodes[leader].beats_sent;
     cluster.isolated.clear();
     cluster.run_until("another leader", |cluster| cluster.leader_of(S1).is_some_and(|next| next != leader));
@@ -195,6 +195,24 @@ fn a_wedged_leader_steps_down_and_its_callers_are_told() {
     cluster.run(100);
     assert!(cluster.nodes[leader].beats_sent > beats, "it has forgotten to beat");
     cluster.assert_equal_states(S1);
+    assert_eq!(cluster.nodes[leader].answers[&id], Answer::Refused(Refusal::Overwritten));
+}
+
+#[test]
+fn a_write_under_way_when_all_disks_stall_is_answered_once_they_go_on() {
+    let mut cluster = one_shard();
+    let leader = cluster.await_leader(S1);
+    cluster.run(100);
+    let latency = std::mem::replace(&mut cluster.disk_latency, 1000 * MS);
+    let id = cluster.submit(leader, write(S1, b"a", b"1"));
+    cluster.run(300);
+    cluster.nodes.iter_mut().for_each(|node| node.multi.set_wedged(cluster.now, true));
+    cluster.disk_latency = latency;
+    cluster.run(700);
+    cluster.nodes.iter_mut().for_each(|node| node.multi.set_wedged(cluster.now, false));
+    cluster.run_until("an answer", |cluster| cluster.nodes[leader].answers.contains_key(&id));
+    let answer = &cluster.nodes[leader].answers[&id];
+    assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
 }
 
 #[test]
@@ -382,6 +400,22 @@ fn a_proposal_that_a_dump_passed_over_is_unknown() {
     assert_eq!(cluster.nodes[old].answers[&lost], Answer::Unknown(UnknownReason::LeadershipLost));
     cluster.run(200);
     cluster.assert_equal_states(S1);
+}
+
+#[test]
+fn a_proposal_beyond_a_later_leaders_dump_is_answered_overwritten_although_nothing_follows() {
+    let mut cluster = small_logs();
+    let old = cluster.await_leader(S1);
+    cluster.put(old, S1, b"a", b"1");
+    cluster.isolated.insert(old);
+    let lost = Vec::from_iter((0..10).map(|_| cluster.submit(old, write(S1, b"a", b"lost"))));
+    let new = cluster.await_leader(S1);
+    cluster.put(new, S1, b"large", &vec![1; 512 << 10]);
+    cluster.run(500);
+    cluster.isolated.clear();
+    cluster.run_until("the dump", |cluster| cluster.nodes[old].multi.stats().installs == 1);
+    cluster.run(200);
+    assert_eq!(cluster.nodes[old].answers.get(&lost[9]), Some(&Answer::Refused(Refusal::Overwritten)));
 }
 
 #[test]

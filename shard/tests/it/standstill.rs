@@ -21,13 +21,14 @@ fn a_leader_that_applies_nothing_says_so_and_leaves_leading_to_others_until_it_g
     let said = fault(&cluster, leader).unwrap();
     assert!(said.contains("nothing for 5 s: 1 committed entries wait for its own log"), "{said}");
     assert_eq!(cluster.nodes[leader].multi.standing_still(), 1);
-    assert!(matches!(cluster.nodes[leader].answers[&waits], Answer::Unknown(_)));
+    assert_eq!(cluster.nodes[leader].answers.get(&waits), None, "its outcome can still be learned");
     let next = cluster.leader_of(S1).unwrap();
     assert!(matches!(cluster.put(next, S1, b"b", b"2"), Answer::Written { .. }));
     assert!(others(leader).iter().all(|&node| fault(&cluster, node).is_none()));
     cluster.slow_disks.clear();
     cluster.run(25_000);
     assert_eq!((fault(&cluster, leader), cluster.nodes[leader].multi.standing_still()), (None, 0));
+    assert!(matches!(cluster.nodes[leader].answers[&waits], Answer::Written { .. }));
     cluster.assert_equal_states(S1);
     // It may lead again.
     cluster.isolated.insert(next);
