@@ -304,8 +304,8 @@ impl Raft {
         peers.iter().filter_map(|peer| Some((peer.id, peer.support.as_ref()?)))
     }
 
-    /// What the lease rests on, if it needs nothing but time: it holds whenever so many of these supports run. Ask again
-    /// after every input, as for [`Raft::lease`].
+    /// What the lease rests on, if it needs nothing but time: it holds whenever so many of these supports run. Ask
+    /// again after every input, as for [`Raft::lease`].
     #[doc(hidden)]
     pub fn lease_supports(&self) -> Option<(usize, impl Iterator<Item = &Arc<Support>> + Clone)> {
         let membership = &self.members.current;

@@ -65,11 +65,7 @@ impl MultiRaft {
             stall.give_up_at = stall.give_up_at.min(self.now.saturating_add(stall.patience_ns));
         }
         if self.now >= stall.give_up_at {
-            self.wedged = true;
-            for slot in 0..self.replicas.len() {
-                self.replicas[slot].raft.set_wedged(self.now, true);
-                self.touch(slot);
-            }
+            self.set_wedged(self.now, true);
         }
         self.stall = Some(stall);
     }

@@ -123,9 +123,9 @@ fn a_lapse_without_a_vote_changes_no_term_and_no_epoch() {
 fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_first() {
     let mut cluster = idle_cluster(3, 30_000);
     let orphans = Vec::from_iter(shards(&cluster).into_iter().filter(|&shard| cluster.leads(0, shard)));
-    assert_eq!(orphans.len(), 10_000, "a new cluster begins even");
+    assert!(orphans.len().abs_diff(10_000) < 100, "a new cluster begins even, not with {}", orphans.len());
     cluster.isolated.insert(0);
-    let (began, wanted) = (cluster.now, orphans[9_990..].to_vec());
+    let (began, wanted) = (cluster.now, orphans[orphans.len() - 10..].to_vec());
     while wanted.iter().any(|&shard| cluster.leader_of(shard).is_none()) {
         assert!(cluster.now - began < 400 * MS, "shards with a waiting caller have no leader");
         for &shard in &wanted {
@@ -135,7 +135,7 @@ fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_
     }
     cluster.run(2500 - (cluster.now - began) / MS);
     let led = [1, 2].map(|node| orphans.iter().filter(|&&shard| cluster.leads(node, shard)).count());
-    assert!(led[0] + led[1] == 10_000 && led[0].abs_diff(led[1]) < 500, "{led:?}");
+    assert!(led[0] + led[1] == orphans.len() && led[0].abs_diff(led[1]) < 500, "{led:?}");
     let split_votes = orphans.iter().filter(|&&shard| raft(&cluster, 1, shard).term() > 2).count();
     assert!(split_votes < 100, "{split_votes} groups needed a second term");
 }

@@ -264,7 +264,7 @@ impl Plan {
     /// The swarm's plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let mut plan = Self::quiet(seed, 3);
+        let mut plan = Self { older: Older::of_seed(seed), ..Self::quiet(seed, 3) };
         let nodes = *random.pick(&[3, 3, 3, 3, 5]);
         plan.cores = vec![random.between(1, 3) as u16; nodes];
         if random.percent(20) {
@@ -322,7 +322,6 @@ impl Plan {
         plan.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Timeouts that don't fit together depose leaders, which leaves outcomes unknown.
         plan.tunes_live = seed % 7 >= 5 && plan.stops_are_felt;
-        plan.older = Older::of_seed(seed);
         plan.machine = Machine::of_seed(seed);
         plan.machine.suit(&mut plan);
         match seed % 11 {

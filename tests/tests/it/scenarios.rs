@@ -161,8 +161,13 @@ fn writes_go_on_while_the_leaders_disk_is_stuck() {
         let shard = cluster.shards[0].shard;
         let leader = cluster.leader(shard).expect("the load has found one");
         cluster.slow_disk(leader, 50_000, SEC);
-        let recovery_ns = cluster.demand_fresh_writes()?;
-        let bound = 3 * cluster.plan.election_timeout_ns();
+        let (stalled_at, bound) = (cluster.now(), 3 * cluster.plan.election_timeout_ns());
+        // A write that the stuck leader has taken waits for its disk.
+        cluster.run_until(bound, |cluster| {
+            cluster.multis().all(|(of, it)| of.id != NodeId(leader as u64 + 1) || it.leaders() == 0)
+        })?;
+        cluster.demand_fresh_writes()?;
+        let recovery_ns = cluster.now() - stalled_at;
         assert!(recovery_ns <= bound, "{recovery_ns} ns, at most {bound}");
         let next = cluster.leader(shard);
         assert!(next.is_some_and(|next| next != leader), "{next:?} leads after {leader}");

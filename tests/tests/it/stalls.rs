@@ -110,7 +110,9 @@ fn a_cluster_without_support_is_upgraded_node_by_node_under_load() {
         await_even(cluster)?;
         heal_and_judge(cluster)?;
         cluster.run_for(2 * SEC)?;
-        assert!(cluster.multis().all(|(_, multi)| multi.quiet_replicas() == 48));
+        let lists =
+            Vec::from_iter(cluster.multis().map(|(_, multi)| (multi.quiet_replicas(), multi.liveness())));
+        assert!(lists.iter().all(|(quiet, _)| *quiet == 48), "{lists:?}");
         cluster.demand_idle_leases()
     });
 }
