@@ -52,7 +52,8 @@ impl Running {
             }
             multi.forbid(shard, lowest_replica);
         }
-        let known: std::collections::BTreeSet<ShardId> = found.shards.iter().map(|found| found.state.shard).collect();
+        let known: std::collections::BTreeSet<ShardId> =
+            found.shards.iter().map(|found| found.state.shard).collect();
         for shard in found.shards {
             restore(now, config, shard, &mut multi)?;
         }
