@@ -92,6 +92,11 @@ pub enum Input {
 }
 
 impl Input {
+    /// The shard that a request is for.
+    pub(crate) fn shard(&self) -> Option<ShardId> {
+        if let Self::Request { request, .. } = self { Some(request.shard()) } else { None }
+    }
+
     /// The input for a frame between cores.
     pub fn of_frame(from: CoreAddr, kind: FrameKind, body: Bytes) -> Self {
         if kind == FrameKind::Support { Self::Support { from, body } } else { Self::Frame { from, body } }

@@ -50,6 +50,9 @@ use floe_shard::{CoreAddr, MemoryStore, MultiRaft, ShardConfig, ShardId, ShardSt
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Inputs whose replicas are brought into the processor's cache together.
+const INPUTS_AHEAD: usize = 64;
+
 /// Makes an empty state machine for a shard.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
 
@@ -142,9 +145,15 @@ impl Worker {
     /// One turn: takes all inputs, and adds what is to be done to the effects.
     pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         add(&self.config.metrics.turns, 1);
-        for input in inputs.drain(..) {
-            if let Err(failure) = self.take(now, input, effects) {
-                self.fail(failure, effects);
+        let mut inputs = inputs.drain(..);
+        while inputs.len() > 0 {
+            if let Phase::Running(running) = &mut self.phase {
+                running.multi.prefetch(inputs.as_slice().iter().take(INPUTS_AHEAD).filter_map(Input::shard));
+            }
+            for input in inputs.by_ref().take(INPUTS_AHEAD) {
+                if let Err(failure) = self.take(now, input, effects) {
+                    self.fail(failure, effects);
+                }
             }
         }
         if let Phase::Running(running) = &mut self.phase {

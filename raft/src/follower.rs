@@ -257,11 +257,11 @@ impl Raft {
         follower.ack_owed |= durable >= matched;
     }
 
-    /// Puts the acknowledgement that is owed, if any: one for all appends since the last.
-    pub(crate) fn emit_ack(&mut self) {
+    /// The acknowledgement that is owed, if any: one for all appends since the last.
+    pub(crate) fn take_ack(&mut self) -> Option<Message> {
         let (durable, commit) = (self.writes.durable(), self.commit);
-        let Role::Follower(follower) = &mut self.role else { return };
-        let Some(leader) = follower.leader.filter(|_| follower.ack_owed) else { return };
+        let Role::Follower(follower) = &mut self.role else { return None };
+        let leader = follower.leader.filter(|_| follower.ack_owed)?;
         let is_known = !planted::is(Planted::AckOfUnknown);
         let matched = if is_known { durable.min(follower.known.max(commit)) } else { durable };
         follower.ack_owed = false;
@@ -272,7 +272,7 @@ impl Raft {
             true => Body::AppendRefused { matched, stamp },
             false => Body::AppendAccepted { matched, stamp },
         };
-        self.send(leader, body);
+        Some(Message { from: self.id, to: leader, term: self.term, body })
     }
 
     /// The leader lives. Its `commit` is never above what it knows to be durable here, so it needs

@@ -151,6 +151,7 @@ mod membership_log;
 mod message;
 mod output;
 mod planted;
+mod prefetch;
 mod progress;
 mod quiescence;
 pub mod quorum;

@@ -75,14 +75,17 @@ impl Raft {
         out.clear();
         // First: it decides what followers are told.
         self.put_committed(out);
-        let led_at = self.with_leader(|leader, view, outbox| leader.flush(view, outbox));
+        let led_at = self.with_leader(|leader, view, outbox| {
+            // Appends go straight into the caller's buffer, so that a replica needs none of its own for them.
+            out.messages.append(&mut outbox.messages);
+            std::mem::swap(&mut out.messages, &mut outbox.messages);
+            let led_at = leader.flush(view, outbox);
+            std::mem::swap(&mut out.messages, &mut outbox.messages);
+            led_at
+        });
         self.note_fresh(self.commit, led_at);
-        self.emit_ack();
         self.put_write(out);
         self.put_messages(out);
-        out.reads.append(&mut self.outbox.reads);
-        out.reads_dropped.append(&mut self.outbox.reads_dropped);
-        out.snapshots_needed.append(&mut self.outbox.snapshots_needed);
         let (term, leader) = (self.term, self.leader());
         if std::mem::replace(&mut self.announced, (term, leader)) != (term, leader) {
             out.leadership = Some(Leadership { term, leader, is_self: self.is_leader() });
@@ -125,15 +128,22 @@ impl Raft {
         self.applying += count;
     }
 
-    /// Messages that reveal the ballot wait until it is durable.
+    /// Empties the outbox. Messages that reveal the ballot wait until it is durable.
     fn put_messages(&mut self, out: &mut Ready) {
-        out.messages.append(&mut self.outbox.messages);
-        let is_durable = self.writes.durable_ballot() == self.ballot();
-        if is_durable || planted::is(Planted::VoteNotPersisted) {
-            out.messages.append(&mut self.outbox.revealing);
-        } else {
-            out.messages_after_persist.append(&mut self.outbox.revealing);
+        let (has_outbox, ack) = (!self.outbox.is_empty(), self.take_ack());
+        if has_outbox {
+            out.messages.append(&mut self.outbox.messages);
+            out.reads.append(&mut self.outbox.reads);
+            out.reads_dropped.append(&mut self.outbox.reads_dropped);
+            out.snapshots_needed.append(&mut self.outbox.snapshots_needed);
         }
+        let is_durable =
+            self.writes.durable_ballot() == self.ballot() || planted::is(Planted::VoteNotPersisted);
+        let revealing = if is_durable { &mut out.messages } else { &mut out.messages_after_persist };
+        if has_outbox {
+            revealing.append(&mut self.outbox.revealing);
+        }
+        revealing.extend(ack);
     }
 
     /// A log that a snapshot is about to replace isn't written any more.

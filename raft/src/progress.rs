@@ -291,6 +291,12 @@ impl Progress {
         self.heard_at.max(self.support.as_ref().map_or(0, |support| support.heard_at()))
     }
 
+    /// The last index of the oldest append in flight; 0 = none.
+    pub(crate) fn oldest_in_flight(&self) -> Index {
+        let Feed::Replicate { window, .. } = &self.feed else { return 0 };
+        window.appends.front().map_or(0, |&(last, _)| last)
+    }
+
     /// Gives back the memory of an empty window.
     pub(crate) fn shrink(&mut self) {
         if let Feed::Replicate { window, .. } = &mut self.feed {

@@ -30,7 +30,7 @@ use crate::leader::{Leader, View};
 use crate::lease;
 use crate::message::{Body, FollowerStamp, Message};
 use crate::planted::Bug;
-use crate::progress::Feed;
+use crate::progress::{Feed, Progress};
 use crate::quorum;
 use crate::raft::{Raft, Role};
 use crate::types::{Nanos, ReplicaId, Term};
@@ -348,6 +348,16 @@ impl Raft {
         let peers = if let Role::Leader(leader) = &self.role { &leader.peers[..] } else { &[] };
         let last = self.log.last_index();
         peers.iter().filter(move |peer| !peer.is_settled(last, self.applying)).map(|peer| peer.id)
+    }
+
+    /// Whether it leads, and all of its log is on its way to confirmed followers. Its next append then settles them.
+    #[doc(hidden)]
+    pub fn is_flowing(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let is_fed = |peer: &Progress| {
+            matches!(peer.feed, Feed::Replicate { .. }) && peer.next > self.log.last_index()
+        };
+        leader.peers.iter().all(|peer| is_fed(peer) && peer.is_confirmed())
     }
 
     /// Sends one message to each [unsettled](Raft::unsettled) follower that got none for a heartbeat interval. A leader

@@ -62,6 +62,11 @@ impl Writes {
         self.handed
     }
 
+    /// How many writes are under way.
+    pub(crate) fn in_flight(&self) -> u64 {
+        self.in_flight.len() as u64
+    }
+
     /// The last ballot that was handed out.
     pub(crate) fn handed_ballot(&self) -> Ballot {
         self.handed_ballot

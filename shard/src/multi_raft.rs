@@ -21,6 +21,7 @@ mod jobs;
 mod meta_birth;
 mod moves;
 mod next_output;
+mod prefetch;
 mod readable;
 mod ready_queue;
 mod receive;
@@ -50,6 +51,7 @@ use callers::Callers;
 use floe_raft::{Nanos, Ready, ReplicaId, WriteId};
 use jobs::Jobs;
 use next_output::NextOutput;
+use prefetch::PREFETCHED_MAX;
 use sessions::Sessions;
 use slots::Slots;
 use std::collections::{BTreeMap, BTreeSet};
@@ -330,7 +332,10 @@ impl MultiRaft {
 
     /// These writes, and everything before them, are durable.
     pub fn persisted(&mut self, tokens: &[PersistToken]) {
-        for token in tokens {
+        for (at, token) in tokens.iter().enumerate() {
+            if at.is_multiple_of(PREFETCHED_MAX) {
+                self.prefetch(tokens[at..].iter().map(|token| token.shard));
+            }
             let Some(&slot) = self.slots.get(&token.shard) else { continue };
             if Replica::is_own(token.write) {
                 self.own_persisted(slot, token.write);

@@ -232,6 +232,11 @@ impl Deletions {
         self.ranges += 1;
     }
 
+    /// The last command that has put a row.
+    pub(super) fn last_put(&self) -> Index {
+        self.gaps.last_put.load(Ordering::Relaxed)
+    }
+
     /// The command puts and deletes these rows.
     pub(super) fn on_rows(&mut self, rows: &[(StoredKey, Entry)]) {
         self.gaps.on_put(self.at, rows.iter().filter(|(_, entry)| entry.is_some()).map(|(key, _)| key));

@@ -444,6 +444,17 @@ impl StateMachine for LsmStore {
         self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
     }
 
+    fn prefetch(&mut self, depth: u8) -> u64 {
+        let active = self.active.get_mut();
+        match depth {
+            0 => self.hash ^ active.row_bytes() ^ (self.range.start.len() ^ self.sealed.len()) as u64,
+            _ => {
+                let bounds = [&self.range.start, &self.range.end].map(|key| key.first().map_or(0, |&it| it));
+                active.newest_key_len() as u64 ^ self.deletions.last_put() ^ u64::from(bounds[0] ^ bounds[1])
+            }
+        }
+    }
+
     fn state_hash(&self) -> u64 {
         self.hash
     }

@@ -168,6 +168,11 @@ impl Active {
         &mut self.memtable
     }
 
+    /// The length of the newest key that waits in the list; 0 = none.
+    pub(super) fn newest_key_len(&self) -> usize {
+        self.unsorted.last().map_or(0, |(key, _)| key.len())
+    }
+
     /// What its rows and ranges take in memory, roughly.
     pub(super) fn row_bytes(&self) -> u64 {
         self.memtable.bytes() + self.unsorted_bytes

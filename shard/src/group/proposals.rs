@@ -82,6 +82,11 @@ impl Proposals {
         self.waiting.pop_front_if(|(mark, _)| mark.index <= to).map(|(_, id)| (id, Fate::Unknown))
     }
 
+    /// The index of the oldest proposal; 0 = none.
+    pub(crate) fn oldest_index(&self) -> Index {
+        self.waiting.front().map_or(0, |(mark, _)| mark.index)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }

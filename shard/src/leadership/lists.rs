@@ -4,7 +4,8 @@
 //!   leader miss its quorum. The list is no longer than the requests under way, plus the groups that have a member on
 //!   an older node.
 //! - *Settle:* groups with a follower that is unconfirmed, lags, or hasn't answered the newest commit index. Nobody
-//!   waits for that, so only some of them are served in each interval.
+//!   waits for that, so only some of them are served in each interval. A group that was written again meanwhile goes
+//!   round once more, since its next append may make the message needless.
 //!
 //! A leader on neither list costs nothing.
 
@@ -13,8 +14,8 @@ use floe_raft::Nanos;
 
 /// Groups that each interval settles at least.
 const SETTLED_MIN: usize = 64;
-/// The longest time that a lap of the settle list may take, whatever the settings say.
-const LAP_NS_MAX: Nanos = 1_000_000_000;
+/// The longest time that a group may wait to be settled, whatever the settings say.
+const SETTLE_NS_MAX: Nanos = 1_000_000_000;
 
 /// Slots of leaders, the oldest first. A slot may stay on a list after its leadership has ended.
 #[derive(Default)]
@@ -23,14 +24,25 @@ pub(crate) struct Lists {
     settle: ReadyQueue,
     /// The longest that the settle list has been since it was empty.
     settle_peak: usize,
+    /// By slot.
+    marks: Vec<Marks>,
+}
+
+/// What the lists know of a leader without looking at it.
+#[derive(Clone, Copy, Default)]
+struct Marks {
+    /// It still needs the retry list.
+    waits: bool,
+    /// It has committed something since it went on the settle list, and its followers lack only the news of that.
+    is_flowing: bool,
 }
 
 impl Lists {
-    /// How many groups to settle in this interval, so that a lap takes `lap_ns` at most.
-    fn settle_share(&mut self, interval_ns: Nanos, lap_ns: Nanos) -> usize {
+    /// How many groups to settle in this interval, so that two laps take `within_ns` at most.
+    fn settle_share(&mut self, interval_ns: Nanos, within_ns: Nanos) -> usize {
         let len = self.settle.len();
         self.settle_peak = if len == 0 { 0 } else { self.settle_peak.max(len) };
-        let intervals = (lap_ns.min(LAP_NS_MAX) / interval_ns).max(1) as usize;
+        let intervals = (within_ns.min(SETTLE_NS_MAX) / 2 / interval_ns).max(1) as usize;
         self.settle_peak.div_ceil(intervals).max(SETTLED_MIN).min(len)
     }
 
@@ -51,15 +63,24 @@ impl Lists {
 impl MultiRaft {
     /// Puts a leader on the list that it needs. One that needs none gives back its spare memory.
     pub(crate) fn list(&mut self, slot: usize) {
-        if self.lists.retry.contains(slot) || !self.leads_awake(slot) {
+        if !self.leads_awake(slot) {
             return;
         }
-        if self.needs_retry(slot) {
+        if slot >= self.lists.marks.len() {
+            self.lists.marks.resize(self.replicas.len(), Marks::default());
+        }
+        let waits = self.needs_retry(slot);
+        let has_waited = std::mem::replace(&mut self.lists.marks[slot].waits, waits);
+        if waits {
             self.lists.retry.push(slot);
-            self.replicas[slot].raft.begin_waiting(self.now);
+            if !has_waited {
+                self.replicas[slot].raft.begin_waiting(self.now);
+            }
+        } else if self.lists.settle.contains(slot) {
+            self.lists.marks[slot].is_flowing |= has_waited && self.replicas[slot].raft.is_flowing();
         } else if self.needs_settling(slot) {
             self.lists.settle.push(slot);
-        } else {
+        } else if !self.lists.retry.contains(slot) {
             self.trim_log(slot);
             self.replicas[slot].shrink();
         }
@@ -67,23 +88,32 @@ impl MultiRaft {
 
     /// Serves both lists. Called with each beat.
     pub(crate) fn serve_lists(&mut self) {
-        let interval = self.config.raft.heartbeat_interval_ns;
         for _ in 0..self.lists.retry.len() {
-            let Some(slot) = self.lists.retry.pop().filter(|&slot| self.leads_awake(slot)) else { continue };
-            if !self.needs_retry(slot) {
+            let Some(slot) = self.lists.retry.pop() else { break };
+            if !self.lists.marks[slot].waits && self.lists.settle.contains(slot) {
+                continue;
+            }
+            if self.leads_awake(slot) && self.needs_retry(slot) && !self.maybe_quiesce(slot) {
                 self.list(slot);
-            } else if !self.maybe_quiesce(slot) {
-                self.lists.retry.push(slot);
                 self.retry(slot);
+            } else {
+                self.lists.marks[slot].waits = false;
+                self.list(slot);
             }
         }
-        for _ in 0..self.lists.settle_share(interval, self.config.quiet_after_ns) {
-            let Some(slot) = self.lists.settle.pop().filter(|&slot| self.leads_awake(slot)) else { continue };
-            if !self.lists.retry.contains(slot) && self.needs_settling(slot) {
-                self.replicas[slot].raft.settle(self.now);
-                self.order_placements(slot);
+        for _ in
+            0..self.lists.settle_share(self.config.raft.heartbeat_interval_ns, self.config.quiet_after_ns)
+        {
+            let Some(slot) = self.lists.settle.pop() else { break };
+            if std::mem::take(&mut self.lists.marks[slot].is_flowing) || self.lists.marks[slot].waits {
+                self.lists.settle.push(slot);
+            } else if self.leads_awake(slot) {
+                if self.needs_settling(slot) {
+                    self.replicas[slot].raft.settle(self.now);
+                    self.order_placements(slot);
+                }
+                self.touch_if_ready(slot);
             }
-            self.touch_if_ready(slot);
         }
         self.lists.retry.shrink();
         self.lists.settle.shrink();
@@ -126,8 +156,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lap_of_the_settle_list_takes_no_longer_than_asked() {
-        for (groups, intervals) in [(10, 1), (640, 10), (30_000, 33)] {
+    fn a_lap_of_the_settle_list_takes_half_a_second_at_most() {
+        for (groups, intervals) in [(10, 1), (640, 10), (30_000, 16)] {
             let mut lists = Lists::default();
             (0..groups).for_each(|slot| lists.settle.push(slot));
             let shares = std::iter::from_fn(|| {

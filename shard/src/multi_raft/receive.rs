@@ -4,6 +4,7 @@
 //! Invariant: a node is trusted with the replicas that live on it, and with no others.
 
 use super::MultiRaft;
+use super::prefetch::PREFETCHED_MAX;
 use crate::dump::Offer;
 use crate::ids::{CoreAddr, ShardId};
 use crate::output::{Fault, RefusedMessage};
@@ -26,8 +27,15 @@ impl MultiRaft {
             let body = Body::HeartbeatReply { read_round, stamp };
             self.step(sender, shard, Message { from, to, term, body });
         }
-        for message in batch.messages {
-            self.receive_one(sender, message);
+        let mut messages = batch.messages.into_iter();
+        while messages.len() > 0 {
+            self.prefetch(messages.as_slice().iter().take(PREFETCHED_MAX).filter_map(
+                |message| match message {
+                    PeerMessage::Raft { shard, .. } => Some(*shard),
+                    _ => None,
+                },
+            ));
+            messages.by_ref().take(PREFETCHED_MAX).for_each(|message| self.receive_one(sender, message));
         }
     }
 

@@ -19,6 +19,9 @@ pub(crate) struct Timers {
 impl Timers {
     /// The replica's deadline is `at` now. O(1) unless it moved earlier.
     pub(crate) fn arm(&mut self, slot: usize, at: Nanos) {
+        if at == Nanos::MAX {
+            return;
+        }
         if slot >= self.armed.len() {
             self.armed.resize(slot + 1, Nanos::MAX);
         }

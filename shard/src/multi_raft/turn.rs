@@ -2,6 +2,7 @@
 //! of them want done: one append to the log, and one batch per peer. Nothing else batches.
 
 use super::MultiRaft;
+use super::prefetch::PREFETCHED_MAX;
 use super::submit::Served;
 use crate::command::CommandHead;
 use crate::group::{Applied, Fate, Replica};
@@ -19,9 +20,12 @@ impl MultiRaft {
         self.advance_clock(now);
         self.applied_bytes = 0;
         self.hand_over_next();
-        for _ in 0..self.queue.len().min(self.limits.turn_replicas_max) {
+        for turns in 0..self.queue.len().min(self.limits.turn_replicas_max) {
             if self.applied_bytes >= self.config.turn_apply_bytes_max {
                 break;
+            }
+            if turns.is_multiple_of(PREFETCHED_MAX) {
+                self.prefetch_queued();
             }
             if let Some(slot) = self.queue.pop() {
                 self.turn(slot, out);
