@@ -128,9 +128,13 @@ impl Log {
 
     /// Gives back the memory that holds no entry.
     pub(crate) fn shrink(&mut self) {
-        // A long log that is at least half full stays: the next entry would only copy it again.
+        self.entries.shrink_to_fit();
+    }
+
+    /// [`Log::shrink`], unless the log is long and at least half full: the next entry would only copy it again.
+    pub(crate) fn shrink_if_cheap(&mut self) {
         if self.entries.len() < 64.max(self.entries.capacity() / 2) {
-            self.entries.shrink_to_fit();
+            self.shrink();
         }
     }
 

@@ -271,7 +271,7 @@ impl Raft {
     /// Gives back the memory that an idle replica doesn't need.
     #[doc(hidden)]
     pub fn shrink(&mut self) {
-        self.log.shrink();
+        self.log.shrink_if_cheap();
         self.writes.shrink();
         self.outbox.give_back();
         match &mut self.role {

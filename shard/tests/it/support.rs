@@ -129,7 +129,7 @@ fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_
     while wanted.iter().any(|&shard| cluster.leader_of(shard).is_none()) {
         assert!(cluster.now - began < 400 * MS, "shards with a waiting caller have no leader");
         for &shard in &wanted {
-            cluster.submit(1, write(shard, b"", b""));
+            cluster.submit(1, write(shard, b"a", b""));
         }
         cluster.run(20);
     }

@@ -202,6 +202,13 @@ fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
     let engine = open(dir.path(), &members, 0, |config| config.clients_max = 2);
     let address = &members[0].address;
     let held = [greeted(address), greeted(address)];
+    // A client is counted a moment after its hello is accepted, and before it is answered.
+    for mut socket in &held {
+        socket
+            .write_all(&floe::codec::encode_info(&floe::codec::Info::AskMap { known: 0 }).unwrap())
+            .unwrap();
+        socket.read_exact(&mut [0]).unwrap();
+    }
     let error = Client::connect(&[address]).err().unwrap().to_string();
     assert!(
         error.contains("too many clients: node 1 serves 2") && error.contains("`clients_max`"),

@@ -2,7 +2,7 @@
 
 use crate::scenarios::{heal_and_judge, load, on_plans};
 use floe_raft::Nanos;
-use floe_shard::NodeId;
+use floe_shard::{Liveness, NodeId};
 use floe_tests::checker::Violation;
 use floe_tests::sim::clock::{MS, SEC};
 use floe_tests::sim::cluster::{Cluster, PROBES};
@@ -109,10 +109,11 @@ fn a_cluster_without_support_is_upgraded_node_by_node_under_load() {
         }
         await_even(cluster)?;
         heal_and_judge(cluster)?;
-        cluster.run_for(2 * SEC)?;
-        let lists =
-            Vec::from_iter(cluster.multis().map(|(_, multi)| (multi.quiet_replicas(), multi.liveness())));
-        assert!(lists.iter().all(|(quiet, _)| *quiet == 48), "{lists:?}");
+        let is_idle = |cluster: &mut Cluster| {
+            let is_unlisted = |it: Liveness| (it.retrying, it.settling) == (0, 0);
+            cluster.multis().all(|(_, multi)| multi.quiet_replicas() == 48 && is_unlisted(multi.liveness()))
+        };
+        assert!(cluster.run_until(2 * SEC, is_idle)?, "groups go on sending heartbeats");
         cluster.demand_idle_leases()
     });
 }
