@@ -473,8 +473,7 @@ impl Raft {
             }
             _ => {
                 self.become_follower(message.term, None);
-                self.tie
-                    .take_if(|_| Bug::TermUnties.is_planted() && !matches!(message.body, Body::Vote { .. }));
+                self.tie.take_if(|_| Bug::TermUnties.is_planted());
                 if !matches!(message.body, Body::Vote { transfer: true, .. }) {
                     self.call_leader();
                 }

@@ -238,9 +238,13 @@ impl Recovery {
 
     fn become_scanning(&mut self) -> Result<(), RecoveryError> {
         // Only frames free segments, and a spare may be removed later. So a spare's `oldest` counts only if no segment
-        // holds a frame.
+        // holds a frame. That of a boot's first segment counts: that boot may have discarded the torn segment whose
+        // header it went by.
         let has_frames = self.found.iter().any(|found| found.holds_frames);
-        let counts = self.found.iter().filter(|found| found.holds_frames || !has_frames);
+        let begins_boot =
+            |found: &FoundSegment| found.header.as_ref().is_some_and(|it| it.boot_start.is_some());
+        let counts =
+            self.found.iter().filter(|found| found.holds_frames || begins_boot(found) || !has_frames);
         self.oldest = counts.filter_map(|found| Some(found.header.as_ref()?.oldest)).max().unwrap_or(0);
         self.runs = runs(&self.found, self.oldest);
         for &at in self.runs.iter().flat_map(|run| &run.files) {

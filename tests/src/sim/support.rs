@@ -74,7 +74,9 @@ impl Cluster {
         let counted =
             raft.confirmed().filter(|(id, it)| raft.membership().is_voter(*id) && local < it.until());
         for (id, _) in counted {
-            let mut replicas = self.multis().filter_map(|(_, multi)| multi.raft(shard));
+            // An older copy of a directory may have forgotten its promise. Its peers refuse it.
+            let sound = self.multis().filter(|(of, _)| !self.damaged.contains(&index(of.id)));
+            let mut replicas = sound.filter_map(|(_, multi)| multi.raft(shard));
             if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
                 let detail =
                     format!("{} counts on {id} in term {} of {shard}, which is free", raft.id(), raft.term());

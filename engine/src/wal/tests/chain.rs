@@ -116,6 +116,37 @@ fn a_spare_segments_header_frees_nothing() {
     assert_eq!(used, expected, "no frame says that any is free");
 }
 
+/// The failure: a boot freed segments by the header of a torn segment, discarded that one, and lost power before its
+/// first frame. The next recovery missed the freed segments.
+#[test]
+fn what_a_boot_has_freed_stays_free_although_it_wrote_no_frame() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 3);
+    let before = node.model.shards[&ShardId(1)].clone();
+    let flushed = ShardState { flushed: Mark::new(1, next - 1), entries: Vec::new(), ..before };
+    node.append(Record::ShardReset(Box::new(flushed.clone())));
+    node.submit();
+    node.complete(0);
+    let (_, base, _, last) = last_frame(&mut node);
+    assert!(last.oldest < base, "no frame frees what lies before the new base");
+    let mut node = Node::boot(node.disk, config);
+    while !node.pending.is_empty() {
+        node.complete(0);
+    }
+    for path in node.disk.paths() {
+        let bytes = node.disk.bytes(&path);
+        let Ok(mut header) = parse_segment_header(0, &bytes[..BLOCK]) else { continue };
+        if header.segment < base {
+            node.disk.remove(&path);
+        } else if header.boot_start.is_some() {
+            header.oldest = base;
+            (0..2).for_each(|copy| header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]));
+        }
+    }
+    let found = recover(&mut node.disk).expect("nothing that is needed is missing");
+    assert_eq!(found.shards[&ShardId(1)].flushed, flushed.flushed);
+}
+
 /// The failure: a power cut left a recycled file with its new header, but under its old name. The file still held
 /// frames that an earlier power cut had made void, and recovery refused the log.
 #[test]
