@@ -208,6 +208,7 @@ fn short_run(driver: &str) {
     assert_eq!(phases.len(), 3, "{report}");
     for phase in phases {
         assert_eq!(phase["driver"], driver);
+        assert_eq!(phase["errors"], 0, "neither a stall nor a change of leader fails a call: {phase}");
         assert!(phase["ops"].as_u64().unwrap() > 0, "{phase}");
         assert!(phase["verified"].as_u64().unwrap() > 0, "{phase}");
         assert_eq!((phase["lost"].as_u64(), phase["wrong"].as_u64()), (Some(0), Some(0)), "{phase}");

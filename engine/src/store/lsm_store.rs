@@ -326,6 +326,10 @@ impl StateMachine for LsmStore {
 
     /// `None` while too many tables wait for compaction. Nothing is sealed then, so the next attempt also takes what
     /// has come by then.
+    fn takes_long_results(&self) -> bool {
+        true
+    }
+
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         if self.home.tables().is_some_and(|tables| tables.are_piled_up()) {

@@ -173,9 +173,16 @@ pub trait StateMachine: Send {
     }
 
     /// [`StateMachine::flush`] that makes `results` durable together with `head`. They are what the shard remembers of
-    /// writes that count once: about `sessions.shard_bytes_max` at the most, and always less than 34 MiB.
+    /// writes that count once: at most 65 KiB, unless the machine [takes more](StateMachine::takes_long_results).
     fn flush_with(&mut self, head: &DumpHead, _results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush(head)
+    }
+
+    /// Whether [`StateMachine::flush_with`] may be given results up to about `sessions.shard_bytes_max`, and always less
+    /// than 34 MiB. If not, the shard's sessions don't expire, and beyond 64 KiB the one that has rested longest is
+    /// forgotten. It must be the same on all nodes.
+    fn takes_long_results(&self) -> bool {
+        !self.has_files()
     }
 
     /// A cheaper way than a flush to let the log go, asked for when only that is wanted. The dump names the machine's

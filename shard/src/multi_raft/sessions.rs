@@ -135,7 +135,8 @@ impl MultiRaft {
     }
 
     fn may_expire(&self, slot: usize) -> bool {
-        self.sessions.is_expiry_known || self.replicas[slot].results.expires()
+        let replica = &self.replicas[slot];
+        self.sessions.is_expiry_known && replica.machine.takes_long_results() || replica.results.expires()
     }
 
     fn propose_expiry(&mut self, slot: usize, through: Index) -> Result<(), Refusal> {

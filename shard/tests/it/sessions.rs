@@ -69,6 +69,62 @@ fn dump_versions(cluster: &Cluster) -> Vec<u8> {
     cluster.nodes.iter().filter_map(newest).collect()
 }
 
+/// A machine with files, as one that was written for 65 KiB of results is.
+struct Released(MemoryStore);
+
+impl StateMachine for Released {
+    fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
+        self.0.check(payload, range)
+    }
+    fn apply(&mut self, at: floe_raft::Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
+        self.0.apply(at, payload, range)
+    }
+    fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
+        self.0.read(query, range)
+    }
+    fn dump(&self) -> Box<dyn Dump> {
+        self.0.dump()
+    }
+    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+        self.0.restore(dump)
+    }
+    fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+    fn state_hash(&self) -> u64 {
+        self.0.state_hash()
+    }
+    fn has_files(&self) -> bool {
+        true
+    }
+    fn newer_results(&self) -> Option<Bytes> {
+        Some(Bytes::new())
+    }
+    fn flush_with(&mut self, _: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
+        assert!((60 << 10..=65 << 10).contains(&results.len()), "{} bytes of results", results.len());
+        Some(self.0.dump())
+    }
+}
+
+#[test]
+fn a_machine_of_an_earlier_release_is_given_no_more_results_than_it_was_promised() {
+    let mut cluster = Cluster::alone(1);
+    let mut multi = MultiRaft::new(cluster.nodes[0].addr, cluster.config.clone(), 1, 7);
+    multi.bootstrap(
+        cluster.now,
+        cluster.map.get(S1).unwrap().clone(),
+        Box::new(Released(MemoryStore::new())),
+    );
+    cluster.nodes[0].multi = multi;
+    let mut cluster = upgraded(cluster);
+    ask_all(&mut cluster, &short_lived(3000));
+    for _ in 0..2 {
+        cluster.nodes[0].multi.free_bases(&[S1]);
+        cluster.run(50);
+    }
+    assert_eq!(dump_versions(&cluster), [3]);
+}
+
 #[test]
 fn four_thousand_open_additions_outlive_two_leaders() {
     let (mut cluster, requests) = (upgraded(Cluster::of_five()), open_additions());

@@ -242,6 +242,10 @@ impl StateMachine for Shelf {
         self.flush_with(head, Bytes::new())
     }
 
+    fn takes_long_results(&self) -> bool {
+        true
+    }
+
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush_ended();
         self.flushes += 1;
