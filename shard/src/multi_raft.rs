@@ -43,7 +43,7 @@ use crate::dump::Dumps;
 use crate::group::{Interner, Lifecycle, OnDurable, Replica};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::support::Boot;
-use crate::leadership::{Behind, Elections, Leaderships, Lists, Older, Peers, Stall, Supports};
+use crate::leadership::{Behind, Elections, Leaderships, Lists, Older, Pauses, Peers, Stall, Supports};
 use crate::output::PersistToken;
 use crate::split::Splits;
 use admission::Admission;
@@ -111,6 +111,7 @@ pub struct MultiRaft {
     /// The next tick looks at all replicas: see `leadership/passes.rs`.
     pub(crate) is_pass_due: bool,
     pub(crate) lists: Lists,
+    pub(crate) pauses: Pauses,
     pub(crate) elections: Elections,
     pub(crate) leaderships: Leaderships,
     pub(crate) older: Older,
@@ -184,6 +185,7 @@ impl MultiRaft {
             supports: Supports::new(Boot { epoch: boot_epoch, nonce: seed }),
             is_pass_due: false,
             lists: Lists::default(),
+            pauses: Pauses::default(),
             stall: None,
             watched: BTreeSet::new(),
             splits: Splits::default(),

@@ -27,6 +27,7 @@ struct WireBoot {
 struct WireHeartbeat {
     sent_at: u64,
     asks: bool,
+    pause_ns: u32,
     releases: Vec<WireRelease>,
 }
 
@@ -58,6 +59,7 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
     let heartbeat = |it: &Heartbeat| WireHeartbeat {
         sent_at: it.sent_at,
         asks: it.asks,
+        pause_ns: it.pause_ns,
         releases: it.releases.iter().copied().map(release).collect(),
     };
     let answer = |HeartbeatAnswer { to, sent_at, epoch, promise_ns }| WireAnswer {
@@ -86,13 +88,14 @@ pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
     let release = |WireRelease { shard, from, to, term }| {
         Ok::<_, CodecError>(Release { shard: ShardId(shard), from: replica(from)?, to: replica(to)?, term })
     };
-    let heartbeat = |WireHeartbeat { sent_at, asks, releases }| {
+    let heartbeat = |WireHeartbeat { sent_at, asks, pause_ns, releases }| {
         if releases.len() > RELEASES_MAX {
             return Err(CodecError::Inconsistent("a heartbeat has too many releases"));
         }
         Ok(Heartbeat {
             sent_at,
             asks,
+            pause_ns,
             releases: releases.into_iter().map(release).collect::<Result<_, _>>()?,
         })
     };
@@ -120,7 +123,7 @@ mod tests {
         let releases = vec![Release { shard: ShardId(3), from, to, term: 4 }; releases];
         let message = SupportMessage {
             boot: Boot { epoch: 5, nonce: 6 },
-            heartbeat: Some(Heartbeat { sent_at: 7, asks: true, releases }),
+            heartbeat: Some(Heartbeat { sent_at: 7, asks: true, pause_ns: 13, releases }),
             answer: Some(HeartbeatAnswer {
                 to: Boot { epoch: 8, nonce: 9 },
                 sent_at: 10,

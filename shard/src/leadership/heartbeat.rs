@@ -37,6 +37,7 @@ impl MultiRaft {
     pub(crate) fn beat(&mut self) {
         self.beat_at = self.now + self.config.raft.heartbeat_interval_ns;
         self.supports.beat(self.now, &self.config.raft);
+        self.announce_pause();
         self.look_after_stall();
         if self.wedged {
             return;
@@ -97,13 +98,14 @@ impl MultiRaft {
     /// lost:
     /// - This core had no turn for a while, so what was sent meanwhile still has to be read.
     /// - More replicas are here than one turn steps, as after a restart.
+    /// - The other core has announced a pause.
     /// - A long frame is coming in from the leader's core.
     /// - The replica has just been woken and has called its leader, on whose core thousands may be awake.
     ///
     /// Nobody vouches for a leader whose node has a new process: that has forgotten what the old one led.
     pub(crate) fn vouch(&mut self, slot: usize) {
         let is_crowded = self.slots.len() - self.older.quiet_len() > self.limits.turn_replicas_max;
-        let Self { replicas, peers, config, now, deaf_until, .. } = self;
+        let Self { replicas, peers, supports, config, now, deaf_until, .. } = self;
         let replica = &mut replicas[slot];
         let is_late = is_crowded || replica.raft.has_called_leader();
         let led_at =
@@ -112,6 +114,7 @@ impl MultiRaft {
         let routes = Arc::clone(&replica.routes);
         replica.raft.vouch(*now, |id| match routes.iter().find(|(other, _)| *other == id) {
             Some((_, core)) if peers.booted_at(*core) > led_at => 0,
+            Some((_, core)) if supports.has_paused(*core, *now) => *now,
             Some((_, core)) if is_late => peers.heard_at(*core).max(not_before),
             Some((_, core)) => peers.arriving_at(*core).max(not_before),
             None => 0,

@@ -22,6 +22,8 @@ use std::sync::Arc;
 
 /// The most releases in one heartbeat.
 pub const RELEASES_MAX: usize = 1024;
+/// The longest pause that a peer is given.
+const PAUSE_NS_MAX: Nanos = 3_000_000_000;
 
 /// One start of a node, as one of its cores names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +52,8 @@ pub struct Heartbeat {
     pub sent_at: Nanos,
     /// Whether the sender asks for support.
     pub asks: bool,
+    /// The next heartbeat may be so much later than usual: see `pauses.rs`.
+    pub pause_ns: u32,
     /// Leaderships that have ended on the sender; [`RELEASES_MAX`] at most.
     pub releases: Vec<Release>,
 }
@@ -84,15 +88,19 @@ pub struct Release {
 struct Giving {
     boot: Boot,
     given: Arc<Given>,
+    /// When the last promise ends.
     until: Nanos,
+    /// When the pause ends that the last heartbeat has announced; 0 = none.
+    paused_until: Nanos,
 }
 
 impl Giving {
     /// If this core had no turn for a while, it reads its sockets before it believes a lapse. That has a limit, or a
     /// core that seldom has a turn would never notice a peer's death.
     fn lapses_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
-        let latest = self.until.saturating_add(LATE_MAX * config.election_timeout_max_ns);
-        if self.given.is_running() { self.until.max(deaf_until.min(latest)) } else { Nanos::MAX }
+        let until = self.until.max(self.paused_until);
+        let latest = until.saturating_add(LATE_MAX * config.election_timeout_max_ns);
+        if self.given.is_running() { until.max(deaf_until.min(latest)) } else { Nanos::MAX }
     }
 }
 
@@ -127,6 +135,8 @@ pub(crate) struct Supports {
     /// Support for former boots of peers, until it has lapsed.
     former: Vec<Giving>,
     has_messages: bool,
+    /// The pause that heartbeats announce.
+    pause_ns: u32,
     /// How often a support that this core gave has lapsed.
     lapses: u64,
     /// How many epochs of peers this core has seen.
@@ -135,7 +145,15 @@ pub(crate) struct Supports {
 
 impl Supports {
     pub(crate) fn new(boot: Boot) -> Self {
-        Self { boot, links: BTreeMap::new(), former: Vec::new(), has_messages: false, lapses: 0, epochs: 0 }
+        Self {
+            boot,
+            links: BTreeMap::new(),
+            former: Vec::new(),
+            has_messages: false,
+            pause_ns: 0,
+            lapses: 0,
+            epochs: 0,
+        }
     }
 
     /// A connection is up. The first heartbeat leaves at once, so that the first appends find a `Given`.
@@ -160,6 +178,21 @@ impl Supports {
         }
     }
 
+    /// Heartbeats announce this pause from now on. A longer one than before is announced at once.
+    pub(crate) fn announce_pause(&mut self, pause_ns: Nanos) {
+        let pause_ns = pause_ns.min(PAUSE_NS_MAX) as u32;
+        if std::mem::replace(&mut self.pause_ns, pause_ns) < pause_ns {
+            for link in self.links.values_mut().filter(|link| link.is_connected) {
+                (link.is_heartbeat_due, self.has_messages) = (true, true);
+            }
+        }
+    }
+
+    /// Whether `peer` is within a pause that it has announced.
+    pub(crate) fn has_paused(&self, peer: CoreAddr, now: Nanos) -> bool {
+        self.links.get(&peer).and_then(|link| link.giving.as_ref()).is_some_and(|it| now < it.paused_until)
+    }
+
     /// Takes a heartbeat, and promises up to `allowed_ns`. Returns whether the support has begun or resumed.
     pub(crate) fn on_heartbeat(
         &mut self,
@@ -172,12 +205,20 @@ impl Supports {
         let Some(link) = self.links.get_mut(&peer).filter(|link| link.is_connected) else { return false };
         let former = link.giving.take_if(|it| it.boot != boot && !is_planted(Planted::LeaderRestartIgnored));
         self.former.extend(former.filter(|former| former.given.is_running()));
-        let giving = link.giving.get_or_insert_with(|| Giving { boot, given: Arc::default(), until: 0 });
+        let giving = link.giving.get_or_insert_with(|| Giving {
+            boot,
+            given: Arc::default(),
+            until: 0,
+            paused_until: 0,
+        });
         let resumes = heartbeat.asks && !giving.given.is_running();
         if heartbeat.asks {
             giving.until = giving.until.max(now.saturating_add(config.election_timeout_min_ns));
             giving.given.set_running(true);
         }
+        let pause_ns = Nanos::from(heartbeat.pause_ns).min(PAUSE_NS_MAX);
+        let has_paused = heartbeat.asks && pause_ns > 0;
+        giving.paused_until = if has_paused { giving.until.saturating_add(pause_ns) } else { 0 };
         let promises = heartbeat.asks && config.leases;
         let promise_ns = if promises { allowed_ns.min(config.election_timeout_min_ns) } else { 0 };
         let (sent_at, epoch) = (heartbeat.sent_at, giving.given.epoch());
@@ -282,7 +323,8 @@ impl Supports {
         for (&peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
             let is_heard = now.saturating_sub(link.heard_at) < config.election_timeout_max_ns;
             let asks = may_ask && (is_heard || Bug::AsksWhenDeaf.is_planted());
-            let heartbeat = std::mem::take(&mut link.is_heartbeat_due).then(|| link.heartbeat(now, asks));
+            let heartbeat =
+                std::mem::take(&mut link.is_heartbeat_due).then(|| link.heartbeat(now, asks, self.pause_ns));
             let answer = link.answer.take();
             if heartbeat.is_some() || answer.is_some() {
                 send(peer, SupportMessage { boot: self.boot, heartbeat, answer });
@@ -297,11 +339,11 @@ impl Supports {
 }
 
 impl Link {
-    fn heartbeat(&mut self, now: Nanos, asks: bool) -> Heartbeat {
+    fn heartbeat(&mut self, now: Nanos, asks: bool, pause_ns: u32) -> Heartbeat {
         if self.repeated.0.is_empty() || Bug::ReleaseOnce.is_planted() {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);
             self.repeated = (next.map(|(_, release)| release).collect(), now);
         }
-        Heartbeat { sent_at: now, asks, releases: self.repeated.0.clone() }
+        Heartbeat { sent_at: now, asks, pause_ns, releases: self.repeated.0.clone() }
     }
 }

@@ -180,6 +180,9 @@ impl MultiRaft {
             out.writes.push(LogWrite::HardState { shard, replica, state });
         }
         if !ready.entries.is_empty() {
+            if self.pauses.note(slot, &ready.entries) {
+                self.announce_pause();
+            }
             let entries = ready.entries.drain(..).collect();
             out.writes.push(LogWrite::Entries { shard, replica, entries });
         }

@@ -160,6 +160,26 @@ fn a_leader_whose_hand_over_comes_to_nothing_gets_a_lease_again() {
     cluster.run_until("a lease", |cluster| has_lease(cluster, leader, S1));
 }
 
+#[test]
+fn a_long_entry_costs_no_election_and_leaves_no_patience_behind() {
+    let mut cluster = idle_cluster(3, 6);
+    let (leader, before) = (cluster.leader_of(S1).unwrap(), terms(&cluster));
+    let id = cluster.submit(leader, write(S1, b"\0", &vec![7; 8 << 20]));
+    cluster.run(2);
+    // First the leader is busy with it. Then both followers are, while another write waits for them.
+    cluster.nodes[leader].busy_until = cluster.now + 700 * MS;
+    cluster.run_until("an answer", |cluster| cluster.nodes[leader].answers.contains_key(&id));
+    [1, 2]
+        .into_iter()
+        .for_each(|step| cluster.nodes[(leader + step) % 3].busy_until = cluster.now + 700 * MS);
+    assert!(matches!(cluster.put(leader, S1, b"\0", b"1"), Answer::Written { .. }));
+    await_idle(&mut cluster);
+    assert_eq!(terms(&cluster), before);
+    cluster.isolated.insert(leader);
+    cluster.run(250);
+    assert!(cluster.leader_of(S1).is_some());
+}
+
 fn the_shards_of_a_dead_node_elect() {
     let (mut cluster, [leader, ..]) = one_shard(3);
     // Until the timers of the new shard are over.
@@ -305,7 +325,8 @@ fn support_is_that_of_the_core_that_answered() {
     multi.supporting_peer_up(now, second, 1);
     let mut boot = None;
     multi.take_support(|_, message| boot = Some(message.boot));
-    let (boot, heartbeat) = (boot.unwrap(), Some(Heartbeat { sent_at: 0, asks: true, releases: Vec::new() }));
+    let (boot, heartbeat) =
+        (boot.unwrap(), Some(Heartbeat { sent_at: 0, asks: true, pause_ns: 0, releases: Vec::new() }));
     let answer = Some(support::HeartbeatAnswer { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };
