@@ -190,7 +190,7 @@ impl Supports {
 
     /// Whether `peer` is within a pause that it has announced.
     pub(crate) fn has_paused(&self, peer: CoreAddr, now: Nanos) -> bool {
-        self.links.get(&peer).and_then(|link| link.giving.as_ref()).is_some_and(|it| now < it.paused_until)
+        self.links.get(&peer).is_some_and(|link| link.has_paused(now))
     }
 
     /// Takes a heartbeat, and promises up to `allowed_ns`. Returns whether the support has begun or resumed.
@@ -321,7 +321,8 @@ impl Supports {
             return;
         }
         for (&peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
-            let is_heard = now.saturating_sub(link.heard_at) < config.election_timeout_max_ns;
+            let is_heard =
+                now.saturating_sub(link.heard_at) < config.election_timeout_max_ns || link.has_paused(now);
             let asks = may_ask && (is_heard || Bug::AsksWhenDeaf.is_planted());
             let heartbeat =
                 std::mem::take(&mut link.is_heartbeat_due).then(|| link.heartbeat(now, asks, self.pause_ns));
@@ -339,6 +340,10 @@ impl Supports {
 }
 
 impl Link {
+    fn has_paused(&self, now: Nanos) -> bool {
+        self.giving.as_ref().is_some_and(|giving| now < giving.paused_until)
+    }
+
     fn heartbeat(&mut self, now: Nanos, asks: bool, pause_ns: u32) -> Heartbeat {
         if self.repeated.0.is_empty() || Bug::ReleaseOnce.is_planted() {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);

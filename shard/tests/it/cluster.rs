@@ -188,7 +188,10 @@ impl Cluster {
     }
 
     fn deliver_support(&mut self) {
-        let is_due = |(from, to, _): &mut (usize, usize, _)| !self.support_held.contains(&(*from, *to));
+        let is_free = Vec::from_iter(self.nodes.iter().map(|node| self.now >= node.busy_until));
+        let is_due = |(from, to, _): &mut (usize, usize, _)| {
+            is_free[*to] && !self.support_held.contains(&(*from, *to))
+        };
         for (from, to, message) in self.support_network.extract_if(.., is_due) {
             if !self.cut.contains(&(from, to))
                 && !self.isolated.contains(&from)
