@@ -1,5 +1,7 @@
 //! Results of exactly-once writes: kept while they are needed, bounded, and freed.
 
+#![allow(clippy::unwrap_used, reason = "helpers of tests: what fails here is a failed test")]
+
 use crate::S1;
 use crate::allocator::HELD;
 use crate::cluster::{Cluster, MS, value_of};
