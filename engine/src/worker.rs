@@ -51,7 +51,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Inputs whose replicas are brought into the processor's cache together.
-const INPUTS_AHEAD: usize = 64;
+const INPUTS_AHEAD: usize = 32;
 
 /// Makes an empty state machine for a shard.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;

@@ -45,6 +45,11 @@ impl<T: Part> Lazy<T> {
         self.0.take_if(|part| part.is_empty());
     }
 
+    /// Takes what it holds, and gives back its memory.
+    pub(crate) fn take(&mut self) -> T {
+        self.0.take().map_or_else(T::default, |part| *part)
+    }
+
     /// Whether it has memory of its own.
     pub fn is_there(&self) -> bool {
         self.0.is_some()

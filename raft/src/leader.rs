@@ -6,6 +6,7 @@
 use crate::config::Config;
 use crate::error::Refused;
 use crate::feed::{feed_probe, feed_replicate, send_heartbeat};
+use crate::lazy::Lazy;
 use crate::lease;
 use crate::log::Log;
 use crate::membership::Membership;
@@ -162,7 +163,6 @@ impl Leader {
     pub(crate) fn shrink(&mut self) {
         self.reads.shrink();
         self.peers.shrink_to_fit();
-        self.peers.iter_mut().for_each(Progress::shrink);
     }
 
     pub(crate) fn peer(&mut self, id: ReplicaId) -> Option<&mut Progress> {
@@ -427,7 +427,7 @@ impl Raft {
     /// Runs `act` if this replica leads.
     pub(crate) fn with_leader<T: Default>(
         &mut self,
-        act: impl FnOnce(&mut Leader, &View<'_>, &mut Outbox) -> T,
+        act: impl FnOnce(&mut Leader, &View<'_>, &mut Lazy<Outbox>) -> T,
     ) -> T {
         let Role::Leader(leader) = &mut self.role else { return T::default() };
         let view = View {
@@ -477,7 +477,7 @@ impl Raft {
         let advanced = peer.accepted(matched, first, now);
         let has_more = peer.next <= last || peer.feed_state() != state;
         self.with_leader(|leader, _, _| leader.needs_flush |= has_more || leader.transfer.is_some());
-        if advanced {
+        if advanced && matched > self.commit {
             self.maybe_commit();
         }
     }

@@ -159,6 +159,7 @@ mod raft;
 mod read_index;
 mod ready;
 mod restored;
+mod short_queue;
 mod status;
 mod support;
 mod timer;
@@ -178,12 +179,16 @@ pub use message::{Body, FollowerStamp, LeaderStamp, Message};
 #[cfg(feature = "planted")]
 pub use planted::plant;
 pub use planted::{Bug, Planted, is as is_planted};
+#[doc(hidden)]
+pub use prefetch::prefetch;
 pub use progress::FeedState;
 pub use quiescence::LATE_MAX;
 pub use quorum::VoteResult;
 pub use raft::Raft;
 pub use ready::{Leadership, ReadState, Ready, SnapshotInstall};
 pub use restored::Restored;
+#[doc(hidden)]
+pub use short_queue::ShortQueue;
 pub use status::{PeerStatus, RoleKind, Status};
 #[doc(hidden)]
 pub use support::{Given, Support};

@@ -4,8 +4,11 @@
 //! fall from one entry to the next, nor below the base's. So the conflict hint is a binary search over
 //! the entries themselves. (Once cold entries are left on disk, where each term begins must stay here.)
 
+use crate::prefetch::prefetch;
 use crate::types::{Entry, Index, Mark, Term};
+use bytes::Bytes;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// One replica's log after its snapshot.
 #[derive(Debug)]
@@ -74,6 +77,12 @@ impl Log {
         (found.term <= term).then_some(found)
     }
 
+    /// Prefetches the newest two entries, and the oldest one, which is dropped next.
+    #[inline]
+    pub(crate) fn prefetch_end(&self) {
+        self.entries.iter().rev().take(2).chain(self.entries.front()).for_each(prefetch);
+    }
+
     /// Appends entries in order.
     pub(crate) fn extend(&mut self, entries: Vec<Entry>) {
         let mut last = self.last_mark();
@@ -123,6 +132,14 @@ impl Log {
         // By what it held before: a log that grows and is compacted in turns keeps its buffer.
         if held < self.entries.capacity() / 4 {
             self.entries.shrink_to(held * 2);
+        }
+    }
+
+    /// Copies the data of these entries, which must be in the log.
+    pub(crate) fn detach(&mut self, indexes: Range<Index>) {
+        for index in indexes {
+            let entry = &mut self.entries[(index - self.base.index - 1) as usize];
+            entry.data = Bytes::copy_from_slice(&entry.data);
         }
     }
 
@@ -177,7 +194,6 @@ impl Log {
 mod tests {
     use super::*;
     use crate::types::EntryKind;
-    use bytes::Bytes;
 
     fn log_of(base: Mark, terms: &[Term]) -> Log {
         let entry = |(i, &term): (usize, &Term)| Entry {

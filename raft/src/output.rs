@@ -61,8 +61,26 @@ impl Raft {
             Role::Follower(follower) => follower.ack_owed,
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
-        role_wants
-            || !self.outbox.is_empty()
+        role_wants || self.has_news()
+    }
+
+    /// Whether the next [`Raft::ready`] would have nothing but an acknowledgement that may leave at once.
+    #[doc(hidden)]
+    pub fn owes_only_ack(&self) -> bool {
+        matches!(&self.role, Role::Follower(follower) if follower.ack_owed)
+            && !self.has_news()
+            && self.writes.durable_ballot() == self.ballot()
+    }
+
+    /// Takes the place of [`Raft::ready`] if [`Raft::owes_only_ack`]; else it does nothing.
+    #[doc(hidden)]
+    pub fn take_only_ack(&mut self) -> Option<Message> {
+        self.owes_only_ack().then(|| self.take_ack())?
+    }
+
+    /// Whether there is something to hand out that doesn't depend on the role.
+    fn has_news(&self) -> bool {
+        !self.outbox.is_empty()
             || self.ballot() != self.writes.handed_ballot()
             || (self.has_log_to_write() && self.writes.handed() < self.log.last_index())
             || self.installing.as_ref().is_some_and(|installing| !installing.handed)
@@ -76,11 +94,15 @@ impl Raft {
         // First: it decides what followers are told.
         self.put_committed(out);
         let led_at = self.with_leader(|leader, view, outbox| {
-            // Appends go straight into the caller's buffer, so that a replica needs none of its own for them.
-            out.messages.append(&mut outbox.messages);
-            std::mem::swap(&mut out.messages, &mut outbox.messages);
-            let led_at = leader.flush(view, outbox);
-            std::mem::swap(&mut out.messages, &mut outbox.messages);
+            // Appends go straight into the caller's buffer, so that a replica needs no outbox of its own for them.
+            let mut all = outbox.take();
+            out.messages.append(&mut all.messages);
+            std::mem::swap(&mut out.messages, &mut all.messages);
+            let led_at = leader.flush(view, &mut all);
+            std::mem::swap(&mut out.messages, &mut all.messages);
+            if !all.is_empty() {
+                **outbox = all;
+            }
             led_at
         });
         self.note_fresh(self.commit, led_at);
@@ -89,9 +111,6 @@ impl Raft {
         let (term, leader) = (self.term, self.leader());
         if std::mem::replace(&mut self.announced, (term, leader)) != (term, leader) {
             out.leadership = Some(Leadership { term, leader, is_self: self.is_leader() });
-        }
-        if self.quiet {
-            self.outbox.give_back();
         }
     }
 
@@ -130,19 +149,15 @@ impl Raft {
 
     /// Empties the outbox. Messages that reveal the ballot wait until it is durable.
     fn put_messages(&mut self, out: &mut Ready) {
-        let (has_outbox, ack) = (!self.outbox.is_empty(), self.take_ack());
-        if has_outbox {
-            out.messages.append(&mut self.outbox.messages);
-            out.reads.append(&mut self.outbox.reads);
-            out.reads_dropped.append(&mut self.outbox.reads_dropped);
-            out.snapshots_needed.append(&mut self.outbox.snapshots_needed);
-        }
+        let (mut outbox, ack) = (self.outbox.take(), self.take_ack());
+        out.messages.append(&mut outbox.messages);
+        out.reads.append(&mut outbox.reads);
+        out.reads_dropped.append(&mut outbox.reads_dropped);
+        out.snapshots_needed.append(&mut outbox.snapshots_needed);
         let is_durable =
             self.writes.durable_ballot() == self.ballot() || planted::is(Planted::VoteNotPersisted);
         let revealing = if is_durable { &mut out.messages } else { &mut out.messages_after_persist };
-        if has_outbox {
-            revealing.append(&mut self.outbox.revealing);
-        }
+        revealing.append(&mut outbox.revealing);
         revealing.extend(ack);
     }
 
@@ -151,12 +166,18 @@ impl Raft {
         self.installing.as_ref().is_none_or(|installing| installing.install.keep_suffix)
     }
 
-    fn may_apply_to(&self) -> Index {
+    pub(crate) fn may_apply_to(&self) -> Index {
         if Bug::FlushAheadOfLog.is_planted() { self.commit } else { self.commit.min(self.writes.durable()) }
     }
 
     fn ballot(&self) -> Ballot {
         Ballot { term: self.term, vote: self.vote }
+    }
+
+    /// Gives these entries of the log memory of their own, so that they keep no larger buffer alive.
+    #[doc(hidden)]
+    pub fn detach(&mut self, indexes: Range<Index>) {
+        self.log.detach(indexes);
     }
 
     // --- looks

@@ -9,9 +9,9 @@
 
 use crate::config::Config;
 use crate::freshness::Stamps;
+use crate::short_queue::ShortQueue;
 use crate::support::Support;
 use crate::types::{Index, Nanos, ReplicaId};
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// One follower, as its leader sees it.
@@ -91,26 +91,22 @@ pub enum FeedState {
 /// Appends in flight to one follower, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    appends: VecDeque<(Index, usize)>,
+    appends: ShortQueue<(Index, usize)>,
     bytes: usize,
 }
 
 impl Window {
     /// Notes an append whose last entry is `last`.
     pub(crate) fn push(&mut self, last: Index, bytes: usize) {
-        let newest = self.appends.back().map_or(0, |&(newest, _)| newest);
+        let newest = self.appends.last().map_or(0, |&(newest, _)| newest);
         assert!(newest < last, "append up to {last} while one up to {newest} is in flight");
-        self.appends.push_back((last, bytes));
+        self.appends.push((last, bytes));
         self.bytes += bytes;
     }
 
     /// Everything up to `matched` is acknowledged.
     pub(crate) fn free(&mut self, matched: Index) {
-        while let Some(&(last, bytes)) = self.appends.front() {
-            if last > matched {
-                break;
-            }
-            self.appends.pop_front();
+        while let Some((_, bytes)) = self.appends.pop_if(|&(last, _)| last <= matched) {
             self.bytes -= bytes;
         }
     }
@@ -289,19 +285,6 @@ impl Progress {
     /// When it was heard last. A confirmed follower is heard whenever its core is.
     pub(crate) fn alive_at(&self) -> Nanos {
         self.heard_at.max(self.support.as_ref().map_or(0, |support| support.heard_at()))
-    }
-
-    /// The last index of the oldest append in flight; 0 = none.
-    pub(crate) fn oldest_in_flight(&self) -> Index {
-        let Feed::Replicate { window, .. } = &self.feed else { return 0 };
-        window.appends.front().map_or(0, |&(last, _)| last)
-    }
-
-    /// Gives back the memory of an empty window.
-    pub(crate) fn shrink(&mut self) {
-        if let Feed::Replicate { window, .. } = &mut self.feed {
-            window.appends.shrink_to_fit();
-        }
     }
 
     /// The kind of state it is in.

@@ -95,7 +95,6 @@ impl Raft {
     fn fall_quiet(&mut self) {
         self.quiet = true;
         self.log.shrink();
-        self.writes.shrink();
         match &mut self.role {
             Role::Leader(leader) => leader.fall_asleep(),
             Role::Follower(follower) => follower.forwarded.give_back(),

@@ -32,6 +32,10 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
     if count == 0 {
         return Index::MAX;
     }
+    if let &[a, b, c] = voters {
+        let (a, b, c) = (acked(a), acked(b), acked(c));
+        return c.clamp(a.min(b), a.max(b));
+    }
     let mut stack = [0; ON_STACK];
     let mut heap = Vec::new();
     let acks = if count <= ON_STACK {

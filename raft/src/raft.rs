@@ -200,7 +200,8 @@ impl Raft {
         if self.quiet {
             return Nanos::MAX;
         }
-        let election = if self.may_campaign() { self.campaign_due_at() } else { Nanos::MAX };
+        let is_free = self.bound_until() < Nanos::MAX && self.may_campaign();
+        let election = if is_free { self.campaign_due_at() } else { Nanos::MAX };
         match &self.role {
             Role::Leader(leader) => leader.deadline(),
             Role::Follower(follower) => {

@@ -272,8 +272,6 @@ impl Raft {
     #[doc(hidden)]
     pub fn shrink(&mut self) {
         self.log.shrink_if_cheap();
-        self.writes.shrink();
-        self.outbox.give_back();
         match &mut self.role {
             Role::Leader(leader) => leader.shrink(),
             Role::Follower(follower) => follower.forwarded.give_back(),

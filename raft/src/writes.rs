@@ -10,6 +10,7 @@
 
 use crate::lazy::Lazy;
 use crate::planted::{self, Planted};
+use crate::short_queue::ShortQueue;
 use crate::types::{Index, ReplicaId, Term, WriteId};
 use std::collections::VecDeque;
 
@@ -21,20 +22,20 @@ pub(crate) struct Ballot {
 }
 
 /// One write in flight.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Write {
     id: WriteId,
     /// Once complete, the log up to here is durable and is what the log holds now; 0 = nothing.
     vouches_to: Index,
-    /// If it carries a ballot: the one before, which is durable until this write is.
-    replaces: Option<Ballot>,
 }
 
 /// Tracks writes from `ready` to `persisted`.
 #[derive(Debug)]
 pub(crate) struct Writes {
     last_id: WriteId,
-    in_flight: Lazy<VecDeque<Write>>,
+    in_flight: ShortQueue<Write>,
+    /// For each write in flight that carries a ballot: the one before, which is durable until that write is.
+    replaced: Lazy<VecDeque<(WriteId, Ballot)>>,
     handed: Index,
     durable: Index,
     handed_ballot: Ballot,
@@ -45,7 +46,8 @@ impl Writes {
     pub(crate) fn new(last: Index, ballot: Ballot) -> Self {
         Self {
             last_id: WriteId(0),
-            in_flight: Lazy::default(),
+            in_flight: ShortQueue::default(),
+            replaced: Lazy::default(),
             handed: last,
             durable: last,
             handed_ballot: ballot,
@@ -62,19 +64,14 @@ impl Writes {
         self.handed
     }
 
-    /// How many writes are under way.
-    pub(crate) fn in_flight(&self) -> u64 {
-        self.in_flight.len() as u64
-    }
-
     /// The last ballot that was handed out.
     pub(crate) fn handed_ballot(&self) -> Ballot {
         self.handed_ballot
     }
 
-    /// The newest ballot that is durable. Linear in the writes in flight.
+    /// The newest ballot that is durable.
     pub(crate) fn durable_ballot(&self) -> Ballot {
-        self.in_flight.iter().find_map(|write| write.replaces).unwrap_or(self.handed_ballot)
+        self.replaced.front().map_or(self.handed_ballot, |&(_, ballot)| ballot)
     }
 
     /// The log was cut: nothing from `from` on is what the log holds any more.
@@ -82,7 +79,7 @@ impl Writes {
         let keep = from - 1;
         self.handed = self.handed.min(keep);
         self.durable = self.durable.min(keep);
-        if !self.in_flight.is_empty() && !planted::is(Planted::OlderWriteVouches) {
+        if !planted::is(Planted::OlderWriteVouches) {
             let vouches = self.in_flight.iter_mut().map(|write| &mut write.vouches_to);
             vouches.for_each(|to| *to = keep.min(*to));
         }
@@ -103,21 +100,21 @@ impl Writes {
         assert!(last >= self.handed, "write up to {last} after {} was handed out", self.handed);
         self.last_id.0 += 1;
         self.handed = last;
-        let replaces = ballot.map(|ballot| std::mem::replace(&mut self.handed_ballot, ballot));
-        self.in_flight.push_back(Write { id: self.last_id, vouches_to: last, replaces });
+        if let Some(ballot) = ballot {
+            self.replaced.push_back((self.last_id, std::mem::replace(&mut self.handed_ballot, ballot)));
+        }
+        self.in_flight.push(Write { id: self.last_id, vouches_to: last });
         self.last_id
-    }
-
-    /// Gives back the memory for writes, if none is in flight.
-    pub(crate) fn shrink(&mut self) {
-        self.in_flight.give_back();
     }
 
     /// All writes up to and with `id` are durable.
     pub(crate) fn complete(&mut self, id: WriteId) {
         assert!(id <= self.last_id, "write {id:?} was never handed out; the last was {:?}", self.last_id);
-        while self.in_flight.front().is_some_and(|write| write.id <= id) {
-            let Some(write) = self.in_flight.pop_front() else { break };
+        if self.replaced.is_there() {
+            self.replaced.retain(|(write, _)| *write > id);
+            self.replaced.give_back();
+        }
+        while let Some(write) = self.in_flight.pop_if(|write| write.id <= id) {
             self.durable = self.durable.max(write.vouches_to);
             if planted::is(Planted::OlderWriteVouches) {
                 self.durable = self.durable.min(self.handed);

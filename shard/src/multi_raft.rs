@@ -88,6 +88,8 @@ pub struct MultiRaft {
     pub(crate) timers: Timers,
     /// Reused by each replica's step.
     pub(crate) ready: Ready,
+    /// Followers that need no turn, but owe their leaders an acknowledgement.
+    acking: Vec<usize>,
     /// Bytes of the entries that this turn has applied.
     pub(crate) applied_bytes: usize,
     pub(crate) next_output: NextOutput,
@@ -172,6 +174,7 @@ impl MultiRaft {
             booting: 0,
             lowest: BTreeMap::new(),
             queue: ReadyQueue::default(),
+            acking: Vec::new(),
             applied_bytes: 0,
             timers: Timers::default(),
             elections: Elections::default(),
@@ -336,7 +339,7 @@ impl MultiRaft {
     pub fn persisted(&mut self, tokens: &[PersistToken]) {
         for (at, token) in tokens.iter().enumerate() {
             if at.is_multiple_of(PREFETCHED_MAX) {
-                self.prefetch(tokens[at..].iter().map(|token| token.shard));
+                self.prefetch_rafts(tokens[at..].iter().map(|token| token.shard));
             }
             let Some(&slot) = self.slots.get(&token.shard) else { continue };
             if Replica::is_own(token.write) {
@@ -344,7 +347,6 @@ impl MultiRaft {
                 self.touch(slot);
             } else {
                 self.raft_persisted(slot, token.write);
-                self.touch_if_ready(slot);
             }
         }
     }
@@ -354,7 +356,10 @@ impl MultiRaft {
         replica.raft.persisted(write);
         if replica.install.as_ref().is_some_and(|install| install.write <= write) {
             self.finish_install(slot);
+        } else if replica.raft.owes_only_ack() && !replica.work.is_there() {
+            return self.acking.push(slot);
         }
+        self.touch_if_ready(slot);
     }
 
     fn own_persisted(&mut self, slot: usize, write: WriteId) {

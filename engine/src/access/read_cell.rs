@@ -112,6 +112,8 @@ pub struct Open {
 #[derive(Default)]
 struct Cell {
     open: ArcSwapOption<Open>,
+    /// Whether `open` has something. It is cheaper to look at, and only the core does.
+    is_open: AtomicBool,
     /// Somebody found nothing to read linearizably.
     wanted_leased: AtomicBool,
     /// Somebody found nothing to read at all.
@@ -209,12 +211,11 @@ impl ReadCells {
     /// Publishes the state of one of this core's shards after a turn, before anything of that turn leaves.
     pub fn refresh(&self, shard: ShardId, multi: &MultiRaft) {
         let Some(cell) = self.cell_or_new(shard) else { return };
-        let open = cell.open.load_full();
         let is_asked = cell.wanted.load(Ordering::Relaxed) || cell.wanted_leased.load(Ordering::Relaxed);
-        if open.is_none() && !is_asked {
+        if !cell.is_open.load(Ordering::Relaxed) && !is_asked {
             return;
         }
-        match (Current::of(multi, shard), open) {
+        match (Current::of(multi, shard), cell.open.load_full()) {
             (None, open) => cell.close(open),
             (Some(now), Some(open)) => cell.renew(&now, open),
             (Some(now), None) if cell.is_wanted(&now) => cell.publish(&now, Grant::new(&now)),
@@ -261,6 +262,7 @@ impl Cell {
     fn publish(&self, now: &Current<'_>, grant: Arc<Grant>) {
         let Some(state) = now.multi.view(now.shard) else { return };
         let (applied, fresh_at) = (now.readable.applied, AtomicU64::new(now.readable.fresh_at));
+        self.is_open.store(true, Ordering::Relaxed);
         self.open.store(Some(Arc::new(Open {
             grant,
             state,
@@ -274,6 +276,7 @@ impl Cell {
         if let Some(open) = open {
             open.grant.until.store(0, Ordering::SeqCst);
             self.open.store(None);
+            self.is_open.store(false, Ordering::Relaxed);
         }
     }
 }

@@ -18,7 +18,7 @@ use floe_raft::Index;
 use floe_shard::StoredKey;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Gaps that are remembered per shard. Beyond that the oldest one is forgotten.
 const GAPS_MAX: usize = 128;
@@ -34,6 +34,8 @@ const ROWS_MAX: usize = 16;
 pub(super) struct Gaps {
     /// Disjoint, ascending. Changed only under the lock of `notes`.
     known: ArcSwap<Vec<Gap>>,
+    /// Is set before `known` gets its first gap. Until then a put needn't load it.
+    had_any: AtomicBool,
     /// The newest command that put a row.
     last_put: AtomicU64,
     /// Searches under way.
@@ -83,7 +85,8 @@ impl Gaps {
             let known = self.known.load();
             keys.clone().any(|key| holding(&known, key).is_some())
         };
-        if !is_searched && !is_in_gaps() {
+        let is_of_interest = is_searched || self.had_any.load(Ordering::SeqCst) && is_in_gaps();
+        if !is_of_interest {
             return;
         }
         let mut notes = self.notes.lock();
@@ -105,6 +108,7 @@ impl Gaps {
         let _notes = self.notes.lock();
         let mut known = Vec::clone(&self.known.load());
         add(&mut known, Gap { low, high, since: at, cut: (false, false) });
+        self.had_any.store(true, Ordering::SeqCst);
         self.known.store(Arc::new(known));
     }
 
@@ -147,6 +151,7 @@ impl Search {
         notes.puts.iter().filter(|(at, _)| *at > self.at).for_each(|(_, key)| cut(&mut found, key));
         let mut known = Vec::clone(&self.gaps.known.load());
         found.into_iter().for_each(|gap| add(&mut known, gap));
+        self.gaps.had_any.store(true, Ordering::SeqCst);
         self.gaps.known.store(Arc::new(known));
     }
 }
@@ -232,9 +237,9 @@ impl Deletions {
         self.ranges += 1;
     }
 
-    /// The last command that has put a row.
-    pub(super) fn last_put(&self) -> Index {
-        self.gaps.last_put.load(Ordering::Relaxed)
+    /// Prefetches what a put looks at.
+    pub(super) fn prefetch(&self) {
+        floe_raft::prefetch(&*self.gaps);
     }
 
     /// The command puts and deletes these rows.

@@ -63,7 +63,7 @@ pub struct LsmStore {
     hash: u64,
     /// The head and the results of the state that a restore found in the tree. The results may be large, so they are
     /// handed out once.
-    found: Option<(DumpHead, Mutex<Bytes>)>,
+    found: Option<Box<(DumpHead, Mutex<Bytes>)>>,
     /// What the last batch has added up.
     sums: Sums,
     fetched: Fetched,
@@ -188,7 +188,7 @@ impl LsmStore {
             self.stores.compact(&home);
         }
         (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
-        self.found = Some((head, Mutex::new(results.encode())));
+        self.found = Some(Box::new((head, Mutex::new(results.encode()))));
         Ok(())
     }
 
@@ -197,7 +197,7 @@ impl LsmStore {
         let saved = Saved::read(bytes)?;
         if let Some((number, needed)) = saved.tree {
             self.open_tree(number)?;
-            let index = self.found.as_ref().map_or(0, |(head, _)| head.mark.index);
+            let index = self.found.as_deref().map_or(0, |(head, _)| head.mark.index);
             if index >= saved.index {
                 return Ok(());
             }
@@ -430,11 +430,13 @@ impl StateMachine for LsmStore {
     }
 
     fn newer(&self) -> Option<DumpHead> {
-        self.found.as_ref().map(|(head, _)| head.clone())
+        self.found.as_deref().map(|(head, _)| head.clone())
     }
 
     fn newer_results(&self) -> Option<Bytes> {
-        Some(self.found.as_ref().map_or_else(Bytes::new, |(_, results)| std::mem::take(&mut results.lock())))
+        Some(
+            self.found.as_deref().map_or_else(Bytes::new, |(_, results)| std::mem::take(&mut results.lock())),
+        )
     }
 
     fn destroy(&mut self) {
@@ -448,15 +450,9 @@ impl StateMachine for LsmStore {
         self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
     }
 
-    fn prefetch(&mut self, depth: u8) -> u64 {
-        let active = self.active.get_mut();
-        match depth {
-            0 => self.hash ^ active.row_bytes() ^ (self.range.start.len() ^ self.sealed.len()) as u64,
-            _ => {
-                let bounds = [&self.range.start, &self.range.end].map(|key| key.first().map_or(0, |&it| it));
-                active.newest_key_len() as u64 ^ self.deletions.last_put() ^ u64::from(bounds[0] ^ bounds[1])
-            }
-        }
+    fn prefetch(&mut self) {
+        self.active.get_mut().prefetch();
+        self.deletions.prefetch();
     }
 
     fn state_hash(&self) -> u64 {

@@ -21,7 +21,7 @@ const OVERHEAD_BYTES: u64 = 128;
 /// Rows that wait for the tree at the most. A read sorts them in first.
 const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
 /// The same for a shard that is seldom written. With thousands of such shards, long lists would fill the budget.
-const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 32 };
+const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 8 };
 /// A shard gets the long list if it would fill that within this time.
 const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
 
@@ -168,9 +168,9 @@ impl Active {
         &mut self.memtable
     }
 
-    /// The length of the newest key that waits in the list; 0 = none.
-    pub(super) fn newest_key_len(&self) -> usize {
-        self.unsorted.last().map_or(0, |(key, _)| key.len())
+    /// Prefetches the place of the next row.
+    pub(super) fn prefetch(&mut self) {
+        self.unsorted.spare_capacity_mut().first().into_iter().for_each(floe_raft::prefetch);
     }
 
     /// What its rows and ranges take in memory, roughly.

@@ -54,6 +54,13 @@ impl Bases {
         Some(&mut base?.bounds)
     }
 
+    /// Prefetches the shard's bounds.
+    pub fn prefetch(&self, shard: ShardId) {
+        if let Some(Some(base)) = place(shard).and_then(|at| self.table.get(at)) {
+            floe_raft::prefetch(&base.bounds);
+        }
+    }
+
     /// Forgets a shard, and returns its last bounds.
     pub fn remove(&mut self, shard: ShardId) -> Option<Bounds> {
         let base = match place(shard) {

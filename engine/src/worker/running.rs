@@ -126,8 +126,9 @@ impl Running {
             Ok(batch) => batch,
             Err(error) => return effects.disconnects.push((from, error.into())),
         };
-        let mut kept = Vec::with_capacity(batch.messages.len());
-        for message in batch.messages.drain(..) {
+        let is_for_worker =
+            |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
+        for message in batch.messages.extract_if(.., is_for_worker) {
             match message {
                 PeerMessage::Request { id, request, .. }
                     if request.shard() == ShardId::META && !legacy::is_question(&request) =>
@@ -147,10 +148,9 @@ impl Running {
                 PeerMessage::Answer { id, answer } => {
                     self.on_answer(now, RequestId(id), answer, Some(from), effects);
                 }
-                other => kept.push(other),
+                _ => unreachable!("only requests and answers are taken out"),
             }
         }
-        batch.messages = kept;
         if !batch.is_empty() {
             self.multi.receive(now, from, batch);
         }
@@ -261,6 +261,7 @@ impl Running {
         output.turned.clear();
         self.refuse_what_is_too_much();
         self.multi.collect(now, &mut output);
+        output.persists.iter().for_each(|written| self.wal.prefetch(written.shard));
         for &shard in &output.turned {
             self.config.cells.refresh(shard, &self.multi);
         }
@@ -483,7 +484,10 @@ fn merge(into: &mut PeerBatch, mut from: PeerBatch) {
         assert!(into.beat_reply.is_none(), "one beat reply per peer and turn");
         into.beat_reply = from.beat_reply;
     }
-    into.messages.append(&mut from.messages);
+    match into.messages.is_empty() {
+        true => into.messages = from.messages,
+        false => into.messages.append(&mut from.messages),
+    }
 }
 
 fn record(write: LogWrite) -> Record {

@@ -8,21 +8,24 @@
 //! an entry from memory as soon as the entry is applied and every replica holds it. The next entries then take the same
 //! memory, which is still in the processor's cache.
 //!
-//! Once the logs of a core take a quarter of their budget, every such shard that has a turn does the same. Otherwise
-//! thousands of shards would be flushed for their logs' memory, each with a few rows.
+//! Once the logs of a core take a few megabytes, every such shard that has a turn does the same. Otherwise each write
+//! to one of thousands of shards would take fresh memory, and in the end they would all be flushed for it.
 
 use super::schedule::{Dumping, Reason};
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::multi_raft::MultiRaft;
 use crate::output::LogWrite;
-use floe_raft::Entry;
+use floe_raft::{Entry, Index};
+use std::ops::Range;
 
 /// A shard with at most this much log since its last dump is copied forward once, before it is dumped.
 const RESET_BYTES_MAX: usize = 1 << 20;
 /// A shard is busy once this part of `flush_log_bytes` was applied since its last dump.
 const BUSY_PART: usize = 32;
-/// Beyond this part of the budget for logs, every shard that is written counts as busy.
+/// Beyond so many bytes of logs in memory, every shard that is written counts as busy.
+const CROWDED_BYTES: usize = 4 << 20;
+/// The same, as a part of a small budget for logs.
 const CROWDED_PART: usize = 4;
 /// Shards that one pass copies forward at most. With a pass every 20 ms ten thousand cold ones take less than a second.
 const RESETS_PER_PASS: usize = 256;
@@ -46,14 +49,28 @@ impl MultiRaft {
         }
     }
 
-    /// Drops applied entries from memory, if the shard is busy or the logs of all shards take much.
+    /// Drops applied entries from memory, unless the shard may yet be copied forward.
     pub(crate) fn maybe_drop_applied(&mut self, slot: usize) {
-        let is_crowded = self.log_bytes() > self.config.core_log_bytes_max / CROWDED_PART;
-        let replica = &mut self.replicas[slot];
-        let kept_bytes = if is_crowded { 0 } else { self.config.flush_log_bytes / BUSY_PART };
-        if replica.dumping.undumped_bytes > kept_bytes && replica.machine.has_files() {
-            replica.drop_applied();
+        if self.is_busy(slot) && self.replicas[slot].machine.has_files() {
+            self.replicas[slot].drop_applied();
         }
+    }
+
+    /// These entries were just applied. If the shard keeps them, they get memory of their own. Otherwise each would
+    /// keep the whole frame in which it came, with the entries of all other shards.
+    pub(crate) fn maybe_detach(&mut self, slot: usize, applied: Range<Index>) {
+        if !self.is_busy(slot) && self.replicas[slot].machine.has_files() {
+            self.replicas[slot].raft.detach(applied);
+        }
+    }
+
+    /// Whether the shard has applied much since its last dump, or anything while the logs of all shards take much.
+    fn is_busy(&self, slot: usize) -> bool {
+        let replica = &self.replicas[slot];
+        let is_crowded = self.log_bytes() > CROWDED_BYTES.min(self.config.core_log_bytes_max / CROWDED_PART);
+        let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
+        let kept_bytes = if is_crowded || has_dropped { 0 } else { self.config.flush_log_bytes / BUSY_PART };
+        replica.dumping.undumped_bytes > kept_bytes
     }
 
     /// How much log is copied; `None` = no record is written now.

@@ -320,11 +320,11 @@ impl MultiRaft {
     /// The proposals that the new state has passed over: nobody can tell what became of them. Those of earlier terms
     /// beyond it are replaced, as after an applied entry.
     fn skip_proposals(&mut self, slot: usize, to: Mark, out: &mut Output) {
-        while let Some((id, _)) = self.replicas[slot].work.proposals.skip(to.index) {
+        while let Some((id, _)) = self.replicas[slot].proposals.skip(to.index) {
             let answer = Answer::Unknown(UnknownReason::LeadershipLost);
             self.callers.answer(id, answer, &mut out.answers);
         }
-        while let Some((id, _)) = self.replicas[slot].work.proposals.settle(to) {
+        while let Some((id, _)) = self.replicas[slot].proposals.settle(to) {
             self.callers.answer(id, Answer::Refused(Refusal::Overwritten), &mut out.answers);
         }
     }

@@ -94,7 +94,7 @@ impl Replica {
         let context = encode_newcomers(&newcomers);
         match self.raft.propose_membership(now, &step, asked.force, &context) {
             Ok(mark) => {
-                asked.id.into_iter().for_each(|id| self.work.proposals.push(mark, id));
+                asked.id.into_iter().for_each(|id| self.proposals.push(mark, id));
                 Ok(Asked::Proposed)
             }
             Err(Refused::VotersUnheard) => Ok(Asked::TooEarly),

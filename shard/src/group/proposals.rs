@@ -10,8 +10,7 @@
 //! them comes true.
 
 use crate::request::RequestId;
-use floe_raft::{Index, Mark, Planted, Term, is_planted};
-use std::collections::VecDeque;
+use floe_raft::{Index, Mark, Part, Planted, ShortQueue, Term, is_planted};
 
 /// What came of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,40 +24,41 @@ pub(crate) enum Fate {
 }
 
 /// Proposals without an answer, in order of index.
+#[derive(Default)]
 pub(crate) struct Proposals {
-    waiting: VecDeque<(Mark, RequestId)>,
+    waiting: ShortQueue<(Mark, RequestId)>,
     /// No proposal of an earlier term waits any more.
     settled_before: Term,
 }
 
-impl Default for Proposals {
-    fn default() -> Self {
-        Self::new()
+impl Part for Proposals {
+    fn empty() -> &'static Self {
+        const { &Self { waiting: ShortQueue::new(), settled_before: 0 } }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
     }
 }
 
 impl Proposals {
-    pub(crate) const fn new() -> Self {
-        Self { waiting: VecDeque::new(), settled_before: 0 }
-    }
-
     /// O(1), except for the first proposals after a lost and regained leadership.
     pub(crate) fn push(&mut self, mark: Mark, id: RequestId) {
-        let at = match self.waiting.back() {
+        let at = match self.waiting.last() {
             Some((last, _)) if last.index > mark.index => {
                 self.waiting.partition_point(|(other, _)| other.index <= mark.index)
             }
             _ => self.waiting.len(),
         };
-        self.waiting.insert(at, (mark, id));
+        self.waiting.push((mark, id));
+        self.waiting[at..].rotate_right(1);
     }
 
     /// An entry was applied. Returns the next proposal that this settles; call until `None`.
     pub(crate) fn settle(&mut self, applied: Mark) -> Option<(RequestId, Fate)> {
-        let Some(&(mark, id)) = self.waiting.front().filter(|(mark, _)| mark.index <= applied.index) else {
+        let Some((mark, id)) = self.waiting.pop_if(|(mark, _)| mark.index <= applied.index) else {
             return self.settle_older_term(applied.term).map(|id| (id, Fate::Overwritten));
         };
-        self.waiting.pop_front();
         assert!(mark.index == applied.index, "proposal {mark} was passed over, {applied} is applied");
         let is_own = mark == applied || is_planted(Planted::AnswerByIndex);
         Some((id, if is_own { Fate::Applied } else { Fate::Overwritten }))
@@ -73,18 +73,14 @@ impl Proposals {
         if older.is_none() {
             self.settled_before = term;
         }
-        self.waiting.remove(older?).map(|(_, id)| id)
+        self.waiting[..=older?].rotate_right(1);
+        self.waiting.pop_if(|_| true).map(|(_, id)| id)
     }
 
     /// A leader's dump has brought the state to `to`. Returns the next proposal that was passed over; call until
     /// `None`.
     pub(crate) fn skip(&mut self, to: Index) -> Option<(RequestId, Fate)> {
-        self.waiting.pop_front_if(|(mark, _)| mark.index <= to).map(|(_, id)| (id, Fate::Unknown))
-    }
-
-    /// The index of the oldest proposal; 0 = none.
-    pub(crate) fn oldest_index(&self) -> Index {
-        self.waiting.front().map_or(0, |(mark, _)| mark.index)
+        self.waiting.pop_if(|(mark, _)| mark.index <= to).map(|(_, id)| (id, Fate::Unknown))
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -7,6 +7,7 @@
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`].
 
 use super::interner::Interner;
+use super::proposals::Proposals;
 use super::work::Work;
 use crate::command::CommandHead;
 use crate::descriptor::{Descriptor, KeyRange};
@@ -97,6 +98,10 @@ pub(crate) struct Replica {
     /// names may be written over.
     pub(crate) generation_next: u64,
     own_write_next: u64,
+    /// Proposals whose fate isn't known.
+    pub(crate) proposals: Lazy<Proposals>,
+    /// Bytes proposed since the last turn.
+    pub(crate) turn_bytes: usize,
     pub(crate) work: Lazy<Work>,
     /// Where the other replicas can be reached. Those that can't be are missing.
     pub(crate) routes: Arc<[(ReplicaId, CoreAddr)]>,
@@ -161,6 +166,8 @@ impl Replica {
             descriptor,
             lifecycle: Lifecycle::Running,
             own_write_next: 0,
+            proposals: Lazy::default(),
+            turn_bytes: 0,
             work: Lazy::default(),
             routes: Arc::default(),
             routes_since: 0,
@@ -190,6 +197,7 @@ impl Replica {
 
     /// Gives back memory that an idle replica doesn't need.
     pub(crate) fn shrink(&mut self) {
+        self.proposals.give_back();
         self.work.give_back();
         self.results.give_back();
         self.raft.shrink();

@@ -1,7 +1,7 @@
-//! [`Work`]: what a replica has under way besides Raft. An idle replica has none of it, and keeps no memory for it.
+//! [`Work`]: what a replica has under way besides Raft and plain writes. Most replicas have none of it, and keep no
+//! memory for it.
 
 use super::members::{AskedChange, Farewell};
-use super::proposals::Proposals;
 use super::reads::Reads;
 use super::replica::{HeldCommand, OnDurable};
 use crate::dump::Outgoing;
@@ -19,8 +19,6 @@ pub(crate) struct Work {
     pub(crate) own_records: Vec<LogWrite>,
     /// What waits for such records that are on their way to the disk, oldest first.
     pub(crate) own_writes: VecDeque<(WriteId, OnDurable)>,
-    /// Proposals whose fate isn't known.
-    pub(crate) proposals: Proposals,
     /// Reads that wait for their index.
     pub(crate) reads: Reads,
     /// Commands that wait for a later turn, and their bytes.
@@ -30,8 +28,6 @@ pub(crate) struct Work {
     pub(crate) fetching: Option<Fetching>,
     /// Why the replica is [`super::replica::Lifecycle::Broken`], if it is.
     pub(crate) broken: String,
-    /// Bytes proposed since the last turn.
-    pub(crate) turn_bytes: usize,
     /// Who has asked to hand the leadership over, and to whom.
     pub(crate) handing_over: Option<(RequestId, ReplicaId)>,
     /// A change of members that waits for its voters to be heard.
@@ -63,13 +59,11 @@ impl Part for Work {
         static EMPTY: Work = Work {
             own_records: Vec::new(),
             own_writes: VecDeque::new(),
-            proposals: Proposals::new(),
             reads: Reads::new(),
             held: VecDeque::new(),
             held_bytes: 0,
             fetching: None,
             broken: String::new(),
-            turn_bytes: 0,
             handing_over: None,
             asked_change: None,
             moving: None,
@@ -85,12 +79,10 @@ impl Part for Work {
     fn is_empty(&self) -> bool {
         self.own_records.is_empty()
             && self.own_writes.is_empty()
-            && self.proposals.len() == 0
             && self.reads.len() == 0
             && self.held.is_empty()
             && self.fetching.is_none()
             && self.broken.is_empty()
-            && self.turn_bytes == 0
             && self.handing_over.is_none()
             && self.asked_change.is_none()
             && self.moving.is_none()

@@ -75,7 +75,7 @@ impl MultiRaft {
     fn probe(&mut self, probes: &mut BTreeMap<usize, Mark>) {
         // A smaller group commits nothing without its leader.
         let is_new = |slot: &usize| !probes.contains_key(slot) && self.voters_led(*slot) > 2;
-        let has_callers = |slot: &usize| self.replicas[*slot].work.proposals.len() > 0;
+        let has_callers = |slot: &usize| self.replicas[*slot].proposals.len() > 0;
         let mut slots =
             Vec::from_iter(self.lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
         if slots.is_empty() && probes.is_empty() {

@@ -135,12 +135,9 @@ pub trait StateMachine: Send {
     /// A hash of the whole state, equal on every replica at the same mark.
     fn state_hash(&self) -> u64;
 
-    /// Reads what the next command will need, so that it is in the processor's cache: at depth 0 of the machine itself,
-    /// at depth 1 behind its pointers. The result means nothing.
+    /// Asks the processor for the memory behind the machine's pointers that the next command will need.
     #[doc(hidden)]
-    fn prefetch(&mut self, _depth: u8) -> u64 {
-        0
-    }
+    fn prefetch(&mut self) {}
 
     /// A machine for `shard` with the part of the state that lies in `range`. Later commands to one of the two don't
     /// change the other. `None` = shards of this kind of machine never split; an empty machine is asked at each start.

@@ -29,12 +29,12 @@ impl MultiRaft {
         }
         let mut messages = batch.messages.into_iter();
         while messages.len() > 0 {
-            self.prefetch(messages.as_slice().iter().take(PREFETCHED_MAX).filter_map(
-                |message| match message {
+            self.prefetch_rafts(messages.as_slice().iter().take(PREFETCHED_MAX).filter_map(|message| {
+                match message {
                     PeerMessage::Raft { shard, .. } => Some(*shard),
                     _ => None,
-                },
-            ));
+                }
+            }));
             messages.by_ref().take(PREFETCHED_MAX).for_each(|message| self.receive_one(sender, message));
         }
     }

@@ -277,7 +277,7 @@ impl MultiRaft {
         let replica = &self.replicas[slot];
         let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
         // A former leader first applies what its callers wait for. It will be told again.
-        let owes_answers = replica.work.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
+        let owes_answers = replica.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
         if is_newer && descriptor.has_removed(replica.id) && !owes_answers && replica.install.is_none() {
             self.leave(slot);
         }
@@ -361,7 +361,7 @@ impl MultiRaft {
         answers.extend(replica.work.reads.drain().map(|read| (read.id, refused())));
         answers.extend(replica.work.handing_over.take().map(|(id, _)| (id, refused())));
         answers.extend(replica.work.asked_change.take().and_then(|asked| Some((asked.id?, refused()))));
-        while let Some((id, _)) = replica.work.proposals.skip(u64::MAX) {
+        while let Some((id, _)) = replica.proposals.skip(u64::MAX) {
             answers.push((id, Answer::Unknown(UnknownReason::LeadershipLost)));
         }
         replica.work.held_bytes = 0;

@@ -98,7 +98,7 @@ impl Replica {
             generation: self.base.generation,
             log_bytes: self.raft.log_bytes(),
             size_bytes: self.machine.size_bytes(),
-            waiting: self.work.proposals.len() + self.work.held.len() + self.work.reads.len(),
+            waiting: self.proposals.len() + self.work.held.len() + self.work.reads.len(),
             fault,
         }
     }

@@ -127,12 +127,11 @@ impl MultiRaft {
         }
         stamp.map_or(Ok(()), |stamp| self.admit_stamp(slot, stamp))?;
         let (replica, len) = (&mut self.replicas[slot], command.len());
-        let is_full =
-            replica.work.turn_bytes > 0 && replica.work.turn_bytes + len > self.config.turn_bytes_max;
+        let is_full = replica.turn_bytes > 0 && replica.turn_bytes + len > self.config.turn_bytes_max;
         if is_full || !replica.work.held.is_empty() {
             return replica.hold(HeldCommand { id, command }, self.config.raft.uncommitted_bytes_max);
         }
-        replica.work.turn_bytes += len;
+        replica.turn_bytes += len;
         replica.propose(self.now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
         self.stats.proposals += 1;
         Ok(())
@@ -231,7 +230,7 @@ impl Replica {
     ) -> Result<(), Refusal> {
         match self.raft.propose(now, kind, version, data) {
             Ok(mark) => {
-                self.work.proposals.push(mark, id);
+                self.proposals.push(mark, id);
                 Ok(())
             }
             Err(why) => Err(self.refusal(why)),

@@ -20,6 +20,7 @@ impl MultiRaft {
         self.advance_clock(now);
         self.applied_bytes = 0;
         self.hand_over_next();
+        self.send_acks(out);
         for turns in 0..self.queue.len().min(self.limits.turn_replicas_max) {
             if self.applied_bytes >= self.config.turn_apply_bytes_max {
                 break;
@@ -40,10 +41,24 @@ impl MultiRaft {
     /// Whether [`MultiRaft::collect`] would do something.
     pub fn has_work(&self) -> bool {
         !self.queue.is_empty()
+            || !self.acking.is_empty()
             || self.older.is_beat_due()
             || !self.next_output.is_empty()
             || self.may_start_dump()
             || self.may_hand_over()
+    }
+
+    /// Sends the acknowledgements of followers that have nothing else to do. That saves each of them a turn.
+    fn send_acks(&mut self, out: &mut Output) {
+        for slot in self.acking.drain(..).filter(|&slot| !self.queue.contains(slot)) {
+            let replica = &mut self.replicas[slot];
+            if let Some(message) = replica.takes_part().then(|| replica.raft.take_only_ack()).flatten()
+                && let Some(addr) = replica.route(message.to)
+            {
+                let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
+                out.sends.entry(addr).or_default().messages.push(PeerMessage::Raft { shard, epoch, message });
+            }
+        }
     }
 
     fn turn(&mut self, slot: usize, out: &mut Output) {
@@ -62,14 +77,11 @@ impl MultiRaft {
         if !self.replicas[slot].raft.is_quiet() {
             self.older.on_awake(slot);
         }
-        self.maybe_drop_applied(slot);
         self.propose_held(slot, out);
         self.ask_reads(slot);
         let mut ready = std::mem::take(&mut self.ready);
         self.replicas[slot].raft.ready(&mut ready);
-        if self.replicas[slot].work.turn_bytes > 0 {
-            self.replicas[slot].work.turn_bytes = 0;
-        }
+        self.replicas[slot].turn_bytes = 0;
         if let Some(leadership) = ready.leadership {
             self.note_leadership(slot, leadership, out);
         }
@@ -92,8 +104,7 @@ impl MultiRaft {
         if replica.routes_since != replica.raft.membership_index() {
             replica.refresh_routes(&self.peers, &mut self.interner);
         }
-        replica.maybe_compact(Some(self.config.log_bytes_max));
-        self.count_log(slot);
+        self.trim_log(slot);
         self.count_sessions(slot);
         self.note_progress(slot);
         let replica = &mut self.replicas[slot];
@@ -123,14 +134,13 @@ impl MultiRaft {
         let replica = &mut replicas[slot];
         while let Some(held) = replica.work.held.front() {
             let len = held.command.len();
-            let has_room =
-                replica.work.turn_bytes == 0 || replica.work.turn_bytes + len <= config.turn_bytes_max;
+            let has_room = replica.turn_bytes == 0 || replica.turn_bytes + len <= config.turn_bytes_max;
             if !has_room && replica.raft.is_leader() {
                 break;
             }
             let held = replica.work.held.pop_front().expect("the front was just looked at");
             replica.work.held_bytes -= len;
-            replica.work.turn_bytes += len;
+            replica.turn_bytes += len;
             let version = CommandHead::version_of(&held.command);
             let proposed = replica.propose(*now, held.id, EntryKind::Command, version, held.command);
             match proposed {
@@ -222,9 +232,9 @@ impl MultiRaft {
         if replica.apply_to <= replica.applied.index || replica.work.fetching.is_some() {
             return;
         }
-        let mut has_written = false;
+        let (first, mut has_written) = (replica.applied.index + 1, false);
         let members_before = replica.descriptor.epoch.membership;
-        for index in replica.applied.index + 1..replica.apply_to + 1 {
+        for index in first..replica.apply_to + 1 {
             let entry = replica.raft.slice(index..index + 1).map(|mut entries| entries.next().cloned());
             let Ok(Some(entry)) = entry else {
                 panic!("{}: {index} is gone from the log, and not applied: {entry:?}", replica.shard);
@@ -240,7 +250,9 @@ impl MultiRaft {
             stats.applied += 1;
             *applied_bytes += entry.size();
             has_written |= entry.kind != EntryKind::Noop;
-            while let Some((id, fate)) = replica.work.proposals.settle(entry.mark) {
+            while replica.proposals.is_there()
+                && let Some((id, fate)) = replica.proposals.settle(entry.mark)
+            {
                 let answer = match fate {
                     Fate::Applied => {
                         stats.commits += 1;
@@ -261,6 +273,7 @@ impl MultiRaft {
             self.leaderships.on_change();
             self.release_removed(slot);
         }
+        self.maybe_detach(slot, first..self.replicas[slot].applied.index + 1);
     }
 
     /// Serves the reads whose index is confirmed and applied, and turns away those whose round was dropped.

@@ -99,7 +99,10 @@ impl Core {
     }
 
     fn write(&mut self, place: usize, bytes: usize) {
-        let command = encode_put(1, b"k", &vec![7; bytes]).expect("a small put");
+        self.submit(place, encode_put(1, b"k", &vec![7; bytes]).expect("a small put"));
+    }
+
+    fn submit(&mut self, place: usize, command: Bytes) {
         self.now += 1;
         let request = Request::Write { shard: self.shards[place], command };
         self.multi.submit(self.now, RequestId(self.now), request).expect("it leads, and has room");
@@ -138,9 +141,32 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
         assert!(core.multi.log_bytes() < BUDGET / 2, "{} bytes", core.multi.log_bytes());
     }
     assert_eq!(core.flushed, [0; 0]);
-    core.multi.free_bases(&core.shards.clone());
+    let has_dropped = |shard: &ShardId| core.multi.raft(*shard).is_some_and(|raft| raft.log_bytes() < 20_000);
+    let dropped = Vec::from_iter(core.shards.iter().copied().filter(has_dropped));
+    assert!(dropped.len() > SHARDS * 3 / 4, "{} shards have dropped entries", dropped.len());
+    core.multi.free_bases(&dropped);
     core.turns();
-    assert_eq!(core.flushed.len(), SHARDS, "a log that was dropped can't be copied forward");
+    assert_eq!(core.flushed.len(), dropped.len(), "a log that was dropped can't be copied forward");
+}
+
+#[test]
+fn logs_of_many_shards_take_a_few_megabytes_whatever_their_budget() {
+    let mut core = Core::new(ShardConfig::default());
+    for _ in 0..20 {
+        (0..SHARDS).for_each(|place| core.write(place, 1000));
+        assert!(core.multi.log_bytes() < 5 << 20, "{} bytes", core.multi.log_bytes());
+    }
+}
+
+#[test]
+fn an_entry_that_a_cold_shard_keeps_does_not_keep_its_frame() {
+    let mut core = Core::new(ShardConfig::default());
+    let command = encode_put(1, b"k", b"v").expect("a small put");
+    let frame = Bytes::from([&command[..], &[0; 1 << 16]].concat());
+    let before = core.multi.log_bytes();
+    core.submit(7, frame.slice(..command.len()));
+    assert!(core.multi.log_bytes() > before, "the shard keeps the entry, to copy it forward");
+    assert!(frame.is_unique());
 }
 
 #[test]

@@ -83,6 +83,17 @@ fn idle_groups_cost_nothing_and_are_read_under_their_leases() {
 }
 
 #[test]
+fn a_write_takes_two_turns_of_the_leader_and_one_of_each_follower() {
+    let (mut cluster, nodes) = one_shard(3);
+    let turns = |cluster: &Cluster| nodes.map(|node| cluster.nodes[node].replica_turns);
+    let before = turns(&cluster);
+    for _ in 0..5 {
+        assert!(matches!(cluster.put(nodes[0], S1, b"a", b"1"), Answer::Written { .. }));
+    }
+    assert_eq!(turns(&cluster), [before[0] + 10, before[1] + 5, before[2] + 5]);
+}
+
+#[test]
 fn a_write_takes_four_messages_and_its_commit_follows_later() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let words = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();

@@ -33,6 +33,11 @@ impl Wal {
         }
     }
 
+    /// Says that a record of this shard may be appended soon. It changes nothing but the time that this takes.
+    pub(crate) fn prefetch(&self, shard: ShardId) {
+        self.bases.prefetch(shard);
+    }
+
     fn check(&mut self, record: &Record) {
         let shard = record.shard().expect("the stream's own records are handled before");
         let bounds = self.bases.bounds_mut(shard);
