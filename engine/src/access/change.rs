@@ -1,44 +1,88 @@
-//! Sends an operator's change of the registry, so that a late copy of it has no effect.
+//! Sends an operator's change of the registry or split, so that a late copy of it has no effect.
 //!
 //! A request may wait in a frozen node's socket while another copy is answered elsewhere. So the sender first asks for
 //! the registry's version, and then for the change in that version. Only the sender asks again in a newer one, and only
 //! until its deadline.
 
+use super::atlas::Atlas;
 use super::dispatch::Way;
 use super::mailbox::Slot;
 use crate::control::legacy::UNKNOWN_QUESTION;
-use crate::meta::{Change, Question, Reply};
+use crate::meta::{Question, Reply};
 use floe_raft::Nanos;
 use floe_shard::{Answer, Refusal};
 use std::sync::Arc;
 
-/// Sends a change. `slot` gets the last answer.
-pub(crate) fn start(way: &Arc<impl Way>, change: Change, deadline: Nanos, slot: Arc<Slot>) {
-    ask(way, Question::ChangeAt(None, change), deadline, slot);
-}
-
-fn ask(way: &Arc<impl Way>, question: Question, deadline: Nanos, slot: Arc<Slot>) {
+/// Sends a question that names no version yet, and those that follow from it. `slot` gets the last answer.
+pub(crate) fn ask(way: &Arc<impl Way>, question: Question, deadline: Nanos, slot: Arc<Slot>) {
     // Weak, because a way holds the slots of its requests.
     let (request, weak) = (question.request(), Arc::downgrade(way));
     let on_answer = Slot::calling(Box::new(move |answer| {
-        let next = match (question, Reply::of(&answer)) {
-            (Question::ChangeAt(_, change), Some(Ok(Reply::Version(version)))) => {
-                Question::ChangeAt(Some(version), change)
-            }
-            // The meta shard's leader runs an older release, which checks no version.
-            (Question::ChangeAt(_, change), Some(Err(reason))) if reason == UNKNOWN_QUESTION => {
-                Question::Change(change)
-            }
-            _ => return slot.answer(answer),
-        };
-        match weak.upgrade() {
-            Some(way) => ask(&way, next, deadline, slot),
-            None => {
+        let way = weak.upgrade();
+        match (next(question, &answer, way.as_ref().map(|way| way.atlas())), way) {
+            (None, _) => slot.answer(answer),
+            (Some(next), Some(way)) => ask(&way, next, deadline, slot),
+            (Some(_), None) => {
                 slot.answer(Answer::Refused(Refusal::Unavailable { reason: "the client is gone".into() }))
             }
         }
     }));
     if let Err(refusal) = way.send(request, deadline, on_answer.clone()) {
         on_answer.answer(Answer::Refused(refusal));
+    }
+}
+
+/// What to ask after this answer; `None` = it is the last one. The atlas learns the shards of a split.
+fn next(asked: Question, answer: &Answer, atlas: Option<&Atlas>) -> Option<Question> {
+    use Question::{Change, ChangeAt, Split, SplitAt};
+    match (asked, Reply::of(answer)) {
+        (ChangeAt(_, change), Some(Ok(Reply::Version(version)))) => Some(ChangeAt(Some(version), change)),
+        (SplitAt(_, keys), Some(Ok(Reply::Version(version)))) => Some(SplitAt(Some(version), keys)),
+        (SplitAt(_, keys) | Split(keys), Some(Ok(Reply::Ranges(done, shards)))) => {
+            atlas.inspect(|atlas| atlas.learn_encoded(&shards));
+            keys.get(done as usize..).filter(|_| done > 0).map(|rest| SplitAt(None, rest.to_vec()))
+        }
+        // The meta shard's leader runs an older release, which checks no version.
+        (ChangeAt(_, change), Some(Err(reason))) if reason == UNKNOWN_QUESTION => Some(Change(change)),
+        (SplitAt(_, keys), Some(Err(reason))) if reason == UNKNOWN_QUESTION => Some(Split(keys)),
+        // An older node lets only the admin of all keys ask what it doesn't know. A newer one denies both questions.
+        (SplitAt(_, keys), None) if matches!(answer, Answer::Refused(Refusal::Denied { .. })) => {
+            Some(Split(keys))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{NodeId, pre_split};
+
+    fn keys(bytes: &[u8]) -> Vec<Vec<u8>> {
+        bytes.iter().map(|&byte| vec![byte]).collect()
+    }
+
+    #[test]
+    fn a_split_learns_its_shards_page_by_page() {
+        let (atlas, shards) = (Atlas::blank(), pre_split(&[NodeId(1)], 4, 1));
+        let page = |done, range: std::ops::Range<usize>| {
+            Reply::answer(&Ok(Reply::Ranges(
+                done,
+                shards[range].iter().map(|it| it.encode().to_vec()).collect(),
+            )))
+        };
+        let rest = next(Question::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&atlas));
+        assert_eq!((&rest, atlas.has_gaps()), (&Some(Question::SplitAt(None, keys(b"\x80\xC0"))), true));
+        assert_eq!((next(rest.unwrap(), &page(0, 1..4), Some(&atlas)), atlas.has_gaps()), (None, false));
+    }
+
+    #[test]
+    fn older_nodes_are_asked_to_split_in_their_own_way_once() {
+        let denied = Answer::Refused(Refusal::Denied { reason: "no admin".into() });
+        for answer in [Reply::answer(&Err(UNKNOWN_QUESTION.into())), denied] {
+            let older = Question::Split(keys(b"a"));
+            assert_eq!(next(Question::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));
+            assert_eq!(next(older, &answer, None), None);
+        }
     }
 }

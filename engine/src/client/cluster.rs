@@ -114,15 +114,20 @@ impl Client {
     }
 
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        let (slot, deadline) = (Slot::new(), self.deadline());
-        match &self.backend {
-            Backend::Node(shared) => change::start(shared, change, deadline, slot.clone()),
-            Backend::Remote(remote) => change::start(remote, change, deadline, slot.clone()),
-        }
-        Call::new(Ok(Wait { slot, deadline }), |answer| reply(answer).map(drop))
+        Call::new(Ok(self.order(Question::ChangeAt(None, change))), |answer| reply(answer).map(drop))
     }
 
-    pub(super) fn ask<T>(
+    /// Sends a question that changes the registry, so that a late copy of it has no effect.
+    pub(super) fn order(&self, question: Question) -> Wait {
+        let (slot, deadline) = (Slot::new(), self.deadline());
+        match &self.backend {
+            Backend::Node(shared) => change::ask(shared, question, deadline, slot.clone()),
+            Backend::Remote(remote) => change::ask(remote, question, deadline, slot.clone()),
+        }
+        Wait { slot, deadline }
+    }
+
+    fn ask<T>(
         &self,
         question: &Question,
         decide: fn(Answer) -> Result<T, ClusterError>,

@@ -5,6 +5,7 @@ use super::{Backend, Call, Client};
 use crate::error::ClusterError;
 use crate::meta::{Change, Question, RangePin, Reply};
 use floe_shard::{KeyRange, ShardId};
+use std::collections::BTreeSet;
 
 impl Client {
     /// Makes `key` the first key of a shard. Done once that shard has a leader, and at once if there is one already.
@@ -29,7 +30,7 @@ impl Client {
     /// # Errors
     /// As there; then none of the keys is taken.
     pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
-        self.ask_to_split(keys).await.map(|shards| self.atlas().learn_encoded(&shards))
+        self.ask_to_split(keys).await
     }
 
     /// [`Client::split_all`] on this thread.
@@ -37,18 +38,21 @@ impl Client {
     /// # Errors
     /// As there.
     pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
-        self.ask_to_split(keys).wait().map(|shards| self.atlas().learn_encoded(&shards))
+        self.ask_to_split(keys).wait()
     }
 
-    fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<Vec<Vec<u8>>, ClusterError> {
-        let keys = keys.iter().map(|key| key.as_ref().to_vec()).collect();
-        self.ask(&Question::Split(keys), |answer| match reply(answer) {
-            Ok(Reply::Ranges(_, shards)) => Ok(shards),
-            Ok(_) => Err(misfit()),
-            Err(ClusterError::Unanswered(why)) => {
-                Err(ClusterError::Unanswered(format!("a split is still under way, or {why}")))
+    fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
+        // Pages of the reply count the keys in their order.
+        let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
+        Call::new(Ok(self.order(Question::SplitAt(None, Vec::from_iter(keys)))), |answer| {
+            match reply(answer) {
+                Ok(Reply::Ranges(..)) => Ok(()),
+                Ok(_) => Err(misfit()),
+                Err(ClusterError::Unanswered(why)) => {
+                    Err(ClusterError::Unanswered(format!("a split is still under way, or {why}")))
+                }
+                Err(error) => Err(error),
             }
-            Err(error) => Err(error),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Questions to the steward, and their replies. Their archived layouts are part of the protocol.
 //!
 //! A question may be sent again when its answer is late, so copies of it can arrive at any time. A copy of a
-//! [`Question::ChangeAt`] has no effect once the registry has changed.
+//! [`Question::ChangeAt`] or a [`Question::SplitAt`] has no effect once the registry has changed.
 
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
@@ -77,7 +77,8 @@ pub enum Question {
     Plan,
     /// A node shows the cards that it has and its copy of the registry to another one, which answers with its own.
     Swap(Vec<Card>, Option<Registry>),
-    /// Shards are to begin at these keys. The reply comes when they do.
+    /// Shards are to begin at these keys, whatever has happened since this was sent. The reply comes when they do.
+    /// Operators use it only with older releases.
     Split(Vec<Vec<u8>>),
     /// A node asks another one what that has learned of splits, after the first so many descriptors.
     Ranges(u64),
@@ -85,6 +86,9 @@ pub enum Question {
     ChangeAt(Option<u64>, Change),
     /// Which orders make no progress?
     Stuck,
+    /// [`Question::Split`], but new boundaries are noted only if the registry still has this version. `None` only asks
+    /// for the version.
+    SplitAt(Option<u64>, Vec<Vec<u8>>),
 }
 
 /// A change of the registry.
@@ -142,13 +146,14 @@ pub enum Reply {
     Explanation(Explanation),
     /// To [`Question::Plan`].
     Plan(Vec<MoveStatus>),
-    /// To [`Question::Split`] and [`Question::Ranges`]: where to go on asking, and encoded descriptors.
+    /// To a split and to [`Question::Ranges`]: where to go on asking, and encoded descriptors. A split's reply has a
+    /// page of them. It counts the keys that the page is for, in their order and without duplicates; 0 = all.
     Ranges(u64, Vec<Vec<u8>>),
     /// The steward is to be asked again in a moment. This never leaves its core.
     NotYet,
     /// To [`Question::Swap`].
     Swap(Vec<Card>, Option<Registry>),
-    /// To [`Question::ChangeAt`]: nothing was changed, since the registry has this version.
+    /// To [`Question::ChangeAt`] and [`Question::SplitAt`]: nothing was changed, since the registry has this version.
     Version(u64),
     /// To [`Question::Stuck`].
     Stuck(Vec<StuckOrder>),

@@ -13,7 +13,7 @@ use super::question::Reply;
 use super::range_pin::RangePin;
 use super::registry::{Balance, Registry, SplitRecord, Standing};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
 
 /// Orders that get on at a time.
@@ -24,6 +24,8 @@ const ORDER_BYTES_MAX: usize = 1 << 20;
 /// What cuts may take of the registry, and what pins may.
 const CUT_BYTES_MAX: usize = 256 << 10;
 const PIN_BYTES_MAX: usize = 64 << 10;
+/// The reply to a split ends with the key whose shards bring it to this many bytes.
+const PAGE_BYTES: usize = 256 << 10;
 
 impl Registry {
     /// Refuses unless the machines of all nodes split.
@@ -52,7 +54,7 @@ impl Registry {
         self.pins.iter().find(|pin| !pin.may_split && pin.contains(key) && pin.start != key)
     }
 
-    /// Takes keys as cuts. Once all are boundaries, the reply has the shards on both sides of them.
+    /// Takes keys as cuts. Once all are boundaries, the reply has a page of the shards on both sides of them.
     pub(super) fn cut(&mut self, keys: &[Vec<u8>], directory: &Directory) -> Result<Reply, String> {
         if let Some(key) = keys.iter().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(format!(
@@ -81,10 +83,7 @@ impl Registry {
         if !lacking.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
             return Ok(Reply::NotYet);
         }
-        let beside =
-            keys.iter().flat_map(|key| [directory.ending_at(key), directory.owner_of(key)]).flatten();
-        let beside = BTreeMap::from_iter(beside.map(|shard| (shard.shard(), &shard.descriptor)));
-        Ok(Reply::Ranges(0, beside.values().map(|shard| shard.encode().to_vec()).collect()))
+        Ok(page_beside(&keys, directory))
     }
 
     pub(super) fn pin(&mut self, pin: &RangePin, directory: &Directory) -> Result<(), String> {
@@ -202,6 +201,24 @@ impl Registry {
     pub(super) fn splits_pending(&self) -> u64 {
         (self.cuts.len() + self.splits.iter().filter(|order| !self.cuts.contains(&order.key)).count()) as u64
     }
+}
+
+/// The shards on both sides of the first boundaries.
+fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> Reply {
+    let (mut page, mut bytes, mut last) = (Vec::new(), 0, None);
+    for (done, key) in (0..).zip(keys) {
+        if bytes >= PAGE_BYTES {
+            return Reply::Ranges(done, page);
+        }
+        for shard in [directory.ending_at(key), directory.owner_of(key)].into_iter().flatten() {
+            if last.replace(shard.shard()) != Some(shard.shard()) {
+                let encoded = shard.descriptor.encode().to_vec();
+                bytes += encoded.len();
+                page.push(encoded);
+            }
+        }
+    }
+    Reply::Ranges(0, page)
 }
 
 impl SplitRecord {

@@ -117,6 +117,7 @@ impl Steward {
                 self.plan_splits(now, draft);
                 reply
             }
+            Question::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
             Question::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
             Question::Swap(..) | Question::Ranges(_) => return Err("nodes ask that among themselves".into()),
         })
@@ -340,15 +341,29 @@ impl Steward {
     ) -> Result<Reply, String> {
         let mut changed = draft.clone();
         self.change(now, change, &mut changed)?;
-        match seen {
-            // The version rises even if nothing else changes: that voids the copies of all earlier changes.
-            Some(version) if version == draft.version => {
-                *draft = Registry { version: version + 1, ..changed }
-            }
-            Some(_) if changed == *draft => {}
-            _ => return Ok(Reply::Version(draft.version)),
+        Ok(if accept(seen, changed, draft) {
+            Reply::Changed(draft.clone())
+        } else {
+            Reply::Version(draft.version)
+        })
+    }
+
+    /// Notes new boundaries only in the version of the registry that their sender has seen.
+    fn split_at(
+        &mut self,
+        now: Nanos,
+        seen: Option<u64>,
+        keys: &[Vec<u8>],
+        draft: &mut Registry,
+    ) -> Result<Reply, String> {
+        self.plan_splits(now, draft);
+        let mut changed = draft.clone();
+        let reply = changed.cut(keys, &self.directory)?;
+        if reply == Reply::NotYet && !accept(seen, changed, draft) {
+            return Ok(Reply::Version(draft.version));
         }
-        Ok(Reply::Changed(draft.clone()))
+        self.plan_splits(now, draft);
+        Ok(reply)
     }
 
     fn change(&mut self, now: Nanos, change: &Change, draft: &mut Registry) -> Result<(), String> {
@@ -438,6 +453,16 @@ impl Steward {
         self.notes.entry(node).or_default().heard_at = now.checked_sub(SILENT_AFTER * self.interval_ns);
         Ok(())
     }
+}
+
+/// Takes a changed registry if its sender has seen the draft's version. Returns whether the draft has the change.
+fn accept(seen: Option<u64>, changed: Registry, draft: &mut Registry) -> bool {
+    if seen != Some(draft.version) {
+        return seen.is_some() && changed == *draft;
+    }
+    // The version rises even if nothing else changes: that voids the copies of all earlier changes.
+    *draft = Registry { version: draft.version + 1, ..changed };
+    true
 }
 
 fn checked(card: &Card) -> Result<Card, String> {

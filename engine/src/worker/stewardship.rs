@@ -89,6 +89,7 @@ impl Running {
                 | Question::Explain(_)
                 | Question::Plan
                 | Question::Split(_)
+                | Question::SplitAt(..)
                 | Question::Change(Change::Move { .. } | Change::Pin(_))
                 | Question::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
         );

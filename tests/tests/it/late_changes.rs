@@ -5,10 +5,11 @@ use crate::processes::{GUARD, temp_dir};
 use bytes::Bytes;
 use floe::codec::{self, FrameKind, HEADER_LEN};
 use floe::transport::{HELLO_LEN, REPLY_LEN};
-use floe::{Balance, Client, Config, Engine, NodeState, RangePin};
+use floe::{Balance, Client, Config, Engine, NodeState, RangePin, ShardId};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
+use std::time::Duration;
 
 /// The bytes that a new client sends to the node for these calls.
 fn record(node: &Engine, calls: impl FnOnce(&Client)) -> Vec<u8> {
@@ -100,4 +101,32 @@ fn a_cancelled_drain_does_not_come_back() {
     client.readmit(first.node()).wait().unwrap();
     replay(&first, &sent);
     assert_eq!(state(), NodeState::Up);
+}
+
+#[test]
+fn a_cancelled_split_does_not_come_back() {
+    let temp = temp_dir();
+    let founder = Config { listen: Some(address()), ..Config::embedded(temp.path().join("1")) };
+    let first = Engine::open(small(founder)).unwrap();
+    let client = first.client();
+    let mut policy = await_rest(&client, 1).policy;
+    (policy.balance, policy.replication) = (Balance::Off, 1);
+    client.set_policy(policy).wait().unwrap();
+    // The shard's only node is stopped, so the boundary waits. The meta shard keeps its majority.
+    let [second, _third] = ["2", "3"].map(|name| join(temp.path(), name, &first));
+    await_rest(&client, 3);
+    client.move_replica_blocking(ShardId(1), first.node(), second.node()).unwrap();
+    await_rest(&client, 3);
+    drop(second);
+    await_cluster(&client, |cluster| cluster.node(2).is_some_and(|node| node.state == NodeState::Silent));
+    let pending = || client.cluster().wait().unwrap().splits_pending;
+    let sent = record(&first, |tapped| {
+        let tapped = tapped.with_timeout(Duration::from_secs(2));
+        await_cluster(&client, |it| it.splits_pending == 1 || tapped.split_blocking("m").is_ok());
+    });
+    assert_eq!(pending(), 1);
+    client.cancel_order(ShardId(1)).wait().unwrap();
+    assert_eq!(pending(), 0);
+    replay(&first, &sent);
+    assert_eq!(pending(), 0, "a late copy has ordered the split again");
 }

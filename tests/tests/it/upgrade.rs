@@ -87,6 +87,11 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
                 assert_eq!(client.cluster().wait().unwrap().policy.dead_after.as_secs(), seconds);
             }
         }
+        for (mut command, key) in [(floe(), "a"), (last(), "b")] {
+            let line = format!("split {key}{round} --endpoints {}", addresses[0]);
+            let output = command.args(line.split(' ')).output().unwrap();
+            assert!(output.status.success(), "{line}: {output:?}");
+        }
         for mut command in [floe(), last()] {
             let output = command.args(["tune", "show", "--endpoints", &addresses[0]]).output().unwrap();
             assert!(output.status.success(), "{output:?}");

@@ -15,8 +15,8 @@ use crate::cluster::Cluster;
 use crate::status::{Node, ask_nodes};
 use clap::Args;
 use floe::{
-    Client, ClusterError, ClusterStatus, MapInfo, MemberChange, NodeId, NodeState, ReplicaStatus, Seat,
-    ShardId, WriteError,
+    Client, ClusterError, ClusterStatus, MapInfo, MemberChange, NodeId, NodeState, NodeStatus, ReplicaStatus,
+    Seat, ShardId, WriteError,
 };
 use serde_json::{Value, json};
 use std::thread;
@@ -207,6 +207,7 @@ struct Task<'a> {
     args: &'a MembersArgs,
     client: Client,
     map: MapInfo,
+    /// Each one's replicas are in order of their shards.
     nodes: Vec<Node>,
     /// What the meta shard said before the first change of an eviction.
     cluster: Option<ClusterStatus>,
@@ -214,7 +215,7 @@ struct Task<'a> {
 
 impl<'a> Task<'a> {
     fn begin(args: &'a MembersArgs) -> Result<Self, String> {
-        let (map, nodes) = ask_nodes(&args.cluster, ASK_LIMIT)?;
+        let (map, nodes) = ask_in_order(&args.cluster)?;
         if !map.nodes.contains(&args.node) {
             let all: Vec<_> = map.nodes.iter().map(u64::to_string).collect();
             return Err(format!(
@@ -267,7 +268,7 @@ impl<'a> Task<'a> {
                 eprintln!("{trouble}");
             }
             thread::sleep(LOOK_EVERY);
-            (self.map, self.nodes) = ask_nodes(&self.args.cluster, ASK_LIMIT)?;
+            (self.map, self.nodes) = ask_in_order(&self.args.cluster)?;
         }
     }
 
@@ -344,7 +345,7 @@ impl<'a> Task<'a> {
 
     fn replica(&self, node: u64, shard: ShardId) -> Option<&ReplicaStatus> {
         let node = self.nodes.iter().find(|other| other.id == node)?;
-        node.status.as_ref().ok()?.shards.iter().find(|replica| replica.shard == shard.0)
+        replica_of(node.status.as_ref().ok()?, shard)
     }
 
     /// All replicas that think they lead.
@@ -355,7 +356,8 @@ impl<'a> Task<'a> {
 
     /// The replica that leads a shard. If two replicas think so, the one with the later term is right.
     fn leader_of(&self, shard: ShardId) -> Option<&ReplicaStatus> {
-        self.leaders().filter(|leader| leader.shard == shard.0).max_by_key(|leader| leader.term)
+        let replicas = self.nodes.iter().filter_map(|node| replica_of(node.status.as_ref().ok()?, shard));
+        replicas.filter(|replica| replica.is_leader).max_by_key(|leader| leader.term)
     }
 
     /// Asks node `id` to forget the evicted node's store, until it does. It does so once it has applied the eviction.
@@ -378,4 +380,18 @@ impl<'a> Task<'a> {
         }
         Ok(())
     }
+}
+
+/// Asks all nodes how they stand, and sorts their replicas, which they list core by core.
+fn ask_in_order(cluster: &Cluster) -> Result<(MapInfo, Vec<Node>), String> {
+    let (map, mut nodes) = ask_nodes(cluster, ASK_LIMIT)?;
+    for status in nodes.iter_mut().flat_map(|node| &mut node.status) {
+        status.shards.sort_by_key(|replica| replica.shard);
+    }
+    Ok((map, nodes))
+}
+
+/// A node's replica of a shard, in a status that is sorted. O(log shards).
+fn replica_of(status: &NodeStatus, shard: ShardId) -> Option<&ReplicaStatus> {
+    status.shards.binary_search_by_key(&shard.0, |replica| replica.shard).ok().map(|at| &status.shards[at])
 }

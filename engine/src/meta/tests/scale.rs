@@ -69,3 +69,22 @@ fn the_removals_that_an_earlier_release_has_piled_up_are_cut_down() {
     (play.registry.moves, play.idle) = ((1..=5000).map(removal).collect(), (1..=5000).collect());
     assert_eq!(play.run(1).moves.len(), MOVE_RECORDS_MAX);
 }
+
+#[test]
+fn the_shards_beside_many_boundaries_come_in_pages() {
+    let mut play = at_rest(20_000);
+    let mut keys = Vec::from_iter(play.shards[2..].iter().map(|shard| shard.range.start.to_vec()));
+    let mut told = BTreeSet::new();
+    loop {
+        let reply =
+            play.steward.answer(play.now, &Question::Split(keys.clone()), &mut play.registry).unwrap();
+        assert!(pack(&reply).len() < 512 << 10, "a reply of {} bytes", pack(&reply).len());
+        let Reply::Ranges(next, shards) = reply else { panic!("{reply:?}") };
+        told.extend(shards.iter().map(|bytes| Descriptor::decode(bytes).unwrap().shard));
+        if next == 0 {
+            break;
+        }
+        keys.drain(..next as usize);
+    }
+    assert_eq!(told.len(), 20_000);
+}

@@ -76,8 +76,8 @@ impl Gateway {
         };
         let deadline = clock::now() + EVICT_LIMIT_NS;
         loop {
-            let slot = Slot::new();
-            change::start(&self.shared, Change::Evict(node.0), deadline, slot.clone());
+            let (slot, evict) = (Slot::new(), Question::ChangeAt(None, Change::Evict(node.0)));
+            change::ask(&self.shared, evict, deadline, slot.clone());
             let answer = Wait { slot, deadline }.wait();
             let Some(Reply::Changed(registry)) = Reply::of(&answer).transpose()? else {
                 if board.status(clock::now()).is_none() {

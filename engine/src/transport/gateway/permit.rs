@@ -84,7 +84,9 @@ impl Permit {
         };
         match question {
             Question::Status | Question::Explain(_) | Question::Plan | Question::Stuck => Ok(()),
-            Question::Split(keys) => keys.iter().try_for_each(|key| self.check_key(Right::Admin, key)),
+            Question::Split(keys) | Question::SplitAt(_, keys) => {
+                keys.iter().try_for_each(|key| self.check_key(Right::Admin, key))
+            }
             Question::Swap(..) if self.node().is_some() => Ok(()),
             Question::Change(Change::Join(card, _)) if self.node() == Some(NodeId(card.node)) => Ok(()),
             Question::Swap(..)
