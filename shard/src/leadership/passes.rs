@@ -108,6 +108,8 @@ impl MultiRaft {
             replica.owes_releases |= !leads;
             if !leads {
                 self.end_outgoing(slot);
+            } else if let Some(stall) = &mut self.stall {
+                stall.on_elected(slot);
             }
         }
         let replica = &mut self.replicas[slot];
@@ -161,7 +163,8 @@ impl MultiRaft {
                 self.touch(slot);
             }
             None if shard.core(self.config.cores) == self.me.core => {
-                self.supports.release(peer, Release { shard, from: call.to, to: call.from, term: call.term });
+                let release = Release { shard, from: call.to, to: call.from, term: call.term };
+                self.supports.maybe_release(peer, release);
             }
             _ => {}
         }

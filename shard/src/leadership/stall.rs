@@ -24,6 +24,17 @@ pub(crate) struct Stall {
     probes: BTreeMap<usize, Mark>,
     /// `Nanos::MAX` = nobody is known to do better.
     give_up_at: Nanos,
+    /// No slot below this one leads other voters. Searches go on from here, so a stall looks at each replica once.
+    first_led: usize,
+    /// The same for groups that can be probed.
+    first_to_probe: usize,
+}
+
+impl Stall {
+    /// The replica has won an election that began before the stall.
+    pub(crate) fn on_elected(&mut self, slot: usize) {
+        (self.first_led, self.first_to_probe) = (self.first_led.min(slot), self.first_to_probe.min(slot));
+    }
 }
 
 impl MultiRaft {
@@ -35,8 +46,14 @@ impl MultiRaft {
             return;
         }
         self.advance_clock(now);
-        let stall =
-            Stall { patience_ns, probe_at: self.now, probes: BTreeMap::new(), give_up_at: Nanos::MAX };
+        let stall = Stall {
+            patience_ns,
+            probe_at: self.now,
+            probes: BTreeMap::new(),
+            give_up_at: Nanos::MAX,
+            first_led: 0,
+            first_to_probe: 0,
+        };
         self.stall = is_stalled.then_some(stall);
         if self.wedged && !is_stalled {
             self.set_wedged(now, false);
@@ -48,7 +65,7 @@ impl MultiRaft {
         let Some(mut stall) = self.stall.take_if(|_| !self.wedged) else { return };
         if self.now >= stall.probe_at && stall.give_up_at == Nanos::MAX {
             stall.probe_at = self.now.saturating_add(stall.patience_ns);
-            self.probe(&mut stall.probes);
+            self.probe(&mut stall);
         }
         let leads = |slot: usize, mark: Mark| {
             let replica = &self.replicas[slot];
@@ -60,8 +77,8 @@ impl MultiRaft {
         };
         stall.probes.retain(|&slot, &mut mark| leads(slot, mark));
         // A core that has nothing to hand over loses nothing by giving up, and is then offered no leaderships.
-        let leads_others = |slot| self.voters_led(slot) > 1;
-        if stall.probes.iter().any(is_committed) || !(0..self.replicas.len()).any(leads_others) {
+        stall.first_led = self.next_leading(stall.first_led, 2);
+        if stall.probes.iter().any(is_committed) || stall.first_led == self.replicas.len() {
             stall.give_up_at = stall.give_up_at.min(self.now.saturating_add(stall.patience_ns));
         }
         if self.now >= stall.give_up_at {
@@ -72,14 +89,16 @@ impl MultiRaft {
 
     /// Groups with waiting callers go first. Idle ones serve if there are none: a log that is blocked refuses writes
     /// before anybody waits for them.
-    fn probe(&mut self, probes: &mut BTreeMap<usize, Mark>) {
+    fn probe(&mut self, stall: &mut Stall) {
+        let probes = &mut stall.probes;
         // A smaller group commits nothing without its leader.
         let is_new = |slot: &usize| !probes.contains_key(slot) && self.voters_led(*slot) > 2;
         let has_callers = |slot: &usize| self.replicas[*slot].proposals.len() > 0;
         let mut slots =
             Vec::from_iter(self.lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
         if slots.is_empty() && probes.is_empty() {
-            slots.extend((0..self.replicas.len()).filter(is_new).take(PROBES_MAX));
+            stall.first_to_probe = self.next_leading(stall.first_to_probe, 3);
+            slots.extend((stall.first_to_probe..self.replicas.len()).filter(is_new).take(PROBES_MAX));
         }
         for slot in slots {
             if let Ok(mark) = self.replicas[slot].raft.propose(self.now, EntryKind::Noop, 0, Bytes::new()) {
@@ -87,6 +106,13 @@ impl MultiRaft {
                 self.touch(slot);
             }
         }
+    }
+
+    /// The first slot from `from` on that leads at least so many voters, or the end of the slots.
+    fn next_leading(&self, from: usize, voters_min: usize) -> usize {
+        (from..self.replicas.len())
+            .find(|&slot| self.voters_led(slot) >= voters_min)
+            .unwrap_or(self.replicas.len())
     }
 
     /// How many voters the group has, if the replica leads it; else 0.

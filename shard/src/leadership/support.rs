@@ -309,6 +309,14 @@ impl Supports {
         }
     }
 
+    /// [`Supports::release`] for a replica that isn't here, unless a heartbeat's worth of releases waits already. A
+    /// peer can name any number of such replicas, and one that really is tied calls again.
+    pub(crate) fn maybe_release(&mut self, peer: CoreAddr, release: Release) {
+        if self.links.get(&peer).is_some_and(|link| link.releases.len() < RELEASES_MAX) {
+            self.release(peer, release);
+        }
+    }
+
     /// Hands out what is to be sent. Without `may_ask`, peers let their support for this core lapse.
     pub(crate) fn take_messages(
         &mut self,

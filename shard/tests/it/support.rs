@@ -191,6 +191,49 @@ fn a_long_entry_costs_no_election_and_leaves_no_patience_behind() {
     assert!(cluster.leader_of(S1).is_some());
 }
 
+#[test]
+fn a_peer_that_calls_absent_replicas_and_never_answers_is_owed_few_releases() {
+    let (mut cluster, [leader, follower, _]) = one_shard(3);
+    let (from, to) = (raft(&cluster, follower, S1).id(), raft(&cluster, leader, S1).id());
+    let call = |shard| GroupBeatReply { shard, from, to, term: 1, read_round: 0, stamp: Default::default() };
+    let releases_after = |cluster: &mut Cluster, shards: std::ops::Range<u64>| {
+        let beat_reply = Some(BeatReply { boot_epoch: 1, groups: shards.map(ShardId).map(call).collect() });
+        let batch = PeerBatch { beat_reply, ..PeerBatch::default() };
+        cluster.nodes[leader].multi.receive(cluster.now, addr(follower), batch);
+        let mut released = std::collections::BTreeSet::new();
+        for _ in 0..1000 {
+            cluster.turn();
+            let heartbeats = cluster.support_network.iter().filter_map(|(.., it)| it.heartbeat.as_ref());
+            released.extend(heartbeats.flat_map(|it| &it.releases).map(|release| release.shard));
+        }
+        released.len()
+    };
+    assert_eq!(releases_after(&mut cluster, 100..20_100), support::RELEASES_MAX);
+    assert_eq!(releases_after(&mut cluster, 20_000..20_010), 10, "a call that was dropped may be repeated");
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "only time shows that replicas are looked at")]
+fn the_heartbeats_of_a_stalled_core_cost_the_same_at_any_number_of_replicas() {
+    let [few, many] = [100, 10_000].map(|shards| {
+        let mut cluster = Cluster::alone(shards);
+        cluster.run_until("leaders", |it| it.nodes[0].multi.leaders() == shards as usize);
+        cluster.run(2000);
+        let (mut now, multi) = (cluster.now, &mut cluster.nodes[0].multi);
+        multi.set_stalled(now, true, 3_600_000 * MS);
+        let rounds = (0..20).map(|_| {
+            let began = std::time::Instant::now();
+            for _ in 0..20 {
+                now += 30 * MS;
+                multi.tick(now);
+            }
+            began.elapsed()
+        });
+        rounds.min().unwrap()
+    });
+    assert!(many < 10 * few, "{few:?} and {many:?}");
+}
+
 fn the_shards_of_a_dead_node_elect() {
     let (mut cluster, [leader, ..]) = one_shard(3);
     // Until the timers of the new shard are over.
