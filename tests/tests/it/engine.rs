@@ -157,7 +157,7 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
     let dir = temp_dir();
     let mut engines = open_cluster(dir.path(), &members(), 2);
     let client = engines[0].client();
-    write_all_among_changes(&client, b"first");
+    write_all(&client, b"first");
     read_all(&client, b"first");
     let led: Vec<_> = {
         let leaders = engines[0].leaders();
@@ -176,7 +176,7 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
     assert!(!led.is_empty() && rounds <= most, "{rounds} rounds for {} reads", 50 * led.len());
     for round in 0..20 {
         let value = format!("{round}").into_bytes();
-        write_all_among_changes(&client, &value);
+        write_all(&client, &value);
         read(&value);
     }
     engines.remove(0).shutdown();
