@@ -32,8 +32,8 @@ pub struct ShardConfig {
     pub quiet_after_ns: Nanos,
     /// Bytes of proposals that one replica may put into one turn; one is always admitted. Default 1 MiB.
     pub turn_bytes_max: usize,
-    /// Bytes of committed entries after which a turn of the core ends, so that beats aren't late where many replicas
-    /// have much to apply. A turn goes beyond by one replica's part at the most
+    /// Bytes of committed entries after which a turn of the core ends, so that heartbeats aren't late where many
+    /// replicas have much to apply. A turn goes beyond by one replica's part at the most
     /// ([`floe_raft::Config::apply_bytes_max`]). Default 1 MiB.
     pub turn_apply_bytes_max: usize,
     /// Campaigns that may begin in one turn. As many may be under way at a time, not counting those that reach no
@@ -66,7 +66,7 @@ pub struct BatchLimits {
     /// Entries in one append message; above 0. Default 65,536.
     pub append_entries_max: u32,
     /// Replicas that one turn steps; above 0. Where thousands have something to do, as after the start of a node, the
-    /// core beats and reads its messages between these turns. Default 512, which take a millisecond or two.
+    /// core sends heartbeats and reads messages between these turns. Default 512, which take a millisecond or two.
     pub turn_replicas_max: usize,
 }
 

@@ -8,8 +8,8 @@
 //! - `transfer`, with `sender` and `receiver`: how a leader's dump gets to a follower;
 //! - `file`: the format of a dump's file.
 //!
-//! Each turn of the core starts the dumps that are due ([`MultiRaft::collect`](crate::MultiRaft::collect)), each beat
-//! looks after transfers, and the worker reports what was saved and read.
+//! Each turn of the core starts the dumps that are due ([`MultiRaft::collect`](crate::MultiRaft::collect)), each
+//! heartbeat looks after transfers, and the worker reports what was saved and read.
 //!
 //! Invariants: a dump counts once a durable record names it. A shard makes one dump at a time. A dump's file is removed
 //! only when no record names it and no follower is sent it.

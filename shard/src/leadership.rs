@@ -1,10 +1,11 @@
-//! Who leads which shard, and whether that node lives. A group costs time only for a request or a failure.
+//! [`Leadership`]: who leads which shard, and whether that node lives. A group costs time only for a request or a
+//! failure.
 //!
 //! - `support`: heartbeats between cores, on which leases and election timers rest;
 //! - `passes`: what a lapse, a return or the end of a leadership means for the replicas;
 //! - `lists`: the leaders that have something left to do;
 //! - `elections`: who campaigns when thousands want to;
-//! - `heartbeat`: what a core does in each interval, and the heartbeats of single groups;
+//! - `heartbeat`: what a core does when time passes, and the heartbeats of single groups;
 //! - `pauses`: a core that is about to apply a long entry asks for patience;
 //! - `peers`: which cores can be reached, and when each was last heard;
 //! - `spreading`: leaders of a node that stops go elsewhere, and afterwards spread again;
@@ -13,6 +14,9 @@
 //! - `older`: groups with a member on a node that takes no part in support.
 //!
 //! Leases depend on the rules of `support` and `passes`. Only liveness depends on the rest.
+//!
+//! The core tells its `Leadership` what happens, and lends it the replicas as a [`Table`]. What is called for each
+//! message or turn borrows just one replica, and returns what the core has to do for it.
 
 mod elections;
 mod heartbeat;
@@ -26,14 +30,248 @@ mod stall;
 mod standstill;
 pub mod support;
 
-pub(crate) use elections::Elections;
 pub(crate) use heartbeat::post;
-pub(crate) use lists::Lists;
-pub(crate) use older::Older;
-pub use passes::Liveness;
-pub(crate) use pauses::Pauses;
 pub(crate) use peers::Peers;
-pub(crate) use spreading::Leaderships;
-pub(crate) use stall::Stall;
-pub(crate) use standstill::Behind;
-pub(crate) use support::Supports;
+
+use crate::config::ShardConfig;
+use crate::group::Replica;
+use crate::ids::{CoreAddr, NodeId};
+use crate::multi_raft::Table;
+use elections::Elections;
+use floe_raft::{Entry, Nanos, ReplicaId};
+use lists::Lists;
+use older::Older;
+use pauses::Pauses;
+use spreading::Spreading;
+use stall::Stall;
+use standstill::Standstills;
+use support::{Boot, Supports};
+
+/// How liveness stands on a core.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Liveness {
+    /// How often the support for a peer has lapsed.
+    pub lapses: u64,
+    /// How many epochs of peers' support were seen.
+    pub epochs: u64,
+    /// Length of the retry list.
+    pub retrying: usize,
+    /// Length of the settle list.
+    pub settling: usize,
+}
+
+/// What one core knows of its peers, its leaders and its elections.
+pub(crate) struct Leadership {
+    peers: Peers,
+    supports: Supports,
+    /// When the next heartbeat is due.
+    heartbeat_at: Nanos,
+    /// The next tick looks at all replicas: see `passes.rs`.
+    is_pass_due: bool,
+    /// How many replicas lead.
+    leading: usize,
+    lists: Lists,
+    elections: Elections,
+    pauses: Pauses,
+    spreading: Spreading,
+    standstills: Standstills,
+    older: Older,
+    /// Is there while the log's disk doesn't answer.
+    stall: Option<Stall>,
+    /// The core has given up leading.
+    is_wedged: bool,
+}
+
+impl Leadership {
+    pub(crate) fn new(me: CoreAddr, cores: u16, boot: Boot) -> Self {
+        Self {
+            peers: Peers::new(me, cores),
+            supports: Supports::new(boot),
+            heartbeat_at: 0,
+            is_pass_due: false,
+            leading: 0,
+            lists: Lists::default(),
+            elections: Elections::default(),
+            pauses: Pauses::default(),
+            spreading: Spreading::default(),
+            standstills: Standstills::default(),
+            older: Older::default(),
+            stall: None,
+            is_wedged: false,
+        }
+    }
+
+    // --- looking at it
+
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    pub(crate) fn supports(&self) -> &Supports {
+        &self.supports
+    }
+
+    pub(crate) fn standstills(&self) -> &Standstills {
+        &self.standstills
+    }
+
+    pub(crate) fn leading(&self) -> usize {
+        self.leading
+    }
+
+    pub(crate) fn liveness(&self) -> Liveness {
+        let ((lapses, epochs), (retrying, settling)) = (self.supports.counts(), self.lists.lengths());
+        Liveness { lapses, epochs, retrying, settling }
+    }
+
+    /// Whether the core's next turn has something to send or to hand over.
+    pub(crate) fn has_work(&self) -> bool {
+        self.older.is_heartbeat_due() || self.spreading.may_hand_over()
+    }
+
+    // --- peers
+
+    /// A node is connected. It counts as an older one, unless [`Leadership::on_supporting_peer_up`] follows.
+    pub(crate) fn on_peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
+        self.peers.up(node, cores);
+        self.older.note(node);
+        self.is_pass_due = true;
+        self.spreading.on_unrest(now);
+    }
+
+    pub(crate) fn on_supporting_peer_up(&mut self, now: Nanos, peer: CoreAddr) {
+        self.older.forget(peer.node);
+        self.supports.connect(peer, now);
+    }
+
+    pub(crate) fn on_peer_down(&mut self, peer: CoreAddr) {
+        self.peers.down(peer);
+        self.supports.disconnect(peer);
+    }
+
+    /// A part of a long frame has come in.
+    pub(crate) fn on_arriving(&mut self, now: Nanos, peer: CoreAddr) {
+        self.peers.arriving(peer, now);
+    }
+
+    /// This core had no turn for a while. No peer counts as silent before `until`.
+    pub(crate) fn on_deaf(&mut self, until: Nanos) {
+        self.peers.set_deaf_until(until);
+    }
+
+    // --- one replica
+
+    /// The replica is new, and may have head starts.
+    pub(crate) fn add_starter(&mut self, slot: usize) {
+        self.elections.add_starter(slot);
+    }
+
+    /// The replica is to campaign as soon as there is room.
+    pub(crate) fn queue_election(&mut self, slot: usize) {
+        self.elections.on_due(slot);
+    }
+
+    /// The replica is no candidate any more, or was refused.
+    pub(crate) fn on_campaign_over(&mut self, slot: usize) {
+        self.elections.on_settled(slot);
+    }
+
+    /// A request has come for the replica. Returns whether that needs a turn.
+    pub(crate) fn on_request(&mut self, now: Nanos, slot: usize, replica: &mut Replica) -> bool {
+        self.elections.hurry(now, slot, replica)
+    }
+
+    /// The replica is about to get a message of `from`, or a read. Returns whether that has woken it.
+    pub(crate) fn wake_by(&self, now: Nanos, slot: usize, replica: &mut Replica, from: ReplicaId) -> bool {
+        self.older.wake_by(now, slot, replica, from, &self.peers)
+    }
+
+    /// The replica is awake, or gone.
+    pub(crate) fn on_awake(&mut self, slot: usize) {
+        self.older.on_awake(slot);
+    }
+
+    /// A peer has told the replica to go quiet, in a heartbeat under `boot_epoch`.
+    pub(crate) fn on_quiesce(&mut self, slot: usize, peer: CoreAddr, boot_epoch: u64, table: &mut Table<'_>) {
+        self.older.depend_on(slot, (peer, boot_epoch), &self.peers, table);
+    }
+
+    /// The group of a leader was written or read.
+    pub(crate) fn note_use(&mut self, now: Nanos, slot: usize, is_write: bool, config: &ShardConfig) {
+        self.older.note_use(slot, now, is_write, config.quiet_after_ns);
+    }
+
+    /// These entries have entered the replica's log.
+    pub(crate) fn on_appended(&mut self, slot: usize, entries: &[Entry], replicas: &[Box<Replica>]) {
+        if self.pauses.note(slot, entries) {
+            self.supports.announce_pause(self.pauses.longest_ahead(replicas));
+        }
+    }
+
+    /// A shard has another leader, or none.
+    pub(crate) fn on_leader_changed(&mut self) {
+        self.spreading.on_change();
+    }
+
+    /// The replica has had its turn. Returns whether it has stood still, and gets on again.
+    pub(crate) fn note_progress(&mut self, now: Nanos, slot: usize, replica: &Replica) -> bool {
+        self.standstills.note_progress(now, slot, replica)
+    }
+
+    // --- giving up leading
+
+    /// A node that stops, or whose disk stalls, takes no leadership. Whoever offers one gives up soon.
+    pub(crate) fn takes_hand_overs(&self) -> bool {
+        !self.spreading.is_leaving() && self.stall.is_none()
+    }
+
+    /// The node is about to stop.
+    pub(crate) fn retire(&mut self, table: &mut Table<'_>) {
+        self.spreading.retire(table);
+    }
+
+    /// Whether leaderships are being handed over, or wait for that.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.spreading.is_handing_over()
+    }
+
+    /// Sees what has come of hand-overs, and begins the next ones if this node stops.
+    pub(crate) fn hand_over_next(&mut self, table: &mut Table<'_>) {
+        self.spreading.hand_over_next(&self.peers, table);
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stall.is_some()
+    }
+
+    /// A stall of the log's disk begins or ends.
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool, patience_ns: Nanos, table: &mut Table<'_>) {
+        self.stall = is_stalled.then(|| Stall::new(table.now, patience_ns));
+        if self.is_wedged && !is_stalled {
+            self.set_wedged(false, table);
+        }
+    }
+
+    pub(crate) fn is_wedged(&self) -> bool {
+        self.is_wedged
+    }
+
+    /// The core gives up leading, or may lead again. O(shards of this core).
+    pub(crate) fn set_wedged(&mut self, is_wedged: bool, table: &mut Table<'_>) {
+        self.is_wedged = is_wedged;
+        for slot in 0..table.replicas.len() {
+            table.set_wedged(slot, !self.may_lead(slot));
+        }
+    }
+
+    /// Whether neither the core nor the replica has given up leading.
+    pub(crate) fn may_lead(&self, slot: usize) -> bool {
+        !self.is_wedged && !self.standstills.is_benched(slot)
+    }
+
+    /// Replicas that stand still leave leading to others. Called with each heartbeat.
+    pub(crate) fn look_after_standstills(&mut self, table: &mut Table<'_>) {
+        self.standstills.look_after(self.stall.is_some(), table);
+    }
+}

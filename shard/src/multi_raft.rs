@@ -5,12 +5,13 @@
 //!   wait for a disk.
 //! - *A turn:* `turn` steps each replica in the `ready_queue` once and collects what all of them want done.
 //! - *Replicas* come and go in `replicas`; `timers` has their deadlines, `callers` who waits for an answer.
+//! - *Who leads* is for its [`Leadership`] to say. `leaders` passes calls on to that, and lends it the `table`.
 //! - *Exactly-once writes:* `sessions` bounds their results, and has them expire.
 //! - *A cluster that changes:* leaders carry out `moves`; `meta_birth` founds the shard that plans them.
 //! - *Looking at them:* `status` for operators, `readable` for readers on other threads.
 //!
-//! The worker of a core owns one `MultiRaft`, and nobody else calls it. The rooms `group`, `leadership`, `dump` and
-//! `split` bring some of its fields, and the methods that go with them.
+//! The worker of a core owns one `MultiRaft`, and nobody else calls it. The modules `group`, `dump` and `split`
+//! bring some of its fields, and the methods that go with them.
 //!
 //! Invariant: whatever may give a replica something to do also puts its slot into the ready queue and
 //! arms its timer ([`MultiRaft::touch`]); [`MultiRaft::collect`] looks at nothing else.
@@ -18,6 +19,7 @@
 mod admission;
 mod callers;
 mod jobs;
+mod leaders;
 mod meta_birth;
 mod moves;
 mod next_output;
@@ -30,6 +32,7 @@ mod sessions;
 mod slots;
 mod status;
 mod submit;
+mod table;
 mod timers;
 mod turn;
 
@@ -37,13 +40,14 @@ pub use moves::{Glance, Move};
 pub use readable::{LeaseSupports, Readable};
 pub(crate) use ready_queue::ReadyQueue;
 pub use status::{ShardStatus, Stats};
+pub(crate) use table::Table;
 
 use crate::config::{BatchLimits, ShardConfig};
 use crate::dump::Dumps;
 use crate::group::{Interner, Lifecycle, OnDurable, Replica};
 use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::leadership::Leadership;
 use crate::leadership::support::Boot;
-use crate::leadership::{Behind, Elections, Leaderships, Lists, Older, Pauses, Peers, Stall, Supports};
 use crate::output::PersistToken;
 use crate::split::Splits;
 use admission::Admission;
@@ -104,30 +108,10 @@ pub struct MultiRaft {
     pub(crate) read_context_next: u64,
 
     // Leadership.
-    pub(crate) peers: Peers,
-    /// No peer counts as silent before this time: see [`MultiRaft::advance_clock`].
-    pub(crate) deaf_until: Nanos,
-    /// When the next beat is due.
-    pub(crate) beat_at: Nanos,
-    pub(crate) supports: Supports,
-    /// The next tick looks at all replicas: see `leadership/passes.rs`.
-    pub(crate) is_pass_due: bool,
-    pub(crate) lists: Lists,
-    pub(crate) pauses: Pauses,
-    pub(crate) elections: Elections,
-    pub(crate) leaderships: Leaderships,
-    pub(crate) older: Older,
-    /// How many replicas lead.
-    pub(crate) leading: usize,
+    pub(crate) leadership: Leadership,
     /// Slots whose replicas may have been removed without knowing it, and how often each still asks the other
     /// members: see [`MultiRaft::ask_members`].
     pub(crate) unled: BTreeMap<usize, u8>,
-    /// Slots whose replicas have something to apply, or take no part: see `leadership/standstill.rs`.
-    pub(crate) behind: BTreeMap<usize, Behind>,
-    /// Is there while the log's disk doesn't answer.
-    pub(crate) stall: Option<Stall>,
-    /// The core has given up leading: see [`MultiRaft::set_wedged`].
-    pub(crate) wedged: bool,
     /// See [`MultiRaft::note_meta_alive`].
     is_meta_alive: bool,
     /// See [`MultiRaft::take_destroyed`].
@@ -141,8 +125,8 @@ pub struct MultiRaft {
 
     // Dumps.
     pub(crate) dumps: Dumps,
-    /// Slots that each beat looks after. Their replicas send or receive a dump, hand over their leadership, or have a
-    /// change of members that waits.
+    /// Slots that each heartbeat looks after. Their replicas send or receive a dump, hand over their leadership, or
+    /// have a change of members that waits.
     pub(crate) watched: BTreeSet<usize>,
 }
 
@@ -158,7 +142,7 @@ impl MultiRaft {
         }
         Self {
             me,
-            peers: Peers::new(me, config.cores),
+            leadership: Leadership::new(me, config.cores, Boot { epoch: boot_epoch, nonce: seed }),
             interner: Interner::new(),
             read_context_next: boot_epoch << 40,
             raft_config: Arc::new(config.raft.clone()),
@@ -167,7 +151,6 @@ impl MultiRaft {
             boot_epoch,
             seed,
             now: 0,
-            deaf_until: 0,
             slots: Slots::default(),
             replicas: Vec::new(),
             free: Vec::new(),
@@ -177,19 +160,8 @@ impl MultiRaft {
             acking: Vec::new(),
             applied_bytes: 0,
             timers: Timers::default(),
-            elections: Elections::default(),
-            leaderships: Leaderships::default(),
             callers: Callers::default(),
-            older: Older::default(),
-            leading: 0,
             unled: BTreeMap::new(),
-            behind: BTreeMap::new(),
-            beat_at: 0,
-            supports: Supports::new(Boot { epoch: boot_epoch, nonce: seed }),
-            is_pass_due: false,
-            lists: Lists::default(),
-            pauses: Pauses::default(),
-            stall: None,
             watched: BTreeSet::new(),
             splits: Splits::default(),
             dumps: Dumps::default(),
@@ -198,7 +170,6 @@ impl MultiRaft {
             next_output: NextOutput::default(),
             changed: moves::Changed::default(),
             admission: Admission::default(),
-            wedged: false,
             is_meta_alive: false,
             destroyed: BTreeSet::new(),
             promise_allowed_ns: 0,
@@ -225,7 +196,7 @@ impl MultiRaft {
             return;
         }
         self.advance_clock(now);
-        self.beat_at = self.beat_at.min(self.now.saturating_add(config.raft.heartbeat_interval_ns));
+        self.leadership.advance_heartbeat(self.now.saturating_add(config.raft.heartbeat_interval_ns));
         self.raft_config = Arc::new(config.raft.clone());
         (self.config, self.limits) = (config, limits);
         for slot in 0..self.replicas.len() {
@@ -257,13 +228,10 @@ impl MultiRaft {
     /// A node is connected. Its number of cores says on which of them a replica lives.
     pub fn peer_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
         self.advance_clock(now);
-        self.peers.up(node, cores);
-        self.older.note(node);
-        self.is_pass_due = true;
-        self.leaderships.on_unrest(self.now);
+        self.leadership.on_peer_up(self.now, node, cores);
         for slot in 0..self.replicas.len() {
             if self.replicas[slot].has_member_on(node) {
-                self.replicas[slot].refresh_routes(&self.peers, &mut self.interner);
+                self.replicas[slot].refresh_routes(self.leadership.peers(), &mut self.interner);
             }
         }
     }
@@ -283,8 +251,7 @@ impl MultiRaft {
                 self.touch(slot);
             }
         }
-        self.peers.down(peer);
-        self.supports.disconnect(peer);
+        self.leadership.on_peer_down(peer);
         for replica in &mut self.replicas {
             if replica.routes.iter().any(|(_, addr)| *addr == peer) {
                 replica.routes = replica.routes.iter().copied().filter(|(_, addr)| *addr != peer).collect();
@@ -298,39 +265,38 @@ impl MultiRaft {
     /// Fires everything that is due.
     pub fn tick(&mut self, now: Nanos) {
         self.advance_clock(now);
-        if self.now >= self.silence_at() {
-            self.wake_orphans();
+        self.lend(Leadership::fire_timers);
+        if self.leadership.is_heartbeat_due(self.now) {
+            self.heartbeat();
         }
-        if self.now >= self.pass_at() {
-            self.pass();
-        }
-        while let Some(slot) = self.timers.pop_due(self.now) {
-            if self.timer_at(slot) <= self.now {
-                self.vouch(slot);
-            }
-            match self.timer_at(slot) {
-                later if later > self.now => self.timers.arm(slot, later),
-                _ => self.elections.on_due(slot),
-            }
-        }
-        if self.now >= self.beat_at {
-            self.beat();
-        }
-        self.hold_elections();
+        self.lend(Leadership::hold_elections);
         self.expire_sessions();
+    }
+
+    /// An interval has passed. A core that has given up leading does no more than send its heartbeats.
+    fn heartbeat(&mut self) {
+        self.lend(Leadership::heartbeat);
+        if self.leadership.is_wedged() {
+            return;
+        }
+        self.ask_members();
+        self.lend(Leadership::place_leaders);
+        self.look_after_watched();
+        self.lend(Leadership::look_after_standstills);
+        self.relieve_logs();
+        self.queue.shrink();
+        self.timers.shrink();
     }
 
     /// When [`MultiRaft::tick`] is to be called at the latest.
     pub fn deadline(&self) -> Nanos {
-        if self.may_hold_election() {
+        if self.leadership.may_hold_election(&self.config) {
             return self.now;
         }
         self.timers
             .next()
-            .min(self.beat_at)
-            .min(self.silence_at())
             .min(self.sessions.deadline())
-            .min(self.pass_at())
+            .min(self.leadership.deadline(self.now, &self.config.raft))
     }
 
     // --- durability
@@ -386,24 +352,6 @@ impl MultiRaft {
 
     // --- operators and harnesses
 
-    /// The core's log can't be made durable for the time being (it is *wedged*), or can again. Meanwhile the core
-    /// doesn't beat, its replicas don't campaign, and its leaders step down, so that others can take over; sole
-    /// voters go on leading ([`Raft::set_wedged`](floe_raft::Raft::set_wedged)). Proposals go on waiting: a
-    /// replica learns their outcome as a follower, once its disk answers. O(shards of this core).
-    pub fn set_wedged(&mut self, now: Nanos, wedged: bool) {
-        self.advance_clock(now);
-        self.wedged = wedged;
-        for slot in 0..self.replicas.len() {
-            self.set_slot_wedged(slot, wedged || self.is_benched(slot));
-        }
-    }
-
-    pub(crate) fn set_slot_wedged(&mut self, slot: usize, wedged: bool) {
-        let replica = &mut self.replicas[slot];
-        replica.raft.set_wedged(self.now, wedged || replica.lacks_its_half());
-        self.touch(slot);
-    }
-
     /// Makes the replica here campaign now. It never bypasses leader stickiness.
     pub fn campaign(&mut self, now: Nanos, shard: ShardId) {
         self.advance_clock(now);
@@ -422,7 +370,7 @@ impl MultiRaft {
     pub(crate) fn advance_clock(&mut self, now: Nanos) {
         let patience = self.config.raft.heartbeat_interval_ns;
         if now.saturating_sub(self.now) > patience {
-            self.deaf_until = now.saturating_add(patience);
+            self.leadership.on_deaf(now.saturating_add(patience));
         }
         self.now = self.now.max(now);
     }
@@ -430,23 +378,12 @@ impl MultiRaft {
     /// The replica may have something to do, and its deadline may have moved.
     pub(crate) fn touch(&mut self, slot: usize) {
         self.queue.push(slot);
-        self.timers.arm(slot, self.timer_at(slot));
+        self.timers.arm(slot, self.replicas[slot].timer_at());
     }
 
     /// [`MultiRaft::touch`] after an input for Raft alone. A leader that has nothing to do for it gets no turn.
     pub(crate) fn touch_if_ready(&mut self, slot: usize) {
-        let replica = &self.replicas[slot];
-        if replica.leads && replica.raft.is_leader() && !replica.raft.has_ready() {
-            self.list(slot);
-        } else {
-            self.touch(slot);
-        }
-    }
-
-    /// When the replica's timer runs out. A leader has none: the lists look after it.
-    pub(crate) fn timer_at(&self, slot: usize) -> Nanos {
-        let replica = &self.replicas[slot];
-        if replica.takes_part() && !replica.raft.is_leader() { replica.raft.deadline() } else { Nanos::MAX }
+        if self.replicas[slot].needs_turn() { self.touch(slot) } else { self.list(slot) }
     }
 
     /// The slot of this very replica; `None` = it was destroyed.

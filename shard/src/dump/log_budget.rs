@@ -15,7 +15,7 @@
 //!
 //! Both levels end at three quarters of where they begin, so that they don't come and go with every entry. The count
 //! follows each replica's turn, and the levels follow each turn of the core. Refusing commands (3), and the search
-//! for what to drop, follow each beat.
+//! for what to drop, follow each heartbeat.
 
 use super::transfer::Outgoing;
 use crate::group::Replica;

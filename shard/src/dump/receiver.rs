@@ -302,7 +302,7 @@ impl MultiRaft {
         self.splits.on_descriptor(&head.descriptor);
         replica.change_descriptor(head.descriptor);
         replica.dumping.on_replaced();
-        replica.refresh_routes(&self.peers, &mut self.interner);
+        replica.refresh_routes(self.leadership.peers(), &mut self.interner);
         let install = Install { write, offer, generation, dump_len, descriptor: descriptor.clone() };
         replica.install = Some(Box::new(install));
         let (shard, id) = (replica.shard, replica.id);
@@ -346,9 +346,9 @@ impl MultiRaft {
         if before > 0 {
             self.remove_dump(slot, before);
         }
-        if !self.wedged && !self.is_benched(slot) {
+        if self.leadership.may_lead(slot) {
             // A replica that was created empty may campaign from now on, even if the dump is from before a split.
-            self.set_slot_wedged(slot, false);
+            self.lend(|_, table| table.set_wedged(slot, false));
         }
         self.stats.installs += 1;
         self.send_pull(slot, offer, offer.len, 0);

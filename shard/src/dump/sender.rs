@@ -96,7 +96,7 @@ impl MultiRaft {
         }
     }
 
-    /// Once per beat: a follower that lags in many shards accepts a few dumps at a time.
+    /// Once per heartbeat: a follower that lags in many shards accepts a few dumps at a time.
     pub(super) fn repeat_offers(&mut self, slot: usize) {
         (0..self.replicas[slot].work.outgoing.len()).for_each(|at| self.send_offer(slot, at));
     }

@@ -3,11 +3,11 @@
 //! ```text
 //! leader (sender.rs)                        follower (receiver.rs)
 //!   DumpOffer {generation, mark, len}  ->     accepts it if it has a place free
-//!                                      <-     else DumpPull {offset: 0, len: 0}: later. Each beat offers it again
+//!                                      <-     else DumpPull {offset: 0, len: 0}: later. Each heartbeat offers it again
 //!                                      <-     DumpPull {offset, len}, a few in flight
 //!   reads the file, DumpChunk          ->     puts the chunks together, or stages each: a machine with files of its
 //!                                             own puts it into them, in the background
-//!                                      <-     DumpPull {offset: 0, len: 0}: still at it (each beat)
+//!                                      <-     DumpPull {offset: 0, len: 0}: still at it (each heartbeat)
 //!                                             checks the whole, saves it, or the names of the files, under a
 //!                                             number of its own
 //!                                             InstallSnapshot into its own Raft, restore,
@@ -49,7 +49,7 @@ pub(crate) struct Outgoing {
 pub(super) enum OutgoingState {
     /// There is no dump from which the log goes on: one is being made.
     AwaitsDump,
-    /// The follower is told of the dump, with each beat until it has pulled a chunk. It has asked for the
+    /// The follower is told of the dump, with each heartbeat until it has pulled a chunk. It has asked for the
     /// bytes up to `pulled`.
     Offered { generation: u64, mark: Mark, len: u64, heard_at: Nanos, pulled: u64 },
 }
@@ -189,8 +189,8 @@ impl ChunkTarget {
 }
 
 impl MultiRaft {
-    /// Once per beat: gives up transfers that are silent, and keeps alive those that take long. Leaderships that are
-    /// handed over, and changes of members that wait, are looked after as well.
+    /// Once per heartbeat: gives up transfers that are silent, and keeps alive those that take long. Leaderships that
+    /// are handed over, and changes of members that wait, are looked after as well.
     pub(crate) fn look_after_watched(&mut self) {
         let silence = PATIENCE * self.config.raft.election_timeout_max_ns;
         let before = self.now.saturating_sub(silence);

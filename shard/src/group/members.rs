@@ -4,7 +4,7 @@
 //! *applied*, the descriptor follows, under the next membership version. Only then are other nodes told to create or
 //! destroy replicas: an uncommitted change may be rolled back, and its ids are then given out again.
 //!
-//! - *A newcomer* joins as a learner. With each beat the leader orders the newcomer's node to create it
+//! - *A newcomer* joins as a learner. With each heartbeat the leader orders the newcomer's node to create it
 //!   ([`crate::PeerMessage::Placement`]), until it answers. A newcomer holds nothing. It lacks even the empty state
 //!   that the founders' log begins after ([`FOUNDED_AT`]), so the first thing that it gets is a dump.
 //! - *A removed replica* is told so by whoever leads, a bounded number of times. If it misses that, it asks for votes

@@ -19,15 +19,17 @@ use crate::output::{LogWrite, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{EXPIRY_VERSION, Expiry, Results};
 use bytes::Bytes;
-use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Planted, Raft, ReplicaId, Term, WriteId, is_planted};
+use floe_raft::{
+    Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, is_planted,
+};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// Ids of writes with this bit are this crate's own. Raft never gets that far.
 const OWN_WRITE: u64 = 1 << 63;
 
-/// Campaigns that may begin ahead of time, one per beat. They are enough for the other replicas to come up, and end
-/// within an election timeout.
+/// Campaigns that may begin ahead of time, one per heartbeat. They are enough for the other replicas to come up, and
+/// end within an election timeout.
 const HEAD_STARTS: u8 = 5;
 
 /// Version byte of entries of kind `Admin` that hold an encoded descriptor.
@@ -210,6 +212,16 @@ impl Replica {
 
     pub(crate) fn takes_part(&self) -> bool {
         self.lifecycle == Lifecycle::Running
+    }
+
+    /// Whether it leads at this moment. [`Replica::leads`] follows with its next turn.
+    pub(crate) fn is_leading(&self) -> bool {
+        self.takes_part() && self.raft.is_leader()
+    }
+
+    /// When its timer runs out. A leader has none: the lists look after it.
+    pub(crate) fn timer_at(&self) -> Nanos {
+        if self.takes_part() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
     }
 
     /// Whether the replica has a state. A newcomer has none before its first dump, so others serve its node's readers.

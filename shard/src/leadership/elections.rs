@@ -5,7 +5,7 @@
 //! one turn, so that they fill neither this turn nor the peers'. As many may be *in flight*, without a result.
 //!
 //! A bound per turn alone would bound no rate. A core with nothing else to do makes thousands of short turns in a
-//! second, and floods slower peers with votes. The new leaders' beats come too late behind that flood, and their
+//! second, and floods slower peers with votes. The new leaders' heartbeats come too late behind that flood, and their
 //! groups campaign again, without end. With both bounds new campaigns begin as fast as the peers settle those before.
 //!
 //! A campaign is in flight until the replica is no candidate any more, or its timer has run out again. A campaign
@@ -17,14 +17,15 @@
 //! leaders are spread evenly. A tied replica that hears no majority campaigns once, and then waits for the next pass.
 //! Shards with a waiting request go first.
 
+use super::Peers;
 use crate::group::Replica;
-use crate::multi_raft::{MultiRaft, ReadyQueue};
-use floe_raft::{LATE_MAX, Nanos, ReplicaId, RoleKind};
+use crate::multi_raft::{ReadyQueue, Table};
+use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind};
 use std::collections::BTreeSet;
 
 /// Slots whose replicas campaign, or want to.
 #[derive(Default)]
-pub(crate) struct Elections {
+pub(super) struct Elections {
     /// Their replicas want to campaign, and wait for room.
     waiting: ReadyQueue,
     /// Those of them for which a request waits.
@@ -37,141 +38,104 @@ pub(crate) struct Elections {
 
 impl Elections {
     /// The replica has head starts to use.
-    pub(crate) fn add_starter(&mut self, slot: usize) {
+    pub(super) fn add_starter(&mut self, slot: usize) {
         self.starters.insert(slot);
     }
 
     /// The replica's election timer has run out. If it was campaigning, nothing has come of that.
-    pub(crate) fn on_due(&mut self, slot: usize) {
+    pub(super) fn on_due(&mut self, slot: usize) {
         self.in_flight.remove(&slot);
         self.waiting.push(slot);
     }
 
     /// Gives back memory that isn't needed after a time of many elections.
-    pub(crate) fn shrink(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.waiting.shrink();
     }
 
     /// The replica is no candidate any more, or was refused.
-    pub(crate) fn on_settled(&mut self, slot: usize) {
+    pub(super) fn on_settled(&mut self, slot: usize) {
         self.in_flight.remove(&slot);
     }
-}
 
-impl MultiRaft {
-    /// Whether a campaign waits that may begin.
-    pub(crate) fn may_hold_election(&self) -> bool {
-        !self.elections.waiting.is_empty() && self.room_in_flight() > 0
+    /// Whether a campaign waits that may begin, if `ration` may be in flight.
+    pub(super) fn may_begin(&self, ration: usize) -> bool {
+        !self.waiting.is_empty() && self.in_flight.len() < ration
     }
 
-    fn room_in_flight(&self) -> usize {
-        let ration =
-            if self.stall.is_some() && !self.wedged { 0 } else { self.config.campaigns_per_turn_max };
-        ration.saturating_sub(self.elections.in_flight.len())
-    }
-
-    /// Plans the election of a tied replica whose support doesn't run. Unless it has only just lapsed, that may make
-    /// the election earlier, but not later.
-    pub(crate) fn plan_election(&mut self, slot: usize, has_just_lapsed: bool) {
-        let replica = &self.replicas[slot];
-        let (raft, config) = (&replica.raft, &self.config.raft);
-        let lot = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
-        let is_ahead = |id: &ReplicaId| {
-            let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
-            !is_leader && lot(*id) < lot(replica.id) && self.hears(replica, *id)
-        };
-        let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
-        let at =
-            self.now.saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
-        if has_just_lapsed || at < raft.deadline() {
-            self.replicas[slot].raft.plan_campaign(at);
-            self.timers.arm(slot, self.timer_at(slot));
+    /// A request has come for the replica, so its election goes first. Returns whether it has lost its leader, and
+    /// looks for it.
+    pub(super) fn hurry(&mut self, now: Nanos, slot: usize, replica: &mut Replica) -> bool {
+        if self.waiting.contains(slot) {
+            self.urgent.push(slot);
         }
-    }
-
-    fn hears(&self, replica: &Replica, id: ReplicaId) -> bool {
-        id == replica.id || replica.route(id).is_some_and(|core| !self.is_silent(self.peers.heard_at(core)))
-    }
-
-    fn hears_quorum(&self, replica: &Replica) -> bool {
-        let voters = &replica.raft.membership().voters;
-        voters.iter().filter(|&&id| self.hears(replica, id)).count() > voters.len() / 2
-    }
-
-    /// A request has come for the replica. Its election goes first; one that has lost its leader looks for it.
-    pub(crate) fn hurry_election(&mut self, slot: usize) {
-        if self.elections.waiting.contains(slot) {
-            self.elections.urgent.push(slot);
+        let is_lost = replica.raft.leader().is_none() && replica.raft.is_supporting();
+        if is_lost {
+            replica.raft.rejoin(now);
         }
-        let raft = &mut self.replicas[slot].raft;
-        if raft.leader().is_none() && raft.is_supporting() {
-            raft.rejoin(self.now);
-            self.touch(slot);
-        }
+        is_lost
     }
 
-    /// In a new shard the voter with the head starts is to lead, although thousands may be ahead of it in its queue.
-    pub(crate) fn yield_to_first_voter(&mut self, slot: usize) {
-        let (replica, config) = (&mut self.replicas[slot], &self.config.raft);
-        if replica.head_starts == 0 {
-            let timeout = replica.raft.deadline().saturating_sub(self.now);
-            replica
-                .raft
-                .set_election_timeout(timeout.saturating_add(LATE_MAX * config.election_timeout_max_ns));
-        }
-    }
-
-    /// Lets waiting replicas campaign, in order, as many as may.
-    pub(crate) fn hold_elections(&mut self) {
-        let mut left = self.room_in_flight();
+    /// Lets waiting replicas campaign, in order, until `ration` are in flight or have begun.
+    pub(super) fn hold(&mut self, ration: usize, peers: &Peers, table: &mut Table<'_>) {
+        let mut left = ration.saturating_sub(self.in_flight.len());
         while left > 0
-            && let Some(slot) = self.elections.urgent.pop().or_else(|| self.elections.waiting.pop())
+            && let Some(slot) = self.urgent.pop().or_else(|| self.waiting.pop())
         {
-            if self.campaign_for(slot) {
+            if table.replicas[slot].maybe_campaign(table.now) {
                 left -= 1;
-                self.stats.campaigns += 1;
-                let replica = &self.replicas[slot];
-                if replica.raft.tied_to().is_some() && !self.hears_quorum(replica) {
-                    self.replicas[slot].raft.plan_campaign(Nanos::MAX);
+                table.stats.campaigns += 1;
+                let replica = &table.replicas[slot];
+                if replica.raft.tied_to().is_some() && !hears_quorum(replica, peers, table) {
+                    table.replicas[slot].raft.plan_campaign(Nanos::MAX);
                 } else if replica.reaches_quorum() {
-                    self.elections.in_flight.insert(slot);
+                    self.in_flight.insert(slot);
                 }
             }
-            self.touch(slot);
+            table.touch(slot);
         }
-    }
-
-    /// Returns whether the replica has begun to campaign. It may have heard a leader while it waited.
-    fn campaign_for(&mut self, slot: usize) -> bool {
-        let replica = &mut self.replicas[slot];
-        if !replica.takes_part() || replica.raft.is_leader() {
-            return false;
-        }
-        if replica.raft.deadline() <= self.now {
-            replica.raft.tick(self.now);
-        } else if replica.may_start_ahead() {
-            replica.head_starts -= 1;
-            replica.raft.campaign(self.now);
-        } else {
-            return false;
-        }
-        replica.raft.is_candidate()
     }
 
     /// Queues head starts. The replica with the lowest id of each group campaigns ahead of the others as soon as it
     /// reaches a majority, so that the first leaders are where the descriptors put them. Such campaigns ask first
-    /// (PreVote) and disturb no leader. They are tried with each beat until a leader is known, somebody else
+    /// (PreVote) and disturb no leader. They are tried with each heartbeat until a leader is known, somebody else
     /// campaigns, or the head starts are used up.
-    pub(crate) fn queue_head_starts(&mut self) {
-        let Self { elections: Elections { waiting, starters, .. }, replicas, .. } = self;
-        starters.retain(|&slot| {
-            let replica = &replicas[slot];
+    pub(super) fn queue_head_starts(&mut self, table: &Table<'_>) {
+        self.starters.retain(|&slot| {
+            let replica = &table.replicas[slot];
             if replica.may_start_ahead() {
-                waiting.push(slot);
+                self.waiting.push(slot);
             }
             replica.head_starts > 0
         });
     }
+}
+
+/// Plans the election of a tied replica whose support doesn't run. Unless it has only just lapsed, that may make the
+/// election earlier, but not later.
+pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut Table<'_>) {
+    let replica = &table.replicas[slot];
+    let (raft, config) = (&replica.raft, &table.config.raft);
+    let lot = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
+    let is_ahead = |id: &ReplicaId| {
+        let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
+        !is_leader && lot(*id) < lot(replica.id) && hears(replica, *id, peers, table)
+    };
+    let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
+    let at = table.now.saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
+    if has_just_lapsed || at < raft.deadline() {
+        table.replicas[slot].raft.plan_campaign(at);
+        table.arm(slot);
+    }
+}
+
+fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &Table<'_>) -> bool {
+    id == replica.id || replica.route(id).is_some_and(|core| peers.hears(core, table))
+}
+
+fn hears_quorum(replica: &Replica, peers: &Peers, table: &Table<'_>) -> bool {
+    let voters = &replica.raft.membership().voters;
+    voters.iter().filter(|&&id| hears(replica, id, peers, table)).count() > voters.len() / 2
 }
 
 impl Replica {
@@ -182,6 +146,30 @@ impl Replica {
             && self.raft.role() != RoleKind::Candidate
             && !self.raft.is_bound()
             && self.reaches_quorum()
+    }
+
+    /// In a new shard the voter with the head starts is to lead, although thousands may be ahead of it in its queue.
+    pub(crate) fn yield_to_first_voter(&mut self, now: Nanos, config: &Config) {
+        if self.head_starts == 0 {
+            let timeout = self.raft.deadline().saturating_sub(now);
+            self.raft.set_election_timeout(timeout.saturating_add(LATE_MAX * config.election_timeout_max_ns));
+        }
+    }
+
+    /// Returns whether the replica has begun to campaign. It may have heard a leader while it waited.
+    fn maybe_campaign(&mut self, now: Nanos) -> bool {
+        if !self.takes_part() || self.raft.is_leader() {
+            return false;
+        }
+        if self.raft.deadline() <= now {
+            self.raft.tick(now);
+        } else if self.may_start_ahead() {
+            self.head_starts -= 1;
+            self.raft.campaign(now);
+        } else {
+            return false;
+        }
+        self.raft.is_candidate()
     }
 }
 

@@ -1,15 +1,19 @@
-//! What a core does in each heartbeat interval, and the heartbeats of single groups.
+//! What a core does when time passes or a heartbeat comes in, and the heartbeats of single groups.
 //!
 //! A group has heartbeats of its own only for a read round, or while it is on a list (`lists.rs`). All that one core
 //! has for another in a turn are rows of one [`Beat`], and the answers travel in the same way.
 
+use super::Leadership;
+use super::support::SupportMessage;
+use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::multi_raft::MultiRaft;
+use crate::multi_raft::Table;
+use crate::output::Output;
 use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_raft::{Body, Message, Nanos, Planted, is_planted};
+use floe_raft::{Body, Config, Message, Nanos, Planted, is_planted};
 use std::sync::Arc;
 
-/// Puts one message of a group into a batch. Heartbeats and their answers become rows of the beat.
+/// Puts one message of a group into a batch. Heartbeats and their answers become rows of one [`Beat`].
 pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch: Epoch, message: Message) {
     let Message { from, to, term, body } = message;
     match body {
@@ -32,65 +36,126 @@ pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch
     }
 }
 
-impl MultiRaft {
-    /// An interval has passed: heartbeats are due, and all that is looked after from time to time is.
-    pub(crate) fn beat(&mut self) {
-        self.beat_at = self.now + self.config.raft.heartbeat_interval_ns;
-        self.supports.beat(self.now, &self.config.raft);
-        self.announce_pause();
-        self.look_after_stall();
-        if self.wedged {
-            return;
+impl Leadership {
+    /// When something is due next, apart from the replicas' timers and elections.
+    pub(crate) fn deadline(&self, now: Nanos, config: &Config) -> Nanos {
+        self.heartbeat_at.min(self.older.silence_at(&self.peers, config)).min(self.pass_at(now, config))
+    }
+
+    /// Notices peers that have fallen silent, and queues the elections of replicas whose timers have run out.
+    pub(crate) fn fire_timers(&mut self, table: &mut Table<'_>) {
+        if table.now >= self.older.silence_at(&self.peers, &table.config.raft) {
+            self.older.wake_orphans(&self.peers, table);
         }
-        self.older.beat();
-        self.serve_lists();
-        self.ask_members();
-        self.queue_head_starts();
-        self.spread_leaderships();
-        self.look_after_watched();
-        self.look_after_standing();
-        self.relieve_logs();
-        self.queue.shrink();
-        self.timers.shrink();
+        if table.now >= self.pass_at(table.now, &table.config.raft) {
+            self.pass(table);
+        }
+        while let Some(slot) = table.pop_timer() {
+            if table.replicas[slot].timer_at() <= table.now {
+                self.vouch(slot, table);
+            }
+            if table.replicas[slot].timer_at() <= table.now {
+                self.elections.on_due(slot);
+            } else {
+                table.arm(slot);
+            }
+        }
+    }
+
+    /// Whether a campaign waits that may begin.
+    pub(crate) fn may_hold_election(&self, config: &ShardConfig) -> bool {
+        self.elections.may_begin(self.ration(config))
+    }
+
+    /// Lets waiting replicas campaign, as many as may.
+    pub(crate) fn hold_elections(&mut self, table: &mut Table<'_>) {
+        self.elections.hold(self.ration(table.config), &self.peers, table);
+    }
+
+    /// How many campaigns may be in flight.
+    fn ration(&self, config: &ShardConfig) -> usize {
+        if self.stall.is_some() && !self.is_wedged { 0 } else { config.campaigns_per_turn_max }
+    }
+
+    pub(crate) fn is_heartbeat_due(&self, now: Nanos) -> bool {
+        now >= self.heartbeat_at
+    }
+
+    /// The next heartbeat is due at this time at the latest.
+    pub(crate) fn advance_heartbeat(&mut self, at: Nanos) {
+        self.heartbeat_at = self.heartbeat_at.min(at);
+    }
+
+    /// An interval has passed: peers get heartbeats, and so do the groups on the lists.
+    pub(crate) fn heartbeat(&mut self, table: &mut Table<'_>) {
+        self.heartbeat_at = table.now + table.config.raft.heartbeat_interval_ns;
+        self.supports.on_interval(table.now, &table.config.raft);
+        self.supports.announce_pause(self.pauses.longest_ahead(table.replicas));
+        if !self.is_wedged && self.stall.as_mut().is_some_and(|stall| stall.gives_up(&self.lists, table)) {
+            self.set_wedged(true, table);
+        }
+        if !self.is_wedged {
+            self.older.on_interval();
+            self.serve_lists(table);
+        }
+    }
+
+    /// Sees to it that leaders are where they should be. Called with each heartbeat.
+    pub(crate) fn place_leaders(&mut self, table: &mut Table<'_>) {
+        self.elections.queue_head_starts(table);
         self.elections.shrink();
+        self.spreading.spread(self.stall.is_some(), &self.peers, &self.supports, table);
+    }
+
+    /// Hands out the heartbeats and answers for cores that take part in support.
+    pub(crate) fn take_support(
+        &mut self,
+        now: Nanos,
+        config: &Config,
+        send: impl FnMut(CoreAddr, SupportMessage),
+    ) {
+        self.supports.take_messages(now, !self.is_wedged, config, send);
+    }
+
+    /// Hands out the heartbeats for the cores of older nodes.
+    pub(crate) fn post_older_heartbeats(&mut self, boot_epoch: u64, out: &mut Output) {
+        self.older.post_heartbeats(boot_epoch, &self.peers, out);
+    }
+
+    /// Takes a peer's heartbeat or answer, apart from its releases. Promises up to `allowed_ns`.
+    pub(crate) fn on_support(
+        &mut self,
+        peer: CoreAddr,
+        message: &SupportMessage,
+        allowed_ns: Nanos,
+        table: &mut Table<'_>,
+    ) {
+        self.hear(peer, message.boot.epoch, table);
+        let (now, sender, config) = (table.now, (peer, message.boot), &table.config.raft);
+        if let Some(answer) = message.answer {
+            self.is_pass_due |= self.supports.on_answer(now, sender, answer, config);
+        }
+        if let Some(heartbeat) = &message.heartbeat {
+            self.is_pass_due |= self.supports.on_heartbeat(now, sender, heartbeat, allowed_ns, config);
+        }
     }
 
     /// A core of another node has said that it lives, and under which boot epoch.
-    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64) {
-        let before = self.peers.heard(core, boot_epoch, self.now);
+    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut Table<'_>) {
+        let before = self.peers.heard(core, boot_epoch, table.now);
         let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
         if let Some(before) = before.filter(|_| is_new_boot && !is_planted(Planted::LeaderRestartIgnored)) {
-            self.wake_led_from(core, before.heard_at);
+            self.older.wake_led_from(core, before.heard_at, table);
         }
         if is_new_boot {
-            self.leaderships.on_unrest(self.now);
+            self.spreading.on_unrest(table.now);
         }
-        if is_new_boot || before.is_some_and(|before| self.is_silent(before.heard_at)) {
+        if is_new_boot
+            || before.is_some_and(|it| table.now >= self.peers.silent_at(it.heard_at, &table.config.raft))
+        {
             self.is_pass_due = true;
-            self.wake_for(core);
+            self.older.wake_for(core, &self.peers, table);
         }
-    }
-
-    /// A part of a long frame has come in from a core of another node. That core lives, and what it says to its
-    /// groups may have to wait for the rest of the frame.
-    pub fn on_arriving(&mut self, now: Nanos, core: CoreAddr) {
-        self.advance_clock(now);
-        self.peers.arriving(core, self.now);
-    }
-
-    pub(crate) fn is_silent(&self, heard_at: Nanos) -> bool {
-        self.now >= self.silent_at(heard_at)
-    }
-
-    /// A core that was heard at `heard_at` counts as silent from this time on. If this core had no turn meanwhile,
-    /// what the other one sent still has to be read, so it gets longer; but not without end, or a core that seldom
-    /// has a turn would never notice a peer's death.
-    pub(crate) fn silent_at(&self, heard_at: Nanos) -> Nanos {
-        let floe_raft::Config { election_timeout_min_ns: least, election_timeout_max_ns: most, .. } =
-            self.config.raft;
-        heard_at
-            .saturating_add(least)
-            .max(self.deaf_until.min(heard_at.saturating_add(floe_raft::LATE_MAX * most)))
     }
 
     /// A timer of the replica has run out. That doesn't mean yet that its leader is dead
@@ -103,18 +168,17 @@ impl MultiRaft {
     /// - The replica has just been woken and has called its leader, on whose core thousands may be awake.
     ///
     /// Nobody vouches for a leader whose node has a new process: that has forgotten what the old one led.
-    pub(crate) fn vouch(&mut self, slot: usize) {
-        let is_crowded = self.slots.len() - self.older.quiet_len() > self.limits.turn_replicas_max;
-        let Self { replicas, peers, supports, config, now, deaf_until, .. } = self;
-        let replica = &mut replicas[slot];
+    pub(super) fn vouch(&self, slot: usize, table: &mut Table<'_>) {
+        let is_crowded = table.slots.len() - self.older.quiet_len() > table.limits.turn_replicas_max;
+        let (peers, now, replica) = (&self.peers, table.now, &mut table.replicas[slot]);
         let is_late = is_crowded || replica.raft.has_called_leader();
         let led_at =
             replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);
-        let not_before = deaf_until.saturating_sub(config.raft.election_timeout_min_ns);
+        let not_before = peers.deaf_until().saturating_sub(table.config.raft.election_timeout_min_ns);
         let routes = Arc::clone(&replica.routes);
-        replica.raft.vouch(*now, |id| match routes.iter().find(|(other, _)| *other == id) {
+        replica.raft.vouch(now, |id| match routes.iter().find(|(other, _)| *other == id) {
             Some((_, core)) if peers.booted_at(*core) > led_at => 0,
-            Some((_, core)) if supports.has_paused(*core, *now) => *now,
+            Some((_, core)) if self.supports.has_paused(*core, now) => now,
             Some((_, core)) if is_late => peers.heard_at(*core).max(not_before),
             Some((_, core)) => peers.arriving_at(*core).max(not_before),
             None => 0,

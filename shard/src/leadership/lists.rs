@@ -9,7 +9,9 @@
 //!
 //! A leader on neither list costs nothing.
 
-use crate::multi_raft::{MultiRaft, ReadyQueue};
+use super::Leadership;
+use crate::group::Replica;
+use crate::multi_raft::{ReadyQueue, Table};
 use floe_raft::Nanos;
 
 /// Groups that each interval settles at least.
@@ -19,7 +21,7 @@ const SETTLE_NS_MAX: Nanos = 1_000_000_000;
 
 /// Slots of leaders, the oldest first. A slot may stay on a list after its leadership has ended.
 #[derive(Default)]
-pub(crate) struct Lists {
+pub(super) struct Lists {
     retry: ReadyQueue,
     settle: ReadyQueue,
     /// The longest that the settle list has been since it was empty.
@@ -46,108 +48,130 @@ impl Lists {
         self.settle_peak.div_ceil(intervals).max(SETTLED_MIN).min(len)
     }
 
-    pub(crate) fn contains(&self, slot: usize) -> bool {
-        self.retry.contains(slot) || self.settle.contains(slot)
-    }
-
-    pub(crate) fn retried(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn retried(&self) -> impl Iterator<Item = usize> {
         self.retry.iter()
     }
 
     /// The lengths of the retry list and the settle list.
-    pub(crate) fn lengths(&self) -> (usize, usize) {
+    pub(super) fn lengths(&self) -> (usize, usize) {
         (self.retry.len(), self.settle.len())
     }
 }
 
-impl MultiRaft {
-    /// Puts a leader on the list that it needs. One that needs none gives back its spare memory.
-    pub(crate) fn list(&mut self, slot: usize) {
-        if !self.leads_awake(slot) {
-            return;
+impl Leadership {
+    pub(crate) fn is_listed(&self, slot: usize) -> bool {
+        self.lists.retry.contains(slot) || self.lists.settle.contains(slot)
+    }
+
+    /// Puts a leader on the list that it needs. Returns whether it is idle, and can give back its spare memory.
+    #[must_use]
+    pub(crate) fn list(&mut self, now: Nanos, slot: usize, replica: &mut Replica) -> bool {
+        if !replica.leads_awake() {
+            return false;
         }
         if slot >= self.lists.marks.len() {
-            self.lists.marks.resize(self.replicas.len(), Marks::default());
+            self.lists.marks.resize(slot + 1, Marks::default());
         }
-        let waits = self.needs_retry(slot);
+        let waits = self.needs_retry(replica);
         let has_waited = std::mem::replace(&mut self.lists.marks[slot].waits, waits);
         if waits {
             self.lists.retry.push(slot);
             if !has_waited {
-                self.replicas[slot].raft.begin_waiting(self.now);
+                replica.raft.begin_waiting(now);
             }
         } else if self.lists.settle.contains(slot) {
-            self.lists.marks[slot].is_flowing |= has_waited && self.replicas[slot].raft.is_flowing();
-        } else if self.needs_settling(slot) {
+            self.lists.marks[slot].is_flowing |= has_waited && replica.raft.is_flowing();
+        } else if self.needs_settling(replica) {
             self.lists.settle.push(slot);
-        } else if !self.lists.retry.contains(slot) {
-            self.trim_log(slot);
-            self.replicas[slot].shrink();
+        } else {
+            return !self.lists.retry.contains(slot);
+        }
+        false
+    }
+
+    /// [`Leadership::list`] for a replica of the table.
+    pub(super) fn list_in(&mut self, slot: usize, table: &mut Table<'_>) {
+        if self.list(table.now, slot, &mut table.replicas[slot]) {
+            table.note_idle(slot);
         }
     }
 
-    /// Serves both lists. Called with each beat.
-    pub(crate) fn serve_lists(&mut self) {
+    /// Serves both lists. Called with each heartbeat.
+    pub(super) fn serve_lists(&mut self, table: &mut Table<'_>) {
         for _ in 0..self.lists.retry.len() {
             let Some(slot) = self.lists.retry.pop() else { break };
-            if !self.lists.marks[slot].waits && self.lists.settle.contains(slot) {
-                continue;
-            }
-            if self.leads_awake(slot) && self.needs_retry(slot) && !self.maybe_quiesce(slot) {
-                self.list(slot);
-                self.retry(slot);
-            } else {
-                self.lists.marks[slot].waits = false;
-                self.list(slot);
+            if self.lists.marks[slot].waits || !self.lists.settle.contains(slot) {
+                self.retry(slot, table);
             }
         }
-        for _ in
-            0..self.lists.settle_share(self.config.raft.heartbeat_interval_ns, self.config.quiet_after_ns)
-        {
+        let config = table.config;
+        for _ in 0..self.lists.settle_share(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
             let Some(slot) = self.lists.settle.pop() else { break };
             if std::mem::take(&mut self.lists.marks[slot].is_flowing) || self.lists.marks[slot].waits {
                 self.lists.settle.push(slot);
-            } else if self.leads_awake(slot) {
-                if self.needs_settling(slot) {
-                    self.replicas[slot].raft.settle(self.now);
-                    self.order_placements(slot);
-                }
-                self.touch_if_ready(slot);
+            } else if table.replicas[slot].leads_awake() {
+                self.settle(slot, table);
             }
         }
         self.lists.retry.shrink();
         self.lists.settle.shrink();
     }
 
-    fn retry(&mut self, slot: usize) {
-        self.replicas[slot].raft.beat(self.now);
-        self.order_placements(slot);
-        if self.replicas[slot].raft.deadline() <= self.now {
-            self.vouch(slot);
-            let raft = &mut self.replicas[slot].raft;
-            raft.tick(self.now);
-            // A leader that succeeds itself finishes a hand-over.
-            self.stats.hand_overs += u64::from(raft.is_candidate());
-            self.release_early(slot);
+    fn retry(&mut self, slot: usize, table: &mut Table<'_>) {
+        let (now, replica) = (table.now, &table.replicas[slot]);
+        if !replica.leads_awake()
+            || !self.needs_retry(replica)
+            || self.older.maybe_quiesce(slot, &self.peers, table)
+        {
+            self.lists.marks[slot].waits = false;
+            return self.list_in(slot, table);
         }
-        self.touch_if_ready(slot);
+        self.list_in(slot, table);
+        table.replicas[slot].raft.beat(now);
+        table.replicas[slot].order_placements(&self.peers, table.output);
+        if table.replicas[slot].raft.deadline() <= now {
+            self.vouch(slot, table);
+            let replica = &mut table.replicas[slot];
+            replica.raft.tick(now);
+            // A leader that succeeds itself finishes a hand-over.
+            table.stats.hand_overs += u64::from(replica.raft.is_candidate());
+            self.release_early(replica);
+        }
+        self.list_or_touch(slot, table);
     }
 
-    fn leads_awake(&self, slot: usize) -> bool {
-        let replica = &self.replicas[slot];
-        replica.takes_part() && replica.raft.is_leader() && !replica.raft.is_quiet()
+    fn settle(&mut self, slot: usize, table: &mut Table<'_>) {
+        let replica = &mut table.replicas[slot];
+        if self.needs_settling(replica) {
+            replica.raft.settle(table.now);
+            replica.order_placements(&self.peers, table.output);
+        }
+        self.list_or_touch(slot, table);
     }
 
-    fn needs_retry(&self, slot: usize) -> bool {
-        let replica = &self.replicas[slot];
+    fn list_or_touch(&mut self, slot: usize, table: &mut Table<'_>) {
+        if table.replicas[slot].needs_turn() { table.touch(slot) } else { self.list_in(slot, table) }
+    }
+
+    fn needs_retry(&self, replica: &Replica) -> bool {
         replica.raft.is_waiting() || replica.has_business() || self.older.has_member_of(replica)
     }
 
     /// A follower on a core that doesn't answer is left alone. The pass at that core's return lists the group again.
-    fn needs_settling(&self, slot: usize) -> bool {
-        let replica = &self.replicas[slot];
+    fn needs_settling(&self, replica: &Replica) -> bool {
         let answers = |id| replica.route(id).is_some_and(|core| self.supports.answers(core));
-        replica.raft.unsettled().any(answers) || self.owes_farewell(slot)
+        replica.raft.unsettled().any(answers) || replica.owes_farewell(&self.peers)
+    }
+}
+
+impl Replica {
+    /// Whether it needs a turn after an input for Raft alone. A leader that has nothing to do for it needs none.
+    pub(crate) fn needs_turn(&self) -> bool {
+        !self.leads || !self.raft.is_leader() || self.raft.has_ready()
+    }
+
+    fn leads_awake(&self) -> bool {
+        self.is_leading() && !self.raft.is_quiet()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A long entry costs no election. Its core does nothing else while it applies the entry, so the core *announces a
 //! pause* in its heartbeats, from when the entry is in its log until it is applied. Peers then wait that much longer.
 
-use crate::multi_raft::MultiRaft;
+use crate::group::Replica;
 use floe_raft::{Entry, Index, Nanos};
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ const NS_PER_BYTE: Nanos = 128;
 
 /// The replicas that have long entries to apply: by slot, the last one's index and the longest one's pause.
 #[derive(Default)]
-pub(crate) struct Pauses(BTreeMap<usize, (Index, Nanos)>);
+pub(super) struct Pauses(BTreeMap<usize, (Index, Nanos)>);
 
 impl Pauses {
     /// These entries have entered a replica's log. Returns whether a long one is among them.
-    pub(crate) fn note(&mut self, slot: usize, entries: &[Entry]) -> bool {
+    pub(super) fn note(&mut self, slot: usize, entries: &[Entry]) -> bool {
         let mut has_long = false;
         for entry in entries.iter().filter(|entry| entry.data.len() >= LONG_BYTES_MIN) {
             let (index, pause) = self.0.entry(slot).or_default();
@@ -25,16 +25,14 @@ impl Pauses {
         }
         has_long
     }
-}
 
-impl MultiRaft {
-    /// Announces the longest pause that is still ahead. A turn applies one long entry at most.
-    pub(crate) fn announce_pause(&mut self) {
-        self.pauses.0.retain(|&slot, &mut (index, _)| {
-            let replica = &self.replicas[slot];
+    /// The longest pause that is still ahead. A turn applies one long entry at most.
+    pub(super) fn longest_ahead(&mut self, replicas: &[Box<Replica>]) -> Nanos {
+        self.0.retain(|&slot, &mut (index, _)| {
+            let replica = &replicas[slot];
             replica.takes_part()
                 && (replica.applied.index + 1..=replica.raft.last_mark().index).contains(&index)
         });
-        self.supports.announce_pause(self.pauses.0.values().map(|&(_, pause)| pause).max().unwrap_or(0));
+        self.0.values().map(|&(_, pause)| pause).max().unwrap_or(0)
     }
 }

@@ -2,7 +2,8 @@
 //! lives.
 
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use floe_raft::Nanos;
+use crate::multi_raft::Table;
+use floe_raft::{Config, LATE_MAX, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The cores that this core talks to.
@@ -13,28 +14,61 @@ pub(crate) struct Peers {
     connected: BTreeSet<CoreAddr>,
     /// The newest sign of life of each core. It is kept when a connection breaks.
     lives: BTreeMap<CoreAddr, Life>,
+    /// This core had no turn for a while, and reads what was sent meanwhile until this time.
+    deaf_until: Nanos,
 }
 
 /// A sign of life of a core.
 #[derive(Clone, Copy)]
-pub(crate) struct Life {
-    pub(crate) boot_epoch: u64,
-    pub(crate) heard_at: Nanos,
+pub(super) struct Life {
+    pub(super) boot_epoch: u64,
+    pub(super) heard_at: Nanos,
     /// When the core was first heard under this boot epoch.
-    pub(crate) booted_at: Nanos,
+    booted_at: Nanos,
     /// When a part of a long frame last came in; 0 = never.
     arriving_at: Nanos,
 }
 
 impl Peers {
-    pub(crate) fn new(me: CoreAddr, cores: u16) -> Self {
+    pub(super) fn new(me: CoreAddr, cores: u16) -> Self {
         assert!(me.core < cores, "{me} on a node of {cores} cores");
-        Self { me, cores, cores_of: BTreeMap::new(), connected: BTreeSet::new(), lives: BTreeMap::new() }
+        Self {
+            me,
+            cores,
+            cores_of: BTreeMap::new(),
+            connected: BTreeSet::new(),
+            lives: BTreeMap::new(),
+            deaf_until: 0,
+        }
+    }
+
+    pub(super) fn me(&self) -> CoreAddr {
+        self.me
+    }
+
+    pub(super) fn deaf_until(&self) -> Nanos {
+        self.deaf_until
+    }
+
+    pub(super) fn set_deaf_until(&mut self, until: Nanos) {
+        self.deaf_until = until;
+    }
+
+    /// A core that was heard at `heard_at` counts as silent from this time on. If this core was deaf, the other one
+    /// gets longer; but not without end, or a core that seldom has a turn would never notice a peer's death.
+    pub(super) fn silent_at(&self, heard_at: Nanos, config: &Config) -> Nanos {
+        let latest = heard_at.saturating_add(LATE_MAX * config.election_timeout_max_ns);
+        heard_at.saturating_add(config.election_timeout_min_ns).max(self.deaf_until.min(latest))
+    }
+
+    /// Whether a core was heard lately.
+    pub(super) fn hears(&self, core: CoreAddr, table: &Table<'_>) -> bool {
+        table.now < self.silent_at(self.heard_at(core), &table.config.raft)
     }
 
     /// Notes a sign of life, and returns the one before. Connections keep the order, so another boot epoch is always
     /// that of a newer process. It is lower than the old one if the node has lost its directory.
-    pub(crate) fn heard(&mut self, core: CoreAddr, boot_epoch: u64, now: Nanos) -> Option<Life> {
+    pub(super) fn heard(&mut self, core: CoreAddr, boot_epoch: u64, now: Nanos) -> Option<Life> {
         let before = self.lives.get(&core).copied();
         let same_boot = before.filter(|before| before.boot_epoch == boot_epoch);
         let booted_at = same_boot.map_or(now, |before| before.booted_at);
@@ -44,34 +78,34 @@ impl Peers {
     }
 
     /// A part of a long frame has come in.
-    pub(crate) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
+    pub(super) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
         if let Some(life) = self.lives.get_mut(&core) {
             (life.heard_at, life.arriving_at) = (now, now);
         }
     }
 
     /// When a part of a long frame last came in from a core; 0 = never.
-    pub(crate) fn arriving_at(&self, core: CoreAddr) -> Nanos {
+    pub(super) fn arriving_at(&self, core: CoreAddr) -> Nanos {
         self.lives.get(&core).map_or(0, |life| life.arriving_at)
     }
 
     /// When a core was last heard; 0 = never.
-    pub(crate) fn heard_at(&self, core: CoreAddr) -> Nanos {
+    pub(super) fn heard_at(&self, core: CoreAddr) -> Nanos {
         self.lives.get(&core).map_or(0, |life| life.heard_at)
     }
 
     /// When a core was first heard under the boot epoch under which it was last heard; `Nanos::MAX` = never.
-    pub(crate) fn booted_at(&self, core: CoreAddr) -> Nanos {
+    pub(super) fn booted_at(&self, core: CoreAddr) -> Nanos {
         self.lives.get(&core).map_or(Nanos::MAX, |life| life.booted_at)
     }
 
     /// The boot epoch under which a core was last heard.
-    pub(crate) fn boot_epoch(&self, core: CoreAddr) -> Option<u64> {
+    pub(super) fn boot_epoch(&self, core: CoreAddr) -> Option<u64> {
         self.lives.get(&core).map(|life| life.boot_epoch)
     }
 
     /// Nodes with equal numbers of cores connect each core to its twin only; others connect every core to every core.
-    pub(crate) fn up(&mut self, node: NodeId, cores: u16) {
+    pub(super) fn up(&mut self, node: NodeId, cores: u16) {
         assert!(cores > 0, "{node} says that it has no cores");
         self.cores_of.insert(node, cores);
         let twin = self.me.core..self.me.core + 1;
@@ -79,7 +113,7 @@ impl Peers {
         self.connected.extend(talked_to.map(|core| CoreAddr { node, core }));
     }
 
-    pub(crate) fn down(&mut self, peer: CoreAddr) {
+    pub(super) fn down(&mut self, peer: CoreAddr) {
         self.connected.remove(&peer);
     }
 
@@ -89,11 +123,11 @@ impl Peers {
     }
 
     /// The core of `node` that owned `shard` when the node was last connected.
-    pub(crate) fn home(&self, node: NodeId, shard: ShardId) -> Option<CoreAddr> {
+    pub(super) fn home(&self, node: NodeId, shard: ShardId) -> Option<CoreAddr> {
         Some(CoreAddr { node, core: shard.core(*self.cores_of.get(&node)?) })
     }
 
-    pub(crate) fn connected(&self) -> impl Iterator<Item = CoreAddr> {
+    pub(super) fn connected(&self) -> impl Iterator<Item = CoreAddr> {
         self.connected.iter().copied()
     }
 }

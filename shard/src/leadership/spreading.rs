@@ -1,20 +1,22 @@
 //! Leaderships move: a node that stops hands all of its own over, and afterwards they spread again.
 //!
-//! *Stopping.* [`MultiRaft::retire`] hands over what is led here, [`MOVING_MAX`] at a time. Each leadership goes to
+//! *Stopping.* [`Spreading::retire`] hands over what is led here, [`MOVING_MAX`] at a time. Each leadership goes to
 //! the living voter that holds most of the log. If that one doesn't take it, the next one is asked. What is left then
 //! the other replicas elect.
 //!
 //! *Spreading.* First leaders are where the descriptors put them (`elections.rs`), but after stops and failures one
-//! node may lead everything. So each core counts, a few replicas with each beat, how many of the shards that it
-//! shares with another node are led here and how many there. Example: nodes 1 and 2 lead six of twelve shards each,
+//! node may lead everything. So each core counts, a few replicas with each heartbeat, how many of the shards that
+//! it shares with another node are led here and how many there. Example: nodes 1 and 2 lead six of twelve shards each,
 //! and node 3, which has just started, leads none; each hands two to it.
 //!
 //! A move must leave both sides closer to each other than they were, so nothing moves to and fro. Nothing moves
 //! for [`CALM_NS`] after a peer has connected or started. Where no leader changes, nobody counts.
 
+use super::Peers;
+use super::support::Supports;
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::multi_raft::MultiRaft;
+use crate::multi_raft::Table;
 use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,10 +25,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const MOVING_MAX: usize = 64;
 /// Times that a stopping node tries to hand over each leadership.
 const TRIES: u8 = 2;
-/// Replicas that are looked at with each beat, at least.
-const LOOKS_PER_BEAT: usize = 256;
-/// Beats that a count takes at most.
-const BEATS_PER_COUNT: usize = 32;
+/// Replicas that are looked at with each heartbeat, at least.
+const LOOKS_PER_HEARTBEAT: usize = 256;
+/// Heartbeats that a count takes at most.
+const HEARTBEATS_PER_COUNT: usize = 32;
 /// Time without a new connection or boot of a peer before leaderships spread.
 const CALM_NS: Nanos = 5_000_000_000;
 /// Pause between two counts, so that each sees what came of the one before.
@@ -36,7 +38,7 @@ const DOUBLINGS_MAX: u8 = 4;
 
 /// What a core knows of who leads, and of leaderships that are on their way.
 #[derive(Default)]
-pub(crate) struct Leaderships {
+pub(super) struct Spreading {
     /// Slots whose leadership is being handed over, and how often that was tried.
     moving: BTreeMap<usize, u8>,
     /// Slots whose leadership somebody didn't take, since the last count. They aren't tried again before the
@@ -51,7 +53,7 @@ pub(crate) struct Leaderships {
     /// A peer last connected or started at this time.
     unrest_at: Nanos,
     /// A leader has changed since the last count began, or that count has found something to move.
-    are_stirred: bool,
+    is_stirred: bool,
     /// When the next count begins.
     count_at: Nanos,
     /// The next slot to look at.
@@ -63,27 +65,140 @@ pub(crate) struct Leaderships {
     owed: BTreeMap<NodeId, usize>,
 }
 
-impl Leaderships {
+impl Spreading {
     /// A peer has connected or started.
-    pub(crate) fn on_unrest(&mut self, now: Nanos) {
-        (self.unrest_at, self.are_stirred) = (now, true);
+    pub(super) fn on_unrest(&mut self, now: Nanos) {
+        (self.unrest_at, self.is_stirred) = (now, true);
         self.refused.clear();
         self.count_at = self.count_at.min(now);
     }
 
     /// A shard has another leader, or none, or other members.
-    pub(crate) fn on_change(&mut self) {
-        self.are_stirred = true;
+    pub(super) fn on_change(&mut self) {
+        self.is_stirred = true;
     }
 
     /// Whether this node stops. It takes no leadership then.
-    pub(crate) fn are_leaving(&self) -> bool {
+    pub(super) fn is_leaving(&self) -> bool {
         self.leaving.is_some()
     }
 
-    /// Whether a count is due or under way, or a node is owed something.
-    fn have_to_be_looked_at(&self) -> bool {
-        self.are_stirred || self.next > 0 || !self.owed.is_empty()
+    /// The node is about to stop: its leaderships go to others from now on.
+    pub(super) fn retire(&mut self, table: &Table<'_>) {
+        let led = table.slots.values().filter(|&&slot| table.replicas[slot].raft.is_leader());
+        self.leaving.get_or_insert_with(|| led.map(|&slot| (slot, 0)).collect());
+    }
+
+    /// Whether leaderships are being handed over, or wait for that.
+    pub(super) fn is_handing_over(&self) -> bool {
+        !self.moving.is_empty() || self.may_hand_over()
+    }
+
+    /// Whether a leadership waits to be handed over that may go now.
+    pub(super) fn may_hand_over(&self) -> bool {
+        self.moving.len() < MOVING_MAX && self.leaving.as_ref().is_some_and(|leaving| !leaving.is_empty())
+    }
+
+    /// Sees what has come of hand-overs, and begins the next ones if this node stops.
+    pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut Table<'_>) {
+        self.moving.retain(|&slot, tries| {
+            let replica = &table.replicas[slot];
+            let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
+            match &mut self.leaving {
+                Some(leaving) if failed && *tries < TRIES => leaving.push_back((slot, *tries)),
+                None if failed => {
+                    self.refused.insert(slot);
+                }
+                _ => {}
+            }
+            // Until the next leader is known, nobody can be sent there.
+            !failed && replica.takes_part() && replica.raft.leader().is_none_or(|leader| leader == replica.id)
+        });
+        while self.may_hand_over()
+            && let Some((slot, tries)) = self.leaving.as_mut().and_then(VecDeque::pop_front)
+        {
+            if let Some(to) = successor(slot, tries, peers, table) {
+                self.hand_over(slot, to, tries + 1, table);
+            }
+        }
+    }
+
+    fn hand_over(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut Table<'_>) {
+        let replica = &mut table.replicas[slot];
+        if replica.takes_part() && replica.raft.transfer_leadership(table.now, to).is_ok() {
+            self.moving.insert(slot, tries);
+            table.touch(slot);
+        }
+    }
+
+    /// Goes on counting, or hands over what another node is owed. Called with each heartbeat.
+    pub(super) fn spread(
+        &mut self,
+        is_log_stalled: bool,
+        peers: &Peers,
+        supports: &Supports,
+        table: &mut Table<'_>,
+    ) {
+        let is_calm = table.now >= self.unrest_at.saturating_add(CALM_NS);
+        if !is_calm || is_log_stalled || self.is_leaving() {
+            self.counts.clear();
+            self.owed.clear();
+            (self.next, self.is_stirred) = (0, true);
+        } else if table.now >= self.count_at && (self.is_stirred || self.next > 0 || !self.owed.is_empty()) {
+            self.look_at_leaders(peers, supports, table);
+        }
+    }
+
+    /// Looks at a few more replicas, to count them or, if something is owed, to hand them over.
+    fn look_at_leaders(&mut self, peers: &Peers, supports: &Supports, table: &mut Table<'_>) {
+        let (hands_over, slots) = (!self.owed.is_empty(), table.replicas.len());
+        if !hands_over && self.next == 0 {
+            self.is_stirred = false;
+        }
+        for _ in 0..LOOKS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_COUNT).min(slots) {
+            match hands_over {
+                true if self.moving.len() >= MOVING_MAX => return,
+                true => self.maybe_hand_over(self.next, table),
+                false => {
+                    self.count(&table.replicas[self.next], |core| has_been_up(core, peers, supports, table))
+                }
+            }
+            self.next = (self.next + 1) % slots;
+            if self.next == 0 {
+                return self.end_round(hands_over, table.now);
+            }
+        }
+    }
+
+    fn count(&mut self, replica: &Replica, has_been_up: impl Fn(CoreAddr) -> bool) {
+        let (voters, leader) = (&replica.raft.membership().voters, replica.raft.leader());
+        if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
+            return;
+        }
+        for CoreAddr { node, .. } in replica.voters_elsewhere().filter(|&core| has_been_up(core)) {
+            let (here, there) = self.counts.entry(node).or_default();
+            *here += usize::from(replica.raft.is_leader());
+            *there += usize::from(leader.and_then(|id| replica.descriptor.node_of(id)) == Some(node));
+        }
+    }
+
+    fn maybe_hand_over(&mut self, slot: usize, table: &mut Table<'_>) {
+        let replica = &table.replicas[slot];
+        let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
+        if !replica.is_leading() || stays || self.refused.contains(&slot) {
+            return;
+        }
+        let owed = |node: &NodeId| self.owed.get(node).copied().unwrap_or(0);
+        let Some(node) = replica.voters_elsewhere().map(|core| core.node).max_by_key(owed) else { return };
+        let to = replica.descriptor.replica_on(node).map(|place| place.replica);
+        // Under load a follower is seldom level at this very moment. It catches up during the transfer.
+        let raft = &replica.raft;
+        let is_level = |id: &ReplicaId| raft.matched(*id) >= raft.commit() || raft.is_ready(*id);
+        if let Some(to) = to.filter(is_level).filter(|_| owed(&node) > 0) {
+            self.owed.entry(node).and_modify(|owed| *owed -= 1);
+            self.tried += 1;
+            self.hand_over(slot, to, 0, table);
+        }
     }
 
     /// Each replica was looked at once. If leaderships were handed over, the next count sees what came of it.
@@ -99,7 +214,7 @@ impl Leaderships {
                 self.share_out();
             }
         }
-        self.are_stirred |= handed_over;
+        self.is_stirred |= handed_over;
         if self.owed.is_empty() {
             self.count_at = now.saturating_add(COUNT_EVERY_NS << self.rounds_in_vain);
         }
@@ -124,164 +239,29 @@ impl Leaderships {
     }
 }
 
-impl MultiRaft {
-    /// The node is about to stop: its leaderships go to others from now on. [`MultiRaft::has_retired`] tells when
-    /// that is done, as far as it can be.
-    pub fn retire(&mut self, now: Nanos) {
-        self.advance_clock(now);
-        if self.leaderships.leaving.is_none() {
-            let led = self.slots.values().filter(|&&slot| self.replicas[slot].raft.is_leader());
-            self.leaderships.leaving = Some(led.map(|&slot| (slot, 0)).collect());
-        }
-    }
+/// The living voter that holds most of the log. After `tries` that came to nothing it is the one after it. Voters that
+/// hold as much get a part of the leaderships each.
+fn successor(slot: usize, tries: u8, peers: &Peers, table: &Table<'_>) -> Option<ReplicaId> {
+    let replica = &table.replicas[slot];
+    let voters = replica.raft.membership().voters.iter().filter(|&&id| id != replica.id);
+    let living = voters.filter(|&&id| replica.route(id).is_some_and(|core| peers.hears(core, table)));
+    let mut living: Vec<(usize, ReplicaId)> = living.copied().enumerate().collect();
+    let count = living.len().max(1);
+    living.sort_by_key(|&(at, id)| (Reverse(replica.raft.matched(id)), (at + slot) % count));
+    living.get(usize::from(tries) % count).map(|&(_, id)| id)
+}
 
-    /// Whether all leaderships were handed over, or given up.
-    pub fn has_retired(&self) -> bool {
-        self.leaderships.moving.is_empty() && self.leaderships.leaving.as_ref().is_none_or(VecDeque::is_empty)
-    }
-
-    /// Whether a leadership waits to be handed over that may go now.
-    pub(crate) fn may_hand_over(&self) -> bool {
-        self.leaderships.moving.len() < MOVING_MAX
-            && self.leaderships.leaving.as_ref().is_some_and(|leaving| !leaving.is_empty())
-    }
-
-    /// Goes on handing over, if this node stops. Called with each turn.
-    pub(crate) fn hand_over_next(&mut self) {
-        if self.leaderships.moving.is_empty() && self.leaderships.leaving.is_none() {
-            return;
-        }
-        let Self { leaderships: Leaderships { moving, refused, leaving, .. }, replicas, .. } = self;
-        moving.retain(|&slot, tries| {
-            let raft = &replicas[slot].raft;
-            let failed = raft.is_leader() && raft.transfer_target().is_none();
-            match leaving {
-                Some(leaving) if failed && *tries < TRIES => leaving.push_back((slot, *tries)),
-                None if failed => {
-                    refused.insert(slot);
-                }
-                _ => {}
-            }
-            // Until the next leader is known, nobody can be sent there.
-            !failed
-                && replicas[slot].takes_part()
-                && raft.leader().is_none_or(|leader| leader == replicas[slot].id)
-        });
-        while self.may_hand_over()
-            && let Some((slot, tries)) = self.leaderships.leaving.as_mut().and_then(VecDeque::pop_front)
-        {
-            if let Some(to) = self.successor(slot, tries) {
-                self.move_leadership(slot, to, tries + 1);
-            }
-        }
-    }
-
-    /// The living voter that holds most of the log. After `tries` that came to nothing it is the one after it. Voters
-    /// that hold as much get a part of the leaderships each.
-    fn successor(&self, slot: usize, tries: u8) -> Option<ReplicaId> {
-        let replica = &self.replicas[slot];
-        let voters = replica.raft.membership().voters.iter().filter(|&&id| id != replica.id);
-        let living = voters
-            .filter(|&&id| replica.route(id).is_some_and(|core| !self.is_silent(self.peers.heard_at(core))));
-        let mut living: Vec<(usize, ReplicaId)> = living.copied().enumerate().collect();
-        let count = living.len().max(1);
-        living.sort_by_key(|&(at, id)| (Reverse(replica.raft.matched(id)), (at + slot) % count));
-        living.get(usize::from(tries) % count).map(|&(_, id)| id)
-    }
-
-    fn move_leadership(&mut self, slot: usize, to: ReplicaId, tries: u8) {
-        if self.replicas[slot].takes_part()
-            && self.replicas[slot].raft.transfer_leadership(self.now, to).is_ok()
-        {
-            self.leaderships.moving.insert(slot, tries);
-            self.touch(slot);
-        }
-    }
-
-    /// Goes on counting, or hands over what another node is owed. Called with each beat.
-    pub(crate) fn spread_leaderships(&mut self) {
-        let is_calm = self.now >= self.leaderships.unrest_at.saturating_add(CALM_NS);
-        if !is_calm || self.stall.is_some() || self.leaderships.are_leaving() {
-            self.leaderships.counts.clear();
-            self.leaderships.owed.clear();
-            (self.leaderships.next, self.leaderships.are_stirred) = (0, true);
-        } else if self.now >= self.leaderships.count_at && self.leaderships.have_to_be_looked_at() {
-            self.look_at_leaders();
-        }
-    }
-
-    /// Looks at a few more replicas, to count them or, if something is owed, to hand them over.
-    fn look_at_leaders(&mut self) {
-        let hands_over = !self.leaderships.owed.is_empty();
-        if !hands_over && self.leaderships.next == 0 {
-            self.leaderships.are_stirred = false;
-        }
-        for _ in 0..LOOKS_PER_BEAT.max(self.replicas.len() / BEATS_PER_COUNT).min(self.replicas.len()) {
-            if hands_over && self.leaderships.moving.len() >= MOVING_MAX {
-                return;
-            }
-            let slot = self.leaderships.next;
-            match hands_over {
-                true => self.maybe_spread(slot),
-                false => self.count_leader(slot),
-            }
-            self.leaderships.next = (slot + 1) % self.replicas.len();
-            if self.leaderships.next == 0 {
-                return self.leaderships.end_round(hands_over, self.now);
-            }
-        }
-    }
-
-    fn count_leader(&mut self, slot: usize) {
-        let replica = &self.replicas[slot];
-        let (voters, leader) = (&replica.raft.membership().voters, replica.raft.leader());
-        if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
-            return;
-        }
-        for (node, core) in replica.voters_elsewhere() {
-            if self.has_been_up(core) {
-                let (here, there) = self.leaderships.counts.entry(node).or_default();
-                *here += usize::from(replica.raft.is_leader());
-                *there += usize::from(leader.and_then(|id| replica.descriptor.node_of(id)) == Some(node));
-            }
-        }
-    }
-
-    fn has_been_up(&self, core: CoreAddr) -> bool {
-        // A core that has given up leading asks for no support.
-        self.now >= self.peers.booted_at(core).saturating_add(CALM_NS)
-            && !self.is_silent(self.peers.heard_at(core))
-            && self.supports.given(core).is_none_or(|given| given.is_running())
-    }
-
-    fn maybe_spread(&mut self, slot: usize) {
-        let replica = &self.replicas[slot];
-        let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
-        if !replica.raft.is_leader()
-            || !replica.takes_part()
-            || stays
-            || self.leaderships.refused.contains(&slot)
-        {
-            return;
-        }
-        let owed = |node: &NodeId| self.leaderships.owed.get(node).copied().unwrap_or(0);
-        let Some((node, _)) = replica.voters_elsewhere().max_by_key(|(node, _)| owed(node)) else { return };
-        let to = replica.descriptor.replica_on(node).map(|place| place.replica);
-        // Under load a follower is seldom level at this very moment. It catches up during the transfer.
-        let raft = &replica.raft;
-        let is_level = |id: &ReplicaId| raft.matched(*id) >= raft.commit() || raft.is_ready(*id);
-        if let Some(to) = to.filter(is_level).filter(|_| owed(&node) > 0) {
-            self.leaderships.owed.entry(node).and_modify(|owed| *owed -= 1);
-            self.leaderships.tried += 1;
-            self.move_leadership(slot, to, 0);
-        }
-    }
+fn has_been_up(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table<'_>) -> bool {
+    // A core that has given up leading asks for no support.
+    table.now >= peers.booted_at(core).saturating_add(CALM_NS)
+        && peers.hears(core, table)
+        && supports.given(core).is_none_or(|given| given.is_running())
 }
 
 impl Replica {
-    /// The nodes of the other voters that can be reached, and the cores there.
-    fn voters_elsewhere(&self) -> impl Iterator<Item = (NodeId, CoreAddr)> {
+    /// The cores of the other voters that can be reached.
+    fn voters_elsewhere(&self) -> impl Iterator<Item = CoreAddr> {
         let is_voter = |id: &ReplicaId| self.raft.membership().voters.contains(id);
-        self.routes.iter().filter(move |(id, _)| is_voter(id)).map(|(_, core)| (core.node, *core))
+        self.routes.iter().filter(move |(id, _)| is_voter(id)).map(|(_, core)| *core)
     }
 }

@@ -7,7 +7,9 @@
 //!
 //! An entry from before the stall proves nothing, since the others may have written it just in time.
 
-use crate::multi_raft::MultiRaft;
+use super::lists::Lists;
+use crate::group::Replica;
+use crate::multi_raft::Table;
 use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos};
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use std::collections::BTreeMap;
 const PROBES_MAX: usize = 8;
 
 /// A stall of this core's log.
-pub(crate) struct Stall {
+pub(super) struct Stall {
     /// The pause between probes, and between a probe's commit and giving up.
     patience_ns: Nanos,
     probe_at: Nanos,
@@ -31,97 +33,64 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
+    pub(super) fn new(now: Nanos, patience_ns: Nanos) -> Self {
+        let probes = BTreeMap::new();
+        Self { patience_ns, probe_at: now, probes, give_up_at: Nanos::MAX, first_led: 0, first_to_probe: 0 }
+    }
+
     /// The replica has won an election that began before the stall.
-    pub(crate) fn on_elected(&mut self, slot: usize) {
+    pub(super) fn on_elected(&mut self, slot: usize) {
         (self.first_led, self.first_to_probe) = (self.first_led.min(slot), self.first_to_probe.min(slot));
     }
-}
 
-impl MultiRaft {
-    /// Says whether the log's disk is stalled. If it is, and other nodes do better for `patience_ns`, the core gives up
-    /// leading until the stall ends. Writes under way go on waiting for their outcome.
-    #[doc(hidden)]
-    pub fn set_stalled(&mut self, now: Nanos, is_stalled: bool, patience_ns: Nanos) {
-        if is_stalled == self.stall.is_some() {
-            return;
+    /// Probes, and returns whether the core is to give up now. Called with each heartbeat.
+    pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut Table<'_>) -> bool {
+        let after_patience = table.now.saturating_add(self.patience_ns);
+        if table.now >= self.probe_at && self.give_up_at == Nanos::MAX {
+            self.probe_at = after_patience;
+            self.probe(lists, table);
         }
-        self.advance_clock(now);
-        let stall = Stall {
-            patience_ns,
-            probe_at: self.now,
-            probes: BTreeMap::new(),
-            give_up_at: Nanos::MAX,
-            first_led: 0,
-            first_to_probe: 0,
-        };
-        self.stall = is_stalled.then_some(stall);
-        if self.wedged && !is_stalled {
-            self.set_wedged(now, false);
-        }
-    }
-
-    /// Probes, and gives up if that is due. Called with each beat.
-    pub(crate) fn look_after_stall(&mut self) {
-        let Some(mut stall) = self.stall.take_if(|_| !self.wedged) else { return };
-        if self.now >= stall.probe_at && stall.give_up_at == Nanos::MAX {
-            stall.probe_at = self.now.saturating_add(stall.patience_ns);
-            self.probe(&mut stall);
-        }
-        let leads = |slot: usize, mark: Mark| {
-            let replica = &self.replicas[slot];
-            replica.takes_part() && replica.raft.is_leader() && replica.raft.term() == mark.term
-        };
+        let replicas = &*table.replicas;
+        self.probes
+            .retain(|&slot, mark| replicas[slot].is_leading() && replicas[slot].raft.term() == mark.term);
         let is_committed = |(&slot, mark): (&usize, &Mark)| {
-            let raft = &self.replicas[slot].raft;
-            raft.commit() >= mark.index && raft.durable() < mark.index
+            replicas[slot].raft.commit() >= mark.index && replicas[slot].raft.durable() < mark.index
         };
-        stall.probes.retain(|&slot, &mut mark| leads(slot, mark));
         // A core that has nothing to hand over loses nothing by giving up, and is then offered no leaderships.
-        stall.first_led = self.next_leading(stall.first_led, 2);
-        if stall.probes.iter().any(is_committed) || stall.first_led == self.replicas.len() {
-            stall.give_up_at = stall.give_up_at.min(self.now.saturating_add(stall.patience_ns));
+        self.first_led = next_leading(replicas, self.first_led, 2);
+        if self.probes.iter().any(is_committed) || self.first_led == replicas.len() {
+            self.give_up_at = self.give_up_at.min(after_patience);
         }
-        if self.now >= stall.give_up_at {
-            self.set_wedged(self.now, true);
-        }
-        self.stall = Some(stall);
+        table.now >= self.give_up_at
     }
 
     /// Groups with waiting callers go first. Idle ones serve if there are none: a log that is blocked refuses writes
     /// before anybody waits for them.
-    fn probe(&mut self, stall: &mut Stall) {
-        let probes = &mut stall.probes;
+    fn probe(&mut self, lists: &Lists, table: &mut Table<'_>) {
+        let replicas = &*table.replicas;
         // A smaller group commits nothing without its leader.
-        let is_new = |slot: &usize| !probes.contains_key(slot) && self.voters_led(*slot) > 2;
-        let has_callers = |slot: &usize| self.replicas[*slot].proposals.len() > 0;
-        let mut slots =
-            Vec::from_iter(self.lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
-        if slots.is_empty() && probes.is_empty() {
-            stall.first_to_probe = self.next_leading(stall.first_to_probe, 3);
-            slots.extend((stall.first_to_probe..self.replicas.len()).filter(is_new).take(PROBES_MAX));
+        let is_new = |slot: &usize| !self.probes.contains_key(slot) && leads(&replicas[*slot], 3);
+        let has_callers = |slot: &usize| replicas[*slot].proposals.len() > 0;
+        let mut slots = Vec::from_iter(lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
+        if slots.is_empty() && self.probes.is_empty() {
+            self.first_to_probe = next_leading(replicas, self.first_to_probe, 3);
+            slots.extend((self.first_to_probe..replicas.len()).filter(is_new).take(PROBES_MAX));
         }
         for slot in slots {
-            if let Ok(mark) = self.replicas[slot].raft.propose(self.now, EntryKind::Noop, 0, Bytes::new()) {
-                probes.insert(slot, mark);
-                self.touch(slot);
+            if let Ok(mark) = table.replicas[slot].raft.propose(table.now, EntryKind::Noop, 0, Bytes::new()) {
+                self.probes.insert(slot, mark);
+                table.touch(slot);
             }
         }
     }
+}
 
-    /// The first slot from `from` on that leads at least so many voters, or the end of the slots.
-    fn next_leading(&self, from: usize, voters_min: usize) -> usize {
-        (from..self.replicas.len())
-            .find(|&slot| self.voters_led(slot) >= voters_min)
-            .unwrap_or(self.replicas.len())
-    }
+/// Whether the replica leads a group of at least so many voters.
+fn leads(replica: &Replica, voters_min: usize) -> bool {
+    replica.is_leading() && replica.raft.membership().voters.len() >= voters_min
+}
 
-    /// How many voters the group has, if the replica leads it; else 0.
-    fn voters_led(&self, slot: usize) -> usize {
-        let replica = &self.replicas[slot];
-        if replica.takes_part() && replica.raft.is_leader() {
-            replica.raft.membership().voters.len()
-        } else {
-            0
-        }
-    }
+/// The first slot from `from` on that [`leads`], or the end of the slots.
+fn next_leading(replicas: &[Box<Replica>], from: usize, voters_min: usize) -> usize {
+    (from..replicas.len()).find(|&slot| leads(&replicas[slot], voters_min)).unwrap_or(replicas.len())
 }

@@ -144,7 +144,7 @@ pub(crate) struct Supports {
 }
 
 impl Supports {
-    pub(crate) fn new(boot: Boot) -> Self {
+    pub(super) fn new(boot: Boot) -> Self {
         Self {
             boot,
             links: BTreeMap::new(),
@@ -157,21 +157,21 @@ impl Supports {
     }
 
     /// A connection is up. The first heartbeat leaves at once, so that the first appends find a `Given`.
-    pub(crate) fn connect(&mut self, peer: CoreAddr, now: Nanos) {
+    pub(super) fn connect(&mut self, peer: CoreAddr, now: Nanos) {
         let link = self.links.entry(peer).or_default();
         (link.is_connected, link.heard_at, link.is_heartbeat_due) = (true, now, true);
         self.has_messages = true;
     }
 
     /// Support outlasts a connection: it ends by time alone.
-    pub(crate) fn disconnect(&mut self, peer: CoreAddr) {
+    pub(super) fn disconnect(&mut self, peer: CoreAddr) {
         if let Some(link) = self.links.get_mut(&peer) {
             (link.is_connected, link.answered_at, link.answer) = (false, None, None);
         }
     }
 
     /// An interval has passed.
-    pub(crate) fn beat(&mut self, now: Nanos, config: &Config) {
+    pub(super) fn on_interval(&mut self, now: Nanos, config: &Config) {
         for link in self.links.values_mut().filter(|link| link.is_connected) {
             link.answered_at.take_if(|at| now.saturating_sub(*at) >= config.election_timeout_max_ns);
             (link.is_heartbeat_due, self.has_messages) = (true, true);
@@ -179,7 +179,7 @@ impl Supports {
     }
 
     /// Heartbeats announce this pause from now on. A longer one than before is announced at once.
-    pub(crate) fn announce_pause(&mut self, pause_ns: Nanos) {
+    pub(super) fn announce_pause(&mut self, pause_ns: Nanos) {
         let pause_ns = pause_ns.min(PAUSE_NS_MAX) as u32;
         if std::mem::replace(&mut self.pause_ns, pause_ns) < pause_ns {
             for link in self.links.values_mut().filter(|link| link.is_connected) {
@@ -189,12 +189,12 @@ impl Supports {
     }
 
     /// Whether `peer` is within a pause that it has announced.
-    pub(crate) fn has_paused(&self, peer: CoreAddr, now: Nanos) -> bool {
+    pub(super) fn has_paused(&self, peer: CoreAddr, now: Nanos) -> bool {
         self.links.get(&peer).is_some_and(|link| link.has_paused(now))
     }
 
     /// Takes a heartbeat, and promises up to `allowed_ns`. Returns whether the support has begun or resumed.
-    pub(crate) fn on_heartbeat(
+    pub(super) fn on_heartbeat(
         &mut self,
         now: Nanos,
         (peer, boot): (CoreAddr, Boot),
@@ -228,7 +228,7 @@ impl Supports {
     }
 
     /// Takes an answer. Returns whether the peer is back, or has a new epoch.
-    pub(crate) fn on_answer(
+    pub(super) fn on_answer(
         &mut self,
         now: Nanos,
         (peer, boot): (CoreAddr, Boot),
@@ -270,13 +270,13 @@ impl Supports {
     }
 
     /// When the next support lapses. O(peers).
-    pub(crate) fn lapse_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
+    pub(super) fn lapse_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
         let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
         giving.map(|giving| giving.lapses_at(deaf_until, config)).min().unwrap_or(Nanos::MAX)
     }
 
     /// Ends the supports that have run out, and returns them.
-    pub(crate) fn lapse(&mut self, now: Nanos, deaf_until: Nanos, config: &Config) -> Vec<Arc<Given>> {
+    pub(super) fn lapse(&mut self, now: Nanos, deaf_until: Nanos, config: &Config) -> Vec<Arc<Given>> {
         let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
         let over = giving.filter(|giving| giving.lapses_at(deaf_until, config) <= now);
         let lapsed = Vec::from_iter(over.map(|giving| Arc::clone(&giving.given)));
@@ -297,12 +297,12 @@ impl Supports {
     }
 
     /// Whether `peer` answers heartbeats. When that begins, [`Supports::on_answer`] says so.
-    pub(crate) fn answers(&self, peer: CoreAddr) -> bool {
+    pub(super) fn answers(&self, peer: CoreAddr) -> bool {
         self.links.get(&peer).is_some_and(|link| link.answered_at.is_some())
     }
 
     /// Puts a release into the next heartbeats for `peer`. The lease that it ends must be closed by then.
-    pub(crate) fn release(&mut self, peer: CoreAddr, release: Release) {
+    pub(super) fn release(&mut self, peer: CoreAddr, release: Release) {
         if let Some(link) = self.links.get_mut(&peer) {
             let known = link.releases.entry((release.shard, release.to)).or_insert(release);
             *known = if known.term > release.term { *known } else { release };
@@ -311,14 +311,14 @@ impl Supports {
 
     /// [`Supports::release`] for a replica that isn't here, unless a heartbeat's worth of releases waits already. A
     /// peer can name any number of such replicas, and one that really is tied calls again.
-    pub(crate) fn maybe_release(&mut self, peer: CoreAddr, release: Release) {
+    pub(super) fn maybe_release(&mut self, peer: CoreAddr, release: Release) {
         if self.links.get(&peer).is_some_and(|link| link.releases.len() < RELEASES_MAX) {
             self.release(peer, release);
         }
     }
 
     /// Hands out what is to be sent. Without `may_ask`, peers let their support for this core lapse.
-    pub(crate) fn take_messages(
+    pub(super) fn take_messages(
         &mut self,
         now: Nanos,
         may_ask: bool,
@@ -342,7 +342,7 @@ impl Supports {
     }
 
     /// Lapses and epochs so far.
-    pub(crate) fn counts(&self) -> (u64, u64) {
+    pub(super) fn counts(&self) -> (u64, u64) {
         (self.lapses, self.epochs)
     }
 }

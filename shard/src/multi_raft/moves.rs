@@ -135,7 +135,7 @@ impl MultiRaft {
         }
     }
 
-    /// Takes the next step of the replica's move, if it is due. Called with each beat.
+    /// Takes the next step of the replica's move, if it is due. Called with each heartbeat.
     pub(crate) fn check_move(&mut self, slot: usize) {
         let replica = &mut self.replicas[slot];
         let Some(order) = replica.work.moving else { return };
@@ -161,7 +161,7 @@ impl MultiRaft {
             Step::Remove(node) if node == me => return self.step_aside(slot),
             Step::Remove(node) => vec![seat(Seat::Vacant, node)],
         };
-        // After a refusal the next beat tries again.
+        // After a refusal the next heartbeat tries again.
         if self.ask_change(slot, AskedChange { id: None, changes, force, patient_until: 0 }).is_ok() {
             self.touch(slot);
         }

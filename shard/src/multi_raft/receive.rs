@@ -1,4 +1,4 @@
-//! What the cores of other nodes send: beats, messages of Raft groups, dumps, orders to create or destroy a replica.
+//! What other nodes' cores send: heartbeats, messages of Raft groups, dumps, orders to create or destroy a replica.
 //! Each handler gets the message that it handles; one for a replica that isn't here is dropped.
 //!
 //! Invariant: a node is trusted with the replicas that live on it, and with no others.
@@ -20,7 +20,7 @@ impl MultiRaft {
     pub fn receive(&mut self, now: Nanos, sender: CoreAddr, batch: PeerBatch) {
         self.advance_clock(now);
         if let Some(beat) = batch.beat {
-            self.receive_beat(sender, beat);
+            self.receive_heartbeats(sender, beat);
         }
         for row in batch.beat_reply.into_iter().flat_map(|reply| reply.groups) {
             let GroupBeatReply { shard, from, to, term, read_round, stamp } = row;
@@ -39,15 +39,17 @@ impl MultiRaft {
         }
     }
 
-    fn receive_beat(&mut self, sender: CoreAddr, beat: Beat) {
-        self.hear(sender, beat.boot_epoch);
+    fn receive_heartbeats(&mut self, sender: CoreAddr, beat: Beat) {
+        self.lend(|leadership, table| leadership.hear(sender, beat.boot_epoch, table));
         for GroupBeat { shard, from, to, term, commit, read_round, stamp } in beat.groups {
             let body = Body::Heartbeat { commit, read_round, stamp };
             self.step(sender, shard, Message { from, to, term, body });
         }
         for GroupQuiet { shard, from, to, term, last } in beat.quiet {
             self.step(sender, shard, Message { from, to, term, body: Body::Quiesce { last } });
-            self.depend_on(sender, beat.boot_epoch, shard);
+            if let Some(slot) = self.running(shard) {
+                self.lend(|leadership, table| leadership.on_quiesce(slot, sender, beat.boot_epoch, table));
+            }
         }
     }
 
@@ -93,15 +95,14 @@ impl MultiRaft {
     /// Hands a message to the group's Raft. `InstallSnapshot` is none that a peer sends: a replica tells its own Raft
     /// of a dump that it has pulled.
     fn step(&mut self, peer: CoreAddr, shard: ShardId, message: Message) {
-        // A node that stops, or whose disk stalls, takes no leadership. Whoever offers one gives up soon.
         let is_hand_over = matches!(message.body, Body::TimeoutNow);
-        let is_unwanted = is_hand_over && (self.leaderships.are_leaving() || self.stall.is_some());
+        let is_unwanted = is_hand_over && !self.leadership.takes_hand_overs();
         if is_unwanted || matches!(message.body, Body::InstallSnapshot { .. }) {
             return;
         }
         let from = message.from;
         if matches!(message.body, Body::HeartbeatReply { stamp, .. } if stamp.echo_ns == 0) {
-            self.on_call(peer, shard, &message);
+            self.lend(|leadership, table| leadership.on_call(peer, shard, &message, table));
         }
         if let Some(slot) = self.running(shard)
             && self.may_speak_for(peer, shard, from)
@@ -117,7 +118,7 @@ impl MultiRaft {
             self.replicas[slot].learn_route(from, peer);
             self.wake_by(slot, from);
             if matches!(message.body, Body::PreVoteReply { granted: false }) {
-                self.elections.on_settled(slot);
+                self.leadership.on_campaign_over(slot);
             }
             match self.step_raft(slot, peer, message) {
                 Ok(true) => self.touch(slot),
@@ -127,18 +128,18 @@ impl MultiRaft {
                 }
             }
             self.stats.hand_overs += u64::from(is_hand_over && self.replicas[slot].raft.is_candidate());
-            self.release_early(slot);
+            self.leadership.release_early(&self.replicas[slot]);
         }
     }
 
     /// Returns whether the lease may have changed, so that readers must be told in a turn.
     fn step_raft(&mut self, slot: usize, peer: CoreAddr, message: Message) -> Result<bool, Nonsense> {
-        let replica = &mut self.replicas[slot];
-        let Some(given) = self.supports.given(peer) else {
+        let (replica, supports) = (&mut self.replicas[slot], self.leadership.supports());
+        let Some(given) = supports.given(peer) else {
             return replica.raft.step(self.now, message).map(|()| true);
         };
         let route = Bug::SupportByRoute.is_planted().then(|| replica.route(message.from)).flatten();
-        replica.raft.step_supported(self.now, message, given, self.supports.support(route.unwrap_or(peer)))
+        replica.raft.step_supported(self.now, message, given, supports.support(route.unwrap_or(peer)))
     }
 
     /// Whether a node may speak for a replica: not if the descriptor places that on another node. Otherwise one

@@ -11,9 +11,11 @@
 //! Invariant: a replica that was destroyed here never comes back.
 
 use super::MultiRaft;
+use super::next_output::NextOutput;
 use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
 use crate::group::{Asked, AskedChange, FOUNDED_AT, Lifecycle, MEMBERSHIP_ASKS, OnDurable, Replica};
 use crate::ids::{CoreAddr, ShardId};
+use crate::leadership::Peers;
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::{LogWrite, ShardState};
 use crate::peer::PeerMessage;
@@ -43,7 +45,7 @@ impl MultiRaft {
         };
         let shard = state.shard;
         self.add(now, state, descriptor, machine, true, true);
-        self.yield_to_first_voter(self.slots[&shard]);
+        self.replicas[self.slots[&shard]].yield_to_first_voter(self.now, &self.config.raft);
     }
 
     /// Brings back a replica that recovery found. `machine` holds the state at `state.flushed`, and
@@ -106,8 +108,8 @@ impl MultiRaft {
         raft.set_full(self.is_full());
         raft.set_pressed(self.dumps.log_budget.is_pressed());
         let mut replica = Box::new(Replica::new(&state, descriptor, raft, machine));
-        replica.refresh_routes(&self.peers, &mut self.interner);
-        let is_wedged = self.wedged || replica.lacks_its_half();
+        replica.refresh_routes(self.leadership.peers(), &mut self.interner);
+        let is_wedged = self.leadership.is_wedged() || replica.lacks_its_half();
         replica.raft.set_wedged(self.now, is_wedged);
         self.splits.on_descriptor(&replica.descriptor);
         if writes_state {
@@ -120,7 +122,7 @@ impl MultiRaft {
         let before = self.slots.insert(state.shard, slot);
         assert!(before.is_none(), "{}: {} is here already", self.me, state.shard);
         if replica.head_starts > 0 {
-            self.elections.add_starter(slot);
+            self.leadership.add_starter(slot);
         }
         if !is_new && replica.is_unled() {
             self.unled.insert(slot, MEMBERSHIP_ASKS);
@@ -151,7 +153,7 @@ impl MultiRaft {
         Ok(())
     }
 
-    /// Once per beat: tries a change again that waits.
+    /// Once per heartbeat: tries a change again that waits.
     pub(crate) fn check_change(&mut self, slot: usize) {
         let Some(asked @ AskedChange { id: Some(id), .. }) = self.replicas[slot].work.asked_change.take()
         else {
@@ -211,7 +213,7 @@ impl MultiRaft {
         (is_home && is_new && may_come).then_some(*place)
     }
 
-    /// Once per beat: replicas that may have been removed show their descriptors to the other members.
+    /// Once per heartbeat: replicas that may have been removed show their descriptors to the other members.
     pub(crate) fn ask_members(&mut self) {
         for (slot, left) in std::mem::take(&mut self.unled) {
             let replica = &self.replicas[slot];
@@ -283,47 +285,6 @@ impl MultiRaft {
         }
     }
 
-    /// For each leader that a list serves: orders what its descriptor asks of other nodes.
-    pub(crate) fn order_placements(&mut self, slot: usize) {
-        let Self { replicas, peers, next_output, .. } = self;
-        let replica = &mut replicas[slot];
-        let order = |to| PeerMessage::Placement {
-            shard: replica.shard,
-            from: replica.id,
-            to,
-            descriptor: Box::new(replica.descriptor.clone()),
-        };
-        let may_lack = replica
-            .descriptor
-            .replicas
-            .iter()
-            .filter(|place| place.role == ReplicaRole::Learner || replica.has_split());
-        for place in may_lack.filter(|place| replica.raft.is_unheard(place.replica)) {
-            if let Some(addr) = replica.route(place.replica) {
-                next_output.send(addr, order(place.replica));
-            }
-        }
-        if replica.work.farewells.is_empty() {
-            return;
-        }
-        let mut farewells = std::mem::take(&mut replica.work.farewells);
-        for farewell in &mut farewells {
-            if let Some(addr) = peers.route(farewell.node, replica.shard) {
-                next_output.send(addr, order(farewell.replica));
-                farewell.left -= 1;
-            }
-        }
-        farewells.retain(|farewell| farewell.left > 0);
-        replicas[slot].work.farewells = farewells;
-    }
-
-    /// Whether a removed replica that can be reached is still to be told. The leader stays on a list for that,
-    /// or nobody would tell a replica that has no timer.
-    pub(crate) fn owes_farewell(&self, slot: usize) -> bool {
-        let replica = &self.replicas[slot];
-        replica.work.farewells.iter().any(|gone| self.peers.route(gone.node, replica.shard).is_some())
-    }
-
     /// Tells `from` that it was removed, if it was. It doesn't know that: it asks for votes, or whether it is a
     /// member.
     pub(crate) fn tell_removed(&mut self, slot: usize, addr: CoreAddr, from: ReplicaId) {
@@ -341,7 +302,7 @@ impl MultiRaft {
     /// durable.
     pub(crate) fn leave(&mut self, slot: usize) {
         self.unled.remove(&slot);
-        self.older.on_awake(slot);
+        self.leadership.on_awake(slot);
         self.end_outgoing(slot);
         self.drop_incoming(slot);
         self.forget_dump(slot);
@@ -395,5 +356,43 @@ impl MultiRaft {
         self.replicas[slot].machine.destroy();
         self.replicas[slot].machine = Box::new(MemoryStore::new());
         self.free.push(slot);
+    }
+}
+
+impl Replica {
+    /// For each leader that a list serves: orders what its descriptor asks of other nodes.
+    pub(crate) fn order_placements(&mut self, peers: &Peers, output: &mut NextOutput) {
+        let order = |to| PeerMessage::Placement {
+            shard: self.shard,
+            from: self.id,
+            to,
+            descriptor: Box::new(self.descriptor.clone()),
+        };
+        let may_lack = self
+            .descriptor
+            .replicas
+            .iter()
+            .filter(|place| place.role == ReplicaRole::Learner || self.has_split());
+        for place in may_lack.filter(|place| self.raft.is_unheard(place.replica)) {
+            if let Some(addr) = self.route(place.replica) {
+                output.send(addr, order(place.replica));
+            }
+        }
+        if self.work.farewells.is_empty() {
+            return;
+        }
+        for farewell in &mut self.work.farewells {
+            if let Some(addr) = peers.route(farewell.node, self.shard) {
+                output.send(addr, order(farewell.replica));
+                farewell.left -= 1;
+            }
+        }
+        self.work.farewells.retain(|farewell| farewell.left > 0);
+    }
+
+    /// Whether a removed replica that can be reached is still to be told. The leader stays on a list for that,
+    /// or nobody would tell a replica that has no timer.
+    pub(crate) fn owes_farewell(&self, peers: &Peers) -> bool {
+        self.work.farewells.iter().any(|gone| peers.route(gone.node, self.shard).is_some())
     }
 }

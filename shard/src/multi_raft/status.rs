@@ -124,14 +124,14 @@ impl MultiRaft {
 
     /// How many replicas here lead.
     pub fn leaders(&self) -> usize {
-        self.leading
+        self.leadership.leading()
     }
 
     /// How many replicas here are quiet: they are on no list and have no timer. O(shards of this core).
     pub fn quiet_replicas(&self) -> usize {
         let is_quiet = |slot: usize| match &self.replicas[slot].raft {
             raft if raft.is_leader() => {
-                raft.is_quiet() || self.replicas[slot].leads && !self.lists.contains(slot)
+                raft.is_quiet() || self.replicas[slot].leads && !self.leadership.is_listed(slot)
             }
             raft => raft.is_quiet() || raft.is_supporting() && raft.leader().is_some(),
         };

@@ -34,7 +34,9 @@ impl MultiRaft {
         if self.replicas[slot].is_unled() {
             self.unled.entry(slot).or_insert(1);
         }
-        self.hurry_election(slot);
+        if self.leadership.on_request(self.now, slot, &mut self.replicas[slot]) {
+            self.touch(slot);
+        }
         if !self.replicas[slot].is_fed() && matches!(request, Request::Read { .. }) {
             return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
         }

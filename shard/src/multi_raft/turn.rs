@@ -19,7 +19,9 @@ impl MultiRaft {
     pub fn collect(&mut self, now: Nanos, out: &mut Output) {
         self.advance_clock(now);
         self.applied_bytes = 0;
-        self.hand_over_next();
+        if self.leadership.is_handing_over() {
+            self.lend(|leadership, table| leadership.hand_over_next(table));
+        }
         self.send_acks(out);
         for turns in 0..self.queue.len().min(self.limits.turn_replicas_max) {
             if self.applied_bytes >= self.config.turn_apply_bytes_max {
@@ -34,7 +36,7 @@ impl MultiRaft {
         }
         self.weigh_logs();
         self.start_dumps(out);
-        self.post_beats(out);
+        self.leadership.post_older_heartbeats(self.boot_epoch, out);
         self.next_output.move_to(out);
     }
 
@@ -42,10 +44,9 @@ impl MultiRaft {
     pub fn has_work(&self) -> bool {
         !self.queue.is_empty()
             || !self.acking.is_empty()
-            || self.older.is_beat_due()
+            || self.leadership.has_work()
             || !self.next_output.is_empty()
             || self.may_start_dump()
-            || self.may_hand_over()
     }
 
     /// Sends the acknowledgements of followers that have nothing else to do. That saves each of them a turn.
@@ -66,7 +67,7 @@ impl MultiRaft {
         out.turned.push(self.replicas[slot].shard);
         self.changed.note(slot);
         if !self.replicas[slot].raft.is_candidate() {
-            self.elections.on_settled(slot);
+            self.leadership.on_campaign_over(slot);
         } else if self.replicas[slot].is_unled() {
             self.unled.entry(slot).or_insert(1);
         }
@@ -75,7 +76,7 @@ impl MultiRaft {
             return self.note_progress(slot);
         }
         if !self.replicas[slot].raft.is_quiet() {
-            self.older.on_awake(slot);
+            self.leadership.on_awake(slot);
         }
         self.propose_held(slot, out);
         self.ask_reads(slot);
@@ -102,7 +103,7 @@ impl MultiRaft {
         self.maybe_want_dump(slot);
         let replica = &mut self.replicas[slot];
         if replica.routes_since != replica.raft.membership_index() {
-            replica.refresh_routes(&self.peers, &mut self.interner);
+            replica.refresh_routes(self.leadership.peers(), &mut self.interner);
         }
         self.trim_log(slot);
         self.count_sessions(slot);
@@ -115,7 +116,7 @@ impl MultiRaft {
             replica.shrink();
         }
         self.list(slot);
-        self.timers.arm(slot, self.timer_at(slot));
+        self.timers.arm(slot, self.replicas[slot].timer_at());
         if self.replicas[slot].is_to_leave() {
             self.leave(slot);
         }
@@ -160,7 +161,7 @@ impl MultiRaft {
     }
 
     fn note_leadership(&mut self, slot: usize, leadership: Leadership, out: &mut Output) {
-        self.leaderships.on_change();
+        self.leadership.on_leader_changed();
         self.stats.elections += u64::from(leadership.is_self && self.replicas[slot].shard != ShardId::META);
         let replica = &mut self.replicas[slot];
         let leader_node = leadership.leader.and_then(|leader| replica.descriptor.node_of(leader));
@@ -190,9 +191,7 @@ impl MultiRaft {
             out.writes.push(LogWrite::HardState { shard, replica, state });
         }
         if !ready.entries.is_empty() {
-            if self.pauses.note(slot, &ready.entries) {
-                self.announce_pause();
-            }
+            self.leadership.on_appended(slot, &ready.entries, &self.replicas);
             let entries = ready.entries.drain(..).collect();
             out.writes.push(LogWrite::Entries { shard, replica, entries });
         }
@@ -223,8 +222,7 @@ impl MultiRaft {
 
     /// Applies committed entries, up to a command that has to wait for the disk.
     fn apply(&mut self, slot: usize, ready: &Ready, out: &mut Output) {
-        let Self { replicas, callers, stats, peers, interner, jobs, next_output, now, applied_bytes, .. } =
-            self;
+        let Self { replicas, callers, stats, interner, jobs, next_output, now, applied_bytes, .. } = self;
         let replica = &mut replicas[slot];
         if let Some(last) = ready.committed.clone().last() {
             replica.apply_to = last;
@@ -266,12 +264,11 @@ impl MultiRaft {
         }
         replica.raft.applied(replica.applied.index);
         if has_written && replica.leads {
-            self.older.note_use(slot, *now, true, self.config.quiet_after_ns);
+            self.leadership.note_use(*now, slot, true, &self.config);
         }
         if replica.descriptor.epoch.membership != members_before {
-            replica.refresh_routes(peers, interner);
-            self.leaderships.on_change();
-            self.release_removed(slot);
+            replica.refresh_routes(self.leadership.peers(), interner);
+            self.leadership.on_members_changed(replica);
         }
         self.maybe_detach(slot, first..self.replicas[slot].applied.index + 1);
     }
@@ -281,7 +278,7 @@ impl MultiRaft {
         let Self { replicas, callers, stats, jobs, next_output, now, config, .. } = self;
         let replica = &mut replicas[slot];
         if !ready.reads.is_empty() && replica.leads {
-            self.older.note_use(slot, *now, false, config.quiet_after_ns);
+            self.leadership.note_use(*now, slot, false, config);
         }
         for read in &ready.reads {
             replica.work.reads.confirm(read.context, read.index);

@@ -16,7 +16,7 @@ use crate::machine::StateMachine;
 use crate::multi_raft::MultiRaft;
 use crate::output::ShardState;
 
-/// Campaigns that an heir may begin ahead of time: at its start, with greetings, and with beats.
+/// Campaigns that an heir may begin ahead of time: at its start, with greetings, and with heartbeats.
 const HEIR_STARTS: u8 = 16;
 
 impl Replica {
@@ -73,7 +73,7 @@ impl MultiRaft {
             *replica.results = results;
         }
         self.booting += 1;
-        self.elections.add_starter(slot);
+        self.leadership.add_starter(slot);
         self.watched.insert(slot);
         self.maybe_dump_half(slot);
     }
@@ -90,7 +90,7 @@ impl MultiRaft {
     pub(crate) fn maybe_start_as_heir(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         if replica.may_start_ahead() && self.splits.awaited.contains_key(&replica.shard) {
-            self.elections.on_due(slot);
+            self.leadership.queue_election(slot);
         }
     }
 

@@ -139,7 +139,7 @@ impl MultiRaft {
         }
     }
 
-    /// Proposes the next entry of the replica's split, if that is due. Called with each beat, and after each dump.
+    /// Proposes the next entry of the replica's split, if that is due. Called with each heartbeat, and after each dump.
     pub(crate) fn check_split(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         let Some(order) = &replica.work.split_order else { return };
