@@ -40,6 +40,7 @@ mod process_faults;
 mod processes;
 mod released;
 mod remote;
+mod scale;
 mod scans;
 mod scenarios;
 mod sessions;
