@@ -190,6 +190,15 @@ impl Worker {
         }
     }
 
+    /// The replicas, for the simulator's faults; `None` unless the core runs.
+    #[doc(hidden)]
+    pub fn multi_mut(&mut self) -> Option<&mut MultiRaft> {
+        match &mut self.phase {
+            Phase::Running(running) => Some(&mut running.multi),
+            _ => None,
+        }
+    }
+
     /// The files of this core's log, for checkers; none unless the core runs.
     pub fn log_files(&self) -> Vec<DiskPath> {
         match &self.phase {

@@ -368,6 +368,13 @@ impl Bug {
         Self::EpochOfFormerBoot,
         Self::ReleaseOfAnyTerm,
         Self::FlushAheadOfLog,
+        Self::ReleaseOnce,
+        Self::RemovedNotReleased,
+        Self::TieAfterRelease,
+        Self::AsksWhenDeaf,
+        Self::NoCall,
+        Self::NoLapsePass,
+        Self::NoSettlePass,
     ];
 
     /// All that the simulator hunts.

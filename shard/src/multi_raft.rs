@@ -9,6 +9,7 @@
 //! - *Exactly-once writes:* `sessions` bounds their results, and has them expire.
 //! - *A cluster that changes:* leaders carry out `moves`; `meta_birth` founds the shard that plans them.
 //! - *Looking at them:* `status` for operators, `readable` for readers on other threads.
+//! - *The simulator* hinders single replicas by `faults`.
 //!
 //! The worker of a core owns one `MultiRaft`, and nobody else calls it. The modules `group`, `dump` and `split`
 //! bring some of its fields, and the methods that go with them.
@@ -18,6 +19,7 @@
 
 mod admission;
 mod callers;
+mod faults;
 mod jobs;
 mod leaders;
 mod meta_birth;

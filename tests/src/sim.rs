@@ -21,6 +21,7 @@
 //! splits     shards that split
 //! errands    calls that follow splits, and writes that count once
 //! counter    a state machine of a user's own    tuning     settings that change while nodes run
+//! support    what must hold of leases           trial      one more fault, in an idle cluster
 //! ```
 //!
 //! Everything is a function of the seed: one generator per part, ordered maps only, and no clock but
@@ -56,6 +57,7 @@ mod splits;
 pub mod support;
 mod theme;
 pub mod trace;
+pub mod trial;
 mod tuning;
 mod watch;
 pub mod wipe;

@@ -35,6 +35,21 @@ impl ReadyQueue {
         Some(slot)
     }
 
+    /// The slot counts as queued, but isn't popped before [`Self::release_held`]. O(slots).
+    pub(crate) fn hold(&mut self, slot: usize) {
+        self.push(slot);
+        self.order.retain(|&other| other != slot);
+    }
+
+    /// Held slots go to the end of the queue. O(slots * length).
+    pub(crate) fn release_held(&mut self) {
+        for slot in 0..self.queued.len() {
+            if self.queued[slot] && !self.order.contains(&slot) {
+                self.order.push_back(slot);
+            }
+        }
+    }
+
     /// Gives back half of the memory, if most of it is unused.
     pub(crate) fn shrink(&mut self) {
         if self.order.capacity() > 1024.max(4 * self.order.len()) {

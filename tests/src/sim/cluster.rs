@@ -66,6 +66,8 @@ pub enum Event {
     NewState(usize),
     /// The second half of [`FaultKind::Usurp`]: this leader loses these followers, which restart, for so long.
     Usurp(usize, Vec<usize>, Nanos),
+    /// The second half of some [`FaultKind::SlowLine`]s: nobody hears this node for so long.
+    Mute(usize, Nanos),
     /// A fault of several acts looks whether it can go on.
     Plot,
     /// A fault that was to meet a candidate meets one.
@@ -336,6 +338,8 @@ impl Cluster {
             Event::NewLeader(node) => self.strike_new_leader(node),
             Event::NewState(node) => self.strike_new_state(node),
             Event::Usurp(leader, followers, lasts) => self.restart_followers(leader, &followers, lasts),
+            Event::Mute(node, lasts) if self.faults_on => self.isolate(node, true, false, lasts),
+            Event::Mute(..) => {}
             Event::Plot => self.go_on_plotting(),
             Event::Candidate(node) => self.strike_armed(Some(node)),
             Event::NoCandidate => self.strike_armed(None),
@@ -417,11 +421,12 @@ impl Cluster {
         }
         state.free_at = now + US * (2 + state.inbox.len() as u64);
         let Core { worker, inbox, effects, .. } = state;
+        let hears_support = inbox.iter().any(|input| matches!(input, Input::Support { .. }));
         worker.step(local, inbox, effects);
         let has_more = !later.is_empty();
         inbox.extend(later);
         self.steps += 1;
-        self.check_core(node, core);
+        self.check_core(node, core, hears_support);
         self.carry_out(node, core);
         let Some(process) = self.nodes[node].process_of(incarnation) else { return };
         let state = &mut process.cores[usize::from(core)];

@@ -126,7 +126,8 @@ pub const fn unreachable(kind: FaultKind, role: Role) -> Option<&'static str> {
             | FaultKind::NewLeader
             | FaultKind::Usurp
             | FaultKind::Rivals
-            | FaultKind::Outrun,
+            | FaultKind::Outrun
+            | FaultKind::BreakLeader,
             Role::Candidate,
         ) => Some("it is aimed at leaders; what isolates a candidate is `Partition`"),
         (FaultKind::Replaced, Role::Candidate) => Some("it begins when all is well"),

@@ -4,8 +4,10 @@
 //! Any number of nodes may be down at once, but every one comes back with all that was durable, except for
 //! damaged disks: those are so few that each shard keeps a quorum.
 
+mod ambush;
 mod disks;
 mod plot;
+mod support;
 
 pub(crate) use plot::Plot;
 
@@ -37,6 +39,12 @@ pub enum Fault {
     Network,
     /// A node's disk is slow, stuck, faulty or full.
     Disk(usize),
+    /// Frames that aren't urgent are late in these directions.
+    SlowLines(Vec<(NodeId, NodeId)>),
+    /// Replicas of a node get no turn.
+    PutOff(usize),
+    /// A node has a broken replica until it restarts.
+    Broken(usize),
 }
 
 impl Cluster {
@@ -163,7 +171,11 @@ impl Cluster {
     fn victim(&mut self, kind: FaultKind, node: usize) -> usize {
         match kind {
             FaultKind::Drift if !self.plan.drifts_apart => node,
-            FaultKind::IsolateLeader | FaultKind::NewLeader | FaultKind::Usurp | FaultKind::Drift => {
+            FaultKind::IsolateLeader
+            | FaultKind::NewLeader
+            | FaultKind::Usurp
+            | FaultKind::Drift
+            | FaultKind::BreakLeader => {
                 let shard = self.shards[self.random.index(self.shards.len())].shard;
                 self.leader(shard).unwrap_or(node)
             }
@@ -201,14 +213,11 @@ impl Cluster {
             FaultKind::Usurp => self.usurp(node, lasts),
             // NewState strikes by itself when a state was taken; drawing it makes a node fall behind.
             FaultKind::NewState => self.isolate(node, false, false, (4 * lasts).min(LASTS_NS_MAX)),
-            FaultKind::OneWay => {
-                let other = (node + 1 + self.random.index(self.nodes.len() - 1)) % self.nodes.len();
-                self.block(vec![(self.nodes[node].id, self.nodes[other].id)], lasts);
-            }
-            FaultKind::CutConnections => {
-                self.network.cut(now, self.nodes[node].id, None);
-                self.pump_network();
-            }
+            FaultKind::OneWay => self.block_one_way(node, lasts),
+            FaultKind::SlowLine => self.slow_some_lines(node, lasts),
+            FaultKind::PutOff => self.put_off_some_turn(node, lasts),
+            FaultKind::BreakLeader => self.break_some_leader(node, lasts),
+            FaultKind::CutConnections => self.cut_connections(node),
             FaultKind::Delay | FaultKind::Chaos => self.disturb_network(kind, lasts),
             FaultKind::Pause => {
                 let until = &mut self.nodes[node].paused_until;
@@ -241,6 +250,16 @@ impl Cluster {
             | FaultKind::FailedCall
             | FaultKind::FullDisk => self.hinder_disk(kind, node, lasts),
         }
+    }
+
+    pub(crate) fn cut_connections(&mut self, node: usize) {
+        self.network.cut(self.queue.now(), self.nodes[node].id, None);
+        self.pump_network();
+    }
+
+    fn block_one_way(&mut self, node: usize, lasts: Nanos) {
+        let other = (node + 1 + self.random.index(self.nodes.len() - 1)) % self.nodes.len();
+        self.block(vec![(self.nodes[node].id, self.nodes[other].id)], lasts);
     }
 
     fn change_cores(&mut self, node: usize, down: Nanos) {
@@ -323,75 +342,6 @@ impl Cluster {
         self.faults_total += 1;
     }
 
-    pub(crate) fn maybe_strike_new_leader(&mut self, node: usize) {
-        let drawn = self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::NewLeader);
-        if !self.faults_on || !drawn || self.plot.is_some() || self.faults_total >= FAULTS_MAX {
-            return;
-        }
-        match self.random.below(4) {
-            // At once: not even its first entry leaves.
-            0 if self.lets_strike() => {
-                self.count_fault(FaultKind::NewLeader, node);
-                // One that hears would drop its entry, which nobody has, for those of the next leader.
-                let hears = self.random.percent(50) && !self.plan.alternates;
-                let lasts = self.random.skewed(2 * self.plan.fault_for_ns);
-                self.free_others();
-                self.isolate(node, hears, false, lasts + MS);
-            }
-            1 => {
-                // Within a few round trips: it has committed something then, but hardly all.
-                let after = self.random.skewed((15 * self.plan.network.latency_ns).max(5 * MS));
-                self.queue.after(after, Event::NewLeader(node));
-            }
-            2 if self.plan.alternates => self.spared = self.new_leadership(node),
-            _ => {}
-        }
-    }
-
-    pub(crate) fn strike_new_leader(&mut self, node: usize) {
-        if !self.faults_on || !self.lets_strike() {
-            return;
-        }
-        let lasts = self.random.skewed(2 * self.plan.fault_for_ns) + MS;
-        self.count_fault(FaultKind::NewLeader, node);
-        self.free_others();
-        let now = self.now();
-        self.trace.note(now, &[22, node as u64], || format!("fault NewLeader, node {}", node + 1));
-        match self.random.below(4) {
-            0 => self.crash_node(node, Crash::Process, lasts),
-            1 => self.crash_node(node, Crash::Power, lasts),
-            2 => self.isolate(node, true, false, lasts),
-            _ => self.isolate(node, false, false, lasts),
-        }
-    }
-
-    /// A new leader is struck: where they alternate, whoever was cut off before it is back.
-    fn free_others(&mut self) {
-        if self.plan.alternates {
-            let now = self.now();
-            self.network.open_all(now);
-            self.pump_network();
-        }
-    }
-
-    pub(crate) fn maybe_strike_new_state(&mut self, node: usize) {
-        let drawn = self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::NewState);
-        if self.faults_on && drawn && self.random.percent(80) {
-            let after = self.random.skewed(MS);
-            self.queue.after(after, Event::NewState(node));
-        }
-    }
-
-    pub(crate) fn strike_new_state(&mut self, node: usize) {
-        if !self.faults_on || !self.lets_strike() {
-            return;
-        }
-        let lasts = self.random.skewed(2 * self.plan.fault_for_ns) + MS;
-        self.count_fault(FaultKind::NewState, node);
-        let crash = *self.random.pick(&[Crash::Process, Crash::Power, Crash::Power]);
-        self.crash_node(node, crash, lasts);
-    }
-
     /// A leader loses one follower, which will want to be elected; some time later it loses the others, and they
     /// restart: whatever they have promised, a process that is gone has promised it.
     fn usurp(&mut self, leader: usize, lasts: Nanos) {
@@ -423,7 +373,7 @@ impl Cluster {
     }
 
     /// Two nodes don't reach each other for a while.
-    fn part(&mut self, one: usize, other: usize, lasts: Nanos) {
+    pub(crate) fn part(&mut self, one: usize, other: usize, lasts: Nanos) {
         let (one, other) = (self.nodes[one].id, self.nodes[other].id);
         self.block(vec![(one, other), (other, one)], lasts);
     }
@@ -478,6 +428,11 @@ impl Cluster {
         let inwards = others.iter().filter(|_| !hears).map(|other| (*other, me));
         let outwards = others.iter().filter(|_| !says).map(|other| (me, *other));
         self.block(inwards.chain(outwards).collect(), lasts);
+    }
+
+    /// No node reaches any other for a while.
+    fn isolate_all(&mut self, lasts: Nanos) {
+        (0..self.nodes.len()).for_each(|node| self.isolate(node, true, false, lasts));
     }
 
     fn partition(&mut self, lasts: Nanos) {
@@ -551,11 +506,15 @@ impl Cluster {
                 self.nodes[*node].disk_space.set(Fill::Roomy, 0);
                 self.release_held(*node);
             }
+            Fault::SlowLines(lines) => self.network.slow_lines.retain(|line, _| !lines.contains(line)),
+            Fault::PutOff(node) => self.resume_turns(*node),
+            Fault::Broken(node) if self.has_broken(*node) => self.crash_node(*node, Crash::Process, MS),
+            Fault::Broken(_) => {}
         }
     }
 
     /// Ends every fault and draws no more. What is down starts; so does, once more, what runs on a damaged
-    /// disk: it must find out.
+    /// disk, which must find out, and what has a broken replica.
     pub fn heal(&mut self) {
         let now = self.now();
         self.trace.note(now, &[21], || "heal".into());
@@ -565,6 +524,7 @@ impl Cluster {
         self.network.profile = self.plan.network.clone();
         self.network.profile.loss_ppm = 0;
         self.network.profile.chaos_ppm = 0;
+        self.network.slow_lines.clear();
         self.network.open_all(now);
         self.addresses.end_detours();
         self.pump_network();
@@ -573,7 +533,7 @@ impl Cluster {
             self.nodes[node].disk_space.set(Fill::Roomy, 0);
             self.nodes[node].disk.fails_at = None;
             self.release_held(node);
-            if self.nodes[node].disk.is_damaged() {
+            if self.nodes[node].disk.is_damaged() || self.has_broken(node) {
                 self.end_node(node, Crash::Process);
             }
             // What a slow disk holds back comes now.
@@ -582,6 +542,7 @@ impl Cluster {
                 self.queue.after(after, Event::Disk(node, ticket));
             }
             self.resume(node);
+            self.resume_turns(node);
             if self.nodes[node].process.is_none() {
                 self.start_node(node);
             }

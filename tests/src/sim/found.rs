@@ -11,6 +11,8 @@ pub struct Found {
     pub rehomed: u64,
     /// Transferred dumps installed.
     pub installs: u64,
+    /// Replicas that started from a checkpoint, on the disks that are left at the end.
+    pub checkpoints: u64,
     /// Cores that failed because of their disk.
     pub failed_cores: u64,
     /// Nodes that are gone for good: they refused their damaged disks, or were lost or drained.
@@ -49,6 +51,7 @@ impl std::ops::AddAssign for Found {
         self.torn_tails += other.torn_tails;
         self.rehomed += other.rehomed;
         self.installs += other.installs;
+        self.checkpoints += other.checkpoints;
         self.failed_cores += other.failed_cores;
         self.condemned += other.condemned;
         self.reads_here += other.reads_here;

@@ -1,11 +1,13 @@
 //! State machines of simulated nodes.
 //!
 //! ```text
-//! shelf    a state machine with files of its own, like the durable store
-//! files    those files: of all the shelves of a node, on its disk
-//! stage    a leader's dump on its way into them
+//! shelf       a state machine with files of its own, like the durable store
+//! files       those files: of all the shelves of a node, on its disk
+//! stage       a leader's dump on its way into them
+//! checkpoint  a dump that leaves them as they are
 //! ```
 
+mod checkpoint;
 mod files;
 mod shelf;
 mod stage;
@@ -73,5 +75,5 @@ impl Machine {
 /// The tree that a dump's file names, if it names one.
 pub(crate) fn tree_of(dump: &Bytes) -> Option<u64> {
     let (_, body) = open_dump(dump).ok()?;
-    shelf::Name::decode(&body).map(|name| name.tree)
+    shelf::Name::decode(&body).map(|name| name.tree).or_else(|| checkpoint::Checkpoint::decode(&body)?.tree)
 }

@@ -129,6 +129,8 @@ pub struct Network {
     links: BTreeMap<Pair, Link>,
     /// Directions that let nothing through: from, to.
     blocked: BTreeMap<(NodeId, NodeId), u32>,
+    /// What is added to the latency of frames that aren't urgent, by direction: from, to.
+    pub slow_lines: BTreeMap<(NodeId, NodeId), Nanos>,
     /// How often all directions were opened at once.
     pub openings: u64,
     /// To be put into the queue of events: when and what.
@@ -157,6 +159,7 @@ impl Network {
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             blocked: BTreeMap::new(),
+            slow_lines: BTreeMap::new(),
             openings: 0,
             later: Vec::new(),
             deliveries: Vec::new(),
@@ -403,7 +406,8 @@ impl Network {
 
     fn schedule(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame, is_urgent: bool) {
         let NetworkProfile { latency_ns: usual, delay_ns, byte_ns, .. } = self.profile;
-        let delay_ns = delay_ns + if is_urgent { 0 } else { self.profile.ordinary_delay_ns };
+        let slow_ns = self.slow_lines.get(&(pair[1 - side].node, pair[side].node)).unwrap_or(&0);
+        let delay_ns = delay_ns + if is_urgent { 0 } else { self.profile.ordinary_delay_ns + slow_ns };
         let latency = delay_ns + usual / 2 + self.random.skewed(usual);
         let link = self.links.get_mut(&pair).expect("frames travel on links");
         let queued = link.busy_until[side].saturating_sub(now);

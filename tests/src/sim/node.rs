@@ -57,6 +57,8 @@ pub struct Process {
     pub stopped: usize,
     /// It has failed or is being shut down.
     pub is_ending: bool,
+    /// A fault has broken one of its replicas.
+    pub has_broken: bool,
     /// Disk errors before it began: more since then explain a failure.
     pub disk_errors_before: u64,
 }
@@ -259,6 +261,7 @@ impl Process {
             started: 0,
             stopped: 0,
             is_ending: false,
+            has_broken: false,
             disk_errors_before: node.disk.errors,
         }
     }

@@ -108,6 +108,12 @@ pub enum FaultKind {
     Loss,
     /// The meta shard's leader is cut off.
     StewardCutOff,
+    /// On some connections only urgent frames are on time: heartbeats, releases and votes overtake the rest.
+    SlowLine,
+    /// One replica gets no turn for a while, though its core goes on.
+    PutOff,
+    /// A leader breaks down, though its core goes on. Its node is restarted later.
+    BreakLeader,
 }
 
 /// Voters that each shard of a changing cluster should have.
@@ -126,7 +132,7 @@ pub enum Meta {
 
 impl FaultKind {
     /// Every kind that any cluster can have.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 37] = [
         Self::Kill,
         Self::PowerCut,
         Self::PowerCutAll,
@@ -161,6 +167,9 @@ impl FaultKind {
         Self::Wipe,
         Self::OlderCopy,
         Self::Detour,
+        Self::SlowLine,
+        Self::PutOff,
+        Self::BreakLeader,
     ];
     /// The kinds that only a changing cluster has.
     pub const ELASTIC: [Self; 7] = [
@@ -192,7 +201,7 @@ impl FaultKind {
     }
 
     pub(crate) fn takes_two_nodes(self) -> bool {
-        matches!(self, Self::OneWay | Self::Partition | Self::Usurp | Self::Detour)
+        matches!(self, Self::OneWay | Self::Partition | Self::Usurp | Self::Detour | Self::SlowLine)
     }
 }
 
@@ -314,22 +323,48 @@ impl Plan {
         // Groups that go quiet and are woken all the time, now and then, and hardly ever.
         plan.shard.quiet_after_ns = *random.pick(&[0, 50 * MS, 300 * MS, SEC]);
         theme.sharpen(&mut random, &mut plan);
+        plan.vary_in_turn();
+        plan
+    }
+
+    /// Sets what seeds take turns in.
+    fn vary_in_turn(&mut self) {
+        let seed = self.seed;
         // From a budget for all logs that two shards can fill to one that nobody notices; each has room for some
         // commands.
-        let budget = plan.shard.flush_log_bytes * [2, 8, 1 << 12][(seed % 3) as usize];
-        plan.shard.core_log_bytes_max = budget.max(32 * plan.load.value_bytes_max as usize);
+        let budget = self.shard.flush_log_bytes * [2, 8, 1 << 12][(seed % 3) as usize];
+        self.shard.core_log_bytes_max = budget.max(32 * self.load.value_bytes_max as usize);
         // From the first command of a turn to all there are.
-        plan.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
+        self.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Timeouts that don't fit together depose leaders, which leaves outcomes unknown.
-        plan.tunes_live = seed % 7 >= 5 && plan.stops_are_felt;
-        plan.machine = Machine::of_seed(seed);
-        plan.machine.suit(&mut plan);
+        self.tunes_live = seed % 7 >= 5 && self.stops_are_felt;
+        self.machine = Machine::of_seed(seed);
+        self.machine.suit(self);
         match seed % 11 {
-            10 => plan.make_elastic(),
-            9 => plan.meta = Meta::Idle,
+            10 => self.make_elastic(),
+            9 => self.meta = Meta::Idle,
+            8 => self.strain_support(),
             _ => {}
         }
-        plan
+    }
+
+    /// Replaces the faults by those that strain support between cores. Every third seed gets five voters, of which a
+    /// leader can hold a minority.
+    pub fn strain_support(&mut self) {
+        use FaultKind as F;
+        let mut random = Random::new(self.seed ^ 0x5099);
+        if self.meta != Meta::Elastic {
+            let others = [F::IsolateLeader, F::Usurp, F::OneWay, F::Transfer, F::OtherCores, F::Members];
+            self.faults = others.into_iter().filter(|_| random.percent(40)).map(|kind| (kind, 2)).collect();
+            if self.seed.is_multiple_of(3) {
+                self.cores.resize(5, self.cores[0]);
+                self.replication = 5;
+            }
+        }
+        self.faults.extend([F::SlowLine, F::PutOff, F::BreakLeader].map(|kind| (kind, random.between(1, 6))));
+        (self.fault_every_ns, self.fault_for_ns) =
+            (2 * self.election_timeout_ns(), self.election_timeout_ns());
+        (self.stops_are_felt, self.alternates) = (true, false);
     }
 
     /// Lets the cluster change. That takes the place of changes of members by hand, and of other lasting damage.

@@ -1,6 +1,6 @@
 //! One run: load and faults, then healing, then the demands: fresh writes on every shard within ten election
-//! timeouts, every operation answered, every key readable, all replicas of a shard equal; then the
-//! history is judged.
+//! timeouts, quiet groups before and after one more fault, every operation answered, every key readable, all
+//! replicas of a shard equal; then the history is judged.
 
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
@@ -105,6 +105,8 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.wait_until_started()?;
     *recovery_ns = cluster.demand_fresh_writes()?;
     cluster.demand_idle_leases()?;
+    cluster.demand_quiet()?;
+    cluster.run_some_trial()?;
     cluster.demand_leaders_beside_restarts()?;
     cluster.demand_rest()?;
     cluster.finish()
@@ -294,7 +296,7 @@ impl Cluster {
     }
 
     /// Of all but learners that were removed and don't know it: they ask for no votes, so nobody tells them.
-    fn states(&self, shard: ShardId) -> Vec<(NodeId, (Mark, u64))> {
+    pub(crate) fn states(&self, shard: ShardId) -> Vec<(NodeId, (Mark, u64))> {
         let descriptor = self.descriptor(shard);
         let counts = |multi: &MultiRaft| {
             multi.raft(shard).is_some_and(|raft| {
@@ -318,6 +320,7 @@ impl Cluster {
         let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
         Found {
             installs: self.found.installs + running.map(Process::installs).sum::<u64>(),
+            checkpoints: self.nodes.iter().map(|node| node.disk.machine_files.checkpoints_restored()).sum(),
             expiries: self.clients.durability.expiries.get(),
             refused_at_bound: self.clients.durability.refused_at_bound.get(),
             ..self.found

@@ -16,7 +16,8 @@ use floe_shard::{MultiRaft, ShardId};
 
 /// Up to so many shards, every replica of a core is looked at after each of its steps. No seed draws more.
 const SHARDS_ALWAYS_LOOKED_AT: usize = 64;
-/// With more, and where shards split, every replica is looked at after one step of so many.
+/// With more, every replica is looked at after one step of so many. So it is where shards split, and there also
+/// whenever support is heard of.
 const STEPS_PER_LOOK_AT_ALL: u64 = 256;
 
 /// A leader takes a change of members when the one before it is committed (thesis §4.1).
@@ -33,10 +34,12 @@ fn one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violation> {
 }
 
 impl Cluster {
-    /// Lets the checkers look at the replicas of a core that has taken a step.
-    pub(crate) fn check_core(&mut self, node: usize, core: u16) {
+    /// Lets the checkers look at the replicas of a core that has taken a step. One that has heard of support may have
+    /// extended leases of replicas that took no turn.
+    pub(crate) fn check_core(&mut self, node: usize, core: u16, has_heard_support: bool) {
         let elections = self.safety.elections;
-        let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT && !self.plan.splits
+        let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT
+            && (has_heard_support || !self.plan.splits)
             || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
         if let Err(violation) =
             self.follow_registry(node).and_then(|()| self.look_at_core(node, core, looks_at_all))
@@ -160,8 +163,8 @@ impl Cluster {
         shards.iter().try_for_each(|&shard| {
             self.confirmed_are_bound(node, multi, shard)?;
             self.leases_exclude(node, multi, shard)?;
-            // A new leader may be elected while another node still reads.
-            let mut others = self.multis().filter(|(_, other)| is_new_leader && other.raft(shard).is_some());
+            // A new leader may be elected while another node still reads, even by what a destroyed replica published.
+            let mut others = self.multis().filter(|_| is_new_leader);
             others.try_for_each(|(of, other)| self.leases_exclude(index(of.id), other, shard))
         })
     }

@@ -52,6 +52,7 @@ mod stalls;
 mod swarm;
 mod tidy;
 mod tls;
+mod trials;
 mod tuning;
 mod upgrade;
 mod watching;

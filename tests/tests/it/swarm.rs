@@ -57,6 +57,16 @@ fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
 }
 
 #[test]
+fn some_seeds_start_replicas_from_checkpoints() {
+    let restores = |seed| {
+        let report = run(Plan::draw(seed));
+        assert_eq!(report.failure, None, "replay with `sim --seed {seed}`");
+        report.found.checkpoints > 0
+    };
+    assert!((1..200).step_by(2).any(restores));
+}
+
+#[test]
 fn fresh_seeds_pass() {
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let first = clock.expect("the clock is past 1970").as_millis() as u64;

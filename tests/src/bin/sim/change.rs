@@ -31,6 +31,9 @@ pub struct Change {
     /// Let shards split, and writes count once.
     #[arg(long)]
     pub splits: bool,
+    /// Draw the faults that strain support between cores, as every eleventh seed does by itself.
+    #[arg(long)]
+    pub support: bool,
     /// Plant this bug (feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -44,6 +47,9 @@ impl Change {
     /// The plan of a seed with these changes.
     pub fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
+        if self.support {
+            plan.strain_support();
+        }
         if self.splits {
             plan.make_splitting();
         }
@@ -65,7 +71,7 @@ impl Change {
 
     /// As it would be given on the command line.
     pub fn flags(&self) -> Vec<String> {
-        let Self { ops, clients, keys, shards, nodes, only_faults, elastic, splits, bug } = self;
+        let Self { ops, clients, keys, shards, nodes, only_faults, elastic, splits, support, bug } = self;
         let pairs = [
             ("--ops", ops.map(|value| value.to_string())),
             ("--clients", clients.map(|value| value.to_string())),
@@ -76,7 +82,8 @@ impl Change {
             ("--bug", bug.map(Bug::name)),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
-        valued.chain(elastic.then(|| "--elastic".into())).chain(splits.then(|| "--splits".into())).collect()
+        let switches = [("--elastic", elastic), ("--splits", splits), ("--support", support)];
+        valued.chain(switches.into_iter().filter(|(_, is_on)| **is_on).map(|(flag, _)| flag.into())).collect()
     }
 }
 
@@ -134,6 +141,7 @@ mod tests {
             Change {
                 elastic: true,
                 splits: true,
+                support: true,
                 keys: Some(2),
                 shards: Some(1),
                 nodes: Some(3),

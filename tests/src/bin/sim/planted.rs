@@ -44,6 +44,9 @@ const SPLITS: &[Bug] = &[
     Bug::LostVoterCreated,
 ];
 
+/// Bugs that the faults of support between cores show much sooner.
+const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
+
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
     if !cfg!(feature = "planted") {
@@ -65,6 +68,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
             bug: Some(bug),
             elastic: ELASTIC.contains(&bug),
             splits: SPLITS.contains(&bug),
+            support: SUPPORT.contains(&bug),
             ..options.change.clone()
         };
         let found = seed_in(&before, bug)

@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     /// A node's replica of a shard.
-    fn raft_on(&self, node: usize, shard: ShardId) -> Option<&Raft> {
+    pub(crate) fn raft_on(&self, node: usize, shard: ShardId) -> Option<&Raft> {
         let id = self.nodes[node].id;
         self.multis().filter(|(of, _)| of.id == id).find_map(|(_, multi)| multi.raft(shard))
     }

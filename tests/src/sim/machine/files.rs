@@ -37,6 +37,8 @@ struct Trees {
     next: u64,
     /// Counts processes.
     process: u64,
+    /// How many machines have started from a checkpoint.
+    checkpoints_restored: u64,
 }
 
 /// All files of a node's state machines.
@@ -93,6 +95,11 @@ impl Files {
         self.lock().removed.len() as u64
     }
 
+    /// How many machines have started from a checkpoint.
+    pub(crate) fn checkpoints_restored(&self) -> u64 {
+        self.lock().checkpoints_restored
+    }
+
     /// A copy that nothing changes.
     pub(crate) fn copy(&self) -> Self {
         Self(Arc::new(Mutex::new(self.lock().clone())))
@@ -136,6 +143,16 @@ impl Opened {
         {
             trees.trees.insert(number, Some(flushed));
         }
+    }
+
+    /// Whether a tree holds a flush.
+    pub(super) fn is_flushed(&self, number: u64) -> bool {
+        self.lock().is_some_and(|trees| trees.trees.get(&number).is_some_and(Option::is_some))
+    }
+
+    /// A machine starts from a checkpoint.
+    pub(super) fn count_checkpoint(&self) {
+        self.lock().iter_mut().for_each(|trees| trees.checkpoints_restored += 1);
     }
 
     /// What a dump names.

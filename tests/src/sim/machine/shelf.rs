@@ -1,12 +1,13 @@
 //! A state machine with files of its own. To the shard layer it behaves as the durable store does: it flushes into a
 //! tree, may be found ahead of the dump that names it, takes dumps from leaders in part by part, and needs jobs for
-//! what it wrote before its last flush. How the durable store keeps what was fetched ([`Fetched`]) is the production
-//! code.
+//! what it wrote before its last flush. It takes checkpoints, too. How the durable store keeps what was fetched
+//! ([`Fetched`]) is the production code.
 //!
 //! All rows lie in memory as well: what differs is what the machine knows without a job.
 //!
 //! State hash: of the rows, and of which commands have led to them.
 
+use super::checkpoint::Checkpoint;
 use super::files::{Flushed, Opened};
 use super::stage::{Staged, Staging};
 use bytes::Bytes;
@@ -163,6 +164,20 @@ impl Shelf {
         Ok(())
     }
 
+    /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
+    fn take_checkpoint(&mut self, saved: Checkpoint) -> Result<(), String> {
+        self.files.count_checkpoint();
+        if let Some(tree) = saved.tree {
+            self.take_tree(&Name { tree, hash: 0 })?;
+            if self.found.as_ref().is_some_and(|head| head.mark.index >= saved.index) {
+                return Ok(());
+            }
+        }
+        (self.rows, self.hash, self.found) = (saved.rows, saved.hash, None);
+        self.written.add(saved.written_bytes);
+        Ok(())
+    }
+
     /// Leaves the tree as it is and gets another one.
     fn leave_tree(&mut self) {
         let left = std::mem::replace(&mut self.tree, self.files.take_number());
@@ -266,6 +281,20 @@ impl StateMachine for Shelf {
         }))
     }
 
+    fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.flush_ended();
+        if self.flushing.0.bytes > 0 || !self.former.is_empty() {
+            return None;
+        }
+        Some(Box::new(Checkpoint {
+            tree: self.files.is_flushed(self.tree).then_some(self.tree),
+            index: head.mark.index,
+            written_bytes: self.written.bytes,
+            hash: self.hash,
+            rows: self.rows.clone(),
+        }))
+    }
+
     fn flush_ended(&mut self) {
         if self.flushing.1.load(Ordering::Relaxed) {
             self.flushing = (Written::new(&self.files), Arc::default());
@@ -300,6 +329,9 @@ impl StateMachine for Shelf {
         (self.fetched, self.waited, self.flushed_bytes) = (Fetched::default(), Default::default(), 0);
         self.written = Written::new(&self.files);
         self.flushing = (Written::new(&self.files), Arc::default());
+        if let Some(saved) = Checkpoint::decode(dump) {
+            return self.take_checkpoint(saved).map_err(BadPayload::Malformed);
+        }
         let name = Name::decode(dump).ok_or_else(|| "not the name of a shelf's tree".to_owned());
         name.and_then(|name| self.take_tree(&name)).map_err(BadPayload::Malformed)
     }
