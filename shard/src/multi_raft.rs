@@ -21,6 +21,7 @@ mod admission;
 mod callers;
 mod faults;
 mod jobs;
+mod lap;
 mod leaders;
 mod meta_birth;
 mod moves;
@@ -38,6 +39,7 @@ mod table;
 mod timers;
 mod turn;
 
+pub(crate) use lap::Lap;
 pub use moves::{Glance, Move};
 pub use readable::{LeaseSupports, Readable};
 pub(crate) use ready_queue::ReadyQueue;
@@ -114,6 +116,7 @@ pub struct MultiRaft {
     /// Slots whose replicas may have been removed without knowing it, and how often each still asks the other
     /// members: see [`MultiRaft::ask_members`].
     pub(crate) unled: BTreeMap<usize, u8>,
+    unled_lap: Lap,
     /// See [`MultiRaft::note_meta_alive`].
     is_meta_alive: bool,
     /// See [`MultiRaft::take_destroyed`].
@@ -164,6 +167,7 @@ impl MultiRaft {
             timers: Timers::default(),
             callers: Callers::default(),
             unled: BTreeMap::new(),
+            unled_lap: Lap::default(),
             watched: BTreeSet::new(),
             splits: Splits::default(),
             dumps: Dumps::default(),

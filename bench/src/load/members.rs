@@ -223,7 +223,7 @@ impl Members {
     ) -> Result<(), BenchError> {
         let (mut changes_seen, mut led, mut rose_at) = (0, 0, Instant::now());
         loop {
-            let changes = self.leader_changes();
+            let (looked_at, changes) = (Instant::now(), self.leader_changes());
             if changes != std::mem::replace(&mut changes_seen, changes) {
                 let leaders = self.leaders();
                 let led_now = leaders.values().flatten().count();
@@ -240,7 +240,8 @@ impl Members {
                 let missing = shards.saturating_sub(led).max(1);
                 return Err(BenchError::NoLeaders { seconds: LEADERS_WAIT.as_secs(), missing, shards });
             }
-            std::thread::sleep(LEADERS_POLL);
+            // A look at very many shards takes long, and the nodes need the processors.
+            std::thread::sleep(LEADERS_POLL.max(10 * looked_at.elapsed()));
         }
     }
 

@@ -17,6 +17,7 @@ const ANY: u64 = u64::MAX;
 /// make it last for hours.
 const MINUTE: u64 = 60_000 * MS;
 const FRAMES_MAX: u64 = crate::seam::tuning::FRAMES_IN_FLIGHT_MAX as u64;
+const SHARDS_MAX: u64 = crate::seam::boot_record::FIRST_SHARDS_MAX as u64;
 
 macro_rules! table {
     ($($(#[doc = $doc:literal])+ $name:literal: [$($field:tt)+], $unit:expr, $bounds:expr, $changes:expr;)+) => {
@@ -51,7 +52,7 @@ table! {
     /// Threads that own shards. More use more processors, but each makes smaller batches.
     "cores": [config.cores], Count, 1..=1024, AtStart;
     /// Shards into which the key space is split evenly when the cluster first starts. The same on all nodes.
-    "shards": [config.shards], Count, 1..=65_536, Never;
+    "shards": [config.shards], Count, 1..=SHARDS_MAX, Never;
     /// The keys at which the first shards begin, in place of `shards`: "orders/,users/" makes three shards. Write a
     /// comma, a backslash or any other byte as \xNN. "auto" = none. The same on all nodes.
     "boundaries": [boundaries], Text, 0..=ANY, Never;

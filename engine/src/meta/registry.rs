@@ -4,7 +4,7 @@ mod first;
 
 use super::question::{Card, unpack, unpack_behind};
 use super::range_pin::RangePin;
-use crate::seam::boot_record::Founding;
+use crate::seam::boot_record::{FIRST_SHARDS_MAX, Founding};
 use floe_raft::Nanos;
 use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -307,7 +307,7 @@ impl Registry {
     pub(crate) fn founding(&self) -> Option<Founding> {
         let (ref members, shards, replication) = self.founding;
         let is_sound =
-            (1..=1 << 16).contains(&shards) && (1..=members.len()).contains(&(replication as usize));
+            (1..=FIRST_SHARDS_MAX).contains(&shards) && (1..=members.len()).contains(&(replication as usize));
         is_sound.then(|| Founding {
             members: members.iter().copied().map(NodeId).collect(),
             shards,

@@ -61,6 +61,9 @@ pub(crate) fn cluster_text(number: u128) -> String {
     if i64::try_from(number).is_ok() { number.to_string() } else { format!("{number:#x}") }
 }
 
+/// The most shards that a cluster begins with. Every node makes all their descriptors at each start.
+pub(crate) const FIRST_SHARDS_MAX: u32 = 200_000;
+
 /// The settings that the shards of a new cluster are made from. They never change, because others would found other
 /// shards.
 #[derive(Clone, Debug, PartialEq, Eq)]

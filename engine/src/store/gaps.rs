@@ -270,7 +270,7 @@ impl Deletions {
 
 /// Deleted rows around which a thread is to look for gaps. It gets the newest state, and each of the last few rows.
 #[derive(Default)]
-pub(super) struct Lookout(Mutex<Option<Task>>);
+pub(super) struct Lookout(Mutex<Option<Box<Task>>>);
 
 struct Task {
     view: LsmView,
@@ -293,7 +293,7 @@ impl Lookout {
             return false;
         }
         let _search = view.gaps.search(view.at);
-        *task = Some(Task { view, rows: vec![row], _search });
+        *task = Some(Box::new(Task { view, rows: vec![row], _search }));
         true
     }
 

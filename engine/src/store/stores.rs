@@ -169,7 +169,7 @@ impl Stores {
         let tree = Tree::open(&self.path(number), &self.shared)?;
         self.strays.lock().remove(&number);
         let home = Home::new(number);
-        assert!(home.tree.set(tree).is_ok(), "tree {number} was just made");
+        assert!(home.tree.set(Box::new(tree)).is_ok(), "tree {number} was just made");
         Ok(Arc::new(home))
     }
 
@@ -351,7 +351,7 @@ impl Waiting {
 fn compact_all(due: &Due) {
     while let Some(home) = due.next() {
         let begun = Instant::now();
-        match home.tree.get().map_or(Ok(Step::Idle), Tree::compact) {
+        match home.tree.get().map_or(Ok(Step::Idle), |tree| tree.compact()) {
             Ok(Step::Done) => due.add(&home),
             Ok(Step::Idle) => {}
             Ok(Step::Blocked) => due.add_later(&home, RETRY_AFTER),
@@ -366,7 +366,8 @@ fn compact_all(due: &Due) {
 /// Where a shard's tree is, or will be.
 pub(super) struct Home {
     number: u64,
-    tree: OnceLock<Tree>,
+    /// Boxed, because a shard that was never flushed has none.
+    tree: OnceLock<Box<Tree>>,
     /// Set when the tree is removed: its directory goes with its last holder.
     removed_by: OnceLock<Weak<Stores>>,
 }
@@ -396,7 +397,7 @@ impl Home {
 
     /// The tree's published tables, if the tree was made.
     pub(super) fn tables(&self) -> Option<Arc<Tables>> {
-        self.tree.get().map(Tree::tables)
+        self.tree.get().map(|tree| tree.tables())
     }
 
     /// The tree, made now if it wasn't before. Two threads never call this at a time, because a shard has one flush at
@@ -417,7 +418,7 @@ impl Home {
                 Some(origin) => origin.copy(&path, &stores.shared)?,
                 None => Tree::create(&path, &stores.shared)?,
             };
-            assert!(self.tree.set(tree).is_ok(), "tree {}: two flushes at a time", self.number);
+            assert!(self.tree.set(Box::new(tree)).is_ok(), "tree {}: two flushes at a time", self.number);
         }
         Ok(self.tree.get().expect("made above"))
     }

@@ -13,7 +13,7 @@ const SHORT_FLUSH_NS: Nanos = 1_000_000_000;
 /// How often the core looks after shards that nobody writes to.
 const LOOK_AROUND_NS: Nanos = 5_000_000_000;
 /// Shards that one turn looks at. So a round over very many takes longer, and costs no more per second.
-const LOOKS_MAX: usize = 128;
+const LOOKS_MAX: usize = 16;
 
 /// A round over a core's shards that is under way.
 #[derive(Default)]

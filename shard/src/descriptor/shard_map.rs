@@ -203,25 +203,27 @@ impl ShardMap {
     }
 }
 
-/// A static, uniform split of the whole key space by the first two bytes of keys: shards 1 to `shards`,
-/// each with `replication` replicas 1, 2, ... Replica 1, which gets a head start at the first
-/// election, is on the next node for each next shard, so leaders spread.
+/// A static, uniform split of the whole key space by the first two bytes of keys, or by three for more than 65,536
+/// shards: shards 1 to `shards`, each with `replication` replicas 1, 2, ... Replica 1, which gets a head start at the
+/// first election, is on the next node for each next shard, so leaders spread.
 ///
 /// # Panics
-/// If there are no nodes or no shards, more than 65,536 shards, or fewer nodes than replicas.
+/// If there are no nodes or no shards, more than 2^24 shards, or fewer nodes than replicas.
 pub fn pre_split(nodes: &[NodeId], shards: u32, replication: usize) -> Vec<Descriptor> {
-    assert!((1..=1 << 16).contains(&shards), "{shards} shards: two bytes can be split into 1 to 65536");
+    assert!((1..=1 << 24).contains(&shards), "{shards} shards: three bytes can be split into 1 to 2^24");
     assert!(
         (1..=nodes.len()).contains(&replication),
         "{replication} replicas on {} nodes: each needs its own",
         nodes.len()
     );
+    // Each start of a node works its first shards out again, so the bounds for a given number must never change.
+    let len = if shards <= 1 << 16 { 2 } else { 3 };
     let bound = |shard: u32| match shard {
         0 => Bytes::new(),
         shard if shard == shards => Bytes::new(),
         shard => {
-            let at = (u64::from(shard) << 16) / u64::from(shards);
-            Bytes::copy_from_slice(&(at as u16).to_be_bytes())
+            let at = (u64::from(shard) << 32) / u64::from(shards);
+            Bytes::copy_from_slice(&(at as u32).to_be_bytes()[..len])
         }
     };
     let place = |shard: u32, replica: usize| ReplicaPlace {
@@ -257,6 +259,17 @@ mod tests {
                 assert_eq!(owners, 1, "{key:?} of {count}");
                 assert!(map.locate(key).unwrap().range.contains(key));
             }
+        }
+    }
+
+    #[test]
+    fn bounds_have_a_third_byte_only_where_two_do_not_suffice() {
+        let cases: [(u32, &[u8]); 4] =
+            [(3, b"\x55\x55"), (65_536, b"\0\x01"), (65_537, b"\0\0\xff"), (100_000, b"\0\0\xa7")];
+        for (count, second) in cases {
+            let shards = pre_split(&nodes(), count, 1);
+            assert_eq!(shards[1].range.start, second);
+            assert!(shards.windows(2).all(|pair| pair[0].range.start < pair[1].range.start), "{count}");
         }
     }
 

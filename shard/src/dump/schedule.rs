@@ -34,7 +34,7 @@ pub(crate) const RETRY_AFTER_NS: Nanos = 1_000_000_000;
 /// often.
 const LOOK_FOR_DELETED_NS: Nanos = 5_000_000_000;
 /// Shards that one call looks at.
-const DELETED_LOOKS_MAX: usize = 128;
+const DELETED_LOOKS_MAX: usize = 16;
 /// A dump that could shrink by less isn't made anew for that.
 const DUMP_SHRINKS_MIN: u64 = 1 << 20;
 

@@ -19,9 +19,12 @@
 
 use super::Peers;
 use crate::group::Replica;
-use crate::multi_raft::{ReadyQueue, Table};
+use crate::multi_raft::{Lap, ReadyQueue, Table};
 use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind};
 use std::collections::BTreeSet;
+
+/// So many new shards elect their leaders within a heartbeat interval, even on a slow machine.
+const ELECTED_PER_INTERVAL: usize = 256;
 
 /// Slots whose replicas campaign, or want to.
 #[derive(Default)]
@@ -34,6 +37,7 @@ pub(super) struct Elections {
     in_flight: BTreeSet<usize>,
     /// Their replicas have head starts left.
     starters: BTreeSet<usize>,
+    starters_lap: Lap,
 }
 
 impl Elections {
@@ -101,13 +105,14 @@ impl Elections {
     /// (PreVote) and disturb no leader. They are tried with each heartbeat until a leader is known, somebody else
     /// campaigns, or the head starts are used up.
     pub(super) fn queue_head_starts(&mut self, table: &Table<'_>) {
-        self.starters.retain(|&slot| {
+        for slot in self.starters_lap.next(|from| self.starters.range(from..).copied()) {
             let replica = &table.replicas[slot];
             if replica.may_start_ahead() {
                 self.waiting.push(slot);
+            } else if replica.head_starts == 0 {
+                self.starters.remove(&slot);
             }
-            replica.head_starts > 0
-        });
+        }
     }
 }
 
@@ -148,11 +153,12 @@ impl Replica {
             && self.reaches_quorum()
     }
 
-    /// In a new shard the voter with the head starts is to lead, although thousands may be ahead of it in its queue.
-    pub(crate) fn yield_to_first_voter(&mut self, now: Nanos, config: &Config) {
+    /// In a new shard the voter with the head starts is to lead, although it first sees to the shards `ahead` of this.
+    pub(crate) fn yield_to_first_voter(&mut self, now: Nanos, ahead: usize, config: &Config) {
         if self.head_starts == 0 {
-            let timeout = self.raft.deadline().saturating_sub(now);
-            self.raft.set_election_timeout(timeout.saturating_add(LATE_MAX * config.election_timeout_max_ns));
+            let queued_ns = (ahead / ELECTED_PER_INTERVAL) as Nanos * config.heartbeat_interval_ns;
+            let patience = LATE_MAX * config.election_timeout_max_ns + queued_ns;
+            self.raft.set_election_timeout(self.raft.deadline().saturating_sub(now).saturating_add(patience));
         }
     }
 

@@ -23,14 +23,17 @@ struct Behind {
     since: Nanos,
     /// The replica was told not to lead.
     is_benched: bool,
+    /// At a start all replicas boot at once, and no heartbeat has the time to look into each.
+    is_booting: bool,
 }
 
 impl Behind {
     fn stands_still(&self, now: Nanos, replica: &Replica) -> bool {
-        self.is_benched
-            || now.saturating_sub(self.since) >= STANDSTILL_NS
-            || matches!(replica.work.fetching, Some(Fetching::Failed { .. }))
-            || replica.lifecycle == Lifecycle::Broken
+        let has_failed = || {
+            matches!(replica.work.fetching, Some(Fetching::Failed { .. }))
+                || replica.lifecycle == Lifecycle::Broken
+        };
+        self.is_benched || now.saturating_sub(self.since) >= STANDSTILL_NS || !self.is_booting && has_failed()
     }
 }
 
@@ -43,9 +46,15 @@ impl Standstills {
             Lifecycle::Booting | Lifecycle::Broken => true,
             Lifecycle::Leaving => false,
         };
-        let before = match self.0.get(&slot) {
-            Some(behind) if is_behind && behind.applied == applied => return false,
-            _ if is_behind => self.0.insert(slot, Behind { applied, since: now, is_benched: false }),
+        let is_booting = replica.lifecycle == Lifecycle::Booting;
+        let before = match self.0.get_mut(&slot) {
+            Some(behind) if is_behind && behind.applied == applied => {
+                behind.is_booting = is_booting;
+                return false;
+            }
+            _ if is_behind => {
+                self.0.insert(slot, Behind { applied, since: now, is_benched: false, is_booting })
+            }
             Some(_) => self.0.remove(&slot),
             None => None,
         };
@@ -54,7 +63,7 @@ impl Standstills {
 
     /// Benches the replicas that stand still, and has them ask again for what couldn't be read.
     pub(super) fn look_after(&mut self, is_log_stalled: bool, table: &mut Table<'_>) {
-        for (&slot, behind) in &mut self.0 {
+        for (&slot, behind) in self.0.iter_mut().filter(|(_, behind)| !behind.is_booting) {
             // Whether a stalled log ends leaderships is for `stall.rs` to say.
             let replica = &table.replicas[slot];
             let may_bench = replica.takes_part() && (!is_log_stalled || replica.work.fetching.is_some());

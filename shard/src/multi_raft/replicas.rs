@@ -45,7 +45,8 @@ impl MultiRaft {
         };
         let shard = state.shard;
         self.add(now, state, descriptor, machine, true, true);
-        self.replicas[self.slots[&shard]].yield_to_first_voter(self.now, &self.config.raft);
+        let slot = self.slots[&shard];
+        self.replicas[slot].yield_to_first_voter(self.now, slot, &self.config.raft);
     }
 
     /// Brings back a replica that recovery found. `machine` holds the state at `state.flushed`, and
@@ -215,7 +216,8 @@ impl MultiRaft {
 
     /// Once per heartbeat: replicas that may have been removed show their descriptors to the other members.
     pub(crate) fn ask_members(&mut self) {
-        for (slot, left) in std::mem::take(&mut self.unled) {
+        for slot in self.unled_lap.next(|from| self.unled.range(from..).map(|(&slot, _)| slot)) {
+            let Some(left) = self.unled.remove(&slot) else { continue };
             let replica = &self.replicas[slot];
             if replica.lifecycle == Lifecycle::Booting {
                 self.unled.insert(slot, left);

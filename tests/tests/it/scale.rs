@@ -55,6 +55,35 @@ fn demand_even(nodes: &Nodes, after: &str) {
 
 #[test]
 #[ignore = "timed"]
+fn a_hundred_thousand_shards_start_rest_and_restart() {
+    const SHARDS: usize = 100_000;
+    let (small, dir) = (temp_dir(), temp_dir());
+    let mut nodes = Nodes::below(small.path(), 1);
+    nodes.start(1);
+    let fixed_bytes = nodes.memory_bytes();
+    nodes = Nodes::below(dir.path(), SHARDS);
+    let were_quick = ["first start", "restart"].map(|start| {
+        println!("{start}: all are led after {:.1?}", nodes.start(SHARDS));
+        await_cluster(&nodes.client(), |cluster| cluster.is_settled && cluster.shards == SHARDS as u64);
+        sleep(10 * SECOND);
+        let before = nodes.cpu_times();
+        let window = timed(|| sleep(10 * SECOND));
+        let used = nodes.cpu_times().into_iter().zip(before).map(|(after, before)| after - before);
+        let percents = Vec::from_iter(used.map(|used| 100.0 * used.div_duration_f64(window)));
+        let bytes = (nodes.memory_bytes() - fixed_bytes) / (3 * SHARDS);
+        println!("idle: {percents:.1?} % of a processor, {bytes} B per replica, leaders {:?}", nodes.leads());
+        let status = timed(|| drop(said(&nodes.addresses[0], "status")));
+        let client = timed(|| _ = nodes.client().put_blocking(start, "1").unwrap());
+        println!("floe status takes {status:.2?}, a new client's first put {client:.2?}");
+        assert_eq!(nodes.client().get_blocking("first start").unwrap().unwrap(), "1");
+        (0..3).for_each(|at| nodes.kill(at));
+        percents.iter().all(|percent| *percent < 5.0) && status.max(client) < 2 * SECOND
+    });
+    assert_eq!(were_quick, [true; 2]);
+}
+
+#[test]
+#[ignore = "timed"]
 fn ten_thousand_leaderships_of_a_killed_node_are_taken_over() {
     const SHARDS: usize = 30_000;
     let dir = temp_dir();

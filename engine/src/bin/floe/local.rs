@@ -38,7 +38,7 @@ pub struct LocalArgs {
     /// out higher ports by itself.
     #[arg(long, default_value_t = 7401, value_parser = clap::value_parser!(u16).range(1..=32_000))]
     port: u16,
-    /// Shards into which a new cluster splits its keys, evenly by their first two bytes.
+    /// Shards into which a new cluster splits its keys, evenly by their first bytes.
     #[arg(long, default_value_t = 12)]
     shards: u32,
     /// Threads per node that own shards.

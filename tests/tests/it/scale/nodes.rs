@@ -48,10 +48,12 @@ impl Nodes {
         }
     }
 
-    /// Starts all nodes, and waits until so many shards are led.
-    pub fn start(&mut self, shards: usize) {
+    /// Starts all nodes, and returns the time until so many shards are led.
+    pub fn start(&mut self, shards: usize) -> Duration {
+        let begun = Instant::now();
         self.start_with(floe, &[0, 1, 2]);
         self.await_leaders(shards);
+        begun.elapsed()
     }
 
     /// Stops a node as planned, and starts this build in its place. Returns the time that the stop took.
@@ -102,6 +104,33 @@ impl Nodes {
         let led = Vec::from_iter(replicas.iter().filter(|it| it.is_leader).map(|it| it.shard));
         let ranges = client.shards().into_iter().filter(|(shard, _)| led.binary_search(&shard.0).is_ok());
         ranges.map(|(_, range)| [&range.start[..], b"\0probe"].concat()).collect()
+    }
+
+    /// The processor time that each node has used.
+    pub fn cpu_times(&self) -> Vec<Duration> {
+        let of_thread = |thread: std::fs::DirEntry| {
+            let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            text.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+        };
+        let threads = |process: &Process| std::fs::read_dir(format!("/proc/{}/task", process.id())).unwrap();
+        self.processes.iter().flatten().map(|it| threads(it).flatten().filter_map(of_thread).sum()).collect()
+    }
+
+    /// The resident memory of all nodes.
+    pub fn memory_bytes(&self) -> usize {
+        let kib = |process: &Process| {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap();
+            status
+                .split_once("VmRSS:")
+                .unwrap()
+                .1
+                .split_whitespace()
+                .next()
+                .unwrap()
+                .parse::<usize>()
+                .unwrap()
+        };
+        1024 * self.processes.iter().flatten().map(kib).sum::<usize>()
     }
 }
 

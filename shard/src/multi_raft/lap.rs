@@ -1,0 +1,37 @@
+//! [`Lap`]: goes round a set of slots, a slice at each heartbeat.
+//!
+//! At a start such a set may hold every replica. A look at all of them would outlast the interval, so the next turn
+//! would look again, and the core would do little else.
+
+/// Slots in one slice.
+const SLICE_MAX: usize = 1024;
+
+/// Where the next slice begins.
+#[derive(Default)]
+pub(crate) struct Lap(usize);
+
+impl Lap {
+    /// The next slice. `slots_from` gives the set's slots in order, from its argument on.
+    pub(crate) fn next<I: Iterator<Item = usize>>(
+        &mut self,
+        slots_from: impl FnOnce(usize) -> I,
+    ) -> Vec<usize> {
+        let mut slots = slots_from(self.0);
+        let slice = Vec::from_iter(slots.by_ref().take(SLICE_MAX));
+        self.0 = slots.next().unwrap_or(0);
+        slice
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slices_cover_all_slots_and_begin_again() {
+        let mut lap = Lap::default();
+        let slices = [(); 4].map(|()| lap.next(|from| from..2500));
+        assert_eq!(slices[..3].concat(), Vec::from_iter(0..2500));
+        assert_eq!((slices[0].len(), &slices[3]), (SLICE_MAX, &slices[0]));
+    }
+}
