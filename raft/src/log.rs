@@ -135,11 +135,14 @@ impl Log {
         }
     }
 
-    /// Copies the data of these entries, which must be in the log.
+    /// Copies the data of these entries, which must be in the log. Long ones fill much of their buffer, and stay there.
     pub(crate) fn detach(&mut self, indexes: Range<Index>) {
+        const COPIED_BYTES_MAX: usize = 64 << 10;
         for index in indexes {
             let entry = &mut self.entries[(index - self.base.index - 1) as usize];
-            entry.data = Bytes::copy_from_slice(&entry.data);
+            if entry.data.len() <= COPIED_BYTES_MAX {
+                entry.data = Bytes::copy_from_slice(&entry.data);
+            }
         }
     }
 

@@ -56,10 +56,11 @@ impl MultiRaft {
         }
     }
 
-    /// These entries were just applied. If the shard keeps them, they get memory of their own. Otherwise each would
-    /// keep the whole frame in which it came, with the entries of all other shards.
+    /// These entries were just applied. If they stay, since the shard keeps them or gets no further turn, they get
+    /// memory of their own. Otherwise each would keep the frame in which it came, with the entries of all other shards.
     pub(crate) fn maybe_detach(&mut self, slot: usize, applied: Range<Index>) {
-        if !self.is_busy(slot) && self.replicas[slot].machine.has_files() {
+        let stay = !self.is_busy(slot) || self.replicas[slot].raft.is_at_rest();
+        if stay && self.replicas[slot].machine.has_files() {
             self.replicas[slot].raft.detach(applied);
         }
     }

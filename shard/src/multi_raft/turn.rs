@@ -78,6 +78,8 @@ impl MultiRaft {
         if !self.replicas[slot].raft.is_quiet() {
             self.leadership.on_awake(slot);
         }
+        // What a turn applies is still in the log after it, for whoever looks at the replica.
+        self.maybe_drop_applied(slot);
         self.propose_held(slot, out);
         self.ask_reads(slot);
         let mut ready = std::mem::take(&mut self.ready);
@@ -105,7 +107,8 @@ impl MultiRaft {
         if replica.routes_since != replica.raft.membership_index() {
             replica.refresh_routes(self.leadership.peers(), &mut self.interner);
         }
-        self.trim_log(slot);
+        replica.maybe_compact(Some(self.config.log_bytes_max));
+        self.count_log(slot);
         self.count_sessions(slot);
         self.note_progress(slot);
         let replica = &mut self.replicas[slot];
