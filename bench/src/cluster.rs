@@ -118,7 +118,7 @@ fn phase(
     });
     let soak = sampler.map(Sampler::finish).inspect(say_verdict);
     page.add_phase(&format!("{workload}, {} shards", options.setup.shards()), &outcome);
-    Ok(PhaseReport::new(workload, job, options, &outcome, soak))
+    Ok(PhaseReport::new(workload, job, testbed.members.driver(), options, &outcome, soak))
 }
 
 /// What callers do in a workload. `chosen` replaces the usual distribution of a workload of YCSB.

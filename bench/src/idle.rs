@@ -21,7 +21,9 @@ const QUIET_AFTER: Duration = Duration::from_secs(2);
 /// Groups are quiet when two seconds, one after the other, differ by at most this part in bytes sent.
 const STEADY: f64 = 0.02;
 /// For how long that is waited for.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Leaders may stay as they are if the nodes' numbers of them differ by at most this.
+const EVEN: usize = 1;
 
 /// One number of shards.
 #[derive(Clone, Debug, Serialize)]
@@ -74,8 +76,8 @@ pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
     Ok(is_sound)
 }
 
-/// Waits until what is sent in a second doesn't get less any more. Groups that never go quiet are waited for in vain,
-/// and show in the figures.
+/// Waits until the leaders have spread, and what is sent in a second doesn't get less any more. Groups that never go
+/// quiet are waited for in vain, and show in the figures.
 fn await_quiet(members: &Members) {
     let begun = Instant::now();
     std::thread::sleep(QUIET_AFTER);
@@ -87,11 +89,15 @@ fn await_quiet(members: &Members) {
     let mut before = second();
     while begun.elapsed() < PATIENCE {
         let now = second();
-        if is_steady(before, now) {
+        if is_steady(before, now) && is_even(&members.spread()) {
             return;
         }
         before = now;
     }
+}
+
+fn is_even(leads: &[usize]) -> bool {
+    leads.iter().all(|one| leads.iter().all(|other| one.abs_diff(*other) <= EVEN))
 }
 
 fn is_steady(before: u64, now: u64) -> bool {

@@ -2,7 +2,7 @@
 
 mod setup;
 
-pub use setup::{Driver, Route, Setup, Store};
+pub use setup::{Route, Setup, Store};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -381,7 +381,7 @@ mod tests {
         let Benchmark::Cluster(options) = Cli::parse_from(["floe-bench"]).benchmark() else { panic!() };
         assert_eq!((options.setup.nodes, options.setup.cores, options.setup.shards()), (3, 1, 48));
         assert_eq!((options.setup.payload, options.concurrency), (128, 1024));
-        assert_eq!(options.setup.driver.of_engine(), floe::Driver::default());
+        assert_eq!(options.setup.settings().unwrap().get("driver"), floe::Settings::default().get("driver"));
         assert_eq!(options.setup.store.of_engine(), floe::Store::default());
         assert_eq!(options.phases, [Workload::Put, Workload::Get, Workload::Mixed]);
     }

@@ -14,7 +14,7 @@ use crate::measure::floor::Floor;
 use crate::measure::machine::{self, Machine};
 use crate::measure::parts::Parts;
 use crate::measure::soak::Soak;
-use crate::options::{ClusterOptions, Distribution, Driver, Mode, Route, Setup, Store, Workload};
+use crate::options::{ClusterOptions, Distribution, Mode, Route, Setup, Store, Workload};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -129,7 +129,7 @@ pub struct PhaseReport {
     /// What an acknowledgement means: `synced` = on the disks of a majority, synced.
     pub durability: &'static str,
     /// What did the nodes' input and output.
-    pub driver: Driver,
+    pub driver: String,
     /// State machine.
     pub store: Store,
     /// Nodes, all in this process.
@@ -218,6 +218,7 @@ impl PhaseReport {
     pub fn new(
         workload: Workload,
         job: Job,
+        driver: floe::DriverKind,
         options: &ClusterOptions,
         outcome: &Outcome,
         soak: Option<Soak>,
@@ -229,7 +230,7 @@ impl PhaseReport {
             workload,
             distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
             durability: "synced",
-            driver: options.setup.driver,
+            driver: driver.to_string(),
             store: options.setup.store,
             nodes: options.setup.nodes,
             replicas: options.setup.replicas(),

@@ -169,8 +169,9 @@ fn a_setting_reaches_the_nodes_or_is_refused_with_a_reason() {
 
 #[test]
 fn a_short_run_loses_nothing_and_reports_every_phase() {
-    for driver in ["ring", "glommio"] {
-        short_run(driver);
+    short_run("epoll");
+    if !floe::probe::is_skipped() {
+        ["ring", "glommio"].into_iter().for_each(short_run);
     }
 }
 

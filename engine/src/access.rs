@@ -23,6 +23,7 @@ mod tests;
 use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;
+use crate::config::DriverKind;
 use crate::meta::{Board, Standing};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
@@ -32,8 +33,8 @@ use std::sync::Arc;
 /// What callers' threads reach of a node.
 pub(crate) struct NodeAccess {
     pub mailboxes: Vec<Arc<Mailbox>>,
-
     pub cores: u16,
+    pub driver: DriverKind,
     pub cells: Arc<ReadCells>,
     pub node: NodeId,
     /// `None` in tests of a client.

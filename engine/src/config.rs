@@ -4,12 +4,14 @@
 //! [`Settings`] wraps it and reaches all settings by name, through the one `table`.
 
 mod boundaries;
+mod driver;
 mod settings;
 mod table;
 mod tls;
 mod value;
 
 pub use crate::seam::tuning::WalSettings;
+pub use driver::{Driver, DriverKind};
 pub(crate) use settings::Compaction;
 pub use settings::{Setting, Settings};
 pub use value::Unit;
@@ -27,16 +29,6 @@ pub struct Member {
     pub node: NodeId,
     /// `host:port`. Names are resolved when a connection is made.
     pub address: String,
-}
-
-/// What carries a node's inputs and effects. The code above it is the same for all drivers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Driver {
-    /// A bare io_uring per core: one system call submits what a turn wants and waits for what comes next.
-    #[default]
-    Ring,
-    /// An executor of the glommio runtime per core.
-    Glommio,
 }
 
 /// Where the shards' state is kept.
@@ -100,7 +92,7 @@ pub struct Config {
     pub listen: Option<String>,
     /// Where the shards' state is kept; the same at each start of a node. Default [`Store::Lsm`].
     pub store: Store,
-    /// The driver of a core's input and output. Default [`Driver::Ring`].
+    /// The driver of a core's input and output. Default [`Driver::Ring`], which falls back to epoll.
     pub driver: Driver,
     /// Threads that own shards. May change between starts. Default 1.
     pub cores: u16,

@@ -8,6 +8,7 @@ pub(crate) mod listing;
 
 use self::listing::{Listing, Lookup};
 use crate::codec::{self, CodecError, FrameKind};
+use crate::config::DriverKind;
 use crate::meta::{Question, Reply};
 use crate::tls::{TlsStatus, TrustStatus};
 use floe_raft::Nanos;
@@ -25,6 +26,8 @@ pub(crate) enum ControlRequest {
     Tune(Tune),
     /// A request about the cluster. The node passes most of them on to the meta shard's leader.
     Meta(Question),
+    /// Which driver does the node run on?
+    Driver,
 }
 
 /// The reply to a [`ControlRequest`].
@@ -47,6 +50,8 @@ pub(crate) enum ControlReply {
     NoMetaShard,
     /// The meta shard hasn't answered, for this reason. A change may have been made.
     Unanswered(String),
+    /// `None` = the node runs an older release, which doesn't say.
+    Driver(Option<DriverKind>),
 }
 
 /// What a control frame carries.

@@ -1,12 +1,11 @@
 //! Drivers carry inputs to a core and its effects into the world.
 //!
-//! Two drivers are for real nodes: [`ring`], a bare io_uring per core, and [`glommio`]. The simulator has its own, in
-//! the tests' crate.
+//! Three drivers are for real nodes. [`ring`] and `epoll` share the loop of `proactor`, and `glommio` runs on an
+//! executor. `choice` says which one a node gets. The simulator has its own, in the tests' crate.
 //!
-//! The parts that don't depend on a runtime are shared: a core's worker and its ways in and out (`core_host`), blocking
-//! file calls (`background`), a connection's two directions (`send_queue`, `assembler`), the table of callers that wait
-//! (`requests`), whether a directory takes direct writes (`direct`), the few system calls that std doesn't offer
-//! (`sys`).
+//! All three share a core's worker and its ways in and out (`core_host`), its connections (`links`) with their two
+//! directions (`send_queue`, `assembler`), blocking file calls (`background`), the table of callers that wait
+//! (`requests`), and the probe for direct writes (`direct`).
 //!
 //! Invariant: when a core's thread has ended, however it did, every caller has been answered and nothing touches
 //! the disk for this core any more. A panic on it aborts the process.
@@ -14,9 +13,14 @@
 mod assembler;
 mod background;
 mod backlog;
+mod choice;
 mod core_host;
 mod direct;
+mod epoll;
+#[cfg(feature = "glommio")]
 pub mod glommio;
+mod links;
+mod proactor;
 pub mod probe;
 mod requests;
 pub mod ring;
@@ -24,8 +28,9 @@ mod send_queue;
 mod zeros;
 
 use self::background::Background;
+pub(crate) use self::choice::choose;
 use crate::access::mailbox::Mailbox;
-pub use crate::config::Driver;
+pub use crate::config::{Driver, DriverKind};
 use crate::metrics::CoreMetrics;
 use crate::seam::{Effects, Event};
 use crate::tls::Keyring;
@@ -88,21 +93,22 @@ pub struct CoreSetup {
 ///
 /// # Errors
 /// If io_uring can't be used, memory can't be locked, or a thread can't be started. The error says what to change.
-pub fn spawn(driver: Driver, setup: CoreSetup) -> io::Result<JoinHandle<()>> {
-    probe::check(probe::needs(driver)).map_err(io::Error::other)?;
-    match driver {
-        Driver::Ring => ring::spawn(setup),
-        Driver::Glommio => glommio::spawn(setup),
+pub fn spawn(driver: impl Into<DriverKind>, setup: CoreSetup) -> io::Result<JoinHandle<()>> {
+    match choose(Some(driver.into())).map_err(io::Error::other)? {
+        DriverKind::Epoll => epoll::spawn(setup),
+        #[cfg(feature = "glommio")]
+        DriverKind::Glommio => glommio::spawn(setup),
+        _ => ring::spawn(setup),
     }
 }
 
 /// Starts a core's thread, which calls `prepare` and then `run`. Returns when `prepare` is done.
 fn launch<R>(
     setup: CoreSetup,
-    background: Background,
     prepare: impl FnOnce(&CoreSetup) -> io::Result<R> + Send + 'static,
     run: impl FnOnce(R, CoreSetup, Background) + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
+    let background = Background::new(&setup.thread_name(), &setup.data_dir, &setup.mailbox);
     let (started, start) = sync_channel(1);
     let thread =
         std::thread::Builder::new().name(setup.thread_name()).spawn(move || match prepare(&setup) {

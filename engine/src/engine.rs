@@ -13,10 +13,9 @@ use crate::client::remote::Connector;
 use crate::client::{Backend, Client};
 use crate::clock::{self, random};
 use crate::codec::NodeStatus;
-use crate::config::{Config, Driver, Settings, Store};
+use crate::config::{Config, Driver, DriverKind, Settings, Store};
 use crate::control::Notice;
-use crate::driver::probe;
-use crate::driver::spawn;
+use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
 use crate::machine_kind::{self, Noted};
 use crate::meta::ClusterStatus;
@@ -127,7 +126,7 @@ impl Engine {
         settings.validate()?;
         settings.config.clients_max = open_files::clients_served(&settings.config);
         let config = &settings.config;
-        probe::check(probe::needs(config.driver))?;
+        let driver = driver::choose(settings.named_driver())?;
         let keyring = settings.keyring()?;
         let lock = lock_dir(&config.dir)?;
         space::release_spare(&config.dir);
@@ -153,15 +152,13 @@ impl Engine {
         let (events, arrived) = channel();
         let cores = 0..config.cores;
         let threads = cores
-            .map(|core| {
-                spawn(config.driver, parts.core(config, core, events.clone())).map_err(OpenError::Spawn)
-            })
+            .map(|core| spawn(driver, parts.core(config, core, events.clone())).map_err(OpenError::Spawn))
             .collect::<Result<_, _>>()?;
         drop(events);
         let Parts { mailboxes, metrics, identity, stores, cells, entry, .. } = parts;
 
         let (node, cores, board) = (config.node, config.cores, Some(entry.board));
-        let shared = Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, cells, node, board });
+        let shared = Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, driver, cells, node, board });
         let client = Client::new(Backend::Node(shared.clone()), config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
@@ -246,6 +243,11 @@ impl Engine {
             running.liaison = Some(liaison.map_err(OpenError::Spawn)?);
         }
         Ok(())
+    }
+
+    /// The driver that this node runs on.
+    pub fn driver(&self) -> DriverKind {
+        self.shared.driver
     }
 
     /// A handle for any thread and any async runtime.

@@ -69,6 +69,7 @@ pub mod meta;
 pub mod metrics;
 pub mod offline;
 pub mod open_files;
+mod pool;
 #[doc(hidden)]
 pub mod seam;
 #[doc(hidden)]
@@ -92,7 +93,9 @@ pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
 pub use client::{Call, Client, Receipt};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
-pub use config::{Config, Driver, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings};
+pub use config::{
+    Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,
+};
 pub use control::{Notice, SettingSource, SettingStatus};
 pub use engine::Engine;
 pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, WriteOutcome};

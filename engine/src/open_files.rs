@@ -52,7 +52,7 @@ pub fn raise_limit() -> io::Result<u64> {
 /// How many clients the node serves with the descriptors that this process may have. Logs a warning if these are too
 /// few for the node's settings.
 pub(crate) fn clients_served(config: &Config) -> usize {
-    let limit = sys::open_files_max().unwrap_or(u64::MAX);
+    let limit = sys::open_files_max();
     let (served, needed) = (clients_within(limit, config), needed(config) + config.clients_max as u64);
     if needed > limit {
         tracing::warn!(

@@ -1,6 +1,6 @@
 //! The seam: a core is a function from [`Input`]s to [`Effects`].
 //!
-//! Three kinds of driver carry these to and from the world: the simulator, a bare io_uring loop, and
+//! Four drivers carry these to and from the world: the simulator, a bare io_uring, epoll and
 //! glommio. Everything on the core's side is deterministic: the same inputs at the same times give the same
 //! effects. See [`crate::worker::Worker`].
 

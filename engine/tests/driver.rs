@@ -4,52 +4,14 @@
 #![allow(clippy::unwrap_used)]
 
 use floe::{access, clock, codec, config, metrics, open_files, seam, tls, transport};
-use src::{driver, sys};
+use src::{driver, pool, sys};
 
 #[allow(dead_code, unused_imports, reason = "a test has no use for all of it")]
 #[path = "../src"]
 mod src {
     pub mod driver;
+    pub mod pool;
     pub mod sys;
-}
-
-mod worker {
-    use crate::seam::{Effects, Input};
-    use floe_raft::Nanos;
-
-    /// What a test has its core do.
-    pub trait Script {
-        fn start(&mut self, _effects: &mut Effects) {}
-        fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects);
-        fn deadline(&self) -> Nanos {
-            Nanos::MAX
-        }
-        fn has_work(&self) -> bool {
-            false
-        }
-    }
-
-    /// Stands in for the engine's worker.
-    pub struct Worker(pub Box<dyn Script>);
-
-    impl Worker {
-        pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
-            self.0.step(now, inputs, effects);
-        }
-        pub fn deadline(&self) -> Nanos {
-            self.0.deadline()
-        }
-        pub fn has_work(&self) -> bool {
-            self.0.has_work()
-        }
-        pub fn statuses_after(
-            &self,
-            _: Option<floe_shard::ShardId>,
-            _: usize,
-        ) -> Option<Vec<floe_shard::ShardStatus>> {
-            None
-        }
-    }
 }
 
 #[path = "driver/bursts.rs"]
@@ -60,12 +22,14 @@ mod calls;
 mod panics;
 #[path = "driver/turns.rs"]
 mod turns;
+#[path = "driver/worker.rs"]
+mod worker;
 
 use access::mailbox::{Control, Mailbox, Post, Slot};
 use bursts::a_burst_reaches_the_worker_in_parts_and_in_order;
 use bytes::Bytes;
 use calls::{Calls, disk_steps, done, write_call};
-use driver::{CoreSetup, Driver, spawn};
+use driver::{CoreSetup, DriverKind, spawn};
 use floe_raft::Nanos;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, UnknownReason};
@@ -88,19 +52,29 @@ use worker::{Script, Worker};
 /// Generous: only a hang takes so long.
 const GUARD: Duration = Duration::from_secs(30);
 
+fn with_io_uring(driver: DriverKind, rule: fn(DriverKind)) {
+    if !driver::probe::is_skipped() {
+        rule(driver);
+    }
+}
+
 /// One test per driver and rule.
-macro_rules! on_both_drivers {
+macro_rules! on_all_drivers {
     ($($rule:ident)*) => {
         mod ring {
-            $(#[test] fn $rule() { super::$rule(super::Driver::Ring); })*
+            $(#[test] fn $rule() { super::with_io_uring(super::DriverKind::Ring, super::$rule); })*
         }
+        mod epoll {
+            $(#[test] fn $rule() { super::$rule(super::DriverKind::Epoll); })*
+        }
+        #[cfg(feature = "glommio")]
         mod glommio {
-            $(#[test] fn $rule() { super::$rule(super::Driver::Glommio); })*
+            $(#[test] fn $rule() { super::with_io_uring(super::DriverKind::Glommio, super::$rule); })*
         }
     };
 }
 
-on_both_drivers! {
+on_all_drivers! {
     what_is_written_is_read_back_through_create_write_and_rename
     a_file_system_in_memory_works_too
     a_burst_reaches_the_worker_in_parts_and_in_order
@@ -126,7 +100,7 @@ struct Node {
 }
 
 struct Options {
-    driver: Driver,
+    driver: DriverKind,
     node: u64,
     requests_max: usize,
     peers: Vec<(NodeId, String)>,
@@ -134,7 +108,7 @@ struct Options {
 }
 
 impl Options {
-    fn of(driver: Driver) -> Self {
+    fn of(driver: DriverKind) -> Self {
         Self { driver, node: 1, requests_max: 1000, peers: Vec::new(), listener: None }
     }
 }
@@ -235,13 +209,13 @@ fn spin(time: Duration) {
     }
 }
 
-fn what_is_written_is_read_back_through_create_write_and_rename(driver: Driver) {
+fn what_is_written_is_read_back_through_create_write_and_rename(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let script = Calls { steps: disk_steps(), at: 0, missing: 0 };
     start(&dir.path().join("made/by/the/driver"), Options::of(driver), script).await_stopped();
 }
 
-fn a_file_system_in_memory_works_too(driver: Driver) {
+fn a_file_system_in_memory_works_too(driver: DriverKind) {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
     let script = Calls { steps: disk_steps(), at: 0, missing: 0 };
     start(dir.path(), Options::of(driver), script).await_stopped();
@@ -306,7 +280,7 @@ impl Script for NeverIdle {
     }
 }
 
-fn disk_and_network_make_progress_beside_a_worker_that_is_never_idle(driver: Driver) {
+fn disk_and_network_make_progress_beside_a_worker_that_is_never_idle(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -365,7 +339,7 @@ impl Script for Server {
     }
 }
 
-fn no_wake_up_from_a_foreign_thread_is_lost(driver: Driver) {
+fn no_wake_up_from_a_foreign_thread_is_lost(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut node = start(dir.path(), Options::of(driver), Server);
     let (finished, finish) = channel();
@@ -395,7 +369,7 @@ fn no_wake_up_from_a_foreign_thread_is_lost(driver: Driver) {
     node.await_stopped();
 }
 
-fn everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops(driver: Driver) {
+fn everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = Options { requests_max: 3, ..Options::of(driver) };
     let mut node = start(dir.path(), options, Server);
@@ -431,7 +405,7 @@ fn await_closed(mut socket: TcpStream) {
     }
 }
 
-fn a_bad_frame_closes_its_connection_and_nothing_else(driver: Driver) {
+fn a_bad_frame_closes_its_connection_and_nothing_else(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -511,7 +485,7 @@ impl Script for Flood {
     }
 }
 
-fn frames_of_all_sizes_arrive_whole_and_in_order(driver: Driver) {
+fn frames_of_all_sizes_arrive_whole_and_in_order(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -561,7 +535,7 @@ impl Script for Pushy {
 }
 
 /// A core that stops must know who may lack an answer.
-fn a_core_is_told_that_a_frame_was_dropped(driver: Driver) {
+fn a_core_is_told_that_a_frame_was_dropped(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -574,7 +548,7 @@ fn a_core_is_told_that_a_frame_was_dropped(driver: Driver) {
     node.await_stopped();
 }
 
-fn a_stopped_core_keeps_no_descriptors_open(driver: Driver) {
+fn a_stopped_core_keeps_no_descriptors_open(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mine = || {
         let open = std::fs::read_dir("/proc/self/fd").unwrap();

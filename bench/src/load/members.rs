@@ -305,6 +305,11 @@ impl Members {
         Ok(self.engines.iter().try_for_each(|engine| engine.tune(changes))?)
     }
 
+    /// The driver that the nodes run on.
+    pub fn driver(&self) -> floe::DriverKind {
+        self.engines[0].driver()
+    }
+
     /// How many shards each node leads.
     pub fn spread(&self) -> Vec<usize> {
         let mut spread = vec![0; self.engines.len()];

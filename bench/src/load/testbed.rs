@@ -145,7 +145,9 @@ pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Me
     let members = Members::open(places, options, shown)?;
     let seconds = start.elapsed().as_secs_f64();
     let (nodes, shards) = (options.nodes, options.shards());
-    progress.finish(&format!("{nodes} nodes, {shards} shards, every one led after {seconds:.2} s"));
+    let driver = members.driver();
+    progress
+        .finish(&format!("{nodes} nodes on {driver}, {shards} shards, every one led after {seconds:.2} s"));
     Ok((members, seconds))
 }
 

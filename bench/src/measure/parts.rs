@@ -56,6 +56,7 @@ fn part_of(thread: &str) -> &'static str {
         "floe-store" | "floe-compact" => "compaction",
         name if name.starts_with("floe-n-c-i") => "flushes and files",
         name if name.starts_with("floe-client") || name == "floe-hello" => "client connections",
+        name if name.starts_with("floe-n-c-l") => "log writers",
         name if name.starts_with("iou-") => "io_uring workers",
         _ => OTHER,
     }

@@ -34,7 +34,7 @@ pub struct Setup {
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub keys: u32,
     /// Driver that does the nodes' input and output
-    #[arg(long, value_enum, default_value_t = Driver::DEFAULT)]
+    #[arg(long, value_enum, default_value_t = Driver::Auto)]
     pub driver: Driver,
     /// State machine of the shards
     #[arg(long, value_enum, default_value_t = Store::Lsm)]
@@ -96,7 +96,6 @@ impl Setup {
     /// The settings that all nodes share. Name, directory and members are those that `floe config` prints.
     pub fn settings(&self) -> Result<Settings, BenchError> {
         let mut config = floe::config_file::defaults();
-        config.driver = self.driver.of_engine();
         config.store = self.store.of_engine();
         config.cores = self.cores;
         let [shards] = self.shards[..] else { return Err(BenchError::NoSweep) };
@@ -106,6 +105,7 @@ impl Setup {
         config.spin_before_park = Duration::from_micros(self.spin);
         config.clients_max = config.clients_max.max(usize::from(self.clients) + CLIENTS_SPARE);
         let mut settings = Settings::from(config);
+        settings.set("driver", self.driver.to_possible_value().expect("no driver is hidden").get_name())?;
         self.set.iter().try_for_each(|(name, value)| settings.set(name, value))?;
         settings.validate()?;
         Ok(settings)
@@ -159,26 +159,16 @@ pub enum Route {
 }
 
 /// The driver that does the nodes' input and output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Driver {
+    /// The ring, or epoll where io_uring can't be used.
+    Auto,
     /// A bare io_uring per core.
     Ring,
+    /// An epoll set per core, and threads that write the log.
+    Epoll,
     /// A glommio executor per core.
     Glommio,
-}
-
-impl Driver {
-    /// The engine's own default.
-    const DEFAULT: Self = Self::Ring;
-
-    /// The engine's name for it.
-    pub fn of_engine(self) -> floe::Driver {
-        match self {
-            Self::Ring => floe::Driver::Ring,
-            Self::Glommio => floe::Driver::Glommio,
-        }
-    }
 }
 
 /// State machine of the shards.

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The token of the bell. Sessions have their numbers as tokens.
 const BELL: u64 = u64::MAX;
@@ -117,7 +118,7 @@ impl Desk {
 
     /// Takes in what clients have sent. With `waits` it first waits until there is something to do.
     pub fn receive(&mut self, waits: bool) {
-        let all = self.door.sockets.ready(waits);
+        let all = self.door.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
         let part = TURN_BYTES_MAX / all.len().max(1);
         self.seat_arrived();
         for ready in all {

@@ -158,6 +158,7 @@ pub(super) fn error_of(reply: ControlReply) -> ClusterError {
         ControlReply::Unanswered(reason) => ClusterError::Unanswered(reason),
         ControlReply::Notice(_)
         | ControlReply::Tls(_)
+        | ControlReply::Driver(_)
         | ControlReply::Settings(_)
         | ControlReply::Meta(_) => misfit(),
     }

@@ -356,7 +356,14 @@ mod tests {
         let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
         let mailbox = Arc::new(Mailbox::new(10));
         let (mailboxes, cells) = (vec![mailbox.clone()], ReadCells::new(NodeId(1), 1, &descriptors));
-        let access = NodeAccess { mailboxes, cores: 1, cells, node: NodeId(1), board: None };
+        let access = NodeAccess {
+            mailboxes,
+            cores: 1,
+            driver: crate::config::DriverKind::Ring,
+            cells,
+            node: NodeId(1),
+            board: None,
+        };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }
 

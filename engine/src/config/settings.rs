@@ -1,5 +1,6 @@
 //! All settings of a node, by the names of its file.
 
+use super::driver::{DriverKind, NamedDriver};
 use super::table::TABLE;
 use super::tls::TlsSettings;
 use super::value::{Value, nanos};
@@ -25,6 +26,8 @@ pub struct Settings {
     pub config: Config,
     /// Where `config` has the same setting, `config` counts: see [`Settings::core_tuning`].
     pub(super) core: CoreTuning,
+    /// Read it through [`Settings::named_driver`].
+    driver: NamedDriver,
     pub(crate) compaction: Compaction,
     pub(crate) advertise: Option<String>,
     pub(super) labels: Option<String>,
@@ -76,6 +79,7 @@ impl From<Config> for Settings {
         Self {
             config,
             core: CoreTuning::default(),
+            driver: NamedDriver::default(),
             compaction: Compaction::default(),
             advertise: None,
             labels: None,
@@ -175,7 +179,9 @@ impl Settings {
     /// A setting whose value would be lost if only `config` were kept.
     #[cfg(feature = "cli")]
     pub(crate) fn beyond_config(&self) -> Option<&'static str> {
-        let kept = Self { unused_lsm: self.unused_lsm, ..self.config.clone().into() };
+        // Files of earlier releases name the ring, and a `Config` takes that wherever it can.
+        let driver = NamedDriver(self.named_driver().filter(|named| *named == DriverKind::Ring));
+        let kept = Self { unused_lsm: self.unused_lsm, driver, ..self.config.clone().into() };
         TABLE.iter().find(|setting| setting.value(self) != setting.value(&kept)).map(Setting::name)
     }
 
@@ -196,6 +202,16 @@ impl Settings {
         core.wal =
             WalSettings { bytes_max: part.max(4 * config.wal.segment_bytes_max), ..config.wal.clone() };
         core
+    }
+
+    /// The driver that is asked for by name.
+    pub(crate) fn named_driver(&self) -> Option<DriverKind> {
+        self.driver.beside(self.config.driver).0
+    }
+
+    pub(super) fn driver(&mut self) -> &mut NamedDriver {
+        self.driver = NamedDriver(self.named_driver());
+        &mut self.driver
     }
 
     pub(super) fn lsm(&mut self) -> &mut LsmSettings {
@@ -284,7 +300,10 @@ impl Setting {
 
     /// Reads a value into `settings`, whatever the bounds are.
     pub(crate) fn assign(&self, settings: &mut Settings, value: &str) -> Result<(), ConfigError> {
-        (self.field)(settings).set(value, self.unit).or_else(|reason| self.refuse(reason))
+        settings.driver();
+        (self.field)(settings).set(value, self.unit).or_else(|reason| self.refuse(reason))?;
+        settings.config.driver = settings.driver.in_config();
+        Ok(())
     }
 
     fn check(&self, settings: &mut Settings) -> Result<(), ConfigError> {

@@ -47,8 +47,9 @@ table! {
     /// What may fail together with this node, the widest first: "zone=a,rack=3"; "auto" = nothing. A shard's replicas
     /// go to nodes that share as few labels as possible.
     "labels": [labels], Text, 0..=ANY, AtStart;
-    /// The driver of input and output: "ring" (a bare io_uring per core) or "glommio".
-    "driver": [config.driver], Text, 0..=ANY, AtStart;
+    /// The driver of input and output: "ring" (a bare io_uring per core), "epoll" or "glommio". "auto" = the ring, or
+    /// epoll where io_uring can't be used.
+    "driver": [driver().0], Text, 0..=ANY, AtStart;
     /// Threads that own shards. More use more processors, but each makes smaller batches.
     "cores": [config.cores], Count, 1..=1024, AtStart;
     /// Shards into which the key space is split evenly when the cluster first starts. The same on all nodes.

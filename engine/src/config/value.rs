@@ -1,6 +1,6 @@
 //! Values of settings as text: `150ms`, `64 MiB`, `true`. The file and the command line use the same texts.
 
-use super::{Driver, Store};
+use super::Store;
 use crate::seam::boot_record::cluster_text;
 use crate::tls::Role;
 use floe_shard::NodeId;
@@ -181,24 +181,6 @@ impl Value for Role {
 
     fn text(&self, _: Unit) -> String {
         self.to_string()
-    }
-}
-
-impl Value for Driver {
-    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
-        *self = match text {
-            "ring" => Self::Ring,
-            "glommio" => Self::Glommio,
-            _ => return Err(format!("`{text}` is no driver: choose \"ring\" or \"glommio\"")),
-        };
-        Ok(())
-    }
-
-    fn text(&self, _: Unit) -> String {
-        match self {
-            Self::Ring => "ring".into(),
-            Self::Glommio => "glommio".into(),
-        }
     }
 }
 

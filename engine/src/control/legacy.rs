@@ -40,7 +40,7 @@ const _: () = assert!(
 /// The read that stands for a request.
 pub(crate) fn encode_request(request: &ControlRequest) -> Request {
     let key = match request {
-        ControlRequest::Notice => Bytes::new(),
+        ControlRequest::Notice | ControlRequest::Driver => Bytes::new(),
         ControlRequest::Tls => TLS.into(),
         ControlRequest::Tune(tune) => pack_behind(TUNE, tune),
         ControlRequest::Meta(question) => return question.request(),
@@ -72,6 +72,8 @@ pub(crate) fn encode_reply(request: &ControlRequest, reply: ControlReply) -> Ans
         ControlReply::Tls(status) => {
             status.map_or(Answer::Value(None), |(it, _)| value(pack_behind(TLS, &it)))
         }
+        // This encoding has no such question.
+        ControlReply::Driver(_) => Answer::Value(None),
         ControlReply::Settings(settings) => value(pack_behind(TUNE, &Settings::Ok(settings))),
         ControlReply::Meta(reply) => Reply::answer(&Ok(reply)),
         ControlReply::Refused(reason) if matches!(request, ControlRequest::Tune(_)) => {
@@ -105,6 +107,7 @@ pub(crate) fn decode_reply(request: &ControlRequest, answer: Answer) -> ControlR
             .and_then(|said| unpack_behind::<Settings>(TUNE, &said.value))
             .unwrap_or_else(|| Err(NO_TUNING.into()))
             .map_or_else(ControlReply::Refused, ControlReply::Settings),
+        ControlRequest::Driver => ControlReply::Driver(None),
         ControlRequest::Meta(_) => decode_meta_reply(answer),
     }
 }

@@ -5,18 +5,18 @@
 //! hold up neither a reader nor the log's next segment. What is written is synced piece by piece: tens of megabytes
 //! at once would fill the disk's queue, and the log's writes would wait behind them.
 //!
-//! Calls of one core run in any order. When the pool is dropped, what was handed in is still done: nothing
+//! Calls of one core run in any order. When [`Background`] is dropped, what was handed in is still done: nothing
 //! touches the disk on behalf of a core whose thread has ended.
 
 use super::zeros::{self, LogWrites};
 use crate::access::mailbox::Mailbox;
 use crate::open_files;
+use crate::pool::{Pool, Priority};
 use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
 use crate::sys;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use floe_shard::Dump;
-use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -25,8 +25,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Bytes that are written at a time.
@@ -52,14 +50,16 @@ pub(super) struct Done {
 
 /// The threads of one core.
 pub(super) struct Background {
-    /// One queue per [`Kind`].
-    queues: Vec<Sender<(OpId, DiskCall)>>,
-    done: Arc<SegQueue<Done>>,
-    threads: Vec<JoinHandle<()>>,
-    /// The core has ended: nobody waits for a descriptor any more.
-    is_over: Arc<AtomicBool>,
-    /// What the core's log writes. New segments are made at that pace.
-    log_writes: Arc<LogWrites>,
+    /// One per [`Kind`].
+    pools: [Arc<Pool>; Kind::ALL.len()],
+    shared: Arc<Shared>,
+}
+
+/// What a core shares with its threads.
+struct Shared {
+    disk: Disk,
+    done: SegQueue<Done>,
+    mailbox: Arc<Mailbox>,
 }
 
 /// A kind of calls that has threads of its own.
@@ -97,10 +97,12 @@ impl Kind {
         }
     }
 
-    /// Whether the log may wait for such calls: for a segment, or for the flush that frees one. A busy machine can keep
-    /// a thread of low priority waiting for seconds.
-    fn serves_log(self) -> bool {
-        matches!(self, Self::File | Self::Create | Self::Write | Self::Save)
+    /// Normal if the log may wait for such calls: for a segment, or for the flush that frees one.
+    fn priority(self) -> Priority {
+        match self {
+            Self::File | Self::Create | Self::Write | Self::Save => Priority::Normal,
+            Self::Remove | Self::Long | Self::Read => Priority::Low,
+        }
     }
 
     fn threads(self) -> usize {
@@ -114,71 +116,49 @@ impl Kind {
 }
 
 impl Background {
-    /// Starts the threads. Results wake the core through its mailbox. With `nudge` the core is also woken when no call
-    /// was handed in for that long. A runtime that may sleep with work to do needs this.
-    pub(super) fn start(
-        name: &str,
-        root: &Path,
-        mailbox: &Arc<Mailbox>,
-        nudge: Option<Duration>,
-    ) -> io::Result<Self> {
-        let (done, is_over) = (Arc::new(SegQueue::new()), Arc::new(AtomicBool::new(false)));
-        let (mut queues, mut threads) = (Vec::new(), Vec::new());
-        let log_writes = Arc::<LogWrites>::default();
-        for kind in Kind::ALL {
-            let (jobs, queue) = channel();
-            queues.push(jobs);
-            let queue = Arc::new(Mutex::new(queue));
-            for _ in 0..kind.threads() {
-                let disk = Disk {
-                    root: root.to_owned(),
-                    is_over: Arc::clone(&is_over),
-                    log_writes: Arc::clone(&log_writes),
-                };
-                let (queue, done) = (Arc::clone(&queue), Arc::clone(&done));
-                let mailbox = Arc::clone(mailbox);
-                let thread = std::thread::Builder::new().name(format!("{name}-io{}", threads.len()));
-                threads.push(thread.spawn(move || serve(kind, &disk, &queue, &done, &mailbox, nudge))?);
-            }
-        }
-        Ok(Self { queues, done, threads, is_over, log_writes })
+    /// Results wake the core through its mailbox.
+    pub(super) fn new(name: &str, root: &Path, mailbox: &Arc<Mailbox>) -> Self {
+        let pools = Kind::ALL
+            .map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads(), kind.priority()));
+        let disk = Disk { root: root.to_owned(), ..Disk::default() };
+        Self { pools, shared: Arc::new(Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox) }) }
     }
 
     /// Notes what a turn writes to the log, whoever carries the calls out.
     pub(super) fn note_writes(&self, calls: &[(OpId, DiskCall)]) {
         for (_, call) in calls {
             if let DiskCall::Write { data, .. } = call {
-                self.log_writes.note(data.len() as u64);
+                self.shared.disk.log_writes.note(data.len() as u64);
             }
         }
     }
 
     /// Hands a call in.
     pub(super) fn start_call(&self, op: OpId, call: DiskCall) {
-        let queue = &self.queues[Kind::of(&call) as usize];
-        queue.send((op, call)).expect("the threads end only after the sender is gone, or the process aborts");
+        let shared = Arc::clone(&self.shared);
+        self.pools[Kind::of(&call) as usize].run_anyway(move || {
+            let _guard = AbortOnPanic;
+            let (result, change) = shared.disk.carry_out(call);
+            shared.done.push(Done { op, change, result });
+            shared.mailbox.wake();
+        });
     }
 
     /// Next call that came back.
     pub(super) fn take_done(&self) -> Option<Done> {
-        self.done.pop()
+        self.shared.done.pop()
     }
 
     /// Whether something came back.
     pub(super) fn has_done(&self) -> bool {
-        !self.done.is_empty()
+        !self.shared.done.is_empty()
     }
 }
 
 impl Drop for Background {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
-        self.queues.clear();
-        for thread in self.threads.drain(..) {
-            if thread.join().is_err() {
-                tracing::error!("a thread for file calls panicked");
-            }
-        }
+        self.shared.disk.is_over.store(true, Ordering::Relaxed);
+        self.pools.iter().for_each(|pool| pool.finish());
     }
 }
 
@@ -191,40 +171,6 @@ impl Drop for AbortOnPanic {
             eprintln!("floe: a file call panicked (see above); the process aborts");
             std::process::abort();
         }
-    }
-}
-
-/// Carries out one call after another.
-fn serve(
-    kind: Kind,
-    disk: &Disk,
-    queue: &Mutex<Receiver<(OpId, DiskCall)>>,
-    done: &SegQueue<Done>,
-    mailbox: &Mailbox,
-    nudge: Option<Duration>,
-) {
-    let _guard = AbortOnPanic;
-    if !kind.serves_log()
-        && let Err(error) = sys::lower_priority()
-    {
-        tracing::debug!(%error, "threads for file calls keep their priority");
-    }
-    loop {
-        let next = match nudge {
-            Some(nudge) => queue.lock().recv_timeout(nudge),
-            None => queue.lock().recv().map_err(|_| RecvTimeoutError::Disconnected),
-        };
-        let (op, call) = match next {
-            Ok(call) => call,
-            Err(RecvTimeoutError::Timeout) => {
-                mailbox.nudge();
-                continue;
-            }
-            Err(RecvTimeoutError::Disconnected) => return,
-        };
-        let (result, change) = disk.carry_out(call);
-        done.push(Done { op, change, result });
-        mailbox.wake();
     }
 }
 
@@ -273,10 +219,13 @@ fn sync_dir(dir: &Path) -> Result<(), DiskError> {
     synced.map_err(|error| disk_error("syncing directory", dir, &error))
 }
 
+#[derive(Default)]
 struct Disk {
     root: PathBuf,
-    log_writes: Arc<LogWrites>,
-    is_over: Arc<AtomicBool>,
+    /// What the core's log writes. New segments are made at that pace.
+    log_writes: LogWrites,
+    /// The core has ended: nobody waits for a descriptor or for room any more.
+    is_over: AtomicBool,
 }
 
 impl Disk {
@@ -468,6 +417,7 @@ mod tests {
     use super::*;
     use crate::seam::disk::OpOwner;
     use floe_shard::state_machine::JobDone;
+    use std::sync::mpsc::{Receiver, channel};
 
     /// Saved only when the other end says so.
     struct Waits(Receiver<()>);
@@ -494,7 +444,7 @@ mod tests {
     fn nothing_waits_behind_flushes_and_no_flush_is_cut_short() {
         let dir = tempfile::tempdir().unwrap();
         let mailbox = Arc::new(Mailbox::new(1));
-        let background = Background::start("test", dir.path(), &mailbox, None).unwrap();
+        let background = Background::new("test", dir.path(), &mailbox);
         let op = |number| OpId { owner: OpOwner::Store, number };
         let (goes_on, waits) = [channel(), channel(), channel()].into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
         for (number, waits) in (0..).zip(waits) {
@@ -521,7 +471,7 @@ mod tests {
 
     #[test]
     fn a_write_without_room_is_tried_again_until_there_is_some_or_the_core_has_ended() {
-        let disk = Disk { root: "/dev".into(), is_over: Arc::default(), log_writes: Arc::default() };
+        let disk = Disk { root: "/dev".into(), ..Disk::default() };
         let mut tries = 0;
         let written = disk.with_room(|| {
             tries += 1;

@@ -313,6 +313,7 @@ impl CoreHost {
     /// Whether the next turn must come at once.
     pub(super) fn must_go_on(&self) -> bool {
         self.stopped
+            || !self.inputs.is_empty()
             || !self.asked.is_empty()
             || !self.mailbox.is_empty()
             || self.backlog.len() > 0 && self.worker_room() > 0

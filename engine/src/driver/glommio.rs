@@ -4,7 +4,7 @@
 //! Everything of a core runs in one task, the `core_loop`; beside it there are a reader and a writer per
 //! connection (`net`), a task per write in flight (`files`) and the ticker.
 //!
-//! Facts about glommio 0.9 that this rests on, measured or read in its source:
+//! Facts about glommio that this rests on, measured with 0.9 or read in its source:
 //! - An executor parks with runnable tasks if its preempt timer fires between two certain instructions. That happens
 //!   when it loses its processor there for as long as the timer runs. The *ticker*, a task that sleeps 2 ms in a loop,
 //!   bounds that stall; no executor may run without it. Before its first turn the ticker bounds nothing, so the timer
@@ -30,8 +30,9 @@ use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::task::Poll;
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 /// Shorter timers make the stall described above likelier: with 500 us cores were seen hanging at their start.
@@ -43,21 +44,38 @@ const IO_MEMORY_MAX: u64 = 4 << 20;
 /// Rings per executor; each registers the I/O memory.
 const RINGS: u64 = 3;
 
-/// A core that nothing else has woken for this long is woken from outside: an executor was seen asleep for good, its
-/// own ticker included, with work to do.
-const NUDGE_AFTER: Duration = Duration::from_millis(20);
+/// A core is woken from outside this often: an executor was seen asleep for good, its own ticker included, with work
+/// to do.
+const NUDGE_EVERY: Duration = Duration::from_millis(20);
 
 /// Starts a core; see [`super::spawn`].
 pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     let io_memory = io_memory(&setup)?;
-    let (name, nudge) = (setup.thread_name(), Some(NUDGE_AFTER));
-    let background = Background::start(&name, &setup.data_dir, &setup.mailbox, nudge)?;
-    launch(setup, background, move |setup| executor(setup, io_memory), run)
+    let nudger = start_nudger(&setup)?;
+    launch(
+        setup,
+        move |setup| executor(setup, io_memory),
+        |executor, setup, background| {
+            run(executor, setup, background);
+            drop(nudger);
+        },
+    )
+}
+
+/// Starts the thread that wakes the core from outside. It ends when the result is dropped.
+fn start_nudger(setup: &CoreSetup) -> io::Result<Sender<()>> {
+    let ((nudger, dropped), mailbox) = (channel(), Arc::clone(&setup.mailbox));
+    thread::Builder::new().name(format!("{}-nudge", setup.thread_name())).spawn(move || {
+        while dropped.recv_timeout(NUDGE_EVERY) == Err(RecvTimeoutError::Timeout) {
+            mailbox.nudge();
+        }
+    })?;
+    Ok(nudger)
 }
 
 /// Bytes of I/O memory: what the setup asks for, or else a fair part of what the process may lock.
 fn io_memory(setup: &CoreSetup) -> io::Result<usize> {
-    let limit = sys::locked_memory_max()?;
+    let limit = sys::locked_memory_max();
     if limit < LOCKED_MEMORY_MIN {
         return Err(io::Error::other(format!(
             "the limit of locked memory is {limit} bytes, at least {LOCKED_MEMORY_MIN} are needed: raise it \

@@ -2,7 +2,7 @@
 
 use crate::config::Driver;
 use io_uring::{IoUring, Probe, opcode};
-use std::io;
+use std::io::{self, Write};
 
 const DISABLED: &str = "/proc/sys/kernel/io_uring_disabled";
 
@@ -103,13 +103,26 @@ fn explain(error: &io::Error, disabled: Option<u8>) -> ProbeError {
     }
 }
 
+/// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
+#[doc(hidden)]
+pub fn is_skipped() -> bool {
+    let Err(refusal) = check(FOR_RING) else { return false };
+    let test = std::thread::current();
+    // `eprintln!` of a test that passes would be hidden.
+    let _ =
+        writeln!(io::stderr(), "{}: skipped what needs io_uring: {refusal}", test.name().unwrap_or("a test"));
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_missing_operation_is_refused_by_name() {
-        check(FOR_RING).unwrap();
+        if is_skipped() {
+            return;
+        }
         assert_eq!(check(&[FOR_RING[0], (u8::MAX, "levitation")]), Err(ProbeError::Lacks("levitation")));
     }
 

@@ -1,54 +1,268 @@
-//! The driver on a bare ring: one io_uring per core, and nothing else that the core's thread could wait for.
+//! The proactor on a bare io_uring. A turn's sends, receives, log writes and the wait for what comes next are one
+//! system call.
 //!
-//! A turn's sends, receives, log writes and the wait for what comes next are one system call
-//! (`Uring::enter`). Other threads wake the core through an eventfd that a read of the ring waits for,
-//! once per sleep and not per item. There is no executor between: what is submitted is either completed or in
-//! flight, so a core needs no watchdog.
-//!
-//! Memory that the kernel works on belongs to the ring meanwhile (`uring`, the only unsafe code). `connection`
-//! makes frames of a socket's bytes, `files` writes the log; other file calls block on the
-//! threads of `background`.
+//! Invariant: memory and descriptor of an operation belong to the operation from [`Proactor::start`] on, and come
+//! back with its completion. Nobody else can reach them meanwhile. A ring that is dropped with operations in
+//! flight leaks what belongs to them.
 
-mod connection;
-mod core_loop;
-mod files;
-mod uring;
+#![allow(unsafe_code)]
 
-use self::core_loop::CoreLoop;
-use self::uring::Uring;
-use super::background::Background;
-use super::{CloseMailbox, CoreSetup, launch};
-use crate::seam::{Event, Failure};
-use crate::sys;
+use super::CoreSetup;
+use super::proactor::{self, Completion, Proactor, Work};
+use io_uring::types::{Fd, SubmitArgs, Timespec};
+use io_uring::{Builder, EnterFlags, IoUring, cqueue, opcode, squeue};
+use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
+use std::os::fd::{AsFd, AsRawFd};
 use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Operations submitted with one call; more wait for the next.
+const ENTRIES: u32 = 256;
+/// `IORING_RECVSEND_POLL_FIRST`: nothing is expected in the socket, so wait before the first try.
+const POLL_FIRST: u16 = 1;
 
 /// Starts a core; see [`super::spawn`].
 pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
-    let background = Background::start(&setup.thread_name(), &setup.data_dir, &setup.mailbox, None)?;
-    launch(setup, background, prepare, run)
+    proactor::spawn(setup, || {
+        Uring::new().map_err(|error| io::Error::other(format!("setting a ring up: {error}")))
+    })
 }
 
-fn prepare(setup: &CoreSetup) -> io::Result<Uring> {
-    if let Some(cpu) = setup.pin {
-        sys::pin(cpu).map_err(|error| io::Error::other(format!("binding a core to CPU {cpu}: {error}")))?;
+/// Room for an operation in flight.
+#[derive(Default)]
+struct Place {
+    work: Option<Work>,
+    message: Box<Message>,
+}
+
+/// The kernel's description of the parts of a send.
+struct Message {
+    slots: Vec<libc::iovec>,
+    header: libc::msghdr,
+}
+
+impl Default for Message {
+    fn default() -> Self {
+        // SAFETY: all-zero bytes are a valid msghdr: no name, no control data, null pointers.
+        let header = unsafe { std::mem::zeroed() };
+        Self { slots: Vec::new(), header }
     }
-    Uring::new().map_err(|error| io::Error::other(format!("setting a ring up: {error}")))
 }
 
-/// Runs the core until it has stopped.
-fn run(ring: Uring, setup: CoreSetup, background: Background) {
-    let _closing = CloseMailbox(Arc::clone(&setup.mailbox));
-    let (core, events, metrics) = (setup.me.core, setup.events.clone(), setup.metrics.clone());
-    let failure = match CoreLoop::new(ring, setup, background) {
-        Ok(core) => core.run().err().map(|error| format!("the ring can't be used any more: {error}")),
-        Err(error) => Some(error.message),
-    };
-    if let Some(reason) = failure {
-        // The worker may have said why before.
-        let _ = metrics.failure.set(reason.clone());
-        // Nobody listens any more if the node is being torn down.
-        let _ = events.send((core, Event::Failed(Failure::Disk(reason))));
+/// See the head of this file.
+struct Uring {
+    ring: IoUring,
+    /// The operations in flight; an operation's place is its number for the kernel.
+    places: Vec<Place>,
+    free: Vec<usize>,
+    /// Places of operations that the kernel doesn't know yet.
+    unsubmitted: VecDeque<usize>,
+    /// Whether the kernel takes hints on receiving, which Linux has since 5.19. Assumed if it has deferred task work,
+    /// which came with 6.1.
+    takes_hints: bool,
+    /// From Linux 6.15 on, a wait needn't count as iowait.
+    wait_flags: EnterFlags,
+}
+
+/// How completions reach the thread, by what its kernel can do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Level {
+    /// Linux 6.1: only when the thread asks.
+    Deferred,
+    /// Linux 5.19: when it is in the kernel anyway.
+    Cooperative,
+    /// By interrupting it.
+    Plain,
+}
+
+impl Level {
+    fn builder(self) -> Builder {
+        let mut builder = IoUring::builder();
+        if self != Self::Plain {
+            builder.setup_coop_taskrun().setup_taskrun_flag();
+        }
+        if self == Self::Deferred {
+            builder.setup_single_issuer().setup_defer_taskrun();
+        }
+        builder
+    }
+}
+
+impl Uring {
+    /// Makes a ring for the calling thread alone, at the first [`Level`] that the kernel offers.
+    fn new() -> io::Result<Self> {
+        let mut refused = None;
+        for level in [Level::Deferred, Level::Cooperative, Level::Plain] {
+            match level.builder().build(ENTRIES) {
+                Ok(ring) => {
+                    let (places, free, unsubmitted) = (Vec::new(), Vec::new(), VecDeque::new());
+                    let takes_hints = level == Level::Deferred;
+                    let mut wait_flags = EnterFlags::empty();
+                    wait_flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
+                    return Ok(Self { ring, places, free, unsubmitted, takes_hints, wait_flags });
+                }
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refused = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(refused.expect("three attempts were made, and each that didn't return has set it"))
+    }
+
+    fn fill_queue(&mut self) {
+        let mut queue = self.ring.submission();
+        while !queue.is_full()
+            && let Some(at) = self.unsubmitted.pop_front()
+        {
+            let Place { work, message } = &mut self.places[at];
+            let work = work.as_mut().expect("a place is freed only by a completion");
+            let entry = describe(work, message, self.takes_hints).user_data(at as u64);
+            // SAFETY: what the entry points to is owned by `places[at]` and lies on the heap, so it stays where it
+            // is until the completion is taken, or for ever if the ring is dropped before. The descriptor is
+            // open for as long.
+            unsafe { queue.push(&entry) }.expect("the queue was not full");
+        }
+    }
+}
+
+impl Proactor for Uring {
+    fn start(&mut self, work: Work) {
+        let at = self.free.pop().unwrap_or_else(|| {
+            self.places.push(Place::default());
+            self.places.len() - 1
+        });
+        self.places[at].work = Some(work);
+        self.unsubmitted.push_back(at);
+    }
+
+    fn in_flight(&self) -> usize {
+        self.places.len() - self.free.len()
+    }
+
+    fn enter(&mut self, pause: Option<Duration>) -> io::Result<()> {
+        self.fill_queue();
+        let pause = pause.filter(|_| self.unsubmitted.is_empty());
+        let submitter = self.ring.submitter();
+        let result = match pause {
+            None => submitter.submit(),
+            Some(Duration::MAX) => {
+                submitter.submit_with_args_and_flags(1, &SubmitArgs::new(), self.wait_flags)
+            }
+            Some(pause) => {
+                let limit = Timespec::from(pause);
+                submitter.submit_with_args_and_flags(1, &SubmitArgs::new().timespec(&limit), self.wait_flags)
+            }
+        };
+        match result.map_err(|error| (error.raw_os_error(), error)) {
+            // The time is over, a signal came, or completions must be taken first. The next call submits what is left.
+            Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN), _)) => Ok(()),
+            Err((_, error)) => Err(error),
+        }
+    }
+
+    fn take_completed(&mut self, into: &mut Vec<Completion>) {
+        for entry in self.ring.completion() {
+            let at = entry.user_data() as usize;
+            let work = self.places[at].work.take().expect("one completion per operation");
+            self.free.push(at);
+            let result = match entry.result() {
+                error if error < 0 => Err(io::Error::from_raw_os_error(-error)),
+                count => Ok(count as usize),
+            };
+            into.push(Completion { work, result, more: cqueue::sock_nonempty(entry.flags()) });
+        }
+    }
+}
+
+impl Drop for Uring {
+    fn drop(&mut self) {
+        let left = self.in_flight();
+        if left > 0 {
+            tracing::error!(left, "a ring is closed with operations in flight; their memory is not freed");
+            // The kernel may still write to it, and cancels only after the descriptor is closed.
+            std::mem::forget(std::mem::take(&mut self.places));
+        }
+    }
+}
+
+/// The kernel's form of an operation.
+fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue::Entry {
+    match work {
+        Work::Wake { event, count } => {
+            opcode::Read::new(Fd(event.as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
+        }
+        Work::Clients(door) => {
+            opcode::PollAdd::new(Fd(door.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
+        }
+        Work::Receive { socket, landing, wait, .. } => {
+            let into = &mut landing.buffer[landing.from..];
+            let flags = if landing.whole { libc::MSG_WAITALL } else { 0 };
+            let hints = if *wait && takes_hints { POLL_FIRST } else { 0 };
+            let receive = opcode::Recv::new(Fd(socket.as_raw_fd()), into.as_mut_ptr(), len(into.len()));
+            receive.flags(flags).ioprio(hints).build()
+        }
+        Work::Send { socket, parts, .. } => {
+            let Message { slots, header } = message;
+            slots.clear();
+            slots.extend(
+                parts.iter().map(|part| libc::iovec {
+                    iov_base: part.as_ptr().cast_mut().cast(),
+                    iov_len: part.len(),
+                }),
+            );
+            header.msg_iov = slots.as_mut_ptr();
+            header.msg_iovlen = slots.len() as _;
+            let flags = libc::MSG_NOSIGNAL as u32;
+            opcode::SendMsg::new(Fd(socket.as_raw_fd()), header).flags(flags).build()
+        }
+        Work::Write(write) => {
+            let (offset, rest) = write.rest();
+            // A thread of the kernel submits the write, because ext4 may make the submitter wait for its journal: to
+            // set the file's time, or to change extents. It does so in spite of RWF_NOWAIT, and for as long as the disk
+            // stalls. The detour adds 6 us to a synced write of 130 us. (Measured with ext4 on virtio.)
+            opcode::Write::new(Fd(write.file().as_raw_fd()), rest.as_ptr(), len(rest.len()))
+                .offset(offset)
+                .build()
+                .flags(squeue::Flags::ASYNC)
+        }
+    }
+}
+
+fn len(bytes: usize) -> u32 {
+    u32::try_from(bytes).expect("frames and buffers are far below 4 GiB")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::probe;
+    use crate::sys;
+    use rkyv::util::AlignedVec;
+    use std::fs::File;
+    use std::io::Write;
+    use std::sync::Arc;
+
+    /// A core with work never waits in the ring; what has completed must reach it all the same.
+    #[test]
+    fn completions_reach_a_core_that_never_waits() {
+        if probe::is_skipped() {
+            return;
+        }
+        let mut ring = Uring::new().unwrap();
+        let event = Arc::new(File::from(sys::event_counter().unwrap()));
+        let mut count = AlignedVec::with_capacity(8);
+        count.resize(8, 0);
+        ring.start(Work::Wake { event: Arc::clone(&event), count });
+        ring.enter(None).unwrap();
+        (&*event).write_all(&1_u64.to_ne_bytes()).unwrap();
+        let mut completed = Vec::new();
+        for _ in 0..100_000 {
+            ring.enter(None).unwrap();
+            ring.take_completed(&mut completed);
+            if !completed.is_empty() {
+                return;
+            }
+        }
+        panic!("100,000 turns, and the completion of a read that was ready before them has not come");
     }
 }

@@ -1,9 +1,12 @@
 //! Waits for many descriptors at once, and wakes the thread that waits.
 
-use super::check;
+use rustix::buffer::spare_capacity;
+use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 /// Events that one look at an [`Epoll`] brings. The others come first at the next look.
@@ -19,9 +22,16 @@ pub(crate) struct Interest {
 impl Interest {
     pub(crate) const READ: Self = Self { read: true, write: false };
 
+    fn for_poll(self) -> PollFlags {
+        let mut flags = PollFlags::empty();
+        flags.set(PollFlags::IN, self.read);
+        flags.set(PollFlags::OUT, self.write);
+        flags
+    }
+
     /// `poll` and `epoll` use the same bits.
-    fn bits(self) -> libc::c_short {
-        (if self.read { libc::POLLIN } else { 0 }) | (if self.write { libc::POLLOUT } else { 0 })
+    fn for_epoll(self) -> EventFlags {
+        EventFlags::from_bits_retain(self.for_poll().bits().into())
     }
 }
 
@@ -57,20 +67,18 @@ pub(crate) fn wait<'a>(
     descriptors: impl IntoIterator<Item = (BorrowedFd<'a>, Interest)>,
     limit: Duration,
 ) -> io::Result<Vec<bool>> {
-    let entry = |(descriptor, interest): (BorrowedFd<'_>, Interest)| libc::pollfd {
-        fd: descriptor.as_raw_fd(),
-        events: interest.bits(),
-        revents: 0,
-    };
+    let entry =
+        |(descriptor, interest): (_, Interest)| PollFd::from_borrowed_fd(descriptor, interest.for_poll());
     let mut entries: Vec<_> = descriptors.into_iter().map(entry).collect();
-    let tv_sec = i32::try_from(limit.as_secs()).unwrap_or(i32::MAX).into();
-    let limit = libc::timespec { tv_sec, tv_nsec: limit.subsec_nanos().into() };
-    let (first, count) = (entries.as_mut_ptr(), entries.len() as libc::nfds_t);
-    // SAFETY: `count` entries and the limit live across the call. No signal mask is given.
-    match check(unsafe { libc::ppoll(first, count, &raw const limit, std::ptr::null()) }) {
-        Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
-        _ => Ok(entries.iter().map(|entry| entry.revents & !libc::POLLOUT != 0).collect()),
+    match rustix::event::poll(&mut entries, Some(&timespec(limit))) {
+        Err(error) if error != Errno::INTR => Err(error.into()),
+        _ => Ok(entries.iter().map(|entry| !(entry.revents() - PollFlags::OUT).is_empty()).collect()),
     }
+}
+
+/// A limit of at most a day, which every system call takes.
+fn timespec(limit: Duration) -> Timespec {
+    Timespec { tv_sec: limit.as_secs().min(86_400) as _, tv_nsec: limit.subsec_nanos() as _ }
 }
 
 /// A set of any number of descriptors. Its own descriptor can be read as long as one of them is ready.
@@ -81,47 +89,49 @@ pub(crate) struct Ready {
     /// The number under which it was added.
     pub(crate) token: u64,
     pub(crate) is_readable: bool,
+    pub(crate) is_writable: bool,
     /// The connection has ended in both directions.
     pub(crate) is_over: bool,
 }
 
 impl Epoll {
     pub(crate) fn new() -> io::Result<Self> {
-        // SAFETY: no pointers.
-        let descriptor = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
-        // SAFETY: it was opened right above, and nobody else knows it.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(descriptor) }))
+        Ok(Self(epoll::create(CreateFlags::CLOEXEC)?))
     }
 
+    /// Adds a descriptor that is to be read.
     pub(crate) fn add(&self, descriptor: BorrowedFd<'_>, token: u64) -> io::Result<()> {
-        self.control(libc::EPOLL_CTL_ADD, descriptor, token, Interest::READ)
+        self.add_for(descriptor, token, Interest::READ)
+    }
+
+    pub(crate) fn add_for(
+        &self,
+        descriptor: BorrowedFd<'_>,
+        token: u64,
+        interest: Interest,
+    ) -> io::Result<()> {
+        Ok(epoll::add(&self.0, descriptor, EventData::new_u64(token), interest.for_epoll())?)
     }
 
     pub(crate) fn change(&self, descriptor: BorrowedFd<'_>, token: u64, to: Interest) -> io::Result<()> {
-        self.control(libc::EPOLL_CTL_MOD, descriptor, token, to)
+        Ok(epoll::modify(&self.0, descriptor, EventData::new_u64(token), to.for_epoll())?)
     }
 
     pub(crate) fn remove(&self, descriptor: BorrowedFd<'_>) -> io::Result<()> {
-        self.control(libc::EPOLL_CTL_DEL, descriptor, 0, Interest::READ)
+        Ok(epoll::delete(&self.0, descriptor)?)
     }
 
-    fn control(&self, op: libc::c_int, of: BorrowedFd<'_>, token: u64, interest: Interest) -> io::Result<()> {
-        let mut event = libc::epoll_event { events: interest.bits() as u32, u64: token };
-        // SAFETY: the kernel reads the one struct that is pointed to.
-        check(unsafe { libc::epoll_ctl(self.0.as_raw_fd(), op, of.as_raw_fd(), &raw mut event) }).map(drop)
-    }
-
-    /// The descriptors that are ready. With `waits` there is at least one, unless a signal comes.
-    pub(crate) fn ready(&self, waits: bool) -> impl ExactSizeIterator<Item = Ready> + use<> {
-        let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX];
-        let (room, limit_ms) = (EVENTS_MAX as libc::c_int, if waits { -1 } else { 0 });
-        // SAFETY: the kernel fills at most `room` events, which is the array's length.
-        let count = unsafe { libc::epoll_wait(self.0.as_raw_fd(), events.as_mut_ptr(), room, limit_ms) };
-        // With a sound descriptor and array, the only error is an interruption.
-        events.into_iter().take(count.max(0) as usize).map(|event| Ready {
-            token: event.u64,
-            is_readable: event.events & libc::EPOLLIN as u32 != 0,
-            is_over: event.events & (libc::EPOLLHUP | libc::EPOLLERR) as u32 != 0,
+    /// The descriptors that are ready. Waits for one, but no longer than the whole milliseconds of `limit`.
+    pub(crate) fn ready(&self, limit: Duration) -> impl ExactSizeIterator<Item = Ready> + use<> {
+        let limit = timespec(Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000));
+        let mut events = Vec::with_capacity(EVENTS_MAX);
+        // With a sound descriptor, the only error is an interruption.
+        let _ = epoll::wait(&self.0, spare_capacity(&mut events), Some(&limit));
+        events.into_iter().map(|epoll::Event { flags, data, .. }| Ready {
+            token: data.u64(),
+            is_readable: flags.contains(EventFlags::IN),
+            is_writable: flags.contains(EventFlags::OUT),
+            is_over: flags.intersects(EventFlags::HUP | EventFlags::ERR),
         })
     }
 }

@@ -13,12 +13,10 @@ mod cluster;
 mod control;
 mod listing;
 mod permit;
-mod pool;
 mod requests;
 mod status;
 
 pub(crate) use self::permit::Permit;
-use self::pool::Pool;
 use crate::access::NodeAccess;
 use crate::access::desk::Door;
 use crate::access::mailbox::Control;
@@ -29,6 +27,7 @@ use crate::config::Config;
 use crate::machine_kind;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
+use crate::pool::{Pool, Priority};
 use crate::sys;
 use crate::tls::Keyring;
 use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
@@ -154,8 +153,8 @@ impl Gateway {
             keyring,
             sessions_max: config.clients_max,
             sessions: Mutex::default(),
-            readers: Pool::new("floe-reader", READERS_PER_CORE * usize::from(config.cores)),
-            clerks: Pool::new("floe-clerk", CLERKS),
+            readers: Pool::new("floe-reader", READERS_PER_CORE * usize::from(config.cores), Priority::Normal),
+            clerks: Pool::new("floe-clerk", CLERKS, Priority::Normal),
         })
     }
 

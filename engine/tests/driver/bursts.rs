@@ -37,7 +37,7 @@ impl Script for Steady {
     }
 }
 
-pub fn a_burst_reaches_the_worker_in_parts_and_in_order(driver: Driver) {
+pub fn a_burst_reaches_the_worker_in_parts_and_in_order(driver: DriverKind) {
     let (dir, (begin, begins), (tells_held, held)) = (tempfile::tempdir().unwrap(), channel(), channel());
     let script = Steady { begins, held: VecDeque::new(), tells_held, version: 0 };
     let mut node = start(dir.path(), Options { requests_max: 10_000, ..Options::of(driver) }, script);

@@ -15,7 +15,7 @@ impl Script for Panicking {
 
 const CHILD: &str = "FLOE_TEST_PANICKING_CHILD";
 
-pub fn a_panic_on_a_core_ends_the_process_with_a_report(driver: Driver) {
+pub fn a_panic_on_a_core_ends_the_process_with_a_report(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if std::env::var_os(CHILD).is_some() {
         let node = start(dir.path(), Options::of(driver), Panicking);

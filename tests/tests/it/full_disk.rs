@@ -1,8 +1,8 @@
 //! Disks that are full, or can't be written: small file systems that are filled on purpose.
 
 use crate::engine::small;
-use crate::processes::{GUARD, Process, floe, http, temp_dir};
-use floe::{BusyReason, Client, Config, Driver, Engine, Member, NodeId, WriteBatch, WriteError};
+use crate::processes::{GUARD, Process, drivers, floe, http, on_driver, temp_dir};
+use floe::{BusyReason, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError};
 use floe_tests::ports::free_ports;
 use floe_tests::random::Random;
 use std::fs;
@@ -207,13 +207,13 @@ fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
 /// As btrfs does it, and XFS where files share blocks.
 #[test]
 fn a_log_whose_overwrites_find_no_room_waits_and_goes_on() {
-    [Driver::Ring, Driver::Glommio].into_iter().for_each(overwrite_without_room);
+    drivers().iter().for_each(|driver| overwrite_without_room(driver));
 }
 
-fn overwrite_without_room(driver: Driver) {
+fn overwrite_without_room(driver: &str) {
     let Some(mount) = Mount::new(4 << 30) else { return };
-    let config = || Config { driver, ..small(Config::embedded(Path::new(mount.path()).join("data"))) };
-    let engine = Engine::open(config()).unwrap();
+    let settings = || on_driver(small(Config::embedded(Path::new(mount.path()).join("data"))), driver);
+    let engine = Engine::open_tuned(settings()).unwrap();
     let client = engine.client().with_timeout(GUARD);
     client.put_blocking("first", "value").unwrap();
     // Until nothing is written by itself: the meta shard is founded, and the log's end is sealed.
@@ -242,7 +242,7 @@ fn overwrite_without_room(driver: Driver) {
         thread::sleep(Duration::from_millis(50));
     }
     engine.shutdown();
-    let engine = Engine::open(config()).unwrap();
+    let engine = Engine::open_tuned(settings()).unwrap();
     assert_eq!(engine.client().get_blocking("first").unwrap().as_deref(), Some(&b"value"[..]));
     engine.shutdown();
 }

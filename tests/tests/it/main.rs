@@ -12,6 +12,7 @@ mod counting;
 mod deleted_rows;
 mod disk_space;
 mod documents;
+mod drivers;
 mod elastic;
 mod elastic_commands;
 mod engine;

@@ -1,9 +1,9 @@
 //! What remote clients cost a node, and that none of them holds up another one.
 
-use crate::processes::{GUARD, Process, floe, temp_dir};
-use crate::remote::{addresses, greeted, members, open};
+use crate::processes::{GUARD, Process, drivers, floe, on_driver, temp_dir};
+use crate::remote::{addresses, config, greeted, members, open};
 use floe::codec::{self, HEADER_LEN};
-use floe::{BusyReason, Client, Consistency, Driver, NodeId, Query, ShardId};
+use floe::{BusyReason, Client, Consistency, NodeId, Query, ShardId};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::{Answer, Refusal, Request};
 use std::fs;
@@ -78,15 +78,15 @@ fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
 }
 
 #[test]
-fn clients_are_served_with_either_driver_and_on_every_core() {
-    for driver in [Driver::Ring, Driver::Glommio] {
+fn clients_are_served_with_each_driver_and_on_every_core() {
+    for driver in drivers() {
         let (dir, members) = (temp_dir(), members(1));
-        let _engine = open(dir.path(), &members, 0, |config| config.driver = driver);
+        let _engine = floe::Engine::open_tuned(on_driver(config(dir.path(), &members, 0), driver)).unwrap();
         for turn in 0..4_u8 {
             let client = Client::connect(&addresses(&members)).unwrap().with_timeout(GUARD);
             for key in (0..8).map(|shard| [shard * 32, 1]) {
                 client.put_blocking(key, [turn]).unwrap();
-                assert_eq!(client.get_blocking(key).unwrap().unwrap()[..], [turn], "{driver:?}");
+                assert_eq!(client.get_blocking(key).unwrap().unwrap()[..], [turn], "{driver}");
             }
         }
     }

@@ -231,3 +231,15 @@ fn a_local_cluster_restarts_nothing_and_ends_as_a_whole() {
     local.signal("KILL");
     nodes.into_iter().for_each(await_gone);
 }
+
+/// The names of the drivers that can run here.
+pub fn drivers() -> &'static [&'static str] {
+    if floe::probe::is_skipped() { &["epoll"] } else { &["epoll", "ring", "glommio"] }
+}
+
+/// Settings that ask for a driver by name.
+pub fn on_driver(config: floe::Config, driver: &str) -> floe::Settings {
+    let mut settings = floe::Settings::from(config);
+    settings.set("driver", driver).unwrap();
+    settings
+}

@@ -22,11 +22,16 @@ pub(crate) fn members(nodes: usize) -> Vec<Member> {
     (1..).zip(free_ports(nodes)).map(member).collect()
 }
 
-pub(crate) fn open(dir: &Path, members: &[Member], node: usize, change: impl Fn(&mut Config)) -> Engine {
+pub(crate) fn config(dir: &Path, members: &[Member], node: usize) -> Config {
     let own = members[node].node;
     let mut config = Config::member(dir.join(format!("node-{own}")), own, members.to_vec());
     config.shards = 8;
     config.cores = 2;
+    config
+}
+
+pub(crate) fn open(dir: &Path, members: &[Member], node: usize, change: impl Fn(&mut Config)) -> Engine {
+    let mut config = config(dir, members, node);
     change(&mut config);
     Engine::open(config).unwrap()
 }

@@ -1,7 +1,7 @@
 //! Values that a network needs longer for than an election takes are committed: beats don't wait behind them.
 
-use crate::processes::temp_dir;
-use floe::{Config, Driver, Engine, Member, NodeId};
+use crate::processes::{drivers, on_driver, temp_dir};
+use floe::{Config, Engine, Member, NodeId};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const VALUE_BYTES: usize = 4 << 20;
 const ELECTION_TIMEOUT: [Duration; 2] = [Duration::from_millis(600), Duration::from_millis(1200)];
 
 /// Three nodes; each connection between two of them passes only so much per second on.
-fn open(dir: &std::path::Path, driver: Driver) -> (Vec<Engine>, Vec<Proxy>) {
+fn open(dir: &std::path::Path, driver: &str) -> (Vec<Engine>, Vec<Proxy>) {
     let addresses: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut links = Vec::new();
     let mut seen_by = |node: u64| -> Vec<Member> {
@@ -35,15 +35,14 @@ fn open(dir: &std::path::Path, driver: Driver) -> (Vec<Engine>, Vec<Proxy>) {
     let open = |(node, own): (u64, &String)| {
         let mut config = Config::member(dir.join(format!("{node}")), NodeId(node), seen_by(node));
         config.listen = Some(own.clone());
-        config.driver = driver;
         [config.election_timeout_min, config.election_timeout_max] = ELECTION_TIMEOUT;
         config.timeout = Duration::from_secs(60);
-        Engine::open(config).unwrap()
+        Engine::open_tuned(on_driver(config, driver)).unwrap()
     };
     ((1..).zip(&addresses).map(open).collect(), links)
 }
 
-fn large_values_cost_no_leadership(driver: Driver) {
+fn large_values_cost_no_leadership(driver: &str) {
     let dir = temp_dir();
     let (engines, _links) = open(dir.path(), driver);
     let client = engines[0].client();
@@ -57,11 +56,6 @@ fn large_values_cost_no_leadership(driver: Driver) {
 }
 
 #[test]
-fn large_values_cost_no_leadership_on_a_slow_network_on_the_ring() {
-    large_values_cost_no_leadership(Driver::Ring);
-}
-
-#[test]
-fn large_values_cost_no_leadership_on_a_slow_network_on_glommio() {
-    large_values_cost_no_leadership(Driver::Glommio);
+fn large_values_cost_no_leadership_on_a_slow_network() {
+    drivers().iter().for_each(|driver| large_values_cost_no_leadership(driver));
 }

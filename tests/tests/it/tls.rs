@@ -12,7 +12,7 @@ use crate::processes::{GUARD, temp_dir};
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
 use floe::tls::{Certificate, Holder};
-use floe::{Client, Config, Consistency, Driver, Engine, Member, NodeId, ScanOptions, Settings, Tls};
+use floe::{Client, Config, Consistency, Engine, Member, NodeId, ScanOptions, Settings, Tls};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -91,10 +91,13 @@ fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<
 }
 
 #[test]
-fn values_of_any_size_pass_between_both_drivers_and_to_clients() {
+fn values_of_any_size_pass_between_all_drivers_and_to_clients() {
     let ca = Ca::new();
     let mut all = ca.settings(3);
-    (all[0].config.cores, all[1].config.driver) = (2, Driver::Glommio);
+    all[0].config.cores = 2;
+    for (settings, driver) in all.iter_mut().zip(crate::processes::drivers()) {
+        settings.set("driver", driver).unwrap();
+    }
     let engines = Vec::from_iter(all.into_iter().map(|settings| Engine::open_tuned(settings).unwrap()));
     let client = connect(&engines[0], &ca.client("app", None)).exactly_once();
     let value = |len: usize| Vec::from_iter((0..len).map(|at| (at % 251) as u8));

@@ -6,7 +6,9 @@ mod tls;
 use crate::Failure;
 use crate::cluster::Cluster;
 use clap::Args;
-use floe::{Balance, ClusterStatus, MapInfo, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus};
+use floe::{
+    Balance, ClusterStatus, DriverKind, MapInfo, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
+};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -70,6 +72,8 @@ pub struct Node {
     pub notice: Option<Notice>,
     /// How its TLS stands, if it has any.
     tls: Option<TlsStatus>,
+    /// A node of an older release doesn't say.
+    driver: Option<DriverKind>,
 }
 
 impl Node {
@@ -96,7 +100,8 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let has_none = status.as_ref().is_ok_and(|status| status.shards.is_empty());
             let notice = if has_none { connector.ask_notice(&address, limit).ok().flatten() } else { None };
             let tls = if status.is_ok() { connector.ask_tls(&address, limit).ok().flatten() } else { None };
-            Node { id, address, status, notice, tls }
+            let driver = status.as_ref().ok().and_then(|_| connector.ask_driver(&address, limit).ok()?);
+            Node { id, address, status, notice, tls, driver }
         })
     };
     let asked: Vec<_> = map.nodes.iter().copied().zip(map.addresses.iter().cloned()).map(ask).collect();
@@ -225,7 +230,7 @@ impl Picture {
 
     fn text(&self, all: bool) -> String {
         let mut out = format!(
-            "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6}\n",
+            "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7}\n",
             "node",
             "address",
             "start",
@@ -235,7 +240,8 @@ impl Picture {
             "leads",
             "log on disk",
             "waiting",
-            "busy"
+            "busy",
+            "driver"
         );
         for node in &self.nodes {
             // Writing to a String can't fail.
@@ -302,6 +308,7 @@ impl Picture {
                 "node": node.id, "address": node.address, "up": true,
                 "notice": node.notice.as_ref().map(|notice| &notice.text),
                 "tls": node.tls.as_ref().map(tls::json),
+                "driver": node.driver.map(|driver| driver.to_string()),
                 "start": status.boot_epoch, "uptime_ms": status.uptime_ms,
                 "cores": status.cores.iter().map(|core| json!({ "runs": core.runs,
                     "log_disk_bytes": core.log_disk_bytes, "log_queued_bytes": core.log_queued_bytes,
@@ -383,7 +390,7 @@ fn node_line(node: &Node, status: &NodeStatus) -> String {
         ended += &format!("  FAULTY: {fault}");
     }
     format!(
-        "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6}{ended}\n",
+        "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7}{ended}\n",
         node.id,
         node.address,
         status.boot_epoch,
@@ -394,6 +401,7 @@ fn node_line(node: &Node, status: &NodeStatus) -> String {
         indicatif::BinaryBytes(sum(|core| core.log_disk_bytes)).to_string(),
         sum(|core| core.requests_pending),
         sum(|core| core.busy),
+        node.driver.map_or_else(|| "?".into(), |driver| driver.to_string()),
     )
 }
 
@@ -412,7 +420,8 @@ mod tests {
 
     #[test]
     fn the_verdict_names_what_is_wrong_and_nothing_else() {
-        let node = |id, status| Node { id, address: String::new(), status, notice: None, tls: None };
+        let node =
+            |id, status| Node { id, address: String::new(), status, notice: None, tls: None, driver: None };
         let down = || Err("connecting: refused".into());
         let shard = |leader| Shard {
             id: 1,

@@ -6,6 +6,7 @@ use super::link::{ConnectError, no_answer};
 use crate::client::cluster::error_of;
 use crate::client::{Backend, Client};
 use crate::codec::{Info, MapInfo, NodeStatus};
+use crate::config::DriverKind;
 use crate::control::{ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
 use crate::meta::{ClusterStatus, Question, Reply, StuckOrder};
@@ -92,6 +93,16 @@ impl Connector {
         let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
         let ControlReply::Tls(status) = reply else { return Err(no_answer(endpoint)) };
         Ok(status.map(|(status, trust)| TlsStatus { trust, ..status }))
+    }
+
+    /// Asks one node which driver it runs on. A node of an older build doesn't say.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_driver(&self, endpoint: &str, limit: Duration) -> Result<Option<DriverKind>, ConnectError> {
+        let reply = self.ask_node(endpoint, ControlRequest::Driver, limit)?;
+        let ControlReply::Driver(driver) = reply else { return Err(no_answer(endpoint)) };
+        Ok(driver)
     }
 
     /// Asks one node what its operator should know while it has no replicas

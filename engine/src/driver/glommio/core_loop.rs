@@ -1,22 +1,18 @@
 //! The one task in which a core works: take what waits, step the worker once, carry out its effects, park.
 
-use super::super::assembler::Assembler;
 use super::super::background::Background;
 use super::super::core_host::CoreHost;
-use super::super::send_queue::SendQueue;
+use super::super::links::Links;
 use super::CoreSetup;
 use super::files::Files;
 use super::inbox::Inbox;
 use super::net::Connection;
-use crate::access::mailbox::PeerSocket;
 use crate::clock;
+use crate::seam::Input;
 use crate::seam::disk::{DiskCall, DiskError, OpId};
-use crate::seam::{Effects, Input};
 use ::glommio::timer::{Timer, sleep};
 use ::glommio::{Task, spawn_local};
 use floe_raft::Nanos;
-use floe_shard::CoreAddr;
-use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -39,9 +35,7 @@ pub(super) struct CoreLoop {
     /// `None` once it is cancelled, at the end.
     ticker: Option<Task<()>>,
     files: Rc<Files>,
-    connections: BTreeMap<CoreAddr, Connection>,
-    connections_made: u64,
-    send_queue_bytes_max: usize,
+    links: Links<Connection>,
 }
 
 impl CoreLoop {
@@ -54,9 +48,7 @@ impl CoreLoop {
             inbox,
             ticker: Some(ticker),
             files: Rc::new(files),
-            connections: BTreeMap::new(),
-            connections_made: 0,
-            send_queue_bytes_max: setup.send_queue_bytes_max,
+            links: Links::new(setup.send_queue_bytes_max),
             host: CoreHost::new(setup, background),
         })
     }
@@ -81,73 +73,24 @@ impl CoreLoop {
 
     fn collect(&mut self) {
         self.inbox.take(&mut self.host.inputs);
-        self.connections.values().for_each(Connection::on_taken);
+        self.links.all().for_each(|connection| connection.on_taken());
         for ended in self.inbox.take_ended() {
-            let of = |c: &Connection| c.number() == ended.number;
-            let peer = self.connections.iter().find(|(_, c)| of(c)).map(|(peer, _)| *peer);
-            if let Some(peer) = peer {
-                self.disconnect(peer, &ended.reason);
-            }
+            self.links.on_ended(&mut self.host, ended.id, &ended.reason);
         }
         let collected = self.host.collect();
         collected.names.into_iter().for_each(|change| self.files.on_name_change(change));
-        for connection in collected.accepted {
-            self.connect(connection);
-        }
-        if collected.leaves_peers {
-            let peers: Vec<_> = self.connections.keys().copied().collect();
-            peers.into_iter().for_each(|peer| self.disconnect(peer, "this node runs on an older copy"));
-        }
-    }
-
-    fn connect(&mut self, connection: PeerSocket) {
-        let PeerSocket { socket, cipher, peer, cores, version } = connection;
-        // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
-        self.disconnect(peer, "replaced by a new connection");
-        self.connections_made += 1;
-        let (number, inbox) = (self.connections_made, Rc::clone(&self.inbox));
-        let queue = SendQueue::new(
-            self.send_queue_bytes_max,
-            version >= crate::codec::PIECES_VERSION,
-            cipher.clone(),
-        );
-        match Connection::start(socket, peer, number, queue, Assembler::new(cipher), inbox) {
-            Ok(connection) => {
-                self.connections.insert(peer, connection);
-                self.host.on_connected(peer, cores, version);
-            }
-            Err(error) => self.host.on_unusable(peer, &error),
-        }
-    }
-
-    fn disconnect(&mut self, peer: CoreAddr, reason: &str) {
-        if let Some(connection) = self.connections.remove(&peer) {
-            self.host.on_disconnected(peer, reason, connection.dropped());
-        }
+        let start = |opened| Connection::start(opened, Rc::clone(&self.inbox));
+        self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
     }
 
     /// Frames go first, so that followers write while this core's own disk does.
     fn carry_out(&mut self) {
         let host = &mut self.host;
-        let mut dropped = Vec::new();
-        let Effects { urgent_sends, sends, .. } = &mut host.effects;
-        for (frames, is_urgent) in [(urgent_sends, true), (sends, false)] {
-            for (peer, frame) in frames.drain(..) {
-                if self.connections.get(&peer).is_some_and(|connection| !connection.send(frame, is_urgent)) {
-                    dropped.push(peer);
-                }
-            }
-        }
-        host.on_dropped(dropped);
+        self.links.queue_frames(host);
         for (op, call) in host.effects.disk.drain(..) {
             start_call(&self.files, &host.background, &self.inbox, op, call);
         }
-        for (peer, reason) in host.effects.disconnects.drain(..) {
-            tracing::warn!(%peer, %reason, "disconnecting");
-            if let Some(connection) = self.connections.get(&peer) {
-                connection.end(reason.to_string());
-            }
-        }
+        self.links.close_unwanted(host);
         host.carry_out();
     }
 
@@ -176,13 +119,13 @@ impl CoreLoop {
     async fn finish(mut self) {
         self.host.mailbox.close();
         for _ in 0..FLUSH_TURNS {
-            if self.files.writing.get() == 0 && !self.connections.values().any(Connection::has_queue) {
+            if self.files.writing.get() == 0 && !self.links.have_queue() {
                 break;
             }
             sleep(TICK).await;
         }
         self.host.close();
-        self.connections.clear();
+        self.links.clear();
         self.files.close().await;
         if let Some(ticker) = self.ticker.take() {
             ticker.cancel().await;

@@ -1,5 +1,6 @@
 //! Where tasks of one core leave what the core's loop is to take, and how they wake it.
 
+use super::super::links::ConnectionId;
 use crate::seam::Input;
 use std::cell::{Cell, RefCell};
 use std::task::Waker;
@@ -16,7 +17,7 @@ pub(super) struct Inbox {
 
 /// A connection that doesn't work any more.
 pub(super) struct EndedConnection {
-    pub(super) number: u64,
+    pub(super) id: ConnectionId,
     pub(super) reason: String,
 }
 

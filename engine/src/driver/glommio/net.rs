@@ -5,6 +5,7 @@
 //! bounded too: the reader stops reading. A connection that ends, for whatever reason, is reported once.
 
 use super::super::assembler::Assembler;
+use super::super::links::{self, ConnectionId, Opened};
 use super::super::send_queue::SendQueue;
 use super::inbox::{EndedConnection, Inbox};
 use crate::codec::CodecError;
@@ -13,7 +14,6 @@ use crate::sys;
 use ::glommio::net::TcpStream;
 use ::glommio::{Task, spawn_local};
 use bytes::Bytes;
-use floe_shard::CoreAddr;
 use futures_io::{AsyncRead, AsyncWrite};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -34,8 +34,7 @@ pub(super) struct Connection {
 
 /// What the core's loop and the tasks of a connection share.
 struct Link {
-    peer: CoreAddr,
-    number: u64,
+    id: ConnectionId,
     /// A second descriptor of the socket, for calls that glommio doesn't have.
     socket: OwnedFd,
     stream: RefCell<TcpStream>,
@@ -45,25 +44,16 @@ struct Link {
     writer: RefCell<Option<Waker>>,
     inbound_bytes: Cell<usize>,
     reader: RefCell<Option<Waker>>,
-    dropped: Cell<u64>,
 }
 
 impl Connection {
-    /// Takes over a socket after the hellos. `number` is unique per core.
-    pub(super) fn start(
-        socket: OwnedFd,
-        peer: CoreAddr,
-        number: u64,
-        queue: SendQueue,
-        assembler: Assembler,
-        inbox: Rc<Inbox>,
-    ) -> io::Result<Self> {
-        sys::watch_connection(socket.as_fd())?;
+    /// Takes over a socket.
+    pub(super) fn start(opened: Opened, inbox: Rc<Inbox>) -> io::Result<Self> {
+        let Opened { id, socket, queue, assembler } = opened;
         let stream: TcpStream = sys::adopt(socket.try_clone()?);
         stream.set_nodelay(true).map_err(io::Error::from)?;
         let link = Rc::new(Link {
-            peer,
-            number,
+            id,
             socket,
             stream: RefCell::new(stream),
             inbox,
@@ -72,26 +62,25 @@ impl Connection {
             writer: RefCell::new(None),
             inbound_bytes: Cell::new(0),
             reader: RefCell::new(None),
-            dropped: Cell::new(0),
         });
         let tasks = [spawn_local(read(Rc::clone(&link), assembler)), spawn_local(write(Rc::clone(&link)))];
         Ok(Self { link, _tasks: tasks })
     }
 
-    pub(super) fn number(&self) -> u64 {
-        self.link.number
+    /// The core's loop has taken everything that came in.
+    pub(super) fn on_taken(&self) {
+        if self.link.inbound_bytes.replace(0) >= INBOUND_BYTES_MAX {
+            wake(&self.link.reader);
+        }
     }
+}
 
-    /// Sends a frame, or queues what can't be sent now. Returns false if the queue is full and the frame was dropped.
-    pub(super) fn send(&self, frame: OutFrame, is_urgent: bool) -> bool {
+impl links::Link for Connection {
+    /// Sends the frame at once if it can.
+    fn queue(&mut self, frame: OutFrame, is_urgent: bool) -> bool {
         let link = &self.link;
         let is_writing = !link.queue.borrow().is_empty();
         if !link.queue.borrow_mut().push(frame, is_urgent) {
-            let dropped = link.dropped.get() + 1;
-            link.dropped.set(dropped);
-            if dropped.is_power_of_two() {
-                tracing::warn!(peer = %link.peer, dropped, "queue to a peer is full: frames dropped");
-            }
             return false;
         }
         if is_writing {
@@ -105,26 +94,8 @@ impl Connection {
         true
     }
 
-    /// Whether something waits to be sent.
-    pub(super) fn has_queue(&self) -> bool {
+    fn has_queue(&self) -> bool {
         !self.link.queue.borrow().is_empty() && !self.link.ended.get()
-    }
-
-    /// Frames dropped because the queue was full.
-    pub(super) fn dropped(&self) -> u64 {
-        self.link.dropped.get()
-    }
-
-    /// The core's loop has taken everything that came in.
-    pub(super) fn on_taken(&self) {
-        if self.link.inbound_bytes.replace(0) >= INBOUND_BYTES_MAX {
-            wake(&self.link.reader);
-        }
-    }
-
-    /// Ends the connection. The inbox hears of it as of any other end.
-    pub(super) fn end(&self, reason: String) {
-        self.link.end(reason);
     }
 }
 
@@ -150,7 +121,7 @@ impl Link {
     fn end(&self, reason: String) {
         if !self.ended.replace(true) {
             sys::shutdown(self.socket());
-            self.inbox.push_ended(EndedConnection { number: self.number, reason });
+            self.inbox.push_ended(EndedConnection { id: self.id, reason });
             wake(&self.writer);
             wake(&self.reader);
         }
@@ -249,7 +220,7 @@ async fn read(link: Rc<Link>, mut assembler: Assembler) {
         }
         if let Err(error) = result {
             if let ReadError::Frame(_) = error {
-                tracing::warn!(peer = %link.peer, %error, "connection closed");
+                tracing::warn!(peer = %link.id.peer, %error, "connection closed");
             }
             return link.end(error.to_string());
         }
@@ -267,10 +238,10 @@ async fn read_some(link: &Link, assembler: &mut Assembler) -> Result<(), ReadErr
     assembler.take_back(landing, got, &mut |kind, body| {
         is_midway = false;
         link.inbound_bytes.set(link.inbound_bytes.get() + body.len());
-        link.inbox.push(Input::of_frame(link.peer, kind, body));
+        link.inbox.push(Input::of_frame(link.id.peer, kind, body));
     })?;
     if is_midway {
-        link.inbox.push(Input::Arriving { from: link.peer });
+        link.inbox.push(Input::Arriving { from: link.id.peer });
     }
     Ok(())
 }

@@ -62,6 +62,7 @@ impl Visit {
         }
         Served::Here(match request {
             ControlRequest::Notice => ControlReply::Notice(gateway.notice()),
+            ControlRequest::Driver => ControlReply::Driver(Some(gateway.shared.driver)),
             ControlRequest::Tls => {
                 ControlReply::Tls(gateway.tls_status().map(|status| (status.clone(), status.trust)))
             }

@@ -78,7 +78,7 @@ impl Permit {
     /// Says what is missing for a control request.
     pub(super) fn check_control(&self, request: &ControlRequest) -> Result<(), String> {
         let question = match request {
-            ControlRequest::Notice | ControlRequest::Tls => return Ok(()),
+            ControlRequest::Notice | ControlRequest::Tls | ControlRequest::Driver => return Ok(()),
             ControlRequest::Tune(_) => return self.check_admin(),
             ControlRequest::Meta(question) => question,
         };

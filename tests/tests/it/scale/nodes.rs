@@ -108,12 +108,13 @@ impl Nodes {
 
     /// The processor time that each node has used.
     pub fn cpu_times(&self) -> Vec<Duration> {
-        let of_thread = |thread: std::fs::DirEntry| {
-            let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-            text.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+        let used = |process: &Process| {
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id())).unwrap();
+            // In user and in kernel mode, in ticks of 10 ms.
+            let ticks = stat.rsplit_once(") ").unwrap().1.split(' ').skip(11).take(2);
+            Duration::from_millis(10) * ticks.map(|field| field.parse::<u32>().unwrap()).sum::<u32>()
         };
-        let threads = |process: &Process| std::fs::read_dir(format!("/proc/{}/task", process.id())).unwrap();
-        self.processes.iter().flatten().map(|it| threads(it).flatten().filter_map(of_thread).sum()).collect()
+        self.processes.iter().flatten().map(used).collect()
     }
 
     /// The resident memory of all nodes.

@@ -5,28 +5,17 @@
 //! completes between two turns, and a turn takes all there is.
 
 use super::super::assembler::{Assembler, Landing};
+use super::super::links::{ConnectionId, Link, Opened};
 use super::super::send_queue::SendQueue;
-use super::uring::{Parts, Uring, Work};
+use super::{Proactor, Work};
 use crate::codec::CodecError;
 use crate::seam::OutFrame;
 use crate::sys;
 use bytes::Bytes;
-use floe_shard::CoreAddr;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
-
-/// Parts of one send; the kernel's bound is 1024.
-const PARTS_MAX: usize = 256;
-
-/// Names a connection in completions that may come when it has been replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ConnectionId {
-    pub(super) peer: CoreAddr,
-    /// Unique per core.
-    pub(super) number: u64,
-}
 
 /// A live connection. Dropping it ends what is in flight, and with that the socket.
 pub(super) struct Connection {
@@ -35,8 +24,7 @@ pub(super) struct Connection {
     assembler: Assembler,
     queue: SendQueue,
     /// Room for the parts of a send; `None` while one is in flight.
-    parts: Option<Box<Parts>>,
-    dropped: u64,
+    parts: Option<Vec<Bytes>>,
 }
 
 /// Why a connection can't go on.
@@ -53,60 +41,34 @@ pub(super) enum ConnectionError {
 }
 
 impl Connection {
-    /// Takes over a socket after the hellos.
-    pub(super) fn new(
-        socket: OwnedFd,
-        id: ConnectionId,
-        queue: SendQueue,
-        assembler: Assembler,
-    ) -> io::Result<Self> {
-        sys::watch_connection(socket.as_fd())?;
+    /// Takes over a socket, and begins to receive.
+    pub(super) fn start(opened: Opened, proactor: &mut impl Proactor) -> io::Result<Self> {
+        let Opened { id, socket, queue, assembler } = opened;
         let stream = TcpStream::from(socket);
         stream.set_nodelay(true)?;
-        // The ring answers for a socket that doesn't block with EAGAIN instead of waiting.
+        // A ring answers for a socket that doesn't block with EAGAIN instead of waiting.
         stream.set_nonblocking(false)?;
-        Ok(Self {
-            id,
-            socket: Rc::new(stream.into()),
-            assembler,
-            queue,
-            parts: Some(Box::default()),
-            dropped: 0,
-        })
-    }
-
-    pub(super) fn id(&self) -> ConnectionId {
-        self.id
-    }
-
-    /// Queues a frame. Returns false if the queue is full and the frame was dropped.
-    pub(super) fn queue(&mut self, frame: OutFrame, is_urgent: bool) -> bool {
-        let fits = self.queue.push(frame, is_urgent);
-        if !fits {
-            self.dropped += 1;
-            if self.dropped.is_power_of_two() {
-                let (peer, dropped) = (self.id.peer, self.dropped);
-                tracing::warn!(%peer, dropped, "queue to a peer is full: frames dropped");
-            }
-        }
-        fits
+        let mut connection =
+            Self { id, socket: Rc::new(stream.into()), assembler, queue, parts: Some(Vec::new()) };
+        connection.receive(proactor, false);
+        Ok(connection)
     }
 
     /// Sends what waits, unless something is being sent.
-    pub(super) fn send(&mut self, ring: &mut Uring) {
+    pub(super) fn send(&mut self, proactor: &mut impl Proactor) {
         if self.queue.is_empty() {
             return;
         }
         if let Some(mut parts) = self.parts.take() {
-            parts.bytes.extend(self.queue.lend(PARTS_MAX));
-            ring.start(Work::Send { of: self.id, socket: Rc::clone(&self.socket), parts });
+            parts.extend(self.queue.lend(sys::PARTS_MAX));
+            proactor.start(Work::Send { of: self.id, socket: Rc::clone(&self.socket), parts });
         }
     }
 
     /// A send is over. It may have sent only some of its bytes.
     pub(super) fn on_sent(
         &mut self,
-        mut parts: Box<Parts>,
+        mut parts: Vec<Bytes>,
         result: io::Result<usize>,
     ) -> Result<(), ConnectionError> {
         let sent = match result {
@@ -115,17 +77,16 @@ impl Connection {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) => return Err(ConnectionError::Send(error)),
         };
-        parts.bytes.clear();
+        parts.clear();
         self.parts = Some(parts);
         self.queue.on_sent(sent);
         Ok(())
     }
 
     /// Receives bytes right into their place. `wait` says that the socket is empty, as far as is known.
-    pub(super) fn receive(&mut self, ring: &mut Uring, wait: bool) {
-        let Landing { buffer, from, whole } = self.assembler.lend();
-        let socket = Rc::clone(&self.socket);
-        ring.start(Work::Receive { of: self.id, socket, buffer, from, whole, wait });
+    pub(super) fn receive(&mut self, proactor: &mut impl Proactor, wait: bool) {
+        let (socket, landing) = (Rc::clone(&self.socket), self.assembler.lend());
+        proactor.start(Work::Receive { of: self.id, socket, landing, wait });
     }
 
     /// Bytes have come in: hands each frame that is complete to `each`.
@@ -143,15 +104,15 @@ impl Connection {
         };
         Ok(self.assembler.take_back(landing, got, each)?)
     }
+}
 
-    /// Whether something waits to be sent or is being sent.
-    pub(super) fn has_queue(&self) -> bool {
-        !self.queue.is_empty()
+impl Link for Connection {
+    fn queue(&mut self, frame: OutFrame, is_urgent: bool) -> bool {
+        self.queue.push(frame, is_urgent)
     }
 
-    /// Frames dropped because the queue was full.
-    pub(super) fn dropped(&self) -> u64 {
-        self.dropped
+    fn has_queue(&self) -> bool {
+        !self.queue.is_empty()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::super::background::{FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
 use super::super::direct;
-use super::uring::{Uring, Work};
+use super::{Proactor, Work};
 use crate::clock;
 use crate::open_files;
 use crate::seam::disk::{BLOCK, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, Recipe};
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// Open files that are kept: the newest, since full segments aren't written to any more. A file that is no longer kept
 /// stays open until its last write ends.
@@ -28,10 +28,10 @@ const SPARE_BYTES_MAX: usize = 1 << 20;
 const STUCK_MAX: usize = 8;
 
 /// A write in flight.
-pub(super) struct DiskWrite {
+pub(in super::super) struct DiskWrite {
     op: OpId,
     path: DiskPath,
-    file: Rc<File>,
+    file: Arc<File>,
     offset: u64,
     buffer: AlignedVec<BLOCK>,
     /// Whole blocks of the buffer that are written.
@@ -41,12 +41,12 @@ pub(super) struct DiskWrite {
 
 impl DiskWrite {
     /// The file.
-    pub(super) fn file(&self) -> &File {
+    pub(in super::super) fn file(&self) -> &File {
         &self.file
     }
 
     /// Where to go on, and with what.
-    pub(super) fn rest(&self) -> (u64, &[u8]) {
+    pub(in super::super) fn rest(&self) -> (u64, &[u8]) {
         (self.offset + self.done as u64, &self.buffer[self.done..])
     }
 }
@@ -54,7 +54,7 @@ impl DiskWrite {
 /// The files of one core.
 pub(super) struct Files {
     root: PathBuf,
-    open: BTreeMap<DiskPath, Rc<File>>,
+    open: BTreeMap<DiskPath, Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
     /// Writes that found no room, and when they are tried again.
@@ -92,7 +92,7 @@ impl Files {
     /// If the file can't be opened; the write is over then.
     pub(super) fn write(
         &mut self,
-        ring: &mut Uring,
+        proactor: &mut impl Proactor,
         op: OpId,
         path: DiskPath,
         offset: u64,
@@ -107,14 +107,14 @@ impl Files {
         buffer.resize(data.len(), 0);
         data.encode_into(&mut buffer);
         self.writing += 1;
-        ring.start(Work::Write(DiskWrite { op, path, file, offset, buffer, done: 0, stuck: 0 }));
+        proactor.start(Work::Write(DiskWrite { op, path, file, offset, buffer, done: 0, stuck: 0 }));
         Ok(true)
     }
 
     /// A write came back. It is over, or goes on from its last whole block: writes may be short.
     pub(super) fn on_written(
         &mut self,
-        ring: &mut Uring,
+        proactor: &mut impl Proactor,
         mut write: DiskWrite,
         result: io::Result<usize>,
     ) -> Option<(OpId, DiskResult)> {
@@ -148,14 +148,14 @@ impl Files {
             let error = io::Error::new(io::ErrorKind::WriteZero, "the device takes no more bytes");
             return Some(self.fail(&write, &error));
         }
-        ring.start(Work::Write(write));
+        proactor.start(Work::Write(write));
         None
     }
 
     /// Starts the writes that found no room again, if it is time.
-    pub(super) fn try_again(&mut self, ring: &mut Uring) {
+    pub(super) fn try_again(&mut self, proactor: &mut impl Proactor) {
         if !self.waiting.is_empty() && clock::now() >= self.again_at {
-            self.waiting.drain(..).for_each(|write| ring.start(Work::Write(write)));
+            self.waiting.drain(..).for_each(|write| proactor.start(Work::Write(write)));
         }
     }
 
@@ -171,17 +171,17 @@ impl Files {
     }
 
     /// The file, opened if it isn't. A log's files were made by this process: opening one reads no disk.
-    fn file(&mut self, path: &DiskPath) -> Result<Rc<File>, DiskError> {
+    fn file(&mut self, path: &DiskPath) -> Result<Arc<File>, DiskError> {
         if let Some(file) = self.open.get(path) {
-            return Ok(Rc::clone(file));
+            return Ok(Arc::clone(file));
         }
         let absolute = self.root.join(&**path);
         let file = direct::open(&absolute).map_err(|error| disk_error("opening", &absolute, &error))?;
-        let file = Rc::new(file);
+        let file = Arc::new(file);
         if self.open.len() >= OPEN_MAX {
             self.open.pop_first();
         }
-        self.open.insert(path.clone(), Rc::clone(&file));
+        self.open.insert(path.clone(), Arc::clone(&file));
         Ok(file)
     }
 

@@ -1,23 +1,19 @@
-//! A core's loop: take what waits, step the worker once, start what it wants, enter the ring.
+//! A core's loop: take what waits, step the worker once, start what it wants, enter the proactor.
 
-use super::super::assembler::{Assembler, Landing};
+use super::super::assembler::Landing;
 use super::super::background::Background;
 use super::super::core_host::CoreHost;
-use super::super::send_queue::SendQueue;
-use super::CoreSetup;
-use super::connection::{Connection, ConnectionError, ConnectionId};
+use super::super::links::{ConnectionId, Links};
+use super::connection::{Connection, ConnectionError};
 use super::files::Files;
-use super::uring::{Completion, Uring, Work};
+use super::{Completion, CoreSetup, Proactor, Work};
 use crate::access::desk::{Desk, DeskLoan};
-use crate::access::mailbox::PeerSocket;
 use crate::clock;
+use crate::seam::Input;
 use crate::seam::disk::{DiskCall, DiskError, DiskErrorKind};
-use crate::seam::{Effects, Input};
 use crate::sys;
 use floe_raft::Nanos;
-use floe_shard::CoreAddr;
 use rkyv::util::AlignedVec;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -32,7 +28,7 @@ const FLUSH_LIMIT: Duration = Duration::from_millis(200);
 const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(2);
 
-/// Wakes the core out of its ring.
+/// Wakes the core out of its proactor.
 struct Bell(Arc<File>);
 
 impl Wake for Bell {
@@ -46,39 +42,35 @@ impl Wake for Bell {
     }
 }
 
-pub(super) struct CoreLoop {
+pub(super) struct CoreLoop<P> {
     // The first field is dropped first: callers that wait are answered.
     host: CoreHost,
     clients: Option<DeskLoan>,
-    connections: BTreeMap<CoreAddr, Connection>,
-    connections_made: u64,
-    send_queue_bytes_max: usize,
+    links: Links<Connection>,
     spin: Duration,
     files: Files,
     bell: Arc<File>,
     waker: Waker,
-    ring: Uring,
+    proactor: P,
     /// Empty between turns.
     completed: Vec<Completion>,
 }
 
-impl CoreLoop {
+impl<P: Proactor> CoreLoop<P> {
     /// Prepares the disk, then makes the worker.
-    pub(super) fn new(ring: Uring, setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
+    pub(super) fn new(proactor: P, setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
         let files = Files::new(setup.data_dir.clone(), setup.me.core)?;
         let bell = sys::event_counter().map(|counter| Arc::new(File::from(counter))).map_err(|error| {
             DiskError { kind: DiskErrorKind::Io, message: format!("making an eventfd: {error}") }
         })?;
         let mut core = Self {
             clients: None,
-            connections: BTreeMap::new(),
-            connections_made: 0,
-            send_queue_bytes_max: setup.send_queue_bytes_max,
+            links: Links::new(setup.send_queue_bytes_max),
             spin: setup.spin_before_park.unwrap_or_default(),
             files,
             waker: Arc::new(Bell(Arc::clone(&bell))).into(),
             bell,
-            ring,
+            proactor,
             completed: Vec::new(),
             host: CoreHost::new(setup, background),
         };
@@ -89,7 +81,7 @@ impl CoreLoop {
     fn listen_to_bell(&mut self) {
         let mut count = AlignedVec::with_capacity(COUNT_LEN);
         count.resize(COUNT_LEN, 0);
-        self.ring.start(Work::Wake { event: Arc::clone(&self.bell), count });
+        self.proactor.start(Work::Wake { event: Arc::clone(&self.bell), count });
     }
 
     /// Runs until the worker reports that it has stopped.
@@ -104,7 +96,7 @@ impl CoreLoop {
             self.enter()?;
             self.at_desk(|desk| desk.attend());
             self.reap();
-            self.files.try_again(&mut self.ring);
+            self.files.try_again(&mut self.proactor);
         }
         self.finish()
     }
@@ -118,64 +110,22 @@ impl CoreLoop {
     fn collect(&mut self) {
         let collected = self.host.collect();
         collected.names.into_iter().for_each(|change| self.files.on_name_change(change));
-        for connection in collected.accepted {
-            self.connect(connection);
-        }
+        let start = |opened| Connection::start(opened, &mut self.proactor);
+        self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
         if let Some(clients) = collected.clients {
             let door = Arc::clone(&self.clients.insert(clients).desk().door);
-            self.ring.start(Work::Clients(door));
-        }
-        if collected.leaves_peers {
-            let peers: Vec<_> = self.connections.keys().copied().collect();
-            peers.into_iter().for_each(|peer| self.disconnect(peer, "this node runs on an older copy"));
-        }
-    }
-
-    fn connect(&mut self, connection: PeerSocket) {
-        let PeerSocket { socket, cipher, peer, cores, version } = connection;
-        // If there is an old connection, it is dead without anybody having noticed, or the peer has restarted.
-        self.disconnect(peer, "replaced by a new connection");
-        self.connections_made += 1;
-        let id = ConnectionId { peer, number: self.connections_made };
-        let queue = SendQueue::new(
-            self.send_queue_bytes_max,
-            version >= crate::codec::PIECES_VERSION,
-            cipher.clone(),
-        );
-        match Connection::new(socket, id, queue, Assembler::new(cipher)) {
-            Ok(mut connection) => {
-                connection.receive(&mut self.ring, false);
-                self.connections.insert(peer, connection);
-                self.host.on_connected(peer, cores, version);
-            }
-            Err(error) => self.host.on_unusable(peer, &error),
-        }
-    }
-
-    fn disconnect(&mut self, peer: CoreAddr, reason: &str) {
-        if let Some(connection) = self.connections.remove(&peer) {
-            self.host.on_disconnected(peer, reason, connection.dropped());
+            self.proactor.start(Work::Clients(door));
         }
     }
 
     /// Frames go first, so that followers write while this core's own disk does.
     fn carry_out(&mut self) {
-        let Effects { urgent_sends, sends, .. } = &mut self.host.effects;
-        let urgent = urgent_sends.drain(..).map(|(peer, frame)| (peer, frame, true));
-        let others = sends.drain(..).map(|(peer, frame)| (peer, frame, false));
-        let mut dropped = Vec::new();
-        for (peer, frame, is_urgent) in urgent.chain(others) {
-            let Some(connection) = self.connections.get_mut(&peer) else { continue };
-            if !connection.queue(frame, is_urgent) {
-                dropped.push(peer);
-            }
-        }
-        self.host.on_dropped(dropped);
-        self.connections.values_mut().for_each(|connection| connection.send(&mut self.ring));
+        self.links.queue_frames(&mut self.host);
+        self.links.all().for_each(|connection| connection.send(&mut self.proactor));
         for (op, call) in self.host.effects.disk.drain(..) {
             match call {
                 DiskCall::Write { path, offset, data } if self.files.direct => {
-                    match self.files.write(&mut self.ring, op, path.clone(), offset, &*data) {
+                    match self.files.write(&mut self.proactor, op, path.clone(), offset, &*data) {
                         Ok(true) => {}
                         // No file descriptor is left: a background thread can wait for one.
                         Ok(false) => {
@@ -192,18 +142,15 @@ impl CoreLoop {
                 }
             }
         }
-        for (peer, reason) in std::mem::take(&mut self.host.effects.disconnects) {
-            tracing::warn!(%peer, %reason, "disconnecting");
-            self.disconnect(peer, &reason.to_string());
-        }
+        self.links.close_unwanted(&mut self.host);
         self.host.carry_out();
     }
 
     /// Submits what was started, and sleeps if there is nothing to do: until something comes in or the worker's
     /// deadline.
     fn enter(&mut self) -> io::Result<()> {
-        if self.must_go_on() {
-            return self.ring.enter(None);
+        if self.host.must_go_on() {
+            return self.proactor.enter(None);
         }
         if !self.spin.is_zero() && self.spin()? {
             return Ok(());
@@ -213,13 +160,9 @@ impl CoreLoop {
         let now = clock::now();
         self.host.rest(now);
         let result =
-            self.ring.enter(rest.then(|| until(self.host.deadline().min(self.files.deadline()), now)));
+            self.proactor.enter(rest.then(|| until(self.host.deadline().min(self.files.deadline()), now)));
         self.host.mailbox.awake();
         result
-    }
-
-    fn must_go_on(&self) -> bool {
-        !self.host.inputs.is_empty() || self.host.must_go_on()
     }
 
     /// Looks for work without sleeping; true if there is some.
@@ -228,8 +171,8 @@ impl CoreLoop {
         self.host.rest(now);
         let end = now + self.spin.as_nanos() as Nanos;
         loop {
-            self.ring.enter(None)?;
-            self.ring.take_completed(&mut self.completed);
+            self.proactor.enter(None)?;
+            self.proactor.take_completed(&mut self.completed);
             let now = clock::now();
             if !self.completed.is_empty() || self.host.must_go_on() || self.host.deadline() <= now {
                 return Ok(true);
@@ -241,30 +184,28 @@ impl CoreLoop {
         }
     }
 
-    /// Takes what the ring has brought.
+    /// Takes what the proactor has brought.
     fn reap(&mut self) {
         let mut completed = std::mem::take(&mut self.completed);
-        self.ring.take_completed(&mut completed);
+        self.proactor.take_completed(&mut completed);
         for Completion { work, result, more } in completed.drain(..) {
             match work {
                 Work::Wake { event, count } if !self.host.stopped => {
-                    self.ring.start(Work::Wake { event, count });
+                    self.proactor.start(Work::Wake { event, count });
                 }
                 Work::Clients(door) if !self.host.stopped => {
                     self.at_desk(|desk| desk.receive(false));
-                    self.ring.start(Work::Clients(door));
+                    self.proactor.start(Work::Clients(door));
                 }
                 Work::Wake { .. } | Work::Clients(_) => {}
-                Work::Receive { of, buffer, from, whole, .. } => {
-                    self.on_received(of, Landing { buffer, from, whole }, result, more);
-                }
-                Work::Send { of, parts, .. } => self.on_connection(of, |connection, ring, _| {
+                Work::Receive { of, landing, .. } => self.on_received(of, landing, result, more),
+                Work::Send { of, parts, .. } => self.on_connection(of, |connection, proactor, _| {
                     connection.on_sent(parts, result)?;
-                    connection.send(ring);
+                    connection.send(proactor);
                     Ok(())
                 }),
                 Work::Write(write) => {
-                    if let Some((op, result)) = self.files.on_written(&mut self.ring, write, result) {
+                    if let Some((op, result)) = self.files.on_written(&mut self.proactor, write, result) {
                         self.host.inputs.push(Input::Disk { op, result });
                     }
                 }
@@ -275,14 +216,14 @@ impl CoreLoop {
 
     fn on_received(&mut self, of: ConnectionId, landing: Landing, result: io::Result<usize>, more: bool) {
         let from = of.peer;
-        self.on_connection(of, |connection, ring, inputs| {
+        self.on_connection(of, |connection, proactor, inputs| {
             let before = inputs.len();
             let each = &mut |kind, body| inputs.push(Input::of_frame(from, kind, body));
             connection.on_received(landing, result, each)?;
             if inputs.len() == before {
                 inputs.push(Input::Arriving { from });
             }
-            connection.receive(ring, !more);
+            connection.receive(proactor, !more);
             Ok(())
         });
     }
@@ -291,34 +232,32 @@ impl CoreLoop {
     fn on_connection(
         &mut self,
         of: ConnectionId,
-        go_on: impl FnOnce(&mut Connection, &mut Uring, &mut Vec<Input>) -> Result<(), ConnectionError>,
+        go_on: impl FnOnce(&mut Connection, &mut P, &mut Vec<Input>) -> Result<(), ConnectionError>,
     ) {
-        let connection = self.connections.get_mut(&of.peer).filter(|connection| connection.id() == of);
-        let Some(connection) = connection else { return };
-        if let Err(error) = go_on(connection, &mut self.ring, &mut self.host.inputs) {
+        let Some(connection) = self.links.get(of) else { return };
+        if let Err(error) = go_on(connection, &mut self.proactor, &mut self.host.inputs) {
             if let ConnectionError::Frame(_) = error {
                 tracing::warn!(peer = %of.peer, %error, "connection closed");
             }
-            self.disconnect(of.peer, &error.to_string());
+            self.links.on_ended(&mut self.host, of, &error.to_string());
         }
     }
 
     /// The worker has stopped: sends what is left, closes everything, waits for what is in flight.
     fn finish(mut self) -> io::Result<()> {
         self.host.close();
-        let is_flushed =
-            |core: &Self| core.files.writing() == 0 && !core.connections.values().any(Connection::has_queue);
+        let is_flushed = |core: &Self| core.files.writing() == 0 && !core.links.have_queue();
         self.wait_for(FLUSH_LIMIT, is_flushed)?;
-        self.connections.clear();
+        self.links.clear();
         self.waker.wake_by_ref();
         self.at_desk(|desk| desk.door.ring());
-        self.wait_for(DRAIN_LIMIT, |core| core.ring.in_flight() == 0)
+        self.wait_for(DRAIN_LIMIT, |core| core.proactor.in_flight() == 0)
     }
 
     fn wait_for(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> io::Result<()> {
         let end = clock::now() + limit.as_nanos() as Nanos;
         while !is_done(self) && clock::now() < end {
-            self.ring.enter(Some(TICK))?;
+            self.proactor.enter(Some(TICK))?;
             self.reap();
         }
         Ok(())

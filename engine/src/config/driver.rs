@@ -1,0 +1,105 @@
+//! The names of the drivers.
+
+use super::Unit;
+use super::value::Value;
+use rkyv::{Archive, Deserialize, Serialize};
+use std::fmt;
+
+/// The drivers that [`Config`](super::Config) can ask for. The setting `driver` of [`Settings`](super::Settings) can
+/// name any [`DriverKind`]. The node then gets that one or doesn't open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Driver {
+    /// [`DriverKind::Ring`], or [`DriverKind::Epoll`] where io_uring can't be used.
+    #[default]
+    Ring,
+    /// [`DriverKind::Glommio`].
+    Glommio,
+}
+
+/// What carries a node's inputs and effects. The code above it is the same for all drivers.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DriverKind {
+    /// A bare io_uring per core: one system call submits what a turn wants and waits for what comes next.
+    Ring,
+    /// An executor of the glommio runtime per core. A build without the feature `glommio` takes the ring for it.
+    Glommio,
+    /// An epoll set per core, and threads that write the log. It needs no io_uring.
+    Epoll,
+}
+
+impl From<Driver> for DriverKind {
+    fn from(driver: Driver) -> Self {
+        match driver {
+            Driver::Ring => Self::Ring,
+            Driver::Glommio => Self::Glommio,
+        }
+    }
+}
+
+/// The name in the setting `driver`.
+impl fmt::Display for DriverKind {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(match self {
+            Self::Ring => "ring",
+            Self::Glommio => "glommio",
+            Self::Epoll => "epoll",
+        })
+    }
+}
+
+/// The value of the setting `driver`; `None` = "auto".
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct NamedDriver(pub(super) Option<DriverKind>);
+
+impl NamedDriver {
+    /// What is asked for, if the `Config` has `driver`. That counts where the two disagree.
+    pub(super) fn beside(self, driver: Driver) -> Self {
+        match driver {
+            _ if driver == self.in_config() => self,
+            Driver::Ring => Self(None),
+            Driver::Glommio => Self(Some(DriverKind::Glommio)),
+        }
+    }
+
+    /// The part of the value that a `Config` can hold.
+    pub(super) fn in_config(self) -> Driver {
+        if self.0 == Some(DriverKind::Glommio) { Driver::Glommio } else { Driver::Ring }
+    }
+}
+
+impl Value for Option<DriverKind> {
+    fn set(&mut self, text: &str, unit: Unit) -> Result<(), String> {
+        let all = [None, Some(DriverKind::Ring), Some(DriverKind::Epoll), Some(DriverKind::Glommio)];
+        let found = all.into_iter().find(|named| named.text(unit) == text);
+        *self = found.ok_or_else(|| {
+            format!("`{text}` is no driver: choose \"auto\", \"ring\", \"epoll\" or \"glommio\"")
+        })?;
+        Ok(())
+    }
+
+    fn text(&self, _: Unit) -> String {
+        self.map_or_else(|| "auto".into(), |driver| driver.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Settings;
+    use super::*;
+
+    #[test]
+    fn the_field_and_the_name_follow_each_other() {
+        let mut settings = Settings::default();
+        assert_eq!(settings.named_driver(), None);
+        settings.set("driver", "glommio").unwrap();
+        assert_eq!(settings.config.driver, Driver::Glommio);
+        settings.config.driver = Driver::Ring;
+        settings.set("timeout", "1s").unwrap();
+        assert_eq!((settings.config.driver, &*settings.get("driver").unwrap()), (Driver::Ring, "auto"));
+        settings.config.driver = Driver::Glommio;
+        assert_eq!(settings.named_driver(), Some(DriverKind::Glommio));
+        settings.set("driver", "ring").unwrap();
+        assert_eq!((settings.config.driver, settings.named_driver()), (Driver::Ring, Some(DriverKind::Ring)));
+    }
+}

@@ -1,0 +1,70 @@
+//! Which driver a node gets.
+
+use super::probe::{self, Need, ProbeError};
+use crate::config::DriverKind;
+use std::sync::Once;
+
+/// The driver for a node whose settings name this one, or none. Says so once per process if the node gets another one
+/// than it would like.
+///
+/// # Errors
+/// The named driver needs io_uring, which can't be used.
+pub(crate) fn choose(named: Option<DriverKind>) -> Result<DriverKind, ProbeError> {
+    static SAID: Once = Once::new();
+    let (driver, remark) = decide(named, cfg!(feature = "glommio"), probe::check)?;
+    if let Some(remark) = remark {
+        SAID.call_once(|| tracing::warn!("{remark}"));
+    }
+    Ok(driver)
+}
+
+fn decide(
+    named: Option<DriverKind>,
+    has_glommio: bool,
+    check: impl Fn(&[Need]) -> Result<(), ProbeError>,
+) -> Result<(DriverKind, Option<String>), ProbeError> {
+    const NO_GLOMMIO: &str =
+        "this node runs on the ring, because Floe was built without glommio: turn its feature `glommio` on";
+    const GAIN: &str = "this node runs on epoll. The ring takes less processor time per write, and no threads for \
+                        the log. `driver = \"epoll\"` ends this warning";
+    match named {
+        None => Ok(match check(probe::FOR_RING) {
+            Ok(()) => (DriverKind::Ring, None),
+            Err(refusal) => (DriverKind::Epoll, Some(format!("{refusal}. So {GAIN}"))),
+        }),
+        Some(DriverKind::Epoll) => Ok((DriverKind::Epoll, None)),
+        Some(DriverKind::Glommio) if has_glommio => {
+            check(probe::FOR_GLOMMIO).map(|()| (DriverKind::Glommio, None))
+        }
+        Some(named) => {
+            let remark = (named == DriverKind::Glommio).then(|| NO_GLOMMIO.into());
+            check(probe::FOR_RING).map(|()| (DriverKind::Ring, remark))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use DriverKind::{Epoll, Glommio, Ring};
+
+    #[test]
+    fn only_a_node_that_names_no_driver_falls_back() {
+        let forbidden = |named| decide(named, true, |_| Err(ProbeError::Forbidden));
+        let (driver, remark) = forbidden(None).unwrap();
+        assert!(driver == Epoll && remark.unwrap().contains("allow io_uring_setup"));
+        assert_eq!(forbidden(Some(Epoll)), Ok((Epoll, None)));
+        assert_eq!(
+            [Ring, Glommio].map(|named| forbidden(Some(named))),
+            [const { Err(ProbeError::Forbidden) }; 2]
+        );
+        assert_eq!(decide(None, true, |_| Ok(())), Ok((Ring, None)));
+    }
+
+    #[test]
+    fn a_build_without_glommio_takes_the_ring_and_says_so() {
+        assert_eq!(decide(Some(Glommio), true, |_| Ok(())), Ok((Glommio, None)));
+        let (driver, remark) = decide(Some(Glommio), false, |_| Ok(())).unwrap();
+        assert!(driver == Ring && remark.unwrap().contains("feature `glommio`"));
+    }
+}

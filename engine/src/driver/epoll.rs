@@ -1,0 +1,190 @@
+//! The proactor for machines that forbid io_uring: epoll says which sockets are ready, and threads write the log.
+//!
+//! A send is tried at once, and waits only if the socket takes nothing. All else waits until its descriptor is ready.
+//! The set is level-triggered. A connection starts its next receive before the core enters again, so the set changes
+//! only when a connection comes, goes or is full.
+
+use super::CoreSetup;
+use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
+use crate::pool::{Pool, Priority};
+use crate::seam::tuning::FRAMES_IN_FLIGHT_MAX;
+use crate::sys;
+use crate::sys::poll::{self, Doorbell, Epoll, Interest};
+use crossbeam_queue::SegQueue;
+use rustix::net::{RecvFlags, recv};
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::FileExt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// The token of the writers' bell. All other tokens are the numbers of their descriptors.
+const WRITTEN: u64 = u64::MAX;
+/// The unit of epoll's time limit.
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// Starts a core; see [`super::spawn`].
+pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
+    let name = format!("{}-log", setup.thread_name());
+    let writers = Pool::new(name, FRAMES_IN_FLIGHT_MAX as usize, Priority::Normal);
+    proactor::spawn(setup, || {
+        Poller::new(writers).map_err(|error| io::Error::other(format!("setting epoll up: {error}")))
+    })
+}
+
+/// See the head of this file.
+struct Poller {
+    set: Epoll,
+    watched: BTreeMap<u64, Watched>,
+    /// Tokens whose operations have changed since the set was brought up to date.
+    changed: Vec<u64>,
+    completed: Vec<Completion>,
+    in_flight: usize,
+    writers: Arc<Pool>,
+    written: Arc<Written>,
+}
+
+/// A descriptor with the operations that wait for it.
+struct Watched {
+    /// Keeps the descriptor open until it has left the set.
+    descriptor: Box<dyn AsFd>,
+    reads: Option<Work>,
+    sends: Option<Work>,
+    /// What the set waits for; `None` = the descriptor isn't in it.
+    in_set: Option<Interest>,
+}
+
+/// Writes of the log that have come back.
+struct Written {
+    writes: SegQueue<(DiskWrite, io::Result<usize>)>,
+    bell: Doorbell,
+}
+
+impl Poller {
+    fn new(writers: Arc<Pool>) -> io::Result<Self> {
+        let (set, written) = (Epoll::new()?, Written { writes: SegQueue::new(), bell: Doorbell::new()? });
+        set.add(written.bell.as_fd(), WRITTEN)?;
+        let (watched, changed, completed) = (BTreeMap::new(), Vec::new(), Vec::new());
+        Ok(Self { set, watched, changed, completed, in_flight: 0, writers, written: Arc::new(written) })
+    }
+
+    fn watch(&mut self, descriptor: Box<dyn AsFd>) -> &mut Watched {
+        let token = descriptor.as_fd().as_raw_fd() as u64;
+        self.changed.push(token);
+        self.watched.entry(token).or_insert(Watched { descriptor, reads: None, sends: None, in_set: None })
+    }
+
+    fn write(&self, write: DiskWrite) {
+        let written = Arc::clone(&self.written);
+        self.writers.run_anyway(move || {
+            let (offset, rest) = write.rest();
+            let result = write.file().write_at(rest, offset);
+            written.writes.push((write, result));
+            written.bell.ring();
+        });
+    }
+
+    /// Makes the set wait for what the operations need.
+    fn update_set(&mut self) -> io::Result<()> {
+        for token in self.changed.drain(..) {
+            let Some(watched) = self.watched.get_mut(&token) else { continue };
+            let wanted = Interest { read: watched.reads.is_some(), write: watched.sends.is_some() };
+            let descriptor = watched.descriptor.as_fd();
+            let is_needed = wanted.read || wanted.write;
+            match watched.in_set.replace(wanted) {
+                None if is_needed => self.set.add_for(descriptor, token, wanted)?,
+                Some(was) if is_needed && was != wanted => self.set.change(descriptor, token, wanted)?,
+                Some(_) if !is_needed => self.set.remove(descriptor)?,
+                _ => {}
+            }
+            if !is_needed {
+                self.watched.remove(&token);
+            }
+        }
+        Ok(())
+    }
+
+    fn on_ready(&mut self, ready: &poll::Ready) {
+        if ready.token == WRITTEN {
+            self.written.bell.silence();
+            while let Some((write, result)) = self.written.writes.pop() {
+                self.completed.push(Completion { work: Work::Write(write), result, more: false });
+            }
+        } else if let Some(watched) = self.watched.get_mut(&ready.token) {
+            self.changed.push(ready.token);
+            for (waiting, is_ready) in
+                [(&mut watched.reads, ready.is_readable), (&mut watched.sends, ready.is_writable)]
+            {
+                if let Some(work) = waiting.take_if(|_| is_ready || ready.is_over) {
+                    *waiting = attempt(work, &mut self.completed);
+                }
+            }
+        }
+    }
+}
+
+impl Proactor for Poller {
+    fn start(&mut self, work: Work) {
+        self.in_flight += 1;
+        let (descriptor, is_send): (Box<dyn AsFd>, _) = match work {
+            Work::Write(write) => return self.write(write),
+            Work::Wake { ref event, .. } => (Box::new(Arc::clone(event)), false),
+            Work::Clients(ref door) => (Box::new(Arc::clone(door)), false),
+            Work::Receive { ref socket, .. } => (Box::new(Rc::clone(socket)), false),
+            Work::Send { ref socket, .. } => (Box::new(Rc::clone(socket)), true),
+        };
+        if !is_send {
+            self.watch(descriptor).reads = Some(work);
+        } else if let Some(work) = attempt(work, &mut self.completed) {
+            self.watch(descriptor).sends = Some(work);
+        }
+    }
+
+    fn enter(&mut self, pause: Option<Duration>) -> io::Result<()> {
+        self.update_set()?;
+        let mut pause = pause.filter(|_| self.completed.is_empty()).unwrap_or_default();
+        // A longer pause ends up to a millisecond early, and the core enters again for the rest.
+        if !pause.is_zero() && pause < MILLISECOND {
+            poll::wait([(self.set.as_fd(), Interest::READ)], std::mem::take(&mut pause))?;
+        }
+        self.set.ready(pause).for_each(|ready| self.on_ready(&ready));
+        Ok(())
+    }
+
+    fn take_completed(&mut self, into: &mut Vec<Completion>) {
+        self.in_flight -= self.completed.len();
+        into.append(&mut self.completed);
+    }
+
+    fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+}
+
+impl Drop for Poller {
+    fn drop(&mut self) {
+        self.writers.finish();
+    }
+}
+
+/// Completes an operation whose descriptor should be ready. Returns the operation if it has to wait.
+fn attempt(mut work: Work, completed: &mut Vec<Completion>) -> Option<Work> {
+    let result = match &mut work {
+        Work::Wake { event, count } => (&**event).read(count),
+        Work::Clients(_) => Ok(0),
+        Work::Receive { socket, landing, .. } => {
+            let received = recv(&**socket, &mut landing.buffer[landing.from..], RecvFlags::DONTWAIT);
+            received.map(|(bytes, _)| bytes).map_err(io::Error::from)
+        }
+        Work::Send { socket, parts, .. } => sys::send_parts(socket.as_fd(), parts.iter()),
+        Work::Write(_) => unreachable!("threads write the log"),
+    };
+    if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+        return Some(work);
+    }
+    completed.push(Completion { work, result, more: false });
+    None
+}

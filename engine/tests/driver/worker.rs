@@ -1,0 +1,38 @@
+//! A worker that does what a test's script says.
+
+use crate::seam::{Effects, Input};
+use floe_raft::Nanos;
+
+/// What a test has its core do.
+pub trait Script {
+    fn start(&mut self, _effects: &mut Effects) {}
+    fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects);
+    fn deadline(&self) -> Nanos {
+        Nanos::MAX
+    }
+    fn has_work(&self) -> bool {
+        false
+    }
+}
+
+/// Stands in for the engine's worker.
+pub struct Worker(pub Box<dyn Script>);
+
+impl Worker {
+    pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
+        self.0.step(now, inputs, effects);
+    }
+    pub fn deadline(&self) -> Nanos {
+        self.0.deadline()
+    }
+    pub fn has_work(&self) -> bool {
+        self.0.has_work()
+    }
+    pub fn statuses_after(
+        &self,
+        _: Option<floe_shard::ShardId>,
+        _: usize,
+    ) -> Option<Vec<floe_shard::ShardStatus>> {
+        None
+    }
+}

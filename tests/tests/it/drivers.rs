@@ -1,0 +1,57 @@
+//! Which driver a node gets, with and without io_uring.
+
+use crate::elastic_commands::said;
+use crate::processes::{Process, floe, temp_dir};
+use floe_tests::ports::free_ports;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+/// `floe node` under a filter that forbids io_uring, and its address.
+fn node_without_io_uring(dir: &Path, setting: &str) -> (Command, String) {
+    let (file, address) = (dir.join("node.toml"), format!("127.0.0.1:{}", free_ports(1)[0]));
+    let data = dir.join("data");
+    fs::write(
+        &file,
+        format!("dir = {data:?}\ncores = 2\n{setting}\n[[members]]\nnode = 1\naddress = {address:?}\n"),
+    )
+    .unwrap();
+    let mut node = Command::new(env!("CARGO_BIN_EXE_without-io-uring"));
+    node.arg(floe().get_program()).arg("node").arg("--config").arg(file).env_remove("RUST_LOG");
+    (node, address)
+}
+
+#[test]
+fn without_io_uring_a_node_runs_on_epoll_and_says_so_once() {
+    for (setting, warnings) in [("", 1), ("driver = \"epoll\"", 0)] {
+        let dir = temp_dir();
+        let (mut command, address) = node_without_io_uring(dir.path(), setting);
+        let log = dir.path().join("log");
+        let mut node = Process::start(command.stderr(fs::File::create(&log).unwrap()));
+        node.await_line("serves on");
+        said(&address, "put key value");
+        assert_eq!(said(&address, "get key").trim(), "value");
+        assert!(said(&address, "status").lines().nth(1).unwrap().ends_with(" epoll"));
+        assert!(said(&address, "status --json").contains("\"driver\": \"epoll\""));
+        let log = fs::read_to_string(log).unwrap();
+        let warned = log.lines().filter(|line| line.contains("runs on epoll") && line.contains("io_uring"));
+        assert_eq!(warned.count(), warnings, "{log}");
+    }
+}
+
+#[test]
+fn without_io_uring_a_node_that_names_a_driver_on_it_is_refused() {
+    for driver in ["ring", "glommio"] {
+        let dir = temp_dir();
+        let output = node_without_io_uring(dir.path(), &format!("driver = {driver:?}")).0.output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains("io_uring is"), "{output:?}");
+    }
+}
+
+#[test]
+fn a_file_that_names_the_ring_still_gives_a_config() {
+    let file = |driver| format!("driver = {driver:?}\n[[members]]\nnode = 1\naddress = \"127.0.0.1:1\"\n");
+    assert_eq!(floe::config_file::parse(&file("ring")).unwrap().driver, floe::Driver::Ring);
+    assert!(floe::config_file::parse(&file("epoll")).unwrap_err().contains("would ignore it"));
+}
