@@ -21,6 +21,7 @@ mod disk_space;
 mod failures;
 mod file_calls;
 mod large_batches;
+mod partitions;
 mod splits;
 mod staging;
 

@@ -34,6 +34,7 @@ use descriptors::Descriptors;
 use floe_shard::{StoredKey, Versioned};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
+use lsm_tree::config::PartitioningPolicy;
 use lsm_tree::merge::{BoxedIterator, Merger};
 use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::filter::standard_bloom::Builder;
@@ -100,7 +101,11 @@ impl TreeResources {
     }
 
     fn config(&self, changes: &Arc<Changes>, dir: &Path, next: &SequenceNumberCounter) -> Config {
+        // The cache has up to 256 shards, by the number of processors, and refuses a block that doesn't fit into one.
+        // Each get would then read a whole filter or index again. Partitions have about 4 KiB.
         Config::new(dir, next.clone(), SequenceNumberCounter::default())
+            .filter_block_partitioning_policy(PartitioningPolicy::all(true))
+            .index_block_partitioning_policy(PartitioningPolicy::all(true))
             .use_cache(self.cache.clone())
             .use_descriptor_table(Some(self.files.clone()))
             .with_compaction_filter_factory(Some(Arc::new(Throttle::new(
