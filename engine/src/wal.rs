@@ -119,8 +119,8 @@ pub struct WalConfig {
     pub store_uuid: u128,
     /// This boot's number, higher than that of any earlier boot.
     pub boot_epoch: u64,
-    /// Bytes of a boot's first segment: few, so that an embedded engine starts small. Each later segment is twice as
-    /// long as the one before, up to `segment_bytes_max`.
+    /// Bytes of a boot's first segment. Each later segment is twice as long as the one before, up to
+    /// `segment_bytes_max`. Until one boot has filled a segment, none is longer than 768 KiB.
     pub segment_bytes_min: u64,
     /// Bytes of the longest usual segment. A frame that is longer gets a segment that holds it.
     pub segment_bytes_max: u64,

@@ -163,7 +163,8 @@ table! {
     "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
 
     /// Size of a log's first segment: a multiple of 4096. Each later one is twice as long, up to `segment_bytes_max`. A
-    /// smaller one is ready sooner, but is full sooner.
+    /// smaller one is ready sooner, but is full sooner. A log to which little was ever written has segments of at most
+    /// 768 KiB.
     "wal.segment_bytes_min": [config.wal.segment_bytes_min], Bytes, 64 * KIB..=ANY, LiveUpTo(1024 * MIB);
     /// Largest size of a segment: a multiple of 4096. Larger ones are made less often, but are freed later.
     "wal.segment_bytes_max": [config.wal.segment_bytes_max], Bytes, 64 * KIB..=ANY, LiveUpTo(1024 * MIB);

@@ -44,7 +44,8 @@ impl Default for CoreTuning {
 /// Bounds and sizes of a core's log.
 #[derive(Clone, Debug)]
 pub struct WalSettings {
-    /// Bytes of a stream's first segment. Each later one is twice as long, up to `segment_bytes_max`.
+    /// Bytes of a stream's first segment. Each later one is twice as long, up to `segment_bytes_max`. A log to which
+    /// little was ever written has segments of at most 768 KiB.
     pub segment_bytes_min: u64,
     /// Largest size of a segment in bytes.
     pub segment_bytes_max: u64,

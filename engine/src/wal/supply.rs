@@ -6,10 +6,13 @@
 //! New files are filled with zeros, since synced writes into a file that is only `fallocate`d are half as fast. To fill
 //! 64 MiB took 45 ms, a `Rename` with its `SyncDir` 0.3 ms: hence the pool. (Measured with 2 virtual processors, ext4
 //! on virtio, and O_DIRECT.)
+//!
+//! A log is *light* until one boot fills a segment. It has as many spares as any other, because a start on a full disk
+//! needs one. But all its segments are short, so that a program which writes little takes little of the disk.
 
 use super::ops::{Ops, Purpose};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
-use super::{FrameSeq, StreamEnd, WalConfig};
+use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
 use crate::seam::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
 use crate::seam::tuning::WalSettings;
 use floe_raft::{Nanos, Planted, is_planted};
@@ -20,6 +23,9 @@ const RETRY_NS: Nanos = 100_000_000;
 /// Surplus files are removed one at a time, with this pause between them. A busy log frees several files at once and
 /// soon wants them again, and a new file costs a write of its whole length.
 const TRIM_NS: Nanos = 1_000_000_000;
+/// Bytes of a light log's segments. Two of them outlast the making of a segment of the default size, whose zeros are
+/// written three times as fast as the log.
+pub(super) const LIGHT_BYTES: u64 = 768 << 10;
 
 /// Segments that are ready, in the making, or waiting to be reused.
 pub(super) struct Supply {
@@ -44,6 +50,8 @@ pub(super) struct Supply {
     at_rest: bool,
     /// The disk is nearly full. New files are as short as possible then.
     saves_room: bool,
+    /// No boot has needed more than one segment of [`LIGHT_BYTES`].
+    is_light: bool,
     bytes_removing: u64,
     /// When the next surplus file may be removed.
     trim_at: Nanos,
@@ -74,9 +82,12 @@ pub(super) struct Position {
 }
 
 impl Supply {
-    pub fn new(config: WalConfig, next_id: u64, boot_start: StreamEnd, pool: Vec<SegmentFile>) -> Self {
+    /// `left` are the files of earlier boots. The unused ones are reused.
+    pub fn new(config: WalConfig, next_id: u64, boot_start: StreamEnd, left: &RecoveredSegments) -> Self {
         assert!(config.segment_bytes_min <= config.segment_bytes_max, "{config:?}");
+        let are_short = left.used.iter().chain(&left.unused).all(|file| file.bytes <= LIGHT_BYTES);
         Self {
+            is_light: are_short && config.segment_bytes_min > LIGHT_BYTES,
             config,
             next_id,
             first_id: next_id,
@@ -84,7 +95,7 @@ impl Supply {
             bytes_last: 0,
             shrunk_at: 0,
             ready: VecDeque::new(),
-            pool,
+            pool: left.unused.clone(),
             step: Step::Idle,
             step_at: 0,
             frame_waiting: 0,
@@ -114,7 +125,13 @@ impl Supply {
             return None;
         }
         self.frame_waiting = 0;
+        self.is_light &= next.id == self.first_id && next.bytes <= LIGHT_BYTES;
         self.ready.pop_front()
+    }
+
+    /// Whether no boot has needed more than one segment of [`LIGHT_BYTES`].
+    pub fn is_light(&self) -> bool {
+        self.is_light
     }
 
     /// Says whether the log is at rest: nobody writes to it.
@@ -181,6 +198,7 @@ impl Supply {
         let is_short = is_awaited || self.at_rest || self.saves_room;
         let wanted = if is_short { 0 } else { self.bytes_last * 2 };
         let usual = wanted.clamp(self.config.segment_bytes_min, self.config.segment_bytes_max);
+        let usual = if self.is_light { usual.min(LIGHT_BYTES) } else { usual };
         let needed = if self.ready.is_empty() { needed } else { 0 };
         let bytes = usual.max(needed).max(FRAMES_AT + BLOCK as u64).next_multiple_of(BLOCK as u64);
         let id = self.next_id;

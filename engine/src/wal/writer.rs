@@ -143,7 +143,7 @@ impl Wal {
             gap_ns: 0,
             gap_ends_at: None,
             ops: Ops::default(),
-            supply: Supply::new(config.clone(), next_id, end, left.unused),
+            supply: Supply::new(config.clone(), next_id, end, &left),
             oldest: left.used.first().map_or(next_id, |file| file.id),
             segments: left.used.into(),
             current: None,

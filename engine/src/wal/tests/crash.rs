@@ -394,7 +394,9 @@ fn a_disk_with_much_to_write_gets_more_time() {
     let large = |epoch| WalConfig { segment_bytes_min: 4 << 20, segment_bytes_max: 4 << 20, ..config(epoch) };
     let mut node = Node::boot(Disk::default(), large);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
-    for (index, bytes, more_ms) in [(1, 100 << 10, 0), (2, 2 << 20, 367)] {
+    // These use up the short segments that a log begins with.
+    node.append(append(1, 1, entries(1, 1, 3, &vec![1; 1 << 20])));
+    for (index, bytes, more_ms) in [(4, 100 << 10, 0), (5, 2 << 20, 367)] {
         node.settle();
         node.append(append(1, 1, entries(1, index, 1, &vec![1; bytes])));
         node.submit();

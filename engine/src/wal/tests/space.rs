@@ -1,6 +1,6 @@
 //! Space: segments are freed, reused and made large enough, and the log survives a full disk.
 
-use super::crash::{Node, config, recover};
+use super::crash::{DIR, Node, STORE, config, recover};
 use super::disk::Disk;
 use super::model::{Model, append, entries, state};
 use crate::wal::{Record, RecoveryError, WalConfig};
@@ -271,4 +271,40 @@ fn segments_follow_new_settings() {
     }
     assert!(node.wal.bytes_used() < 1 << 20, "the long files are gone");
     node.check(&recover(&mut node.disk.clone()).expect("the log is sound"));
+}
+
+fn default_sizes(boot_epoch: u64) -> WalConfig {
+    WalConfig::new(DIR.into(), 1, STORE, boot_epoch)
+}
+
+/// The KiB of each file, in the order of their ids.
+fn lengths(node: &mut Node) -> Vec<usize> {
+    node.disk.paths().iter().map(|path| node.disk.bytes(path).len() >> 10).collect()
+}
+
+#[test]
+fn a_log_with_little_in_it_stays_short_through_many_boots_also_on_a_full_disk() {
+    let mut disk = Disk::default();
+    for boot in 0..12 {
+        let mut node = Node::boot(disk, default_sizes);
+        write_much(&mut node, 10, 512 << 20);
+        assert_eq!((node.wal.durable(), node.wal.queued_bytes()), (node.wal.barrier(), 0), "boot {boot}");
+        assert_eq!(lengths(&mut node), vec![768; if boot == 0 { 3 } else { 4 }], "boot {boot}");
+        assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+        disk = node.disk;
+        if boot == 6 {
+            disk.capacity = disk.used();
+        }
+    }
+}
+
+#[test]
+fn a_log_that_has_filled_a_short_segment_has_the_usual_ones_for_good() {
+    let mut node = Node::boot(Disk::default(), default_sizes);
+    write_much(&mut node, 400, 512 << 20);
+    assert_eq!(lengths(&mut node), [768, 768, 768, 4096, 8192]);
+    let mut node = Node::boot(node.disk, default_sizes);
+    write_much(&mut node, 1, 512 << 20);
+    assert_eq!(lengths(&mut node), [768, 768, 768, 4096, 8192, 16_384]);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
 }

@@ -11,6 +11,7 @@ use super::Wal;
 use crate::wal::Record;
 use crate::wal::pins::PinMove;
 use crate::wal::record::{Item, TOMBSTONE_BYTES};
+use crate::wal::supply::LIGHT_BYTES;
 use floe_raft::{Planted, is_planted};
 use floe_shard::ShardId;
 
@@ -116,6 +117,8 @@ impl Wal {
     }
 
     fn lap_bytes(&self, bytes_max: u64) -> u64 {
+        // Each boot begins a segment. Without this a light log would grow with every start.
+        let bytes_max = if self.supply.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
         let restated = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
         if bytes_max == 0 { 0 } else { bytes_max.max(GAIN_MIN * restated) }
     }
