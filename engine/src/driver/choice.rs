@@ -25,8 +25,8 @@ fn decide(
 ) -> Result<(DriverKind, Option<String>), ProbeError> {
     const NO_GLOMMIO: &str =
         "this node runs on the ring, because Floe was built without glommio: turn its feature `glommio` on";
-    const GAIN: &str = "this node runs on epoll. The ring takes less processor time per write, and no threads for \
-                        the log. `driver = \"epoll\"` ends this warning";
+    const GAIN: &str = "this node runs on epoll. The ring answers single writes sooner, with less processor time, \
+                        and needs no threads for the log. `driver = \"epoll\"` ends this warning";
     match named {
         None => Ok(match check(probe::FOR_RING) {
             Ok(()) => (DriverKind::Ring, None),

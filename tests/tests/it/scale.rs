@@ -65,6 +65,8 @@ fn a_hundred_thousand_shards_start_rest_and_restart() {
     let were_quick = ["first start", "restart"].map(|start| {
         println!("{start}: all are led after {:.1?}", nodes.start(SHARDS));
         await_cluster(&nodes.client(), |cluster| cluster.is_settled && cluster.shards == SHARDS as u64);
+        // Nodes that still hand leaderships over aren't idle.
+        await_cluster(&nodes.client(), |cluster| cluster.nodes.iter().all(|node| node.leads >= 33_333));
         sleep(10 * SECOND);
         let before = nodes.cpu_times();
         let window = timed(|| sleep(10 * SECOND));
