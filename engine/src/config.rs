@@ -14,6 +14,7 @@ pub use crate::seam::tuning::WalSettings;
 pub use driver::{Driver, DriverKind};
 pub(crate) use settings::Compaction;
 pub use settings::{Setting, Settings};
+pub(crate) use table::CORES_MAX;
 pub use value::Unit;
 
 use crate::seam::boot_record::Founding;
@@ -94,7 +95,8 @@ pub struct Config {
     pub store: Store,
     /// The driver of a core's input and output. Default [`Driver::Ring`], which falls back to epoll.
     pub driver: Driver,
-    /// Threads that own shards. May change between starts. Default 1.
+    /// Threads that own shards. May change between starts. Default 1. [`Settings::set`] also takes `auto`: one for
+    /// each processor that the process may use.
     pub cores: u16,
     /// Shards into which the key space is split evenly when the cluster first starts; the same on all
     /// nodes and at every start. Default 1.
@@ -102,7 +104,7 @@ pub struct Config {
     /// Replicas that a shard begins with, at most the number of nodes; the same on all nodes and at every start.
     /// Default 3.
     pub replication: usize,
-    /// Pin each core's thread to a processor. Default off.
+    /// Pin each core's thread to one of the processors that the opening thread may use, in their order. Default off.
     pub pin_cores: bool,
     /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25-55 us, but keeps a processor
     /// busy. Default 0.

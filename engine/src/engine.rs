@@ -17,6 +17,7 @@ use crate::config::{Config, Driver, DriverKind, Settings, Store};
 use crate::control::Notice;
 use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
+use crate::fit;
 use crate::machine_kind::{self, Noted};
 use crate::meta::ClusterStatus;
 use crate::metrics::{CoreMetrics, Metrics};
@@ -123,6 +124,7 @@ impl Engine {
     }
 
     fn open_locked(mut settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
+        fit::resolve_cores(&mut settings);
         settings.validate()?;
         settings.config.clients_max = open_files::clients_served(&settings.config);
         let config = &settings.config;
@@ -141,6 +143,7 @@ impl Engine {
         let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
         let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
+        fit::report(&settings, entry.board.members().len().saturating_sub(1));
         let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
@@ -150,9 +153,11 @@ impl Engine {
         };
         let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
         let (events, arrived) = channel();
-        let cores = 0..config.cores;
+        let cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
         let threads = cores
-            .map(|core| spawn(driver, parts.core(config, core, events.clone())).map_err(OpenError::Spawn))
+            .map(|(core, pin)| {
+                spawn(driver, parts.core(config, core, pin, events.clone())).map_err(OpenError::Spawn)
+            })
             .collect::<Result<_, _>>()?;
         drop(events);
         let Parts { mailboxes, metrics, identity, stores, cells, entry, .. } = parts;
@@ -273,7 +278,7 @@ impl Engine {
         self.tuner.tune(changes)
     }
 
-    /// The settings in force.
+    /// The settings in force. In place of `cores = "auto"` they have the number that was chosen.
     pub fn settings(&self) -> Settings {
         self.tuner.settings()
     }

@@ -62,6 +62,7 @@ pub mod driver;
 pub mod engine;
 #[doc(hidden)]
 pub mod error;
+mod fit;
 mod key_text;
 mod machine_kind;
 #[doc(hidden)]

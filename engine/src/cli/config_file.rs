@@ -177,7 +177,7 @@ fn comment(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// [`read_settings`] for a program that needs a [`Config`].
+/// [`read_settings`] for a program that needs a [`Config`]. `cores = "auto"` becomes this process's number.
 ///
 /// # Errors
 /// As [`read_settings`]. A file that changes a setting which `Config` lacks is refused, too.
@@ -198,7 +198,8 @@ pub fn explain(config: &Config) -> String {
     explain_settings(&config.clone().into())
 }
 
-fn only_config(settings: Settings) -> Result<Config, String> {
+fn only_config(mut settings: Settings) -> Result<Config, String> {
+    crate::fit::resolve_cores(&mut settings);
     match settings.beyond_config() {
         Some(name) => {
             Err(format!("{name}: this program would ignore it; it needs `config_file::read_settings`"))
@@ -207,7 +208,7 @@ fn only_config(settings: Settings) -> Result<Config, String> {
     }
 }
 
-/// What `floe config` prints: a single node that clients can reach.
+/// A single node that clients can reach. `floe config` prints it, with `cores = "auto"`.
 pub fn defaults() -> Config {
     let mut config = Settings::default().config;
     config.members = vec![Member { node: config.node, address: "127.0.0.1:7401".into() }];
@@ -265,6 +266,20 @@ mod tests {
     }
 
     #[test]
+    fn auto_cores_come_back_until_a_number_is_set_and_are_a_number_in_a_config() {
+        let mut settings = Settings::from(Config { cores: 7, ..defaults() });
+        settings.set("cores", "auto").unwrap();
+        let text = explain_settings(&settings);
+        assert_eq!(parse_settings(&text).unwrap().get("cores").unwrap(), "auto");
+        let processors = std::thread::available_parallelism().unwrap().get();
+        assert_eq!(usize::from(parse(&text).unwrap().cores), processors.min(64));
+        settings.config.cores = 3;
+        assert_eq!(settings.get("cores").unwrap(), "3");
+        settings.set("cores", "1").unwrap();
+        assert_eq!(settings.get("cores").unwrap(), "1");
+    }
+
+    #[test]
     fn no_tls_is_printed_as_off_and_auto_still_means_it() {
         let text = explain(&defaults());
         assert!(text.contains("\nca = \"off\"\n") && text.contains("\nkey = \"off\"\n"), "{text}");
@@ -305,6 +320,7 @@ mod tests {
             ("frames_in_flight = 2", "did you mean `wal.frames_in_flight`?"),
             ("[[members]]\nnode = 2\naddress = \"h:2\"\ncores = 2", "`cores` is a setting of the node"),
             ("cores = -1", "cores"),
+            ("cores = \"all\"", "or \"auto\""),
             ("cores = 0", "cores: must be 1 to 1024"),
             ("cluster = \"ice\"", "up to 32 hexadecimal digits"),
             ("[wal]\ncores = 2", "`cores` is a setting of the node: move it above the first heading"),

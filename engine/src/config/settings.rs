@@ -33,6 +33,8 @@ pub struct Settings {
     pub(super) labels: Option<String>,
     pub(super) boundaries: Option<String>,
     pub(super) tls: TlsSettings,
+    /// `cores` was set to `auto`, which left `config.cores` at 1. A program may have changed that since.
+    auto_cores: bool,
     /// Takes the settings of tables while the store has none.
     unused_lsm: LsmSettings,
 }
@@ -85,6 +87,7 @@ impl From<Config> for Settings {
             labels: None,
             boundaries: None,
             tls: TlsSettings::default(),
+            auto_cores: false,
             unused_lsm: LsmSettings::default(),
         }
     }
@@ -153,6 +156,23 @@ impl Settings {
             }
             () => Ok(()),
         }
+    }
+
+    /// Whether the number of cores is yet to be chosen by the machine.
+    pub(crate) fn has_auto_cores(&self) -> bool {
+        self.auto_cores && self.config.cores == 1
+    }
+
+    pub(crate) fn set_cores(&mut self, cores: u16) {
+        (self.config.cores, self.auto_cores) = (cores, false);
+    }
+
+    /// Takes a number or `auto`, for which the field in `Config` has no value.
+    fn assign_cores(&mut self, text: &str) -> Result<(), String> {
+        let mut cores: Option<u16> = None;
+        cores.set(text, Unit::Count).map_err(|reason| format!("{reason}: write a number, or \"auto\""))?;
+        (self.config.cores, self.auto_cores) = (cores.unwrap_or(1), cores.is_none());
+        Ok(())
     }
 
     pub(crate) fn labels(&self) -> impl Iterator<Item = &str> {
@@ -265,7 +285,10 @@ impl Setting {
 
     /// The setting's value in `settings`.
     pub fn value(&self, settings: &Settings) -> String {
-        (self.field)(&mut settings.clone()).text(self.unit)
+        match self.name {
+            "cores" if settings.has_auto_cores() => "auto".into(),
+            _ => (self.field)(&mut settings.clone()).text(self.unit),
+        }
     }
 
     /// The value if nobody sets one.
@@ -301,7 +324,11 @@ impl Setting {
     /// Reads a value into `settings`, whatever the bounds are.
     pub(crate) fn assign(&self, settings: &mut Settings, value: &str) -> Result<(), ConfigError> {
         settings.driver();
-        (self.field)(settings).set(value, self.unit).or_else(|reason| self.refuse(reason))?;
+        let assigned = match self.name {
+            "cores" => settings.assign_cores(value),
+            _ => (self.field)(settings).set(value, self.unit),
+        };
+        assigned.or_else(|reason| self.refuse(reason))?;
         settings.config.driver = settings.driver.in_config();
         Ok(())
     }

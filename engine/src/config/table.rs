@@ -16,6 +16,7 @@ const ANY: u64 = u64::MAX;
 /// A voter's promise lasts an election timeout, and not even a restart takes it back. So a slip of the hand must not
 /// make it last for hours.
 const MINUTE: u64 = 60_000 * MS;
+pub(crate) const CORES_MAX: u64 = 1024;
 const FRAMES_MAX: u64 = crate::seam::tuning::FRAMES_IN_FLIGHT_MAX as u64;
 const SHARDS_MAX: u64 = crate::seam::boot_record::FIRST_SHARDS_MAX as u64;
 
@@ -50,8 +51,10 @@ table! {
     /// The driver of input and output: "ring" (a bare io_uring per core), "epoll" or "glommio". "auto" = the ring, or
     /// epoll where io_uring can't be used.
     "driver": [driver().0], Text, 0..=ANY, AtStart;
-    /// Threads that own shards. More use more processors, but each makes smaller batches.
-    "cores": [config.cores], Count, 1..=1024, AtStart;
+    /// Threads that own shards. More use more processors, but each makes smaller batches. "auto" = one for each
+    /// processor that the process may use at its start, within its cgroup's quota and as far as `log_memory_bytes`
+    /// allows.
+    "cores": [config.cores], Count, 1..=CORES_MAX, AtStart;
     /// Shards into which the key space is split evenly when the cluster first starts. The same on all nodes.
     "shards": [config.shards], Count, 1..=SHARDS_MAX, Never;
     /// The keys at which the first shards begin, in place of `shards`: "orders/,users/" makes three shards. Write a
@@ -59,7 +62,7 @@ table! {
     "boundaries": [boundaries], Text, 0..=ANY, Never;
     /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes.
     "replication": [config.replication], Count, 1..=7, Never;
-    /// Pins each core's thread to a processor.
+    /// Pins each core's thread to one of the processors that the process may use, in their order.
     "pin_cores": [config.pin_cores], Switch, 0..=ANY, AtStart;
     /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25 to 55, but keeps a
     /// processor busy.

@@ -67,7 +67,13 @@ impl Parts {
         }
     }
 
-    pub fn core(&self, config: &Config, core: u16, events: Sender<(u16, Event)>) -> CoreSetup {
+    pub fn core(
+        &self,
+        config: &Config,
+        core: u16,
+        pin: Option<usize>,
+        events: Sender<(u16, Event)>,
+    ) -> CoreSetup {
         let (at, me, seed) = (usize::from(core), CoreAddr { node: config.node, core }, random());
         let worker = self.worker(config, me);
         CoreSetup {
@@ -83,7 +89,7 @@ impl Parts {
             keyring: self.entry.keyring.clone(),
             events,
             metrics: self.metrics[at].clone(),
-            pin: config.pin_cores.then_some(at),
+            pin,
             spin_before_park: (!config.spin_before_park.is_zero()).then_some(config.spin_before_park),
             io_memory: None,
             send_queue_bytes_max: config.send_queue_bytes_max,

@@ -15,6 +15,7 @@ pub fn said(endpoint: &str, line: &str) -> String {
 fn commands_move_replicas_and_say_where_they_are() {
     let (dir, first, metrics) = (temp_dir(), address(), address());
     let start = |line: String| {
+        let line = line + " --set cores=2";
         let mut node = Process::start(floe().current_dir(dir.path()).args(line.split(' ')));
         node.await_line("serves on");
         node

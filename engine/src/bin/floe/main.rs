@@ -133,7 +133,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Evict(args) => members::evict(&args)?,
         Command::Admit(args) => members::admit(&args)?,
         Command::Cert(args) => cert::run(args)?,
-        Command::Config => print(&floe::config_file::explain(&floe::config_file::defaults()))?,
+        Command::Config => print(&floe::config_file::explain_settings(&node::of_new_node()))?,
         Command::Tune(command) => tune::run(&command)?,
         Command::Wal(command) => return Ok(wal::run(&command)),
         Command::Completions { shell } => {

@@ -3,8 +3,9 @@
 use crate::signals::StopSignals;
 use clap::Args;
 use floe::config_file;
+use floe::seam::boot_record::BootRecord;
 use floe::{Config, Engine, Settings, StartReport};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -20,6 +21,9 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 ///
 /// Once the node serves, it says on standard output what it recovered. It logs to standard error; RUST_LOG chooses
 /// what, for example `RUST_LOG=debug`.
+///
+/// Without a configuration file, a new node takes a core for each processor that it may use, and keeps that number at
+/// later starts. `--set cores=auto` counts anew.
 ///
 /// SIGTERM and SIGINT stop the node cleanly: it finishes what is under way, for up to three seconds, and seals the log.
 /// `kill -9` at any moment loses nothing that was acknowledged; the next start only has to read a little more. SIGHUP
@@ -78,7 +82,7 @@ impl NodeArgs {
         let mut settings = match &self.config {
             Some(file) if names_cluster => config_file::read_partial(file)?,
             Some(file) => config_file::read_settings(file)?,
-            None => config_file::defaults().into(),
+            None => of_new_node(),
         };
         if self.new && !settings.config.members.iter().all(|member| member.node == settings.config.node) {
             return Err("--new founds a cluster alone, but the configuration names other nodes".into());
@@ -95,16 +99,34 @@ impl NodeArgs {
         for (name, file) in [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)] {
             file.iter().try_for_each(|file| settings.set(name, file)).map_err(|error| error.to_string())?;
         }
+        let mut names_cores = self.config.is_some();
         for change in &self.set {
             let (name, value) =
                 change.split_once('=').ok_or_else(|| format!("--set {change}: write NAME=VALUE"))?;
             settings.set(name.trim(), value.trim()).map_err(|error| format!("--set: {error}"))?;
+            names_cores |= name.trim() == "cores";
+        }
+        if !names_cores && let Some(cores) = last_cores(&settings.config.dir) {
+            settings.set("cores", &cores.to_string()).map_err(|error| error.to_string())?;
         }
         if self.metrics_tls && settings.tls().is_none() {
             return Err("--metrics-tls needs the node's certificate: set tls.ca, tls.cert and tls.key".into());
         }
         Ok(settings)
     }
+}
+
+/// The settings of a node that has neither a file nor a directory yet.
+pub fn of_new_node() -> Settings {
+    let mut settings = Settings::from(config_file::defaults());
+    settings.set("cores", "auto").expect("the setting takes this value");
+    settings
+}
+
+/// The cores of a directory's last start. `None` if it is new, or can't be read: the start says why then.
+fn last_cores(dir: &Path) -> Option<u16> {
+    let record = BootRecord::decode(&std::fs::read(dir.join("node.floe")).ok()?).ok()?;
+    Some(record.current().cores)
 }
 
 /// Runs the node until it stops.

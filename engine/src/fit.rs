@@ -1,0 +1,151 @@
+//! Fits a node to the machine, or to the part of it that the process was given.
+//!
+//! A container, a unit of systemd or `taskset` leaves a process some of the processors, a quota of their time, and a
+//! limit of memory. A node looks at these once, when it opens.
+
+use crate::access::gate::BACKLOG_BYTES_MAX;
+use crate::config::{CORES_MAX, Config, Settings, Store};
+use rustix::thread::{CpuSet, sched_getaffinity};
+use std::path::Path;
+use std::{fs, io, thread};
+
+/// What `statfs` calls a tmpfs.
+const TMPFS_MAGIC: i128 = 0x0102_1994;
+
+/// Puts a number in the place of `cores = "auto"`.
+pub(crate) fn resolve_cores(settings: &mut Settings) {
+    if settings.has_auto_cores() {
+        // The standard library counts the allowed processors, and rounds the cgroup's quota down.
+        let processors = thread::available_parallelism().map_or(1, usize::from);
+        settings.set_cores(cores_for(&settings.config, processors));
+    }
+}
+
+/// One core for each processor, as far as `log_memory_bytes` has room for them.
+fn cores_for(config: &Config, processors: usize) -> u16 {
+    let with_room = config.log_memory_bytes / 2 / config.flush_log_bytes.max(1);
+    processors.min(with_room).clamp(1, CORES_MAX as usize) as u16
+}
+
+/// The processor of each core; `None` without `pin_cores`. Cores take the processors that the calling thread may use,
+/// in their order, and share them if they are too few.
+pub(crate) fn pins(config: &Config) -> io::Result<Vec<Option<usize>>> {
+    let cores = usize::from(config.cores);
+    if !config.pin_cores {
+        return Ok(vec![None; cores]);
+    }
+    let allowed = sched_getaffinity(None).map_err(|error| {
+        io::Error::other(format!("can't tell which processors may be used: {error}; turn pin_cores off"))
+    })?;
+    Ok((0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).cycle().take(cores).map(Some).collect())
+}
+
+/// Logs what a node with so many peers may take, and warns if its place doesn't suit it.
+pub(crate) fn report(settings: &Settings, peers: usize) {
+    let config = &settings.config;
+    let bounds_mib = memory_bounds(settings, peers) >> 20;
+    tracing::info!(cores = config.cores, peers, "the bounds of memory add up to {bounds_mib} MiB");
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limit_mib = memory_limit(&groups, Path::new("/sys/fs/cgroup")).map(|bytes| bytes >> 20);
+    if let Some(limit_mib) = limit_mib.filter(|&limit_mib| limit_mib < bounds_mib) {
+        tracing::warn!(
+            "the cgroup allows {limit_mib} MiB of memory, but the node may take {bounds_mib} MiB, and be killed for \
+             it under load. Raise the limit, or lower log_memory_bytes, store.write_buffer_bytes or cores"
+        );
+    }
+    if rustix::fs::statfs(&config.dir).is_ok_and(|found| i128::from(found.f_type) == TMPFS_MAGIC) {
+        tracing::warn!(
+            "{} is on tmpfs: its files take memory, and are gone when the machine restarts. For data that is to \
+             last, choose a `dir` on a disk",
+            config.dir.display()
+        );
+    }
+}
+
+/// Bytes that logs, write buffer, cache, sessions and queues may take together. Each core is taken to have one
+/// connection to each peer. What remote clients, dumps and a state in memory take comes on top.
+fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
+    let config = &settings.config;
+    let of_store = match &config.store {
+        Store::Lsm(lsm) => lsm.write_buffer_bytes.saturating_add(lsm.cache_bytes),
+        Store::Memory => 0,
+    };
+    let of_core = [
+        settings.core_tuning().sessions.core_bytes_max,
+        BACKLOG_BYTES_MAX,
+        config.wal.queued_bytes_max,
+        config.send_queue_bytes_max.saturating_mul(peers),
+    ];
+    let of_cores = of_core.map(|bytes| (bytes as u64).saturating_mul(config.cores.into()));
+    of_cores.into_iter().chain([config.log_memory_bytes as u64, of_store]).fold(0, u64::saturating_add)
+}
+
+/// The lowest limit in bytes of the process's cgroup and of those above it, in version 1 or 2. `groups` is the text of
+/// `/proc/self/cgroup`. A container may have its own group at the top of `mounted`, so the way up finds that, too.
+fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
+    let limit_of = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (top, file) = match controllers {
+            "" => (mounted.to_owned(), "memory.max"),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                (mounted.join("memory"), "memory.limit_in_bytes")
+            }
+            _ => return None,
+        };
+        let read = |group: &Path| fs::read_to_string(top.join(group).join(file)).ok()?.trim().parse().ok();
+        Path::new(group.trim_start_matches('/')).ancestors().filter_map(read).min()
+    };
+    groups.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn auto_takes_no_more_cores_than_the_other_settings_allow() {
+        let mut config = Config::embedded("data");
+        assert_eq!([1, 6, 192].map(|processors| cores_for(&config, processors)), [1, 6, 64]);
+        config.cores = 64;
+        config.validate().unwrap();
+        config.flush_log_bytes = 1;
+        assert_eq!(cores_for(&config, 5000), 1024);
+        (config.flush_log_bytes, config.log_memory_bytes) = (0, 0);
+        assert_eq!(cores_for(&config, 8), 1, "the check of the settings names what is wrong");
+    }
+
+    #[test]
+    fn the_lowest_limit_on_the_way_up_counts_in_both_versions_of_cgroups() {
+        let mounted = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("pods/memory.max", "700\n"),
+            ("pods/a:b/memory.max", "900\n"),
+            ("pods/a:b/floe/memory.max", "max\n"),
+            ("free/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "500\n"),
+            ("memory/small/memory.limit_in_bytes", "300\n"),
+        ] {
+            let file = mounted.path().join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, text).unwrap();
+        }
+        for (groups, limit) in [
+            ("0::/pods/a:b/floe\n", Some(700)),
+            ("0::/free\n", None),
+            ("5:cpu:/pods\n4:memory:/small\n0::/\n", Some(300)),
+            ("4:hugetlb,memory:/docker/unseen\n", Some(500)),
+            ("", None),
+        ] {
+            assert_eq!(memory_limit(groups, mounted.path()), limit, "{groups}");
+        }
+    }
+
+    #[test]
+    fn the_sum_of_the_bounds_grows_with_cores_and_peers_and_never_overflows() {
+        let mut settings = Settings::from(Config { cores: 4, ..Config::embedded("data") });
+        let of_core = ((4 * 64) << 20) + BACKLOG_BYTES_MAX as u64;
+        assert_eq!(memory_bounds(&settings, 2), ((512 + 256 + 64) << 20) + 4 * of_core);
+        settings.config.send_queue_bytes_max = usize::MAX;
+        assert_eq!(memory_bounds(&settings, 2), u64::MAX);
+    }
+}
