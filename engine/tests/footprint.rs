@@ -1,0 +1,41 @@
+//! What an empty engine takes of the program that embeds it. The test counts its process's threads, so it is alone in
+//! its binary.
+
+#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+
+use floe::{Config, Engine};
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The names of this process's threads, without the workers that the kernel lends to a ring.
+fn threads() -> Vec<String> {
+    let all = fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = all.filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+    names.filter(|name| !name.starts_with("iou-")).collect()
+}
+
+fn bytes_below(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).unwrap().len(),
+    }
+}
+
+#[test]
+fn an_empty_engine_has_at_most_5_threads_and_4_mib_however_often_it_is_opened() {
+    let (dir, own) = (tempfile::tempdir().unwrap(), threads().len());
+    for start in 0..6 {
+        let engine = Engine::open(Config::embedded(dir.path())).unwrap();
+        assert_eq!(engine.client().get_blocking("none").unwrap(), None);
+        // Threads that the start has needed end when they are idle.
+        let until = Instant::now() + Duration::from_secs(60);
+        while threads().len() > own + 5 {
+            assert!(Instant::now() < until, "{:?}", threads());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        engine.shutdown();
+        let bytes = bytes_below(dir.path());
+        assert!(bytes <= 4 << 20, "{bytes} bytes after start {start}");
+    }
+}
