@@ -1,6 +1,7 @@
 //! What the durable stores of a node share: memory for memtables, caches, the directory that the trees lie in, and the
 //! threads that compact and clean up behind them. Cleaning up has a thread of its own: memtables that were flushed
-//! count against the budget until they are freed, which must not wait for a compaction of seconds.
+//! count against the budget until they are freed, which must not wait for a compaction of seconds. No thread
+//! starts before it has work.
 //!
 //! Each step of compaction goes to the tree in which most tables wait for it. A tree in which they pile up takes no
 //! flushes, and so holds up the log of all shards of its core. (When trees took turns, one waited 50 s behind the
@@ -16,8 +17,8 @@ use super::memtable::Budget;
 use super::tree::{Step, Tables, Tree, TreeResources};
 use crate::config::{Compaction, LsmSettings};
 use crate::metrics::Latency;
+use crate::pool::{Pool, Priority};
 use crate::space::Needs;
-use crate::sys;
 use parking_lot::{Condvar, Mutex};
 use std::any::Any;
 use std::cmp::Reverse;
@@ -26,9 +27,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock, Weak};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Directory of the trees, below the node's directory.
@@ -58,8 +57,10 @@ pub struct Stores {
     next: AtomicU64,
     /// Trees that lay here at start and that nothing has named yet.
     strays: Mutex<BTreeSet<u64>>,
-    /// `None` once its thread is to end.
-    cleanup: Mutex<Option<Sender<Task>>>,
+    cleanup: Arc<Pool>,
+    compactors: Arc<Pool>,
+    /// How many more compactors may be started. One that is started stays until the node stops.
+    compactors_left: Mutex<usize>,
     due: Arc<Due>,
 }
 
@@ -96,19 +97,18 @@ struct Waiting {
 /// Ends the threads behind the stores of a node when it is dropped.
 pub struct Janitor {
     stores: Arc<Stores>,
-    threads: Vec<JoinHandle<()>>,
 }
 
 impl Stores {
     /// Opens the stores of the node in `dir`. The caller holds that directory's lock.
     ///
     /// # Errors
-    /// The directory can't be made or listed, or a thread can't be started.
+    /// The directory can't be made or listed.
     pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, Janitor)> {
         Self::open_with(dir, settings, Compaction::default().threads)
     }
 
-    /// [`Stores::open`] with so many threads that compact.
+    /// [`Stores::open`] with up to so many threads that compact.
     pub(crate) fn open_with(
         dir: &Path,
         settings: &LsmSettings,
@@ -125,7 +125,6 @@ impl Stores {
             let name = entry?.file_name();
             strays.extend(name.to_str().and_then(|name| name.strip_prefix('t')?.parse::<u64>().ok()));
         }
-        let (cleanup, tasks) = channel();
         let budget = Budget::new(settings.write_buffer_bytes);
         let stores = Arc::new(Self {
             dir,
@@ -134,15 +133,12 @@ impl Stores {
             apply_latency: Latency::default(),
             next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
             strays: Mutex::new(strays),
-            cleanup: Mutex::new(Some(cleanup)),
+            cleanup: Pool::new("floe-store", 1, Priority::Low),
+            compactors: Pool::new("floe-compact", compactors, Priority::Low),
+            compactors_left: Mutex::new(compactors),
             due: Arc::default(),
         });
-        let mut threads = vec![background("floe-store".into(), move || clean_up(&tasks))?];
-        for number in 0..compactors {
-            let due = stores.due.clone();
-            threads.push(background(format!("floe-compact{number}"), move || compact_all(&due))?);
-        }
-        Ok((stores.clone(), Janitor { stores, threads }))
+        Ok((stores.clone(), Janitor { stores }))
     }
 
     /// Changes how tables are written and merged, from the next step of each writer on.
@@ -187,6 +183,14 @@ impl Stores {
     /// Compacts a tree if that is due.
     pub(super) fn compact(&self, home: &Arc<Home>) {
         self.due.add(home);
+        let mut left = self.compactors_left.lock();
+        if *left > 0 {
+            let due = self.due.clone();
+            match self.compactors.run(move || compact_all(&due)) {
+                Ok(()) => *left -= 1,
+                Err(reason) => tracing::warn!(reason, "a compactor is missing; the next flush tries again"),
+            }
+        }
     }
 
     /// Drops something big on the thread that cleans up.
@@ -200,10 +204,8 @@ impl Stores {
     }
 
     fn hand_over(&self, task: Task) {
-        // Without a receiver the process is about to end: strays wait for the next start.
-        // The task is then dropped here, and may hand over another one. So the lock isn't held meanwhile.
-        let cleanup = self.cleanup.lock().clone();
-        let _ = cleanup.map(|cleanup| cleanup.send(task));
+        // Without a thread the task is dropped here, and strays wait for the next start.
+        let _ = self.cleanup.run(move || clean_up(task));
     }
 }
 
@@ -239,39 +241,23 @@ impl Janitor {
 impl Drop for Janitor {
     fn drop(&mut self) {
         self.stores.due.stop();
-        *self.stores.cleanup.lock() = None;
-        for thread in self.threads.drain(..) {
-            if thread.join().is_err() {
-                tracing::error!("a thread of the stores panicked");
-            }
-        }
+        self.stores.compactors.finish();
+        self.stores.cleanup.finish();
     }
 }
 
-/// Starts a thread of the lowest priority.
-fn background(name: String, serve: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
-        if let Err(error) = sys::lower_priority() {
-            tracing::debug!(%error, "the stores' threads keep their priority");
-        }
-        serve();
-    })
-}
-
-fn clean_up(tasks: &Receiver<Task>) {
-    while let Ok(task) = tasks.recv() {
-        match task {
-            Task::Remove(path) => match fs::remove_dir_all(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "a tree that nothing names could not be removed");
-                }
-                _ => {}
-            },
-            Task::Drop(what) => drop(what),
-            Task::Look(lookout) => {
-                if let Err(error) = lookout.look() {
-                    tracing::error!(%error, "deleted rows can't be read");
-                }
+fn clean_up(task: Task) {
+    match task {
+        Task::Remove(path) => match fs::remove_dir_all(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(path = %path.display(), %error, "a tree that nothing names could not be removed");
+            }
+            _ => {}
+        },
+        Task::Drop(what) => drop(what),
+        Task::Look(lookout) => {
+            if let Err(error) = lookout.look() {
+                tracing::error!(%error, "deleted rows can't be read");
             }
         }
     }
