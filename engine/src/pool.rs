@@ -4,11 +4,10 @@
 //! The queue has no bound of its own: whoever hands work in bounds it.
 
 use crate::sys;
-use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -24,6 +23,8 @@ pub(crate) struct Pool {
     priority: Priority,
     /// The processors of the thread that made the pool. A pinned core would else pass its own one on.
     processors: Option<CpuSet>,
+    /// Not parking_lot's, which hands a lock over to a thread that waits. A core would then wait until a thread of low
+    /// priority has run.
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -41,6 +42,8 @@ struct State {
     tasks: VecDeque<Task>,
     /// Threads that will look for another task.
     serving: usize,
+    /// Those of them that wait for one.
+    idle: usize,
     threads: Vec<JoinHandle<()>>,
     is_closed: bool,
 }
@@ -58,32 +61,47 @@ impl Pool {
         })
     }
 
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // No task runs under the lock.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Has a thread run the task.
     ///
     /// # Errors
     /// The pool is closed, or there is no thread and none can be started.
     pub(crate) fn run(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) -> Result<(), String> {
-        let mut state = self.state.lock();
-        self.find_thread(&mut state)?;
-        state.tasks.push_back(Box::new(task));
-        Ok(())
+        self.hand_in(Box::new(task)).map_err(|(_, reason)| reason)
     }
 
     /// Has a thread run the task. If there is none, the caller runs it.
     pub(crate) fn run_anyway(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) {
-        let mut state = self.state.lock();
-        let Err(reason) = self.find_thread(&mut state) else { return state.tasks.push_back(Box::new(task)) };
-        drop(state);
-        tracing::warn!(reason, "a core waits for the disk itself: raise the limit of processes");
-        task();
+        if let Err((task, reason)) = self.hand_in(Box::new(task)) {
+            tracing::warn!(reason, "a core waits for the disk itself: raise the limit of processes");
+            task();
+        }
     }
 
-    /// Makes sure that a thread will look at the queue.
+    fn hand_in(self: &Arc<Self>, task: Task) -> Result<(), (Task, String)> {
+        let mut state = self.lock();
+        if let Err(reason) = self.find_thread(&mut state) {
+            return Err((task, reason));
+        }
+        state.tasks.push_back(task);
+        let must_wake = state.tasks.len() <= state.idle;
+        drop(state);
+        if must_wake {
+            self.changed.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Starts a thread for one more task, unless one is free or all are there.
     fn find_thread(self: &Arc<Self>, state: &mut State) -> Result<(), String> {
         if state.is_closed {
             return Err("the node has shut down".into());
         }
-        if self.changed.notify_one() || state.serving == self.threads_max {
+        if state.tasks.len() < state.idle || state.serving == self.threads_max {
             return Ok(());
         }
         let pool = Arc::clone(self);
@@ -108,31 +126,36 @@ impl Pool {
         {
             tracing::debug!(%error, "a thread keeps its priority");
         }
-        let mut state = self.state.lock();
-        loop {
-            if let Some(task) = state.tasks.pop_front() {
-                if MutexGuard::unlocked(&mut state, || catch_unwind(AssertUnwindSafe(task))).is_err() {
-                    tracing::error!(pool = self.name, "work panicked; its requests end at their deadlines");
-                }
-            } else if state.is_closed
-                || self.changed.wait_for(&mut state, IDLE_MAX).timed_out() && state.tasks.is_empty()
-            {
-                state.serving -= 1;
-                return;
+        while let Some(task) = self.next_task() {
+            if catch_unwind(AssertUnwindSafe(task)).is_err() {
+                tracing::error!(pool = self.name, "work panicked; its requests end at their deadlines");
             }
         }
     }
 
+    /// `None` = the calling thread is to end.
+    fn next_task(&self) -> Option<Task> {
+        let mut state = self.lock();
+        state.idle += 1;
+        let waited =
+            self.changed.wait_timeout_while(state, IDLE_MAX, |it| it.tasks.is_empty() && !it.is_closed);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let task = state.tasks.pop_front();
+        state.idle -= 1;
+        state.serving -= usize::from(task.is_none());
+        task
+    }
+
     /// Drops the tasks that wait, and returns when the threads have ended.
     pub(crate) fn close(&self) {
-        let waiting = std::mem::take(&mut self.state.lock().tasks);
+        let waiting = std::mem::take(&mut self.lock().tasks);
         drop(waiting);
         self.finish();
     }
 
     /// Takes no more tasks, and returns when all are done and the threads have ended.
     pub(crate) fn finish(&self) {
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         state.is_closed = true;
         let threads = std::mem::take(&mut state.threads);
         drop(state);
@@ -159,13 +182,27 @@ mod tests {
             pool.run(move || ran.send(thread::current().id()).unwrap()).unwrap();
             let id = runs.recv_timeout(GUARD).unwrap();
             let until = std::time::Instant::now() + GUARD;
-            while pool.state.lock().serving > 0 {
+            while pool.lock().serving > 0 {
                 assert!(std::time::Instant::now() < until, "the thread stays");
                 thread::sleep(IDLE_MAX / 100);
             }
             id
         });
         assert_ne!(threads[0], threads[1]);
+    }
+
+    #[test]
+    fn no_task_waits_behind_another_while_a_thread_may_be_started() {
+        let (pool, (ran, runs)) = (Pool::new("test", 4, Priority::Normal), channel());
+        for at_once in [1, 4, 2, 4].repeat(50) {
+            let all_run = Arc::new(std::sync::Barrier::new(at_once));
+            for _ in 0..at_once {
+                let (ran, all_run) = (ran.clone(), Arc::clone(&all_run));
+                pool.run(move || ran.send(all_run.wait().is_leader()).unwrap()).unwrap();
+            }
+            let leaders = (0..at_once).filter(|_| runs.recv_timeout(GUARD).unwrap());
+            assert_eq!(leaders.count(), 1);
+        }
     }
 
     #[test]
