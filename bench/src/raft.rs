@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 use trio::Trio;
 
-#[path = "../../raft/tests/trio/mod.rs"]
+// A link to the file of `floe-raft`'s tests, so that it is packed with this crate.
 mod trio;
 
 /// Batches between two looks at the clock.

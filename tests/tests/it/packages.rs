@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 const CRATES: [&str; 3] = ["floe-raft", "floe-shard", "floe"];
+const BENCHMARK: &str = "floe-bench";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn workspace() -> &'static Path {
@@ -22,8 +23,9 @@ fn run(command: &mut Command) -> String {
 fn pack_into(dir: &Path) {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["package", "--no-verify", "--offline", "--allow-dirty", "--target-dir"]).arg(dir);
-    run(cargo.current_dir(workspace()).args(CRATES.iter().flat_map(|name| ["--package", name])));
-    for name in CRATES {
+    let all = || CRATES.into_iter().chain([BENCHMARK]);
+    run(cargo.current_dir(workspace()).args(all().flat_map(|name| ["--package", name])));
+    for name in all() {
         let file = dir.join(format!("package/{name}-{VERSION}.crate"));
         // Packed files are all equally old; cargo would take those of an earlier run for the same.
         run(Command::new("tar").arg("--touch").arg("-xzf").arg(file).arg("-C").arg(dir));
@@ -61,6 +63,7 @@ fn a_program_is_built_from_the_packed_crates_alone() {
         assert!(packed(name, "LICENSE").contains("Apache License"));
         assert!(packed(name, "README.md").starts_with(&format!("# {name}\n")));
     }
+    assert!(packed(BENCHMARK, "src/raft/trio.rs").contains("struct Trio"));
     let example = packed("floe", "examples/embed.rs");
     let (_, code) = example.split_once("\n\n").unwrap();
     assert!(packed("floe", "README.md").contains(code), "engine/README.md shows another example");

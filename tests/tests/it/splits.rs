@@ -120,12 +120,13 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
     said(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
     let second = join(dir.path(), "2", &first);
     fill(&remote(&second), 1500);
+    let replicas = || [&first, &second].into_iter().flat_map(|node| node.status().shards);
+    // Halving all rows makes 8 shards. If the first key is chosen when two thirds are written, 6 are enough.
     await_cluster(&first.client(), |it| {
-        it.shards >= 8 && it.is_settled && it.nodes.iter().all(|node| node.replicas >= 3)
+        let are_small = replicas().all(|replica| replica.size_bytes < 1 << 20);
+        it.shards >= 6 && are_small && it.is_settled && it.nodes.iter().all(|node| node.replicas >= 3)
     });
-    let cores =
-        [&first, &second].into_iter().flat_map(|node| node.status().shards).map(|replica| replica.core);
-    assert_eq!(BTreeSet::from_iter(cores).len(), 2);
+    assert_eq!(BTreeSet::from_iter(replicas().map(|replica| replica.core)).len(), 2);
     assert_whole(&second.client(), 1500);
     assert!(await_rest(&first.client(), 2).shards <= 16, "halves count only their own rows");
 }
