@@ -1,7 +1,7 @@
 //! The proactor on a bare io_uring. A turn's sends, receives, log writes and the wait for what comes next are one
 //! system call.
 //!
-//! Invariant: memory and descriptor of an operation belong to the operation from [`Proactor::start`] on, and come
+//! Invariant: memory and descriptor of an operation belong to the operation from `Proactor::start` on, and come
 //! back with its completion. Nobody else can reach them meanwhile. A ring that is dropped with operations in
 //! flight leaks what belongs to them.
 
