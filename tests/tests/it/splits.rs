@@ -124,7 +124,9 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
     // Halving all rows makes 8 shards. If the first key is chosen when two thirds are written, 6 are enough.
     await_cluster(&first.client(), |it| {
         let are_small = replicas().all(|replica| replica.size_bytes < 1 << 20);
-        it.shards >= 6 && are_small && it.is_settled && it.nodes.iter().all(|node| node.replicas >= 3)
+        // The planner leaves loads alone that differ by less than two shards.
+        let least = if it.shards < 8 { 2 } else { 3 };
+        it.shards >= 6 && are_small && it.is_settled && it.nodes.iter().all(|node| node.replicas >= least)
     });
     assert_eq!(BTreeSet::from_iter(replicas().map(|replica| replica.core)).len(), 2);
     assert_whole(&second.client(), 1500);
