@@ -217,7 +217,9 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
                 membership: membership.clone(),
             };
             match store.flush(&head) {
-                Some(dump) => flush = Some(std::thread::spawn(move || dump.write(&mut std::io::sink()))),
+                Some(snapshot) => {
+                    flush = Some(std::thread::spawn(move || snapshot.write(&mut std::io::sink())))
+                }
                 None => {
                     put_off += 1;
                     not_before = Instant::now() + RETRY_AFTER;

@@ -64,7 +64,7 @@ fn received(batch: &PeerBatch) -> ([u8; HEADER_LEN], Bytes) {
 
 fn bench(criterion: &mut Criterion) {
     for (name, batch, items) in
-        [("16 appends of 20 x 128 B", appends(), APPENDS * ENTRIES), ("beat of 1000", beat(), 1000)]
+        [("16 appends of 20 x 128 B", appends(), APPENDS * ENTRIES), ("heartbeat of 1000", beat(), 1000)]
     {
         let (header, body) = received(&batch);
         let mut group = criterion.benchmark_group(name);

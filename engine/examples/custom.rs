@@ -74,11 +74,11 @@ impl StateMachine for Counters {
         Box::new(self.clone())
     }
 
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.0.clear();
-        let mut rest = &dump[..];
+        let mut rest = &snapshot[..];
         while !rest.is_empty() {
-            let bad = || BadPayload::Malformed("not a dump of counters".into());
+            let bad = || BadPayload::Malformed("not a snapshot of counters".into());
             let (numbers, after) = rest.split_first_chunk::<20>().ok_or_else(bad)?;
             let number = |at: usize| {
                 let mut bytes = [0; 8];
@@ -143,7 +143,7 @@ impl Counters {
     }
 }
 
-/// A dump of the counters is a copy of them.
+/// A snapshot of the counters is a copy of them.
 impl Dump for Counters {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         self.write_to(out)

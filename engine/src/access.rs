@@ -1,20 +1,21 @@
 //! Where callers' threads and the cores of a node meet. Requests go in through mailboxes, and answers come back through
-//! slots. What a core has published is read without asking the core. Remote clients are served at desks. An errand
-//! sends a request again when the atlas has a newer route for it, or when it counts once and its outcome is in doubt.
+//! slots. What a core has published is read without asking the core. Remote clients are served at client pollers. A
+//! routed request sends a request again when the routing table has a newer route for it, or when it counts once and its
+//! outcome is in doubt.
 //!
 //! Neither side knows the other: [`client`](crate::client) and the gateway are on the callers' side, a driver on the
 //! cores'.
 
-pub mod atlas;
 pub(crate) mod change;
-pub mod desk;
+pub mod client_poller;
 pub(crate) mod dispatch;
-pub mod errand;
-pub mod gate;
 pub mod held_views;
+pub mod load_shedder;
 pub mod mailbox;
 pub mod once;
 pub mod read_cell;
+pub mod routed_request;
+pub mod routing_table;
 pub(crate) mod session;
 
 #[cfg(test)]
@@ -24,7 +25,7 @@ use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;
 use crate::config::DriverKind;
-use crate::meta::{Board, Standing};
+use crate::meta::{ClusterState, MemberState};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
 use floe_shard::{NodeId, ShardId};
@@ -38,12 +39,12 @@ pub(crate) struct NodeAccess {
     pub cells: Arc<ReadCells>,
     pub node: NodeId,
     /// `None` in tests of a client.
-    pub board: Option<Arc<Board>>,
+    pub cluster_state: Option<Arc<ClusterState>>,
 }
 
-impl dispatch::Way for NodeAccess {
-    fn atlas(&self) -> &atlas::Atlas {
-        &self.cells.atlas
+impl dispatch::RequestSink for NodeAccess {
+    fn routing_table(&self) -> &routing_table::RoutingTable {
+        &self.cells.routing_table
     }
 
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
@@ -77,17 +78,18 @@ impl NodeAccess {
     /// Refuses to seat a node that the cluster doesn't have, or that is draining. Such a node may still be taken out.
     fn check_nodes(&self, request: &Request) -> Result<(), Refusal> {
         let Request::ChangeMembers { changes, .. } = request else { return Ok(()) };
-        let board = self.board.as_ref();
-        let nodes = board.map_or_else(|| vec![self.node], |board| board.members().into_keys().collect());
+        let cluster_state = self.cluster_state.as_ref();
+        let nodes = cluster_state
+            .map_or_else(|| vec![self.node], |cluster_state| cluster_state.members().into_keys().collect());
         for &MemberChange { node, .. } in changes.iter().filter(|change| change.to != Seat::Vacant) {
             if !nodes.contains(&node) {
                 let all: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
                 let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
                 return Err(Refusal::BadCommand { reason });
             }
-            if board
-                .and_then(|board| board.record_of(node))
-                .is_some_and(|it| it.standing == Standing::Draining)
+            if cluster_state
+                .and_then(|cluster_state| cluster_state.record_of(node))
+                .is_some_and(|it| it.standing == MemberState::Draining)
             {
                 return Err(Refusal::BadChange { reason: format!("{node} is draining") });
             }

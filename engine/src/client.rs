@@ -21,11 +21,11 @@ pub use self::counting::Receipt;
 use self::remote::{ConnectError, Connector, Remote};
 use self::scan::{Collected, Pages, ScanOptions};
 use crate::access::NodeAccess;
-use crate::access::atlas::Atlas;
-use crate::access::dispatch::{self, Way};
-use crate::access::errand::{Aim, Errand};
+use crate::access::dispatch::{self, RequestSink};
 use crate::access::mailbox::{Slot, Wait};
 use crate::access::once::Handle;
+use crate::access::routed_request::{RoutedRequest, RoutingKey};
+use crate::access::routing_table::RoutingTable;
 use crate::clock;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
 use crate::tls::Tls;
@@ -203,7 +203,7 @@ impl Client {
         self.get_versioned(key).wait()
     }
 
-    /// Reads a range into memory. The rows of one shard are from one consistent snapshot; each shard has a snapshot of
+    /// Reads a range into memory. The rows of one shard are from one consistent view; each shard has a view of
     /// its own. One deadline holds for the whole scan. [`Client::pages`] suits a range of unknown size better.
     pub fn scan(
         &self,
@@ -221,7 +221,7 @@ impl Client {
     }
 
     /// Reads a range in pages of up to 1 MiB; only one page is in memory at a time. The rows of one shard are from one
-    /// consistent snapshot, which is held for up to 30 s; each shard has a snapshot of its own. Each page has this
+    /// consistent view, which is held for up to 30 s; each shard has a view of its own. Each page has this
     /// client's deadline.
     ///
     /// ```no_run
@@ -306,19 +306,19 @@ impl Client {
     fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
         match &self.backend {
             Backend::Remote(remote) if shard != ShardId::META && !remote.is_told_all_shards() => Ok(()),
-            _ => self.atlas().check_shard(shard),
+            _ => self.routing_table().check_shard(shard),
         }
     }
 
-    pub(crate) fn atlas(&self) -> &Atlas {
+    pub(crate) fn routing_table(&self) -> &RoutingTable {
         match &self.backend {
-            Backend::Node(shared) => shared.atlas(),
-            Backend::Remote(remote) => remote.atlas(),
+            Backend::Node(shared) => shared.routing_table(),
+            Backend::Remote(remote) => remote.routing_table(),
         }
     }
 
     fn at_shard_of<T>(&self, key: &[u8], look: impl FnOnce(&Descriptor) -> T) -> T {
-        let map = self.atlas().map();
+        let map = self.routing_table().map();
         look(map.locate(key).expect("the map covers every key, and empty keys lie in the first shard"))
     }
 
@@ -333,12 +333,12 @@ impl Client {
 
     fn start_put(&self, key: &[u8], value: &[u8]) -> Result<Wait, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, Aim::Inside, || encode_put(range_epoch, key, value))
+        self.start_write(shard, RoutingKey::Inside, || encode_put(range_epoch, key, value))
     }
 
     fn start_delete(&self, key: &[u8]) -> Result<Wait, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, Aim::Inside, || encode_delete(range_epoch, key))
+        self.start_write(shard, RoutingKey::Inside, || encode_delete(range_epoch, key))
     }
 
     fn start_batch(&self, batch: &WriteBatch) -> Result<Wait, WriteError> {
@@ -353,7 +353,9 @@ impl Client {
         if !boundary.is_empty() && batch.range_ends().any(|end| *end > boundary) {
             return Err(WriteError::SpansShards { boundary });
         }
-        self.start_write(descriptor.shard, Aim::UpTo(boundary), || encode(batch, descriptor.epoch.range))
+        self.start_write(descriptor.shard, RoutingKey::UpTo(boundary), || {
+            encode(batch, descriptor.epoch.range)
+        })
     }
 
     fn start_command(&self, key: &[u8], payload: &[u8]) -> Result<Wait, WriteError> {
@@ -362,7 +364,7 @@ impl Client {
             return Err(CommandError::BatchTooLarge(len).into());
         }
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, Aim::Key(Bytes::copy_from_slice(key)), || {
+        self.start_write(shard, RoutingKey::Key(Bytes::copy_from_slice(key)), || {
             Ok([&range_epoch.to_le_bytes()[..], payload].concat().into())
         })
     }
@@ -370,7 +372,7 @@ impl Client {
     fn start_write(
         &self,
         shard: ShardId,
-        aim: Aim,
+        routing_key: RoutingKey,
         command: impl FnOnce() -> Result<Bytes, CommandError>,
     ) -> Result<Wait, WriteError> {
         if let Backend::Node(shared) = &self.backend
@@ -379,11 +381,13 @@ impl Client {
             return Err(WriteError::from_refusal(Refusal::Busy(BusyReason::Requests)));
         }
         let deadline = self.deadline();
-        let mut errand = Errand::new(Request::Write { shard, command: command()? }, aim, deadline);
+        let mut routed_request =
+            RoutedRequest::new(Request::Write { shard, command: command()? }, routing_key, deadline);
         if let Some(handle) = &self.once {
-            errand.count_once(handle.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
+            routed_request
+                .count_once(handle.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
         }
-        self.dispatch(errand, deadline).map_err(WriteError::from_refusal)
+        self.dispatch(routed_request, deadline).map_err(WriteError::from_refusal)
     }
 
     /// A get on this thread; `None` = ask the core.
@@ -413,16 +417,16 @@ impl Client {
     }
 
     fn start_read(&self, request: Request, deadline: Nanos) -> Started {
-        self.dispatch(Errand::new(request, Aim::Inside, deadline), deadline)
+        self.dispatch(RoutedRequest::new(request, RoutingKey::Inside, deadline), deadline)
     }
 
-    fn dispatch(&self, errand: Errand, deadline: Nanos) -> Started {
+    fn dispatch(&self, routed_request: RoutedRequest, deadline: Nanos) -> Started {
         let wait = Wait { slot: Slot::new(), deadline };
         let slot = wait.slot.clone();
         let done = move |answer| slot.answer(answer);
         match &self.backend {
-            Backend::Node(shared) => dispatch::start(shared, errand, done)?,
-            Backend::Remote(remote) => dispatch::start(remote, errand, done)?,
+            Backend::Node(shared) => dispatch::start(shared, routed_request, done)?,
+            Backend::Remote(remote) => dispatch::start(remote, routed_request, done)?,
         }
         Ok(wait)
     }

@@ -35,7 +35,7 @@ pub struct Member {
 /// Where the shards' state is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Store {
-    /// In memory, dumped whole from time to time. For tests, and for states that are small against the memory.
+    /// In memory, saved whole from time to time. For tests, and for states that are small against the memory.
     Memory,
     /// In tables on disk, with recent writes in memory.
     Lsm(LsmSettings),
@@ -133,13 +133,13 @@ pub struct Config {
     pub send_queue_bytes_max: usize,
     /// Size of a shard's in-memory log at which the shard flushes its state. Default 4 MiB.
     pub flush_log_bytes: usize,
-    /// Size of a shard's in-memory log from which on slow followers must catch up by a dump. A log that is smaller than
-    /// half of the shard's state is kept for them all the same. A large shard flushes when its log has reached half of
-    /// its state, or this size. Default 128 MiB.
+    /// Size of a shard's in-memory log from which on slow followers must catch up by a snapshot. A log that is smaller
+    /// than half of the shard's state is kept for them all the same. A large shard flushes when its log has reached
+    /// half of its state, or this size. Default 128 MiB.
     pub log_bytes_max: usize,
     /// Memory for the logs of all shards of this node; each core has an equal part. From half of it on, slow followers
-    /// are fed less, and what only they need is dropped: they catch up by a dump. At all of it, writes are refused as
-    /// [`BusyReason::LogMemory`](crate::BusyReason). At least twice `flush_log_bytes` per core. Default 512 MiB.
+    /// are fed less, and what only they need is dropped: they catch up by a snapshot. At all of it, writes are refused
+    /// as [`BusyReason::LogMemory`](crate::BusyReason). At least twice `flush_log_bytes` per core. Default 512 MiB.
     pub log_memory_bytes: usize,
     /// Settings of the write-ahead log.
     pub wal: WalSettings,

@@ -9,7 +9,7 @@ pub(crate) mod listing;
 use self::listing::{Listing, Lookup};
 use crate::codec::{self, CodecError, FrameKind};
 use crate::config::DriverKind;
-use crate::meta::{Question, Reply};
+use crate::meta::{MetaRequest, Reply};
 use crate::tls::{TlsStatus, TrustStatus};
 use floe_raft::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub(crate) enum ControlRequest {
     /// The node is to change settings.
     Tune(Tune),
     /// A request about the cluster. The node passes most of them on to the meta shard's leader.
-    Meta(Question),
+    Meta(MetaRequest),
     /// Which driver does the node run on?
     Driver,
 }

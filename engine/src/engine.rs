@@ -1,12 +1,12 @@
 //! A node: opens its directory, runs its cores, hands out clients.
 
 mod entry;
-mod liaison;
 mod notes;
 mod parts;
+mod registry_watcher;
 
-use self::liaison::Liaison;
 use self::parts::Parts;
+use self::registry_watcher::RegistryWatcher;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
 use crate::client::remote::Connector;
@@ -27,7 +27,7 @@ use crate::space::{self, Needs};
 use crate::store::{Janitor, LsmStore, Stores};
 use crate::tls::{Keyring, TlsStatus};
 use crate::transport::gateway::Gateway;
-use crate::transport::{Acceptor, HelloIdentity, Inquirer, PeerStores};
+use crate::transport::{Acceptor, HelloIdentity, PeerProber, PeerStores};
 use crate::tuning::Tuner;
 use crate::worker::MachineFactory;
 use floe_raft::ConfigError;
@@ -66,8 +66,8 @@ pub struct Engine {
 struct Running {
     threads: Vec<JoinHandle<()>>,
     acceptor: Option<Acceptor>,
-    inquirer: Option<Inquirer>,
-    liaison: Option<Liaison>,
+    peer_prober: Option<PeerProber>,
+    registry_watcher: Option<RegistryWatcher>,
     /// Looks how full the disk is.
     disk_watch: Option<space::Watch>,
     /// Held until the cores are gone.
@@ -143,7 +143,7 @@ impl Engine {
         let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
         let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
-        fit::report(&settings, entry.board.members().len().saturating_sub(1));
+        fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
         let (config, parts) = (&settings.config, Parts::new(&settings, machines, stores, entry));
         let tuner =
             Arc::new(Tuner::new(&settings, parts.mailboxes.clone(), janitor.as_ref().map(Janitor::stores)));
@@ -162,8 +162,9 @@ impl Engine {
         drop(events);
         let Parts { mailboxes, metrics, identity, stores, cells, entry, .. } = parts;
 
-        let (node, cores, board) = (config.node, config.cores, Some(entry.board));
-        let shared = Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, driver, cells, node, board });
+        let (node, cores, cluster_state) = (config.node, config.cores, Some(entry.cluster_state));
+        let shared =
+            Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, driver, cells, node, cluster_state });
         let client = Client::new(Backend::Node(shared.clone()), config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
@@ -222,17 +223,26 @@ impl Engine {
             self.keyring.clone(),
         );
         *self.gateway.get_mut() = Some(gateway.clone());
-        if let Some((listener, board)) = listener.zip(self.shared.board.as_ref()) {
+        if let Some((listener, cluster_state)) = listener.zip(self.shared.cluster_state.as_ref()) {
             // The boot record has the store's id by now. Mostly there is no such file.
             let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
-            let known =
-                board.setup.founding.members.iter().copied().filter(|&node| node != config.node).collect();
-            let listed =
-                board.members().into_iter().filter(|(node, _)| board.setup.listed.contains_key(node));
+            let known = cluster_state
+                .setup
+                .founding
+                .members
+                .iter()
+                .copied()
+                .filter(|&node| node != config.node)
+                .collect();
+            let listed = cluster_state
+                .members()
+                .into_iter()
+                .filter(|(node, _)| cluster_state.setup.listed.contains_key(node));
             let (mailboxes, keyring) = (self.mailboxes.clone(), self.keyring.clone());
-            let inquirer = Inquirer::start(own.clone(), listed.collect(), stores.clone(), keyring.clone());
+            let peer_prober =
+                PeerProber::start(own.clone(), listed.collect(), stores.clone(), keyring.clone());
             let running = self.running.get_mut();
-            running.inquirer = Some(inquirer.map_err(OpenError::Spawn)?);
+            running.peer_prober = Some(peer_prober.map_err(OpenError::Spawn)?);
             let acceptor = Acceptor::start(
                 listener,
                 own,
@@ -244,8 +254,9 @@ impl Engine {
             );
             let bound = running.acceptor.insert(acceptor.map_err(OpenError::Spawn)?).address();
             self.bound = Some(bound);
-            let liaison = Liaison::start(config, board, gateway, Connector::of_node(keyring), bound);
-            running.liaison = Some(liaison.map_err(OpenError::Spawn)?);
+            let registry_watcher =
+                RegistryWatcher::start(config, cluster_state, gateway, Connector::of_node(keyring), bound);
+            running.registry_watcher = Some(registry_watcher.map_err(OpenError::Spawn)?);
         }
         Ok(())
     }
@@ -291,9 +302,9 @@ impl Engine {
     /// The address at which others reach this node, if it has one.
     pub fn address(&self) -> Option<&str> {
         self.shared
-            .board
+            .cluster_state
             .as_ref()
-            .map(|board| &*board.setup.card.address)
+            .map(|cluster_state| &*cluster_state.setup.node_info.address)
             .filter(|address| !address.is_empty())
     }
 
@@ -305,7 +316,7 @@ impl Engine {
     /// How the cluster stood at this node's last report; `None` if the meta shard hasn't answered for five seconds.
     /// Unlike [`Client::cluster`] it asks nobody.
     pub fn cluster(&self) -> Option<ClusterStatus> {
-        self.shared.board.as_ref()?.status(clock::now())
+        self.shared.cluster_state.as_ref()?.status(clock::now())
     }
 
     /// What was found at start.
@@ -351,7 +362,7 @@ impl Engine {
     /// Why the node is cut off from its cluster, for the command's `/health`.
     #[doc(hidden)]
     pub fn isolation(&self) -> Option<String> {
-        self.shared.board.as_ref()?.isolation(clock::now())
+        self.shared.cluster_state.as_ref()?.isolation(clock::now())
     }
 
     /// How the node's TLS stands, and when its certificate expires; `None` if it has no TLS, or was stopped.
@@ -399,7 +410,7 @@ impl Engine {
     /// ```
     pub fn stop(&self) {
         let mut running = self.running.lock();
-        running.inquirer = None;
+        running.peer_prober = None;
         running.disk_watch = None;
         if let Some(acceptor) = running.acceptor.take() {
             acceptor.stop();
@@ -419,7 +430,7 @@ impl Engine {
             gateway.close();
         }
         drop(janitor);
-        running.liaison = None;
+        running.registry_watcher = None;
         running.lock = None;
     }
 

@@ -166,9 +166,9 @@ pub enum ReadError {
     /// Try another node, or allow a greater age.
     #[error("too stale: the replica here is {}", describe_age(.0))]
     TooStale(Option<Duration>),
-    /// The snapshot that a scan reads is gone: it was held for 30 s, its node stopped, or that node's write buffer is
-    /// full. To go on in a new snapshot, ask [`Pages`](crate::Pages) for the next page again.
-    #[error("the snapshot that the scan reads is gone; the rows that follow are from a newer one")]
+    /// The view that a scan reads is gone: it was held for 30 s, its node stopped, or that node's write buffer is
+    /// full. To go on in a new view, ask [`Pages`](crate::Pages) for the next page again.
+    #[error("the view that the scan reads is gone; the rows that follow are from a newer one")]
     SnapshotGone,
     /// Trying again won't help: the role of the client's certificate lacks what the text names.
     #[error("denied: {0}")]

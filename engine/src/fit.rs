@@ -3,7 +3,7 @@
 //! A container, a unit of systemd or `taskset` leaves a process some of the processors, a quota of their time, and a
 //! limit of memory. A node looks at these once, when it opens.
 
-use crate::access::gate::BACKLOG_BYTES_MAX;
+use crate::access::load_shedder::BACKLOG_BYTES_MAX;
 use crate::config::{CORES_MAX, Config, Settings, Store};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::Path;
@@ -63,7 +63,7 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
 }
 
 /// Bytes that logs, write buffer, cache, sessions and queues may take together. Each core is taken to have one
-/// connection to each peer. What remote clients, dumps and a state in memory take comes on top.
+/// connection to each peer. What remote clients, snapshots and a state in memory take comes on top.
 fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
     let config = &settings.config;
     let of_store = match &config.store {

@@ -27,7 +27,7 @@
 //! - An acknowledged write is durable on a majority of its shard's replicas, and survives any minority
 //!   of them failing in any way, and the power failing on all of them at once.
 //! - Reads see every write that was acknowledged before they began, unless [`Consistency::Stale`] is asked for by name;
-//!   [`Consistency::LinearizableLocal`] reads this node's own replica. A scan is one snapshot per shard.
+//!   [`Consistency::LinearizableLocal`] reads this node's own replica. A scan is one view per shard.
 //! - An error says whether the write surely didn't happen ([`WriteError::is_surely_not_done`]) or may have. With
 //!   [`Client::exactly_once`] a write is sent again until that is known.
 //! - Every queue has a bound; at the bound a call is refused at once as `Busy`.
@@ -129,7 +129,18 @@ pub use seam::disk;
 #[doc(hidden)]
 pub use transport::gateway;
 #[doc(hidden)]
-pub use worker::{dumps, requests, routing, running, settle, start};
+pub use worker::{requests, routing, settle, start};
+#[doc(hidden)]
+pub mod dumps {
+    pub use crate::worker::snapshots::{
+        SNAPSHOT_DIR as DUMP_DIR, Snapshots as Dumps, snapshot_name as dump_name, snapshot_path as dump_path,
+        snapshot_shard as dump_shard,
+    };
+}
+#[doc(hidden)]
+pub mod running {
+    pub use crate::worker::core::Core as Running;
+}
 
 pub use bytes::Bytes;
 pub use floe_raft::{ConfigError, Mark, Membership, ReplicaId};

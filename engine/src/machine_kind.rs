@@ -10,11 +10,11 @@
 //! +-----------+---------+-----------------------------+--------------------------+
 //! ```
 //!
-//! A directory of an older build has no such file. It gets one once a start has restored a dump, which shows the kind.
-//! Until then, a dump that can't be restored shows which kind wrote it ([`unreadable`]).
+//! A directory of an older build has no such file. It gets one once a start has restored a snapshot, which shows the
+//! kind. Until then, a snapshot that can't be restored shows which kind wrote it ([`unreadable`]).
 
 use crate::codec::checksum;
-use crate::store::{CHECKPOINT_MAGIC, LSM_DUMP_MAGIC, LSM_KIND};
+use crate::store::{CHECKPOINT_MAGIC, LSM_KIND, LSM_SNAPSHOT_MAGIC};
 use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -30,7 +30,7 @@ const FILE_NEW: &str = "machine.floe.new";
 pub(crate) enum Noted {
     /// The note is there.
     Yes,
-    /// There is no note yet. Once the directory's dumps are restored, [`note`] must be called.
+    /// There is no note yet. Once the directory's snapshots are restored, [`note`] must be called.
     AfterStart,
     /// There is no note, and nothing in the directory shows the kind.
     Unknown,
@@ -48,8 +48,9 @@ pub(crate) fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
     let bytes = match fs::read(dir.join(FILE)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let has_dumps = fs::read_dir(dir.join("dump")).is_ok_and(|mut dumps| dumps.next().is_some());
-            return Ok(if has_dumps { Noted::AfterStart } else { Noted::Unknown });
+            let has_snapshots =
+                fs::read_dir(dir.join("dump")).is_ok_and(|mut snapshots| snapshots.next().is_some());
+            return Ok(if has_snapshots { Noted::AfterStart } else { Noted::Unknown });
         }
         Err(error) => return Err(format!("{FILE} can't be read: {error}")),
     };
@@ -97,16 +98,17 @@ fn decode(bytes: &[u8]) -> Result<&str, String> {
     }
 }
 
-/// Why a machine of the kind `is` can't restore an intact dump. `None` = the dump is of that kind, so a file that it
-/// names must be damaged.
+/// Why a machine of the kind `is` can't restore an intact snapshot. `None` = the snapshot is of that kind, so a file
+/// that it names must be damaged.
 pub(crate) fn unreadable(body: &[u8], is: &str) -> Option<String> {
-    let kinds = [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_DUMP_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
+    let kinds =
+        [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
     match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
         Some((_, was)) if was == is => None,
         Some((_, was)) => Some(refusal(was, is)),
         None if is_built_in(is) => Some(refusal("", is)),
         None => Some(
-            "the dump itself is intact, so another state machine wrote it, or the machine's own files are damaged"
+            "the snapshot itself is intact, so another state machine wrote it, or the machine's own files are damaged"
                 .into(),
         ),
     }

@@ -120,8 +120,8 @@ numbers! {
     gauge groups_retrying,
     /// Shards that are led here and have a follower that is still to be brought up to date.
     gauge groups_settling,
-    /// Dumps that replicas of this node installed from their leaders, because they had fallen behind the log.
-    counter dumps_installed,
+    /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
+    counter snapshots_installed,
     /// Flushes put off by a second because tables waited for compaction.
     counter flushes_postponed,
     /// Linearizable reads served.

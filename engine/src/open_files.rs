@@ -1,8 +1,8 @@
 //! File descriptors: how many this process may have, how many a node needs, and what happens when none is left.
 //!
-//! When none is left, files of the log, dumps and connections wait and try again, as on a full disk. The log says so,
-//! and so do `floe status` and `/health` ([`are_lacking`]). Thousands of clients would take the most descriptors, so a
-//! node serves only as many as leave enough for its files (`clients_served`).
+//! When none is left, files of the log, snapshots and connections wait and try again, as on a full disk. The log says
+//! so, and so do `floe status` and `/health` ([`are_lacking`]). Thousands of clients would take the most descriptors,
+//! so a node serves only as many as leave enough for its files (`clients_served`).
 
 use crate::clock;
 use crate::config::{Config, Store};

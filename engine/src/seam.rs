@@ -112,7 +112,7 @@ pub enum CoreMessage {
     /// To core 0: every shard that has its home on this core is durable in this core's own stream.
     Settled,
     /// From the core of a shard that has split to that of its child.
-    Half(Parcel),
+    Half(SplitChildMessage),
     /// The way back: the split is finished on this node.
     SplitFinished {
         /// The shard that has split.
@@ -124,17 +124,17 @@ pub enum CoreMessage {
 
 /// A [`Half`] in a message, which its receiver takes out.
 #[derive(Clone)]
-pub struct Parcel(pub(crate) Arc<Mutex<Option<Box<Half>>>>);
+pub struct SplitChildMessage(pub(crate) Arc<Mutex<Option<Box<Half>>>>);
 
-impl PartialEq for Parcel {
+impl PartialEq for SplitChildMessage {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Parcel {}
+impl Eq for SplitChildMessage {}
 
-impl fmt::Debug for Parcel {
+impl fmt::Debug for SplitChildMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.lock().as_ref().map(|half| half.shard()).fmt(f)
     }

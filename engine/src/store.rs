@@ -4,8 +4,8 @@
 //! - `memtable`, `ranges`: rows and deleted ranges in memory, and the node's budget for them;
 //! - `view`: a state at one moment, for readers on any thread;
 //! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
-//! - `flush`, `staging`, `dump_format`: how a memtable or a leader's dump gets into the tables, and what dumps look
-//!   like;
+//! - `flush`, `staging`, `snapshot_format`: how a memtable or a leader's snapshot gets into the tables, and what
+//!   snapshots look like;
 //! - `checkpoint`: how a small memtable is saved without a table;
 //! - `tree`, `changes`, `limiter`: the tables, and the only users of lsm-tree;
 //! - `stores`: what the shards of a node share, and the threads that compact.
@@ -15,13 +15,13 @@
 
 mod changes;
 mod checkpoint;
-mod dump_format;
 mod flush;
 mod gaps;
 mod limiter;
 mod lsm_store;
 mod memtable;
 mod ranges;
+mod snapshot_format;
 mod staging;
 mod stores;
 mod tree;
@@ -31,7 +31,7 @@ mod view;
 mod tests;
 
 pub(crate) use checkpoint::CHECKPOINT_MAGIC;
-pub(crate) use dump_format::LSM_DUMP_MAGIC;
 pub(crate) use lsm_store::LSM_KIND;
 pub use lsm_store::LsmStore;
+pub(crate) use snapshot_format::LSM_SNAPSHOT_MAGIC;
 pub use stores::{Janitor, Stores};

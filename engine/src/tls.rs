@@ -2,8 +2,8 @@
 //!
 //! A [`Keyring`] holds a process's own certificate and the CAs that it trusts, and follows their files. It makes a
 //! [`Cipher`] for each connection. A cipher turns bytes into records and back, and never touches a socket: the
-//! transport runs the handshake on a hello's thread, and then hands socket and cipher to a core or a desk. The other
-//! end's [`Certificate`] names a node by its number, or a client with its [`Role`].
+//! transport runs the handshake on a hello's thread, and then hands socket and cipher to a core or a client poller. The
+//! other end's [`Certificate`] names a node by its number, or a client with its [`Role`].
 //!
 //! Invariants:
 //! - No session is resumed, so every connection has shown a certificate.

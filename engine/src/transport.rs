@@ -28,15 +28,15 @@
 //! in commands that administer the cluster, and in clients of older builds.
 //!
 //! An address says nothing about who answers there. So from protocol version 6 on, a node that connects names the node
-//! that it means, and both ends name their *origin*: the random identity of their cluster ([`Board::origin`]). Older
-//! builds read exactly 80 bytes, so a core only offers this *postscript*, by byte 19. The acceptor asks for it with a
-//! reply of code 65535, and checks it before it judges anything else. A client finds the origin in the reply.
+//! that it means, and both ends name their *origin*: the random identity of their cluster ([`ClusterState::origin`]).
+//! Older builds read exactly 80 bytes, so a core only offers this *postscript*, by byte 19. The acceptor asks for it
+//! with a reply of code 65535, and checks it before it judges anything else. A client finds the origin in the reply.
 //!
-//! [`Board::origin`]: crate::meta::Board::origin
+//! [`ClusterState::origin`]: crate::meta::Cluster state::origin
 //!
 //! A node never changes its store, and never goes back to an older copy of it. To check this, each end tells a number
 //! of its own last start, and the other's last start that it knows. Both compare what they are told with what they have
-//! noted (`roster.rs`).
+//! noted (`incarnations.rs`).
 //!
 //! If both nodes tell their starts (older builds say 0), the one that connects has the last word: it sends a reply like
 //! the acceptor's. So both logs have the reason of a refusal, whichever end refuses, and a connection counts only when
@@ -48,16 +48,16 @@
 //!
 //! Invariants: nothing that a stranger sends makes a parser panic, or allocate more than a record of TLS and a chain of
 //! certificates; a stranger holds a place for [`HELLO_TIMEOUT`] per step at the most, and keeps nobody out
-//! (`lobby.rs`).
+//! (`handshakes.rs`).
 
 mod acceptor;
 mod channel;
 mod dialer;
 pub mod gateway;
-mod inquirer;
-mod lobby;
+mod handshakes;
+mod incarnations;
+mod peer_prober;
 mod peer_stores;
-mod roster;
 #[cfg(test)]
 mod tests;
 
@@ -65,9 +65,9 @@ pub use acceptor::Acceptor;
 pub(crate) use channel::Channel;
 pub(crate) use dialer::connect;
 pub use dialer::{DialError, DialSetup, Dialer};
-pub use inquirer::Inquirer;
+pub use incarnations::{Objection, PeerIncarnations, judge_by_registry};
+pub use peer_prober::PeerProber;
 pub use peer_stores::PeerStores;
-pub use roster::{Objection, Roster, judge_by_registry};
 
 use crate::access::mailbox::PeerSocket;
 use crate::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};
@@ -281,7 +281,7 @@ impl Hello {
         self.protocol_max >= 6
     }
 
-    /// Whether the sender applies the entries that end sessions, and reads the dumps that follow them.
+    /// Whether the sender applies the entries that end sessions, and reads the snapshots that follow them.
     pub(crate) fn knows_expiry(&self) -> bool {
         self.protocol_max >= 6
     }

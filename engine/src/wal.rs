@@ -173,8 +173,8 @@ pub enum Record {
         /// The new hard state.
         state: HardState,
     },
-    /// The dump `generation` is durable and holds everything up to `flushed`, so the log before that can go. The record
-    /// is ignored if a snapshot of a newer generation was installed before it.
+    /// The snapshot `generation` is durable and holds everything up to `flushed`, so the log before that can go. The
+    /// record is ignored if a snapshot of a newer generation was installed before it.
     TruncatePrefix {
         /// The shard.
         shard: ShardId,
@@ -182,7 +182,7 @@ pub enum Record {
         replica: ReplicaId,
         /// The shard's log starts after this mark from now on.
         flushed: Mark,
-        /// The number of the dump that holds the state at `flushed`.
+        /// The number of the snapshot that holds the state at `flushed`.
         generation: u64,
     },
     /// A snapshot replaces the state. Its files are durable already: this record is the commit point.
@@ -193,7 +193,7 @@ pub enum Record {
         replica: ReplicaId,
         /// The shard's log starts after this mark from now on.
         mark: Mark,
-        /// The number of the dump that holds the state at `mark`.
+        /// The number of the snapshot that holds the state at `mark`.
         generation: u64,
         /// The shard's descriptor at `mark`; opaque here.
         descriptor: Bytes,

@@ -12,27 +12,27 @@
 //! - After a failed write the core acknowledges nothing and sends nothing any more.
 
 mod agent;
+mod backpressure;
 pub mod boot;
 mod connections;
+pub mod core;
 mod disk_watch;
-pub mod dumps;
 mod founding;
+mod placement;
 mod promise;
 pub mod requests;
 mod restore;
-mod room;
 pub mod routing;
-pub mod running;
 pub mod settle;
+pub mod snapshots;
 mod splits;
 pub mod start;
-mod stewardship;
 mod stopping;
 mod tuning;
 
 use crate::access::read_cell::ReadCells;
 use crate::config::WalSettings;
-use crate::meta::Board;
+use crate::meta::ClusterState;
 use crate::metrics::{CoreMetrics, add};
 use crate::seam::boot_record::{BootRecord, Founding};
 use crate::seam::disk::{DiskPath, OpOwner};
@@ -40,7 +40,7 @@ use crate::seam::tuning::CoreTuning;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::space::DiskSpace;
 use crate::worker::boot::{Boot, Identity};
-use crate::worker::running::{Progress, Running};
+use crate::worker::core::{Core, Progress};
 use crate::worker::start::{FoundAtStart, Start};
 use floe_raft::Nanos;
 use floe_shard::descriptor::Descriptor;
@@ -87,7 +87,7 @@ pub struct WorkerConfig {
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
     /// What the node knows of its cluster; `None` in tests that need no meta shard.
-    pub board: Option<Arc<Board>>,
+    pub cluster_state: Option<Arc<ClusterState>>,
 }
 
 impl WorkerConfig {
@@ -100,9 +100,9 @@ impl WorkerConfig {
 enum Phase {
     /// Core 0 reads and raises the boot record; the others wait for it.
     Booting(Option<Box<Boot>>),
-    /// Reading the log and the dumps.
+    /// Reading the log and the snapshots.
     Starting(Box<Start>, Arc<BootRecord>),
-    Running(Box<Running>),
+    Running(Box<Core>),
     /// The core has failed or was shut down, for this reason.
     Ended(String),
 }
@@ -253,7 +253,7 @@ impl Worker {
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk).map_err(Failure::Boot)? {
                     let record = Arc::new(record);
-                    self.config.board.iter().for_each(|board| board.on_boot(&record));
+                    self.config.cluster_state.iter().for_each(|cluster_state| cluster_state.on_boot(&record));
                     for core in 1..self.config.cores {
                         effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
                     }
@@ -298,7 +298,7 @@ impl Worker {
         found: FoundAtStart,
         effects: &mut Effects,
     ) -> Result<(), Failure> {
-        let mut running = Running::new(now, &self.config, self.seed, record, found, effects)?;
+        let mut running = Core::new(now, &self.config, self.seed, record, found, effects)?;
         if let Some(tuning) = self.early_tuning.take() {
             running.tune(now, &tuning);
         }

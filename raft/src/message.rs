@@ -107,7 +107,7 @@ pub enum Body {
         stamp: FollowerStamp,
     },
     /// The leader is alive; sent when no append went to this replica in the last interval. The layer
-    /// above packs these of all groups into one beat per core pair.
+    /// above packs these of all groups into one heartbeat per core pair.
     Heartbeat {
         /// The leader's commit index, never above what is known to match on the receiver.
         commit: Index,

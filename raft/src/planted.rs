@@ -101,19 +101,19 @@ pub enum Planted {
     FetchedPushedOut,
     /// What was read for a command's conditions answers later ones, too.
     FetchedOutlivesCommand,
-    /// A dump lacks the last row.
-    DumpLosesRow,
-    /// A dump says that it is older than it is: what it holds is applied again.
-    DumpMarkTooOld,
-    /// The log is cut before the dump's name is durable.
-    DumpNameNotSynced,
-    /// A transferred dump counts before its record is durable.
+    /// A snapshot lacks the last row.
+    SnapshotLosesRow,
+    /// A snapshot says that it is older than it is: what it holds is applied again.
+    SnapshotMarkTooOld,
+    /// The log is cut before the snapshot's name is durable.
+    SnapshotNameNotSynced,
+    /// A transferred snapshot counts before its record is durable.
     InstallBeforeRecord,
-    /// Nobody checks a dump's checksums.
-    DumpNotChecked,
-    /// Dumps that nothing names stay for ever.
-    StrayDumpsKept,
-    /// What a machine's files hold is applied again, if they are ahead of the dump that names them.
+    /// Nobody checks a snapshot's checksums.
+    SnapshotNotChecked,
+    /// Snapshots that nothing names stay for ever.
+    StraySnapshotsKept,
+    /// What a machine's files hold is applied again, if they are ahead of the snapshot that names them.
     FilesAheadReplayed,
     /// Files of the state that a transferred one replaces go before the record of that is durable.
     FormerFilesGone,
@@ -161,10 +161,10 @@ pub enum Planted {
     MetaTombstoneIgnored,
     /// A store that asks to join once more gets another number.
     JoinedTwice,
-    /// A replica names a dump from after a split before the new shard has committed anything.
-    DumpBeforeSplitEnds,
-    /// A follower gets a dump from after a split before the new shard has committed anything.
-    DumpSkipsSplit,
+    /// A replica names a snapshot from after a split before the new shard has committed anything.
+    SnapshotBeforeSplitEnds,
+    /// A follower gets a snapshot from after a split before the new shard has committed anything.
+    SnapshotSkipsSplit,
     /// A split that is replayed brings back a replica that was destroyed.
     HalfIgnoresTombstone,
     /// A split that is replayed takes the place of a living replica.
@@ -179,8 +179,8 @@ pub enum Planted {
     VersionsBeginAnew,
     /// A shard that was split off doesn't get the results of writes that count once.
     ResultsNotInherited,
-    /// Dumps lack the results of writes that count once.
-    ResultsNotDumped,
+    /// Snapshots lack the results of writes that count once.
+    ResultsNotSaved,
     /// The horizon doesn't rise when a handle's results are dropped.
     HorizonStays,
     /// A write that counts once and has the wrong range epoch is noted as if it had a result.
@@ -236,12 +236,12 @@ impl Planted {
         Self::PageOfCurrentState,
         Self::FetchedPushedOut,
         Self::FetchedOutlivesCommand,
-        Self::DumpLosesRow,
-        Self::DumpMarkTooOld,
-        Self::DumpNameNotSynced,
+        Self::SnapshotLosesRow,
+        Self::SnapshotMarkTooOld,
+        Self::SnapshotNameNotSynced,
         Self::InstallBeforeRecord,
-        Self::DumpNotChecked,
-        Self::StrayDumpsKept,
+        Self::SnapshotNotChecked,
+        Self::StraySnapshotsKept,
         Self::FilesAheadReplayed,
         Self::FormerFilesGone,
         Self::FilesGoneBeforeTombstone,
@@ -265,8 +265,8 @@ impl Planted {
         Self::MetaBornTwice,
         Self::MetaTombstoneIgnored,
         Self::JoinedTwice,
-        Self::DumpBeforeSplitEnds,
-        Self::DumpSkipsSplit,
+        Self::SnapshotBeforeSplitEnds,
+        Self::SnapshotSkipsSplit,
         Self::HalfIgnoresTombstone,
         Self::HalfReplacesReplica,
         Self::SplitKeepsEpoch,
@@ -274,7 +274,7 @@ impl Planted {
         Self::CommitToldEarly,
         Self::VersionsBeginAnew,
         Self::ResultsNotInherited,
-        Self::ResultsNotDumped,
+        Self::ResultsNotSaved,
         Self::HorizonStays,
         Self::RefusalNoted,
         Self::DoubtForgotten,
@@ -329,7 +329,7 @@ pub enum Bug {
     ReleaseBeforePublish,
     /// A late release ends the tie of a later term.
     ReleaseOfAnyTerm,
-    /// A replica applies, and so dumps, what its own log doesn't hold durably.
+    /// A replica applies, and so snapshots, what its own log doesn't hold durably.
     FlushAheadOfLog,
     /// A release that is lost isn't repeated.
     ReleaseOnce,

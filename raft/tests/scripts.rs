@@ -241,7 +241,7 @@ impl Script {
         panic!("messages never end");
     }
 
-    /// Time passes from event to event: deadlines, and the beat of all leaders.
+    /// Time passes from event to event: deadlines, and the heartbeat of all leaders.
     fn pass(&mut self, ns: Nanos, with_delivery: bool) {
         let end = self.cluster.now + ns;
         loop {

@@ -12,19 +12,19 @@ pub struct ShardConfig {
     pub raft: floe_raft::Config,
     /// Cores of this node.
     pub cores: u16,
-    /// A shard is dumped when this much was applied since its last dump, or half of its state's size, if
-    /// that is more (big states aren't dumped all the time), but never more than `log_bytes_max`.
+    /// A shard is saved when this much was applied since its last snapshot, or half of its state's size, if
+    /// that is more (big states aren't saved all the time), but never more than `log_bytes_max`.
     /// Default 4 MiB.
     pub flush_log_bytes: usize,
-    /// A shard whose log in memory takes more than this, and more than half of its state, drops what is dumped, even
-    /// if a follower still needs it. That follower gets the dump. Default 32 MiB.
+    /// A shard whose log in memory takes more than this, and more than half of its state, drops what is saved, even
+    /// if a follower still needs it. That follower gets the snapshot. Default 32 MiB.
     pub log_bytes_max: usize,
     /// What the logs in memory of all shards of this core may take together. It is a part of the node's budget: see
-    /// `dump/log_budget.rs`. At least twice `flush_log_bytes`. Default 256 MiB.
+    /// `snapshot/log_budget.rs`. At least twice `flush_log_bytes`. Default 256 MiB.
     pub core_log_bytes_max: usize,
     /// Bytes of one chunk of a transfer; a multiple of 4096, at most [`DUMP_PULL_BYTES_MAX`]. Default 1 MiB.
     pub dump_chunk_bytes: u32,
-    /// Dumps that are saved at the same time. One more may be for followers, if a machine with files makes it.
+    /// Snapshots that are saved at the same time. One more may be for followers, if a machine with files makes it.
     /// Default 2.
     pub dumps_in_flight: usize,
     /// A group in which nothing was written or read for so long goes quiet; `Nanos::MAX` = never. Between cores that

@@ -1,7 +1,7 @@
 //! A shard's descriptor: its range, its epoch and its members. Replicated with the shard; the
 //! shard's own copy is the truth, every other copy is a hint.
 //!
-//! - `codec`: a descriptor as bytes, in log records, dumps and frames;
+//! - `codec`: a descriptor as bytes, in log records, snapshots and frames;
 //! - `shard_map`: which shard owns which key, as a caller knows it.
 
 mod codec;

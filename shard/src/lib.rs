@@ -12,7 +12,7 @@
 //! | `multi_raft/` | what comes in, a turn of the core, what goes out |
 //! | `group/` | one replica: its Raft group, what waits in it, its members |
 //! | `leadership/` | who leads which shard, and whether that node lives |
-//! | `dump/` | a shard's state in one file: when it is made, how it gets to a follower |
+//! | `snapshot/` | a shard's state in one file: when it is made, how it gets to a follower |
 //! | `split/` | a shard becomes two |
 //! | `machine/` | the state machine behind a replica, and the one in memory |
 //! | `descriptor/` | which shard owns which keys, and who its members are |
@@ -64,7 +64,6 @@ pub mod command;
 mod config;
 mod cursor;
 pub mod descriptor;
-mod dump;
 mod group;
 pub mod ids;
 mod leadership;
@@ -75,6 +74,7 @@ pub mod peer;
 mod query;
 pub mod request;
 mod results;
+mod snapshot;
 mod split;
 
 pub use command::{
@@ -85,7 +85,6 @@ pub use command::{
 };
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
-pub use dump::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use group::FOUNDED_AT;
 pub use ids::{CoreAddr, Epoch, NodeId, ShardId};
 #[doc(hidden)]
@@ -108,4 +107,5 @@ pub use request::{
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
 pub use results::{Expiry, Results};
+pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use split::{Half, Split, SplitEvent, SplitLimits};

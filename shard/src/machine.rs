@@ -6,8 +6,8 @@
 //! - `row_tree`, `stored_key`: the map and its keys, which machines with files of their own use, too;
 //! - `fetched`: what a command's conditions look at, for machines whose rows may lie on a disk.
 //!
-//! Each replica owns one machine and calls it on the core; a driver runs its jobs and writes its dumps on threads of
-//! their own. The room knows neither Raft groups nor cores.
+//! Each replica owns one machine and calls it on the core; a driver runs its jobs and writes its snapshots on threads
+//! of their own. The room knows neither Raft groups nor cores.
 //!
 //! Invariants: a state is a function of the commands applied so far; nothing that is called on the core waits for a
 //! disk.

@@ -47,12 +47,12 @@ pub use status::{ShardStatus, Stats};
 pub(crate) use table::Table;
 
 use crate::config::{BatchLimits, ShardConfig};
-use crate::dump::Dumps;
 use crate::group::{Interner, Lifecycle, OnDurable, Replica};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Leadership;
 use crate::leadership::support::Boot;
 use crate::output::PersistToken;
+use crate::snapshot::Snapshots;
 use crate::split::Splits;
 use admission::Admission;
 use callers::Callers;
@@ -128,9 +128,9 @@ pub struct MultiRaft {
 
     pub(crate) splits: Splits,
 
-    // Dumps.
-    pub(crate) dumps: Dumps,
-    /// Slots that each heartbeat looks after. Their replicas send or receive a dump, hand over their leadership, or
+    // Snapshots.
+    pub(crate) snapshots: Snapshots,
+    /// Slots that each heartbeat looks after. Their replicas send or receive a snapshot, hand over their leadership, or
     /// have a change of members that waits.
     pub(crate) watched: BTreeSet<usize>,
 }
@@ -170,7 +170,7 @@ impl MultiRaft {
             unled_lap: Lap::default(),
             watched: BTreeSet::new(),
             splits: Splits::default(),
-            dumps: Dumps::default(),
+            snapshots: Snapshots::default(),
             jobs: Jobs::default(),
             sessions: Sessions::default(),
             next_output: NextOutput::default(),
@@ -344,7 +344,7 @@ impl MultiRaft {
                     self.booting -= 1;
                     self.greet_siblings(slot);
                 }
-                OnDurable::Remove(generation) => self.remove_dump(slot, generation),
+                OnDurable::Remove(generation) => self.remove_snapshot(slot, generation),
                 OnDurable::Leave => self.finish_leave(slot),
             }
         }

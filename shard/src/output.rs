@@ -31,27 +31,27 @@ pub enum LogWrite {
         /// The state.
         state: HardState,
     },
-    /// A dump at `flushed` is durable: the log up to it is no longer needed.
+    /// A snapshot at `flushed` is durable: the log up to it is no longer needed.
     TruncatePrefix {
         /// The shard.
         shard: ShardId,
         /// Its replica here.
         replica: ReplicaId,
-        /// Where the dump stands.
+        /// Where the snapshot stands.
         flushed: Mark,
-        /// The dump's number.
+        /// The snapshot's number.
         generation: u64,
     },
-    /// A leader's dump, which is saved as `generation`, takes the place of the state. This record is the commit point
-    /// of a transfer.
+    /// A leader's snapshot, which is saved as `generation`, takes the place of the state. This record is the commit
+    /// point of a transfer.
     SnapshotInstall {
         /// The shard.
         shard: ShardId,
         /// Its replica here.
         replica: ReplicaId,
-        /// Where the dump stands.
+        /// Where the snapshot stands.
         mark: Mark,
-        /// The dump's number here.
+        /// The snapshot's number here.
         generation: u64,
         /// Encoded descriptor in force there.
         descriptor: Bytes,
@@ -69,7 +69,7 @@ pub enum LogWrite {
     Reset(Box<ShardState>),
 }
 
-/// Everything durable of one shard, apart from the dump that it names.
+/// Everything durable of one shard, apart from the snapshot that it names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardState {
     /// The shard.
@@ -82,9 +82,9 @@ pub struct ShardState {
     pub descriptor: Bytes,
     /// Term, vote, commit hint.
     pub hard_state: HardState,
-    /// The log starts after it; the dump `generation` holds the state up to it.
+    /// The log starts after it; the snapshot `generation` holds the state up to it.
     pub flushed: Mark,
-    /// The dump's number; 0 = the state at `flushed` is empty.
+    /// The snapshot's number; 0 = the state at `flushed` is empty.
     pub generation: u64,
     /// The log after `flushed`.
     pub entries: Vec<Entry>,
@@ -101,21 +101,21 @@ pub struct PersistToken {
     pub write: WriteId,
 }
 
-/// A dump to be saved as a file, in the background.
+/// A snapshot to be saved as a file, in the background.
 pub struct DumpSave {
     /// The shard.
     pub shard: ShardId,
     /// Its replica here.
     pub replica: ReplicaId,
-    /// The dump's number: with shard and replica it names the file.
+    /// The snapshot's number: with shard and replica it names the file.
     pub generation: u64,
     /// The whole file's content, checksums included.
     pub data: Box<dyn Dump>,
-    /// The dump is as long as the whole state of a machine with files. Nothing else should wait for it.
+    /// The snapshot is as long as the whole state of a machine with files. Nothing else should wait for it.
     pub is_long: bool,
 }
 
-/// A chunk of a saved dump to be read.
+/// A chunk of a saved snapshot to be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DumpRead {
     /// The caller's number for it.
@@ -124,7 +124,7 @@ pub struct DumpRead {
     pub shard: ShardId,
     /// Its replica here.
     pub replica: ReplicaId,
-    /// The dump's number.
+    /// The snapshot's number.
     pub generation: u64,
     /// From where, a multiple of 4096.
     pub offset: u64,
@@ -132,14 +132,14 @@ pub struct DumpRead {
     pub len: u32,
 }
 
-/// A dump whose file is to be removed.
+/// A snapshot whose file is to be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DumpRemove {
     /// The shard.
     pub shard: ShardId,
     /// Its replica here.
     pub replica: ReplicaId,
-    /// The dump's number.
+    /// The snapshot's number.
     pub generation: u64,
 }
 
@@ -200,8 +200,8 @@ pub struct Output {
     pub dump_reads: Vec<DumpRead>,
     /// To run in the background; report each with [`crate::MultiRaft::job_done`].
     pub jobs: Vec<(u64, Job)>,
-    /// Jobs that stage chunks of leaders' dumps; report them like the others. They may take long, and no read should
-    /// wait for them.
+    /// Jobs that stage chunks of leaders' snapshots; report them like the others. They may take long, and no read
+    /// should wait for them.
     pub stagings: Vec<(u64, Job)>,
     /// To remove; no report.
     pub dump_removes: Vec<DumpRemove>,

@@ -45,7 +45,7 @@ impl PeerBatch {
     }
 }
 
-/// One beat per core pair and interval, whatever the number of groups.
+/// One heartbeat per core pair and interval, whatever the number of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Beat {
     /// Boot epoch of the sending node.
@@ -53,12 +53,12 @@ pub struct Beat {
     /// A row for each group that needs one. It has a ReadIndex round that waits, or it is active and sent no append
     /// to that peer in the last interval.
     pub groups: Vec<GroupBeat>,
-    /// Groups that go quiet. From then on beats without them are their leaders' sign of life.
+    /// Groups that go quiet. From then on heartbeats without them are their leaders' sign of life.
     pub quiet: Vec<GroupQuiet>,
 }
 
 impl Beat {
-    /// A beat without a word about any group.
+    /// A heartbeat without a word about any group.
     pub fn of(boot_epoch: u64) -> Self {
         Self { boot_epoch, groups: Vec::new(), quiet: Vec::new() }
     }
@@ -98,12 +98,12 @@ pub struct GroupBeat {
     pub stamp: LeaderStamp,
 }
 
-/// Answers to the groups of one or several beats.
+/// Answers to the groups of one or several heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BeatReply {
     /// Boot epoch of the answering node.
     pub boot_epoch: u64,
-    /// One row per group that was in the beat.
+    /// One row per group that was in the heartbeat.
     pub groups: Vec<GroupBeatReply>,
 }
 
@@ -127,7 +127,7 @@ pub struct GroupBeatReply {
 /// One message between cores of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// A message of one group (never a heartbeat or its reply: those travel in beats).
+    /// A message of one group (never a heartbeat or its reply: those travel in heartbeats).
     Raft {
         /// The group.
         shard: ShardId,
@@ -136,7 +136,7 @@ pub enum PeerMessage {
         /// The message.
         message: Message,
     },
-    /// Leader to follower: your next entry is no longer in my log; pull this dump.
+    /// Leader to follower: your next entry is no longer in my log; pull this snapshot.
     DumpOffer {
         /// The group.
         shard: ShardId,
@@ -146,15 +146,15 @@ pub enum PeerMessage {
         to: ReplicaId,
         /// The leader's term.
         term: Term,
-        /// Which dump of the leader's.
+        /// Which snapshot of the leader's.
         generation: u64,
         /// Where its state stands.
         mark: Mark,
         /// Its length in bytes.
         len: u64,
     },
-    /// Follower to leader: send me this chunk of the dump. With `len` 0: I am still at it; or, if `offset` is the
-    /// dump's length, I have it.
+    /// Follower to leader: send me this chunk of the snapshot. With `len` 0: I am still at it; or, if `offset` is the
+    /// snapshot's length, I have it.
     DumpPull {
         /// The group.
         shard: ShardId,
@@ -162,15 +162,15 @@ pub enum PeerMessage {
         from: ReplicaId,
         /// The leader.
         to: ReplicaId,
-        /// Which dump.
+        /// Which snapshot.
         generation: u64,
         /// From where.
         offset: u64,
         /// How much.
         len: u32,
     },
-    /// Leader to follower: a chunk of the dump. If `data` is empty, the dump is gone, and the follower has to wait
-    /// for a new offer.
+    /// Leader to follower: a chunk of the snapshot. If `data` is empty, the snapshot is gone, and the follower has to
+    /// wait for a new offer.
     DumpChunk {
         /// The group.
         shard: ShardId,
@@ -178,7 +178,7 @@ pub enum PeerMessage {
         from: ReplicaId,
         /// The follower.
         to: ReplicaId,
-        /// Which dump.
+        /// Which snapshot.
         generation: u64,
         /// From where.
         offset: u64,

@@ -21,7 +21,7 @@ pub enum Query {
         /// The key.
         key: Bytes,
     },
-    /// A range of keys, one consistent snapshot of the shard.
+    /// A range of keys, one consistent view of the shard.
     Scan {
         /// First key, inclusive.
         start: Bytes,

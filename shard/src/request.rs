@@ -358,10 +358,10 @@ pub enum BusyReason {
     WriteBuffer = 6,
     /// Too many scans that take more than a page are under way.
     Views = 7,
-    /// Memory for the logs of this core's shards is used up: they are dumped as fast as the disk takes them.
+    /// Memory for the logs of this core's shards is used up: they are saved as fast as the disk takes them.
     /// An exactly-once write also gets this when the memory for results is used up, until sessions expire.
     LogMemory = 8,
-    /// The log takes four times the disk space that it should (`wal.bytes_max`). Shards are dumped meanwhile, so that
+    /// The log takes four times the disk space that it should (`wal.bytes_max`). Shards are saved meanwhile, so that
     /// it can be cut.
     LogSpace = 9,
 }

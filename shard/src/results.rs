@@ -1,8 +1,8 @@
 //! [`Results`]: the session table. It has what came of the writes that count once, so that a copy of such a write gets
 //! the first one's result.
 //!
-//! The table is a part of a shard's replicated state. Dumps hold it, and both halves of a split keep all of it. It has
-//! one session for each handle that writes to the shard.
+//! The table is a part of a shard's replicated state. Snapshots hold it, and both halves of a split keep all of it. It
+//! has one session for each handle that writes to the shard.
 //!
 //! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
 //! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is

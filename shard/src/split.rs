@@ -17,7 +17,7 @@
 //!
 //! Invariants: a split is *finished* on a node when the child's replica there has applied an entry, or was destroyed.
 //! A majority holds the child's state then. Until that, a restart replays the `Split`, no follower gets past it by a
-//! dump, and the parent's members stay as they are.
+//! snapshot, and the parent's members stay as they are.
 
 mod birth;
 mod finder;
@@ -110,7 +110,7 @@ impl MultiRaft {
     pub(crate) fn go_on_splitting(&mut self, slot: usize) {
         self.splits.on_progress(self.replicas[slot].shard, self.replicas[slot].applied.index);
         if std::mem::take(&mut self.splits.is_to_flush) {
-            self.want_dump(slot);
+            self.want_snapshot(slot);
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! None may panic, nor take memory that only a length field claims. Where a reader accepts bytes, writing what it read
 //! and reading that again must give the same. Checksums are made right first: they are no defence against a writer
-//! with a bug, and would keep a fuzzer at the door.
+//! with a bug, and would keep a fuzzer from getting any further.
 
 use bytes::Bytes;
 use floe::boot::{BootRecord, Founding, Stage, StreamSet};
@@ -44,7 +44,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "hello", run: hello, examples: || vec![Hello::of_client(7).encode().to_vec()] },
     Target { name: "wal_record", run: wal_record, examples: wal_records },
     Target { name: "boot_record", run: boot_record, examples: || vec![a_boot_record().encode().to_vec()] },
-    Target { name: "dump", run: dump, examples: || vec![a_dump(), a_descriptor().encode().to_vec()] },
+    Target { name: "dump", run: snapshot, examples: || vec![a_snapshot(), a_descriptor().encode().to_vec()] },
     Target { name: "command", run: command, examples: commands },
     Target { name: "settings", run: settings, examples: all_settings },
     Target { name: "rows", run: rows, examples: all_rows },
@@ -202,10 +202,14 @@ fn a_boot_record() -> BootRecord {
     }
 }
 
-/// A dump, or the descriptor of a shard. A dump's checksum is kept: whatever is changed of one must be found.
-pub fn dump(bytes: &[u8]) {
+/// A snapshot, or the descriptor of a shard. A snapshot's checksum is kept: whatever is changed of one must be found.
+pub fn snapshot(bytes: &[u8]) {
     if let Ok((head, results, body)) = open_dump_with(&Bytes::copy_from_slice(bytes)) {
-        assert_eq!(encode_dump_with(&head, &results.encode(), &body), bytes, "a changed dump was accepted");
+        assert_eq!(
+            encode_dump_with(&head, &results.encode(), &body),
+            bytes,
+            "a changed snapshot was accepted"
+        );
     }
     if let Ok(descriptor) = Descriptor::decode(bytes) {
         assert_eq!(
@@ -220,7 +224,7 @@ fn a_descriptor() -> Descriptor {
     pre_split(&[NodeId(1), NodeId(2), NodeId(3)], 2, 3).remove(1)
 }
 
-fn a_dump() -> Vec<u8> {
+fn a_snapshot() -> Vec<u8> {
     let descriptor = a_descriptor();
     let membership = descriptor.membership();
     let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 9), descriptor, membership };

@@ -175,7 +175,7 @@ pub enum Driver {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
-    /// In memory, with dumps.
+    /// In memory, with snapshots.
     Memory,
     /// In tables on disk.
     Lsm,

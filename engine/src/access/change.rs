@@ -4,42 +4,42 @@
 //! the registry's version, and then for the change in that version. Only the sender asks again in a newer one, and only
 //! until its deadline.
 
-use super::atlas::Atlas;
-use super::dispatch::Way;
+use super::dispatch::RequestSink;
 use super::mailbox::Slot;
+use super::routing_table::RoutingTable;
 use crate::control::legacy::UNKNOWN_QUESTION;
-use crate::meta::{Question, Reply};
+use crate::meta::{MetaRequest, Reply};
 use floe_raft::Nanos;
 use floe_shard::{Answer, Refusal};
 use std::sync::Arc;
 
 /// Sends a question that names no version yet, and those that follow from it. `slot` gets the last answer.
-pub(crate) fn ask(way: &Arc<impl Way>, question: Question, deadline: Nanos, slot: Arc<Slot>) {
+pub(crate) fn ask(sink: &Arc<impl RequestSink>, meta_request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
     // Weak, because a way holds the slots of its requests.
-    let (request, weak) = (question.request(), Arc::downgrade(way));
+    let (request, weak) = (meta_request.request(), Arc::downgrade(sink));
     let on_answer = Slot::calling(Box::new(move |answer| {
-        let way = weak.upgrade();
-        match (next(question, &answer, way.as_ref().map(|way| way.atlas())), way) {
+        let sink = weak.upgrade();
+        match (next(meta_request, &answer, sink.as_ref().map(|sink| sink.routing_table())), sink) {
             (None, _) => slot.answer(answer),
-            (Some(next), Some(way)) => ask(&way, next, deadline, slot),
+            (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
             (Some(_), None) => {
                 slot.answer(Answer::Refused(Refusal::Unavailable { reason: "the client is gone".into() }))
             }
         }
     }));
-    if let Err(refusal) = way.send(request, deadline, on_answer.clone()) {
+    if let Err(refusal) = sink.send(request, deadline, on_answer.clone()) {
         on_answer.answer(Answer::Refused(refusal));
     }
 }
 
-/// What to ask after this answer; `None` = it is the last one. The atlas learns the shards of a split.
-fn next(asked: Question, answer: &Answer, atlas: Option<&Atlas>) -> Option<Question> {
-    use Question::{Change, ChangeAt, Split, SplitAt};
+/// What to ask after this answer; `None` = it is the last one. The routing table learns the shards of a split.
+fn next(asked: MetaRequest, answer: &Answer, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
+    use MetaRequest::{Change, ChangeAt, Split, SplitAt};
     match (asked, Reply::of(answer)) {
         (ChangeAt(_, change), Some(Ok(Reply::Version(version)))) => Some(ChangeAt(Some(version), change)),
         (SplitAt(_, keys), Some(Ok(Reply::Version(version)))) => Some(SplitAt(Some(version), keys)),
         (SplitAt(_, keys) | Split(keys), Some(Ok(Reply::Ranges(done, shards)))) => {
-            atlas.inspect(|atlas| atlas.learn_encoded(&shards));
+            routing_table.inspect(|routing_table| routing_table.learn_encoded(&shards));
             keys.get(done as usize..).filter(|_| done > 0).map(|rest| SplitAt(None, rest.to_vec()))
         }
         // The meta shard's leader runs an older release, which checks no version.
@@ -64,24 +64,31 @@ mod tests {
 
     #[test]
     fn a_split_learns_its_shards_page_by_page() {
-        let (atlas, shards) = (Atlas::blank(), pre_split(&[NodeId(1)], 4, 1));
+        let (routing_table, shards) = (RoutingTable::blank(), pre_split(&[NodeId(1)], 4, 1));
         let page = |done, range: std::ops::Range<usize>| {
             Reply::answer(&Ok(Reply::Ranges(
                 done,
                 shards[range].iter().map(|it| it.encode().to_vec()).collect(),
             )))
         };
-        let rest = next(Question::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&atlas));
-        assert_eq!((&rest, atlas.has_gaps()), (&Some(Question::SplitAt(None, keys(b"\x80\xC0"))), true));
-        assert_eq!((next(rest.unwrap(), &page(0, 1..4), Some(&atlas)), atlas.has_gaps()), (None, false));
+        let rest =
+            next(MetaRequest::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&routing_table));
+        assert_eq!(
+            (&rest, routing_table.has_gaps()),
+            (&Some(MetaRequest::SplitAt(None, keys(b"\x80\xC0"))), true)
+        );
+        assert_eq!(
+            (next(rest.unwrap(), &page(0, 1..4), Some(&routing_table)), routing_table.has_gaps()),
+            (None, false)
+        );
     }
 
     #[test]
     fn older_nodes_are_asked_to_split_in_their_own_way_once() {
         let denied = Answer::Refused(Refusal::Denied { reason: "no admin".into() });
         for answer in [Reply::answer(&Err(UNKNOWN_QUESTION.into())), denied] {
-            let older = Question::Split(keys(b"a"));
-            assert_eq!(next(Question::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));
+            let older = MetaRequest::Split(keys(b"a"));
+            assert_eq!(next(MetaRequest::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));
             assert_eq!(next(older, &answer, None), None);
         }
     }

@@ -1,9 +1,9 @@
-//! Runs [`Errand`]s. The thread that brings an answer sends the next copy, so a call goes on whether or not its caller
-//! waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
+//! Runs [`RoutedRequest`]s. The thread that brings an answer sends the next copy, so a call goes on whether or not its
+//! caller waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
 
-use super::atlas::{Atlas, Position};
-use super::errand::Errand;
 use super::mailbox::Slot;
+use super::routed_request::RoutedRequest;
+use super::routing_table::{Position, RoutingTable};
 use crate::clock;
 use floe_raft::Nanos;
 use floe_shard::{Answer, Refusal, Request};
@@ -13,65 +13,66 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// A way into the cluster.
-pub(crate) trait Way: Send + Sync + 'static {
-    /// Whether a request that is aimed at a gap waits for [`Way::look_up`]. A node's atlas fills its gaps by itself.
+pub(crate) trait RequestSink: Send + Sync + 'static {
+    /// Whether a request that is aimed at a gap waits for [`RequestSink::look_up`]. A node's routing table fills its
+    /// gaps by itself.
     const LOOKS_UP: bool = false;
 
-    fn atlas(&self) -> &Atlas;
+    fn routing_table(&self) -> &RoutingTable;
     /// Sends one copy. Its answer goes into the slot.
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
-    /// Has the atlas learn what a node knows of the ranges at `position`. The slot then gets [`Answer::Done`], or
-    /// else a refusal. A request of `bytes` waits for that.
+    /// Has the routing table learn what a node knows of the ranges at `position`. The slot then gets [`Answer::Done`],
+    /// or else a refusal. A request of `bytes` waits for that.
     fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         slot.answer(Answer::Done);
         Ok(())
     }
 }
 
-/// Sends an errand's first copy. `done` gets the outcome, unless that copy is refused at once.
+/// Sends a routed request's first copy. `done` gets the outcome, unless that copy is refused at once.
 pub(crate) fn start(
-    way: &Arc<impl Way>,
-    errand: Errand,
+    sink: &Arc<impl RequestSink>,
+    routed_request: RoutedRequest,
     done: impl FnOnce(Answer) + Send + 'static,
 ) -> Result<(), Refusal> {
-    Run { way: Arc::downgrade(way), errand, done }.send(way).map_err(|(refusal, _)| refusal)
+    Run { sink: Arc::downgrade(sink), routed_request, done }.send(sink).map_err(|(refusal, _)| refusal)
 }
 
 struct Run<W, F> {
     /// Weak, because a way holds the slots of its requests.
-    way: Weak<W>,
-    errand: Errand,
+    sink: Weak<W>,
+    routed_request: RoutedRequest,
     done: F,
 }
 
-impl<W: Way, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
+impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     /// Sends the next copy, or looks its range up first. A refusal comes with the slot that would have got the answer.
-    fn send(self, way: &W) -> Result<(), (Refusal, Arc<Slot>)> {
+    fn send(self, sink: &W) -> Result<(), (Refusal, Arc<Slot>)> {
         if W::LOOKS_UP
-            && let Some(position) = self.errand.position_in_gap()
+            && let Some(position) = self.routed_request.position_in_gap()
         {
-            let (bytes, deadline) = (self.errand.size(), self.errand.deadline());
+            let (bytes, deadline) = (self.routed_request.size(), self.routed_request.deadline());
             let slot = Slot::calling(Box::new(|answer| self.on_lookup(answer)));
-            return way.look_up(position, bytes, deadline, slot.clone()).map_err(|refusal| (refusal, slot));
+            return sink.look_up(position, bytes, deadline, slot.clone()).map_err(|refusal| (refusal, slot));
         }
-        let (request, deadline) = self.errand.copy(clock::now);
+        let (request, deadline) = self.routed_request.copy(clock::now);
         let slot = Slot::calling(Box::new(|answer| self.on_answer(answer)));
-        way.send(request, deadline, slot.clone()).map_err(|refusal| (refusal, slot))
+        sink.send(request, deadline, slot.clone()).map_err(|refusal| (refusal, slot))
     }
 
     fn on_lookup(mut self, answer: Answer) {
         if answer != Answer::Done {
             return self.on_answer(answer);
         }
-        let Some(way) = self.way.upgrade() else { return self.give_up("the client is gone".into()) };
-        let next = self.errand.on_lookup(clock::now(), way.atlas());
+        let Some(sink) = self.sink.upgrade() else { return self.give_up("the client is gone".into()) };
+        let next = self.routed_request.on_lookup(clock::now(), sink.routing_table());
         self.go_on(next);
     }
 
     fn on_answer(mut self, answer: Answer) {
         let has_failed = matches!(answer, Answer::Refused(_) | Answer::Unknown(_));
-        let Some(way) = has_failed.then(|| self.way.upgrade()).flatten() else { return self.end(answer) };
-        let next = self.errand.on_answer(clock::now(), answer, way.atlas());
+        let Some(sink) = has_failed.then(|| self.sink.upgrade()).flatten() else { return self.end(answer) };
+        let next = self.routed_request.on_answer(clock::now(), answer, sink.routing_table());
         self.go_on(next);
     }
 
@@ -90,11 +91,11 @@ impl<W: Way, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     }
 
     fn send_again(mut self) {
-        let Some(way) = self.way.upgrade() else { return self.give_up("the client is gone".into()) };
-        if let Err(answer) = self.errand.reroute(way.atlas()) {
+        let Some(sink) = self.sink.upgrade() else { return self.give_up("the client is gone".into()) };
+        if let Err(answer) = self.routed_request.reroute(sink.routing_table()) {
             return self.end(answer);
         }
-        if let Err((refusal, slot)) = self.send(&way) {
+        if let Err((refusal, slot)) = self.send(&sink) {
             slot.answer(Answer::Refused(refusal));
         }
     }
@@ -104,9 +105,9 @@ impl<W: Way, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     }
 
     fn end(self, answer: Answer) {
-        let answer = self.errand.end_with(answer);
+        let answer = self.routed_request.end_with(answer);
         // The write's number is free before its caller can begin the next one.
-        drop(self.errand);
+        drop(self.routed_request);
         (self.done)(answer);
     }
 }

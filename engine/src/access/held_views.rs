@@ -1,5 +1,5 @@
 //! States of shards that this node holds for scans that take more than one page, so that all pages of a shard are of
-//! one snapshot.
+//! one view.
 //!
 //! The core or caller's thread that reads a first page holds the state that it has read. The answer names this state
 //! ([`ViewId`]). Any thread of this node can then read later pages from it, without a lease and whoever leads the shard
@@ -9,7 +9,7 @@
 //! memory what writers have replaced since. Writers come first: while they are refused because the write buffer is
 //! full, no state is held.
 //!
-//! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Running::housekeep`).
+//! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
 
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Query, Refusal, Rest};

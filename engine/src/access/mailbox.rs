@@ -4,8 +4,8 @@
 //! whoever posts then wakes it, once per batch and not once per item. An answer travels back through
 //! a [`Slot`], which is a plain future and can be waited for without any executor.
 
-use super::desk::DeskLoan;
-use super::gate::Gate;
+use super::client_poller::PollerLoan;
+use super::load_shedder::LoadShedder;
 use crate::clock;
 use crate::seam::CoreMessage;
 use crate::seam::tuning::CoreTuning;
@@ -65,7 +65,7 @@ pub enum Control {
     /// A connection with a core of another node is up.
     Accepted(PeerSocket),
     /// Remote clients for the core to serve. It comes once, with the first of them.
-    Serve(DeskLoan),
+    Serve(PollerLoan),
     /// Asks for the status of this core's replicas. If the core doesn't run, the sender is dropped without an answer.
     Status(Sender<Vec<ShardStatus>>),
     /// The node has booted and its identity is set: connect to the peers.
@@ -83,7 +83,7 @@ pub enum Control {
 /// The way into one core.
 pub struct Mailbox {
     /// Refuses writes while the core is overloaded.
-    pub gate: Gate,
+    pub load_shedder: LoadShedder,
     posts: ArrayQueue<Post>,
     control: SegQueue<Control>,
     asleep: AtomicBool,
@@ -95,7 +95,7 @@ impl Mailbox {
     /// A mailbox that holds up to `capacity` requests.
     pub fn new(capacity: usize) -> Self {
         Self {
-            gate: Gate::new(),
+            load_shedder: LoadShedder::new(),
             posts: ArrayQueue::new(capacity),
             control: SegQueue::new(),
             asleep: AtomicBool::new(false),
@@ -112,7 +112,7 @@ impl Mailbox {
         if self.closed.load(Ordering::Acquire) {
             return Err(Refusal::Unavailable { reason: "the node has shut down".into() });
         }
-        if matches!(post.request, Request::Write { .. }) && !self.gate.enter() {
+        if matches!(post.request, Request::Write { .. }) && !self.load_shedder.enter() {
             return Err(Refusal::Busy(BusyReason::Requests));
         }
         self.posts.push(post).map_err(|_| Refusal::Busy(BusyReason::Requests))?;
@@ -126,7 +126,7 @@ impl Mailbox {
 
     /// Whether a write would be refused for overload. Its caller can then spare the encoding.
     pub(crate) fn is_overloaded(&self) -> bool {
-        !self.is_closed() && self.gate.refuses()
+        !self.is_closed() && self.load_shedder.refuses()
     }
 
     /// Whether no further request fits.

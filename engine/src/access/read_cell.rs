@@ -20,8 +20,8 @@
 //! it. One that wasn't used since it was published is withdrawn with the next write. A reader that finds no view asks
 //! the core, and leaves a mark that a view is wanted.
 
-use crate::access::atlas::Atlas;
 use crate::access::held_views::HeldViews;
+use crate::access::routing_table::RoutingTable;
 use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Support, Term, is_planted};
 use floe_shard::descriptor::Descriptor;
@@ -125,7 +125,7 @@ pub struct ReadCells {
     /// Shelf n has the cells of the shards from 2^n on. It is made for the first of them, and never moves.
     shelves: [OnceLock<Box<[Cell]>>; SHELVES],
     /// Which shard has which keys.
-    pub atlas: Atlas,
+    pub routing_table: RoutingTable,
     /// The states that scans under way go on in.
     pub views: HeldViews,
 }
@@ -135,7 +135,7 @@ impl ReadCells {
     pub fn new(node: NodeId, seed: u64, shards: &[Descriptor]) -> Arc<Self> {
         let cells = Self {
             shelves: Default::default(),
-            atlas: Atlas::new(shards),
+            routing_table: RoutingTable::new(shards),
             views: HeldViews::new(node, seed),
         };
         for descriptor in shards {

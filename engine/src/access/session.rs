@@ -9,7 +9,7 @@
 //!
 //! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
 
-use super::desk::Door;
+use super::client_poller::PollerHandle;
 use crate::clock;
 use crate::codec::frames::FrameWriter;
 use crate::sys::{self, poll::Interest};
@@ -40,7 +40,7 @@ pub(crate) struct Session {
     /// It doesn't block.
     pub(super) socket: TcpStream,
     pub(crate) cipher: Option<Cipher>,
-    door: Arc<Door>,
+    poller_handle: Arc<PollerHandle>,
     heard_at: AtomicU64,
     state: Mutex<State>,
 }
@@ -55,9 +55,9 @@ struct State {
     leaving_bytes: usize,
     /// `None` while a thread sends. That thread looks for more before it gives the writer back.
     writer: Option<FrameWriter>,
-    /// What the desk waits for on the socket.
+    /// What the client poller waits for on the socket.
     interest: Interest,
-    /// The desk was told that there is something to send.
+    /// The client poller was told that there is something to send.
     is_called: bool,
     requests: usize,
     request_bytes: usize,
@@ -101,7 +101,12 @@ impl State {
 }
 
 impl Session {
-    pub(crate) fn new(number: u64, socket: TcpStream, cipher: Option<Cipher>, door: Arc<Door>) -> Arc<Self> {
+    pub(crate) fn new(
+        number: u64,
+        socket: TcpStream,
+        cipher: Option<Cipher>,
+        poller_handle: Arc<PollerHandle>,
+    ) -> Arc<Self> {
         let state = Mutex::new(State {
             answers: Vec::new(),
             replies: Vec::new(),
@@ -115,7 +120,14 @@ impl Session {
             questions: 0,
             is_closed: false,
         });
-        Arc::new(Self { number, socket, cipher, door, heard_at: AtomicU64::new(clock::now()), state })
+        Arc::new(Self {
+            number,
+            socket,
+            cipher,
+            poller_handle,
+            heard_at: AtomicU64::new(clock::now()),
+            state,
+        })
     }
 
     /// Counts a request in, or says why not.
@@ -135,9 +147,9 @@ impl Session {
         Ok(Ticket { id, bytes, only_reads })
     }
 
-    /// Answers a request that was counted in. The desk sends the answer.
+    /// Answers a request that was counted in. The client poller sends the answer.
     pub(crate) fn finish(&self, ticket: Ticket, answer: Answer) {
-        self.call_desk(|state| state.finish(ticket, answer));
+        self.call_poller(|state| state.finish(ticket, answer));
     }
 
     /// Answers a request that was counted in. The caller sends the answer later, along with others.
@@ -145,18 +157,18 @@ impl Session {
         self.state.lock().finish(ticket, answer);
     }
 
-    /// Answers a request that wasn't counted in. The desk sends the answer.
+    /// Answers a request that wasn't counted in. The client poller sends the answer.
     pub(crate) fn answer(&self, id: u64, answer: Answer) {
-        self.call_desk(|state| state.push(id, answer));
+        self.call_poller(|state| state.push(id, answer));
     }
 
-    fn call_desk(&self, change: impl FnOnce(&mut State)) {
+    fn call_poller(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
         let was_called = std::mem::replace(&mut state.is_called, true);
         drop(state);
         if !was_called {
-            self.door.call(self.number);
+            self.poller_handle.call(self.number);
         }
     }
 
@@ -176,7 +188,7 @@ impl Session {
         self.send();
     }
 
-    /// Sends what waits, as far as the socket takes it. The desk goes on when the socket has room again.
+    /// Sends what waits, as far as the socket takes it. The client poller goes on when the socket has room again.
     pub(crate) fn send(&self) {
         let mut state = self.state.lock();
         state.is_called = false;
@@ -202,9 +214,9 @@ impl Session {
         let interest = Interest { read: state.takes_more(), write: !writer.is_empty() };
         state.writer = Some(writer);
         let is_watched = std::mem::replace(&mut state.interest, interest) == interest
-            || self.door.sockets.change(self.socket.as_fd(), self.number, interest).is_ok();
+            || self.poller_handle.sockets.change(self.socket.as_fd(), self.number, interest).is_ok();
         if !is_watched || state.is_closed && !interest.write {
-            // The desk notices that the connection is over.
+            // The client poller notices that the connection is over.
             sys::shutdown(self.socket.as_fd());
         }
     }
@@ -233,12 +245,12 @@ impl Session {
         self.send();
     }
 
-    /// The desk lets go of the session. Requests under way may keep the socket open for a while.
+    /// The client poller lets go of the session. Requests under way may keep the socket open for a while.
     pub(super) fn end(&self) {
         self.state.lock().is_closed = true;
         sys::shutdown(self.socket.as_fd());
-        if let Err(error) = self.door.sockets.remove(self.socket.as_fd()) {
-            tracing::error!(%error, "a client's socket can't be taken from its desk");
+        if let Err(error) = self.poller_handle.sockets.remove(self.socket.as_fd()) {
+            tracing::error!(%error, "a client's socket can't be taken from its client poller");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! "Refused means not applied", on the part of a write's way that the simulator doesn't see: a remote client's routes,
-//! its session on the node, the gate, the mailbox and the backlog. Their bounds are small in this crate's tests.
+//! its session on the node, the load shedder, the mailbox and the backlog. Their bounds are small in this crate's
+//! tests.
 //!
 //! Two remote clients and a local one send bursts of additions, each to a counter of its own, between reads with large
 //! answers. In the middle of a burst connections are cut, a client is dropped, or the node starts anew. At the end

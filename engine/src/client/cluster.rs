@@ -5,14 +5,14 @@ use crate::access::change;
 use crate::access::mailbox::{Slot, Wait};
 use crate::control::{ControlReply, legacy};
 use crate::error::ClusterError;
-use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, Policy, Question, Reply, StuckOrder};
+use crate::meta::{Change, ClusterStatus, Explanation, MetaRequest, MoveStatus, Policy, Reply, StuckOrder};
 use floe_shard::request::Answer;
 use floe_shard::{NodeId, ShardId};
 
 impl Client {
     /// How the cluster stands: its nodes, its moves and its settings. [`Call::wait`] waits for it on this thread.
     pub fn cluster(&self) -> Call<ClusterStatus, ClusterError> {
-        self.ask(&Question::Status, |answer| match reply(answer)? {
+        self.ask(&MetaRequest::Status, |answer| match reply(answer)? {
             Reply::Status(status) => Ok(status),
             _ => Err(misfit()),
         })
@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
-        self.ask(&Question::Stuck, |answer| match reply(answer)? {
+        self.ask(&MetaRequest::Stuck, |answer| match reply(answer)? {
             Reply::Stuck(orders) => Ok(orders),
             _ => Err(misfit()),
         })
@@ -31,7 +31,7 @@ impl Client {
 
     /// Where a shard is, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
-        self.ask(&Question::Explain(shard.0), |answer| match reply(answer)? {
+        self.ask(&MetaRequest::Explain(shard.0), |answer| match reply(answer)? {
             Reply::Explanation(explanation) => Ok(explanation),
             _ => Err(misfit()),
         })
@@ -39,7 +39,7 @@ impl Client {
 
     /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
-        self.ask(&Question::Plan, |answer| match reply(answer)? {
+        self.ask(&MetaRequest::Plan, |answer| match reply(answer)? {
             Reply::Plan(moves) => Ok(moves),
             _ => Err(misfit()),
         })
@@ -114,26 +114,26 @@ impl Client {
     }
 
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        Call::new(Ok(self.order(Question::ChangeAt(None, change))), |answer| reply(answer).map(drop))
+        Call::new(Ok(self.order(MetaRequest::ChangeAt(None, change))), |answer| reply(answer).map(drop))
     }
 
     /// Sends a question that changes the registry, so that a late copy of it has no effect.
-    pub(super) fn order(&self, question: Question) -> Wait {
+    pub(super) fn order(&self, meta_request: MetaRequest) -> Wait {
         let (slot, deadline) = (Slot::new(), self.deadline());
         match &self.backend {
-            Backend::Node(shared) => change::ask(shared, question, deadline, slot.clone()),
-            Backend::Remote(remote) => change::ask(remote, question, deadline, slot.clone()),
+            Backend::Node(shared) => change::ask(shared, meta_request, deadline, slot.clone()),
+            Backend::Remote(remote) => change::ask(remote, meta_request, deadline, slot.clone()),
         }
         Wait { slot, deadline }
     }
 
     fn ask<T>(
         &self,
-        question: &Question,
+        meta_request: &MetaRequest,
         decide: fn(Answer) -> Result<T, ClusterError>,
     ) -> Call<T, ClusterError> {
         let started = self
-            .post(question.request())
+            .post(meta_request.request())
             .map_err(|why| error_of(legacy::decode_meta_reply(Answer::Refused(why))));
         Call::new(started, decide)
     }

@@ -3,7 +3,7 @@
 use super::cluster::{misfit, reply};
 use super::{Backend, Call, Client};
 use crate::error::ClusterError;
-use crate::meta::{Change, Question, RangePin, Reply};
+use crate::meta::{Change, MetaRequest, RangePin, Reply};
 use floe_shard::{KeyRange, ShardId};
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ impl Client {
     fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
         // Pages of the reply count the keys in their order.
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
-        Call::new(Ok(self.order(Question::SplitAt(None, Vec::from_iter(keys)))), |answer| {
+        Call::new(Ok(self.order(MetaRequest::SplitAt(None, Vec::from_iter(keys)))), |answer| {
             match reply(answer) {
                 Ok(Reply::Ranges(..)) => Ok(()),
                 Ok(_) => Err(misfit()),
@@ -64,7 +64,7 @@ impl Client {
         if let Backend::Remote(remote) = &self.backend {
             remote.await_all_ranges(self.deadline());
         }
-        let map = self.atlas().map();
+        let map = self.routing_table().map();
         map.iter()
             .filter(|shard| shard.epoch.range > 0)
             .map(|shard| (shard.shard, shard.range.clone()))

@@ -1,7 +1,7 @@
 //! A client's side of a cluster in other processes: [`Client::connect`](crate::Client::connect).
 //!
 //! There is one connection per node that the client needs (`remote/pool.rs`), and one thread for all of them
-//! (`remote/carrier.rs`).
+//! (`remote/io_thread.rs`).
 //!
 //! The client's map begins with one page of ranges. A call whose key lies in a gap of the map waits for another page
 //! (`remote/lookups.rs`). Nodes up to protocol 5 tell their whole map instead.
@@ -21,9 +21,9 @@
 //! Invariants: every request in the table is answered exactly once, soon after its deadline at the latest; an answer
 //! counts only if it comes from where the request was sent last; callers are woken without any lock held.
 
-mod carrier;
 mod connector;
 mod identity;
+mod io_thread;
 mod link;
 mod lookups;
 mod plain;
@@ -40,13 +40,13 @@ pub use plain::{
     connect_to_administer,
 };
 
-use self::carrier::Carrier;
+use self::io_thread::IoThread;
 use self::link::MISFIT;
 use self::lookups::Waiter;
 use self::routes::{Pending, Place, Table};
-use crate::access::atlas::{Atlas, Position};
-use crate::access::dispatch::Way;
+use crate::access::dispatch::RequestSink;
 use crate::access::mailbox::{Slot, Wait};
+use crate::access::routing_table::{Position, RoutingTable};
 use crate::clock;
 use crate::codec::MapInfo;
 use crate::control::listing::{Listing, Page, span_of};
@@ -70,14 +70,14 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// The connections of a client. Dropping it ends them; what was not answered yet has an unknown outcome.
 pub(crate) struct Remote(Arc<Inner>);
 
-/// What callers' threads and the carrier share.
+/// What callers' threads and the I/O thread share.
 struct Inner {
     table: Mutex<Table>,
-    /// Wakes the carrier.
+    /// Wakes the I/O thread.
     bell: Doorbell,
     /// Wakes the thread that waits for the first ranges.
     changed: Condvar,
-    atlas: Atlas,
+    routing_table: RoutingTable,
     /// Whether the client comes to read and write rows. A node that serves as many clients as it may refuses such a
     /// client.
     for_rows: bool,
@@ -102,7 +102,7 @@ impl Remote {
             table: Mutex::new(table),
             bell: Doorbell::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
-            atlas: Atlas::blank(),
+            routing_table: RoutingTable::blank(),
             for_rows,
             connector: connector.for_one_cluster(),
             discord: OnceLock::new(),
@@ -110,7 +110,7 @@ impl Remote {
         // From here on, an error drops `remote`, which ends the thread.
         let remote = Self(inner);
         let inner = Arc::clone(&remote.0);
-        let thread = thread::Builder::new().name("floe-client".into()).spawn(move || Carrier::run(inner));
+        let thread = thread::Builder::new().name("floe-client".into()).spawn(move || IoThread::run(inner));
         thread.map_err(ConnectError::Thread)?;
         remote.await_map()?;
         Ok(remote)
@@ -132,7 +132,7 @@ impl Remote {
         Ok(())
     }
 
-    /// Adds a call of `size` bytes to the table, if there is room for it, and has the carrier look.
+    /// Adds a call of `size` bytes to the table, if there is room for it, and has the I/O thread look.
     fn admit(&self, size: usize, add: impl FnOnce(&mut Table)) -> Result<(), Refusal> {
         let mut table = self.0.table.lock();
         if table.requests.len() + table.lookups.len() >= REQUESTS_MAX {
@@ -164,7 +164,7 @@ impl Remote {
         }
     }
 
-    /// Whatever comes of it, the caller goes on with what the atlas has.
+    /// Whatever comes of it, the caller goes on with what the routing table has.
     fn await_ranges(&self, position: Position, is_sweep: bool, deadline: Nanos) {
         let wait = Wait { slot: Slot::new(), deadline };
         let waiter = Waiter { position, is_sweep, bytes: 0, deadline, slot: wait.slot.clone() };
@@ -180,11 +180,11 @@ impl Remote {
     }
 }
 
-impl Way for Remote {
+impl RequestSink for Remote {
     const LOOKS_UP: bool = true;
 
-    fn atlas(&self) -> &Atlas {
-        &self.0.atlas
+    fn routing_table(&self) -> &RoutingTable {
+        &self.0.routing_table
     }
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
@@ -255,14 +255,14 @@ impl Inner {
     /// Takes in the ranges and the leaders of a page. Returns its shards.
     fn learn(&self, page: &Page) -> Result<Vec<Descriptor>, String> {
         let shards = page.descriptors()?;
-        self.atlas.learn(&shards);
+        self.routing_table.learn(&shards);
         self.table.lock().note_leaders(shards.iter().zip(page.shards.iter().map(|(_, leader)| *leader)));
         Ok(shards)
     }
 
     /// Lets the calls go on that have waited for ranges within `span`.
     fn on_ranges(&self, at: usize, span: &KeyRange) -> Result<(), String> {
-        let done = self.table.lock().on_ranges(at, span, &self.atlas.map())?;
+        let done = self.table.lock().on_ranges(at, span, &self.routing_table.map())?;
         self.changed.notify_all();
         deliver(done);
         Ok(())
@@ -276,7 +276,7 @@ impl Inner {
         let mut table = self.table.lock();
         if let Some(map) = routes::map_of(&info, table.version)? {
             (table.told, table.version) = (Arc::new(map), info.version);
-            self.atlas.learn(table.told.iter());
+            self.routing_table.learn(table.told.iter());
         }
         // Leaders are listed in the order of the teller's map, and another node may have told a different one
         // meanwhile.

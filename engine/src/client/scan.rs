@@ -56,13 +56,13 @@ impl ScanOptions {
     }
 }
 
-/// A scan's rows, page by page: [`Client::pages`]. Within one shard all pages are of one snapshot.
+/// A scan's rows, page by page: [`Client::pages`]. Within one shard all pages are of one view.
 ///
 /// An error doesn't end the scan. The next call tries the same page again; after [`ReadError::SnapshotGone`] it goes on
-/// behind the last row, in a new snapshot of the shard.
+/// behind the last row, in a new view of the shard.
 ///
 /// A page holds up to 1 MiB of keys and values, or one row. It may be short or empty where a shard ends, or where so
-/// many rows were deleted that none is found within a second. Dropping `Pages` releases the snapshot.
+/// many rows were deleted that none is found within a second. Dropping `Pages` releases the view.
 #[must_use = "pages are read as they are asked for"]
 pub struct Pages {
     client: Client,
@@ -212,7 +212,7 @@ impl Pages {
     }
 
     fn next_shard(&self) -> Descriptor {
-        let map = self.client.atlas().map();
+        let map = self.client.routing_table().map();
         let next = if self.reverse { map.last_below(&self.end) } else { map.locate(&self.start) };
         next.expect("the map covers every key").clone()
     }
@@ -268,7 +268,7 @@ impl Drop for Pages {
     }
 }
 
-/// All rows of a scan. If the snapshot of a shard is lost meanwhile, that shard is read again from its beginning.
+/// All rows of a scan. If the view of a shard is lost meanwhile, that shard is read again from its beginning.
 pub(crate) struct Collected {
     pages: Pages,
     rows: Vec<Row>,
@@ -362,7 +362,7 @@ mod tests {
             driver: crate::config::DriverKind::Ring,
             cells,
             node: NodeId(1),
-            board: None,
+            cluster_state: None,
         };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }
@@ -472,7 +472,7 @@ mod tests {
             (asked[3].1.clone(), asked[3].2),
             "from the shard's first key"
         );
-        assert_eq!(keys(&found), [b"a", b"w", b"x"], "no row of the snapshot that is gone");
+        assert_eq!(keys(&found), [b"a", b"w", b"x"], "no row of the view that is gone");
     }
 
     #[test]

@@ -482,7 +482,7 @@ fn beat(wire: &ArchivedWireBeat) -> Result<Beat> {
         [&wire.from, &wire.to, &wire.terms, &wire.commits, &wire.read_rounds, &wire.sent_at_ns, &wire.echoes];
     let rows = wire.shards.len();
     if columns.iter().any(|column| column.len() != rows) {
-        return Err(CodecError::Inconsistent("columns of a beat differ in length"));
+        return Err(CodecError::Inconsistent("columns of a heartbeat differ in length"));
     }
     let mut groups = Vec::with_capacity(rows);
     for at in 0..rows {
@@ -525,7 +525,7 @@ fn beat_reply(wire: &ArchivedWireBeatReply) -> Result<BeatReply> {
         [&wire.from, &wire.to, &wire.terms, &wire.read_rounds, &wire.echo_ns, &wire.promise_ns, &wire.stamps];
     let rows = wire.shards.len();
     if columns.iter().any(|column| column.len() != rows) {
-        return Err(CodecError::Inconsistent("columns of a beat's answer differ in length"));
+        return Err(CodecError::Inconsistent("columns of a heartbeat's answer differ in length"));
     }
     let mut groups = Vec::with_capacity(rows);
     for at in 0..rows {

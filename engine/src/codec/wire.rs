@@ -29,7 +29,7 @@ pub(super) struct WireBatch {
     pub(super) members: Vec<u64>,
 }
 
-/// A beat, one column per field of its rows.
+/// A heartbeat, one column per field of its rows.
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBeat {
     pub(super) boot_epoch: u64,
@@ -55,7 +55,7 @@ pub(super) struct WireQuiet {
     pub(super) last_indices: Vec<u64>,
 }
 
-/// Answers to beats, one column per field of their rows.
+/// Answers to heartbeats, one column per field of their rows.
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBeatReply {
     pub(super) boot_epoch: u64,

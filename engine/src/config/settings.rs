@@ -135,13 +135,13 @@ impl Settings {
         let mut used = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
         TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
         self.config.validate_relations()?;
-        self.validate_card()?;
+        self.validate_node_info()?;
         self.validate_tls()?;
         self.boundaries()?;
         self.core_tuning().shard.validate().map_err(rename_field)
     }
 
-    fn validate_card(&self) -> Result<(), ConfigError> {
+    fn validate_node_info(&self) -> Result<(), ConfigError> {
         let refuse = |field, reason: &str| Err(ConfigError { field, reason: reason.into() });
         let is_label = |label: &str| {
             label.len() <= 64

@@ -96,12 +96,12 @@ table! {
     "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
     /// Size of a shard's in-memory log at which the shard flushes its state. More means fewer flushes, but more memory.
     "flush_log_bytes": [config.flush_log_bytes], Bytes, 1..=ANY, Live;
-    /// Size of a shard's in-memory log from which on slow followers must catch up by a dump: at least
+    /// Size of a shard's in-memory log from which on slow followers must catch up by a snapshot: at least
     /// `flush_log_bytes`. A log that is smaller than half of the shard's state is kept for them all the same. A large
     /// shard flushes at half of its state, or at this size: less takes less memory, but more compaction.
     "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
     /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. From
-    /// half of it on, slow followers must catch up by dumps. At all of it, writes are refused as busy.
+    /// half of it on, slow followers must catch up by snapshots. At all of it, writes are refused as busy.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
     /// The file with the CAs that peers and clients must have their certificates from, and with the lists of revoked
@@ -159,10 +159,10 @@ table! {
     /// writes as busy, unless these let older results go.
     "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
 
-    /// Bytes of a dump that a follower pulls at a time: a multiple of 4096. More catch up faster, but delay other
+    /// Bytes of a snapshot that a follower pulls at a time: a multiple of 4096. More catch up faster, but delay other
     /// messages.
     "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
-    /// Shards that a core flushes or dumps at once. More free memory sooner, but take the disk from the log.
+    /// Shards that a core flushes or snapshots at once. More free memory sooner, but take the disk from the log.
     "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
 
     /// Size of a log's first segment: a multiple of 4096. Each later one is twice as long, up to `segment_bytes_max`. A
@@ -196,7 +196,7 @@ table! {
     /// time costs more synced writes.
     "wal.seal_after": [core.seal_after_ns], Time, MS..=1000 * MS, Live;
 
-    /// Where the shards' state is kept. "memory": in memory, dumped whole from time to time. "lsm": in tables on disk.
+    /// Where the shards' state is kept. "memory": in memory, saved whole from time to time. "lsm": in tables on disk.
     /// The store's other settings are for "lsm", and for all shards together.
     "store.kind": [config.store], Text, 0..=ANY, Never;
     /// Memory for what isn't in tables yet. From half of it on, the shards with the most are flushed. At all of it,

@@ -5,7 +5,7 @@
 //! | notice | 0 | empty | the text; its version is 2 if the node waits, else 1 |
 //! | TLS | 0 | `floetls1` | `floetls1`, an archived `TlsStatus` |
 //! | tune | 0 | `floetun1`, an archived `Tune` | `floetun1`, an archived `Result` of settings |
-//! | meta | 1 | `floemet2`, an archived `Question` | `floemet2`, an archived `Result` of a `Reply` |
+//! | meta | 1 | `floemet2`, an archived `MetaRequest` | `floemet2`, an archived `Result` of a `Reply` |
 //!
 //! A node answers a key that it doesn't know with its notice. The first release answers that there is no such shard.
 //!
@@ -13,7 +13,7 @@
 //! from a `Client`, and between cores.
 
 use super::{ControlReply, ControlRequest, Notice, SettingStatus, Tune};
-use crate::meta::{self, Question, Reply, pack_behind, unpack_behind};
+use crate::meta::{self, MetaRequest, Reply, pack_behind, unpack_behind};
 use crate::tls::TlsStatus;
 use bytes::Bytes;
 use floe_shard::ShardId;
@@ -43,7 +43,7 @@ pub(crate) fn encode_request(request: &ControlRequest) -> Request {
         ControlRequest::Notice | ControlRequest::Driver => Bytes::new(),
         ControlRequest::Tls => TLS.into(),
         ControlRequest::Tune(tune) => pack_behind(TUNE, tune),
-        ControlRequest::Meta(question) => return question.request(),
+        ControlRequest::Meta(meta_request) => return meta_request.request(),
     };
     let (query, consistency) = (Query::Get { key }, Consistency::ANY_AGE);
     Request::Read { shard: ShardId::META, range_epoch: 0, query, consistency }
@@ -53,7 +53,7 @@ pub(crate) fn encode_request(request: &ControlRequest) -> Request {
 pub(crate) fn decode_request(request: &Request) -> Result<ControlRequest, Answer> {
     if is_question(request) {
         let unknown = || Reply::answer(&Err("the node doesn't know this question: upgrade it".into()));
-        return Question::of(request).map(ControlRequest::Meta).ok_or_else(unknown);
+        return MetaRequest::of(request).map(ControlRequest::Meta).ok_or_else(unknown);
     }
     match request {
         Request::Read { query: Query::Get { key }, .. } if key == TLS => Ok(ControlRequest::Tls),
@@ -132,7 +132,7 @@ fn value(value: Bytes) -> Answer {
     Answer::Value(Some(Versioned { version: 1, value }))
 }
 
-impl Question {
+impl MetaRequest {
     /// The request that asks this.
     pub fn request(&self) -> Request {
         read_of(meta::pack(self))

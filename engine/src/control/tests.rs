@@ -1,6 +1,6 @@
 use super::*;
 use crate::codec::{HEADER_LEN, check_body, parse_client_header};
-use crate::meta::{Card, Change};
+use crate::meta::{Change, NodeInfo};
 use floe_shard::ShardId;
 use floe_shard::request::{Answer, Refusal};
 use rkyv::util::AlignedVec;
@@ -11,8 +11,8 @@ fn tune() -> ControlRequest {
 
 fn exchanges() -> Vec<(ControlRequest, ControlReply)> {
     let notice = |waits| ControlReply::Notice(Some(Notice { waits, text: "why".into() }));
-    let card = Card { store: u128::MAX, ..Card::default() };
-    let join = || ControlRequest::Meta(Question::Change(Change::Join(card.clone(), "kind".into())));
+    let node_info = NodeInfo { store: u128::MAX, ..NodeInfo::default() };
+    let join = || ControlRequest::Meta(MetaRequest::Change(Change::Join(node_info.clone(), "kind".into())));
     vec![
         (ControlRequest::Notice, notice(true)),
         (ControlRequest::Notice, notice(false)),
@@ -21,7 +21,7 @@ fn exchanges() -> Vec<(ControlRequest, ControlReply)> {
         (tune(), ControlReply::Settings(Vec::new())),
         (tune(), ControlReply::Refused("no such setting".into())),
         (tune(), ControlReply::Denied("no admin".into())),
-        (join(), ControlReply::Meta(Reply::Swap(vec![card.clone()], None))),
+        (join(), ControlReply::Meta(Reply::Swap(vec![node_info.clone()], None))),
         (join(), ControlReply::Refused("another kind".into())),
         (join(), ControlReply::NoMetaShard),
         (join(), ControlReply::Unanswered("no leader".into())),

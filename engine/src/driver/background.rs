@@ -29,7 +29,8 @@ use std::time::Duration;
 
 /// Bytes that are written at a time.
 const PIECE: usize = 1 << 20;
-/// So much of a dump for a follower stays in the page cache. Mostly the dump is removed before the kernel writes that.
+/// So much of a snapshot for a follower stays in the page cache. Mostly the snapshot is removed before the kernel
+/// writes that.
 const CACHED_BYTES: i64 = 64 << 20;
 
 /// Pause before a write of the log is tried again that found no room.
@@ -73,9 +74,9 @@ enum Kind {
     Write,
     /// Removals: the space of a long file may take a while to be given back.
     Remove,
-    /// Flushes, and dumps of states in memory.
+    /// Flushes, and snapshots of states in memory.
     Save,
-    /// Whole dumps for followers, and those from leaders.
+    /// Whole snapshots for followers, and those from leaders.
     Long,
     /// A state machine's reads.
     Read,

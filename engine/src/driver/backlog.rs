@@ -3,7 +3,7 @@
 //! A leader proposes much faster than its followers take. Tens of thousands of writes at once would queue up in the
 //! connections, and a follower would hear nothing of some of its groups for longer than an election timeout.
 
-use crate::access::gate::BACKLOG_BYTES_MAX;
+use crate::access::load_shedder::BACKLOG_BYTES_MAX;
 use crate::seam::Input;
 use std::collections::VecDeque;
 

@@ -9,8 +9,8 @@ use super::CoreSetup;
 use super::background::{Background, NameChange};
 use super::backlog::Backlog;
 use super::requests::Requests;
-use crate::access::desk::DeskLoan;
-use crate::access::gate::Gatekeeper;
+use crate::access::client_poller::PollerLoan;
+use crate::access::load_shedder::AdmissionController;
 use crate::access::mailbox::{Control, Mailbox, PeerSocket, Post};
 use crate::clock;
 use crate::metrics::CoreMetrics;
@@ -38,7 +38,7 @@ pub(super) struct Collected {
     /// Connections whose hellos were exchanged.
     pub(super) accepted: Vec<PeerSocket>,
     /// Remote clients. If the driver leaves them here, they get a thread of their own.
-    pub(super) clients: Option<DeskLoan>,
+    pub(super) clients: Option<PollerLoan>,
     /// All connections with peers are to be closed.
     pub(super) leaves_peers: bool,
 }
@@ -47,7 +47,7 @@ pub(super) struct Collected {
 pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
-    gatekeeper: Gatekeeper,
+    admission: AdmissionController,
     backlog: Backlog,
     worker: Worker,
     /// Requests taken in one turn.
@@ -81,7 +81,7 @@ impl CoreHost {
         let worker = (setup.worker)(&mut effects, clock::now());
         Self {
             requests: Requests::new(setup.requests_max),
-            gatekeeper: Gatekeeper::default(),
+            admission: AdmissionController::default(),
             backlog: Backlog::default(),
             worker,
             posts_max: CoreTuning::default().turn_requests_max,
@@ -118,7 +118,7 @@ impl CoreHost {
                 // peers.
                 Control::Accepted(_) if self.stores.is_older_copy() => {}
                 Control::Accepted(connection) => collected.accepted.push(connection),
-                Control::Serve(desk) => collected.clients = Some(desk),
+                Control::Serve(client_poller) => collected.clients = Some(client_poller),
                 Control::LeavePeers => collected.leaves_peers = true,
                 Control::Connect => self.start_dialers(),
                 Control::Peers(peers) => {
@@ -142,7 +142,7 @@ impl CoreHost {
         self.look_at_replicas();
         let now = clock::now();
         if self.mailbox.is_full() {
-            self.gatekeeper.on_bound_reached(now);
+            self.admission.on_bound_reached(now);
         }
         self.backlog.release(self.worker_room(), &mut self.inputs);
         for _ in 0..self.posts_max {
@@ -152,8 +152,8 @@ impl CoreHost {
         collected
     }
 
-    /// Goes on with the answer to the oldest question how the replicas stand. Each turn adds a part, so that no beat
-    /// waits for thousands of replicas.
+    /// Goes on with the answer to the oldest question how the replicas stand. Each turn adds a part, so that no
+    /// heartbeat waits for thousands of replicas.
     fn look_at_replicas(&mut self) {
         let Some((reply, mut statuses)) = self.asked.pop_front() else { return };
         let last = statuses.last().map(|status: &ShardStatus| status.shard);
@@ -173,11 +173,11 @@ impl CoreHost {
         let Post { request, deadline, park_until, slot } = post;
         let (is_write, bytes) = (matches!(request, Request::Write { .. }), request.size());
         if self.requests.is_full() || is_write && self.backlog.is_full() {
-            self.gatekeeper.on_bound_reached(now);
+            self.admission.on_bound_reached(now);
             self.metrics.busy.fetch_add(1, Ordering::Relaxed);
             return slot.answer(Answer::Refused(Refusal::Busy(BusyReason::Requests)));
         }
-        let arrival = self.gatekeeper.on_request(now, is_write);
+        let arrival = self.admission.on_request(now, is_write);
         let id = self.requests.insert(arrival, &request, slot).expect("the table isn't full");
         let input = Input::Request { id, deadline, park_until, request };
         match is_write {
@@ -188,7 +188,7 @@ impl CoreHost {
 
     /// How many writes the worker may be given in the next turn.
     fn worker_room(&self) -> usize {
-        self.gatekeeper.worker_room(self.requests.len(), self.backlog.len()).min(self.posts_max)
+        self.admission.worker_room(self.requests.len(), self.backlog.len()).min(self.posts_max)
     }
 
     /// Starts a dialer for every peer with a higher id that has none.
@@ -271,28 +271,29 @@ impl CoreHost {
         self.inputs.extend(peers.into_iter().map(|peer| Input::FrameDropped { peer }));
     }
 
-    fn adjust_gate(&mut self) {
+    fn adjust_admission(&mut self) {
         let now = clock::now();
         for (id, answer) in &self.effects.answers {
             match (answer, self.requests.arrival(*id)) {
                 (
                     Answer::Written { .. } | Answer::ConditionFailed { .. } | Answer::Value(_),
                     Some(arrival),
-                ) => self.gatekeeper.on_written(now, arrival),
+                ) => self.admission.on_written(now, arrival),
                 (Answer::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)), _) => {
-                    self.gatekeeper.on_bound_reached(now)
+                    self.admission.on_bound_reached(now)
                 }
                 _ => {}
             }
         }
-        let refused = self.gatekeeper.adjust(&self.mailbox.gate, now, self.mailbox.len(), self.backlog.len());
+        let refused =
+            self.admission.adjust(&self.mailbox.load_shedder, now, self.mailbox.len(), self.backlog.len());
         self.metrics.busy.fetch_add(refused, Ordering::Relaxed);
     }
 
     /// Carries out the effects that need neither file nor socket.
     pub(super) fn carry_out(&mut self) {
-        // The gate comes first: a caller may send its next write as soon as it has its answer.
-        self.adjust_gate();
+        // The load shedder comes first: a caller may send its next write as soon as it has its answer.
+        self.adjust_admission();
         for (id, answer) in self.effects.answers.drain(..) {
             self.requests.answer(id, answer);
         }

@@ -132,7 +132,7 @@ impl Proactor for Poller {
         let (descriptor, is_send): (Box<dyn AsFd>, _) = match work {
             Work::Write(write) => return self.write(write),
             Work::Wake { ref event, .. } => (Box::new(Arc::clone(event)), false),
-            Work::Clients(ref door) => (Box::new(Arc::clone(door)), false),
+            Work::Clients(ref poller_handle) => (Box::new(Arc::clone(poller_handle)), false),
             Work::Receive { ref socket, .. } => (Box::new(Rc::clone(socket)), false),
             Work::Send { ref socket, .. } => (Box::new(Rc::clone(socket)), true),
         };

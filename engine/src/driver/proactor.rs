@@ -17,7 +17,7 @@ use super::assembler::Landing;
 use super::background::Background;
 use super::links::ConnectionId;
 use super::{CloseMailbox, CoreSetup, launch};
-use crate::access::desk::Door;
+use crate::access::client_poller::PollerHandle;
 use crate::seam::{Event, Failure};
 use crate::sys;
 use bytes::Bytes;
@@ -52,8 +52,8 @@ pub(super) trait Proactor {
 pub(super) enum Work {
     /// Takes the count out of an eventfd once it isn't 0.
     Wake { event: Arc<File>, count: AlignedVec<8> },
-    /// Waits until a desk of clients has something to do.
-    Clients(Arc<Door>),
+    /// Waits until a client poller has something to do.
+    Clients(Arc<PollerHandle>),
     /// Receives at least one byte. `wait` says that the socket is empty, as far as is known.
     Receive { of: ConnectionId, socket: Rc<OwnedFd>, landing: Landing, wait: bool },
     /// Sends of the parts, back to back, what the socket takes at once, and at least one byte.

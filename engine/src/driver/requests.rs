@@ -1,6 +1,6 @@
 //! Callers that wait for an answer of their core.
 
-use crate::access::gate::Arrival;
+use crate::access::load_shedder::Arrival;
 use crate::access::mailbox::Slot;
 use floe_shard::request::{Answer, Refusal, Request, RequestId, UnknownReason};
 use std::sync::Arc;

@@ -191,8 +191,8 @@ fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue
         Work::Wake { event, count } => {
             opcode::Read::new(Fd(event.as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
         }
-        Work::Clients(door) => {
-            opcode::PollAdd::new(Fd(door.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
+        Work::Clients(poller_handle) => {
+            opcode::PollAdd::new(Fd(poller_handle.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
         }
         Work::Receive { socket, landing, wait, .. } => {
             let into = &mut landing.buffer[landing.from..];

@@ -1,7 +1,7 @@
 //! What waits to be sent on one connection, in two lines: urgent frames overtake all others.
 //!
-//! At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout, and beats that came after it would
-//! cost its leader the leadership. So long frames leave cut into pieces, with urgent frames between them, and the
+//! At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout, and heartbeats that came after it
+//! would cost its leader the leadership. So long frames leave cut into pieces, with urgent frames between them, and the
 //! kernel's own queue is kept short ([`sys::watch_connection`](crate::sys::watch_connection)).
 //!
 //! With TLS, bytes are sealed only when they are the next ones to leave: nothing can overtake a record.

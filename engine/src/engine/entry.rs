@@ -11,7 +11,9 @@ use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::{Config, Settings};
 use crate::error::{ClusterError, OpenError};
-use crate::meta::{Balance, Board, BoardSetup, Card, Change, Policy, Question, Registry, Reply};
+use crate::meta::{
+    Balance, Change, ClusterState, ClusterStateSetup, MetaRequest, NodeInfo, Policy, Registry, Reply,
+};
 use crate::seam::Failure;
 use crate::seam::boot_record::{BootRecord, Founding};
 use crate::tls::Keyring;
@@ -33,7 +35,7 @@ pub(super) struct Entry {
     pub founding: Founding,
     /// The id of the store if the directory is new.
     pub new_store: u128,
-    pub board: Arc<Board>,
+    pub cluster_state: Arc<ClusterState>,
     /// The node's TLS, with a certificate that names its number.
     pub keyring: Option<Arc<Keyring>>,
 }
@@ -49,7 +51,8 @@ pub(super) fn enter(
     let address = listener.map(|listener| address(settings, listener)).transpose()?;
     let store = u128::from(random()) << 64 | u128::from(random());
     let labels = settings.labels().map(str::to_owned).collect();
-    let mut card = Card { store, address: address.unwrap_or_default(), labels, ..Card::default() };
+    let mut node_info =
+        NodeInfo { store, address: address.unwrap_or_default(), labels, ..NodeInfo::default() };
     let config = &mut settings.config;
     let mut copy: Option<Registry> = notes::read(&config.dir, COPY).map_err(Failure::Boot)?;
     let founding = if config.is_joining() {
@@ -59,7 +62,10 @@ pub(super) fn enter(
             Some(record) => (record.node, record.cluster, record.founding),
             None => {
                 let connector = Connector::of_node(keyring.clone());
-                place_in(copy.insert(join(config, &mut card, machine, &connector, bound)?), card.store)?
+                place_in(
+                    copy.insert(join(config, &mut node_info, machine, &connector, bound)?),
+                    node_info.store,
+                )?
             }
         };
         config.shards = founding.shards;
@@ -80,18 +86,18 @@ pub(super) fn enter(
         0 => Policy { split_bytes: 0, ..Policy::new(Balance::Full, config.replication as u32) },
         _ => Policy { balance_after_split: true, ..Policy::new(Balance::Off, founding.replication) },
     };
-    let new_store = card.store;
-    let setup = BoardSetup {
+    let new_store = node_info.store;
+    let setup = ClusterStateSetup {
         cluster: config.cluster,
         founding: founding.clone(),
-        card: Card { node: config.node.0, ..card },
+        node_info: NodeInfo { node: config.node.0, ..node_info },
         listed: config.listed().map(|member| (member.node, member.address.clone())).collect(),
         machine: machine.into(),
         can_split: empty.split(ShardId(1), &KeyRange::all()).is_some(),
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
-    Ok(Entry { founding, new_store, board: Board::new(setup, copy), keyring })
+    Ok(Entry { founding, new_store, cluster_state: ClusterState::new(setup, copy), keyring })
 }
 
 /// Where others reach this node.
@@ -116,13 +122,13 @@ fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenEr
 
 /// Such a configuration would found a second cluster on the day that the directory is lost.
 fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), Failure> {
-    let other = copy.and_then(|copy| copy.members().find(|other| other.card.node != config.node.0));
+    let other = copy.and_then(|copy| copy.members().find(|other| other.node_info.node != config.node.0));
     match other.filter(|_| config.members.len() <= 1) {
         None => Ok(()),
         Some(other) => Err(Failure::Boot(format!(
             "other nodes have joined this one, so start it as they are started: with `--join {}`, or \
              `Config::joining`. As it is configured, it would found a second cluster if it lost its directory",
-            other.card.address
+            other.node_info.address
         ))),
     }
 }
@@ -139,21 +145,22 @@ fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
     record.map(Some).map_err(|why| Failure::Boot(format!("node.floe can't be used: {why}. {advice}")))
 }
 
-/// Asks for a number until the configuration's `timeout` is over. Returns a registry that has the card's store.
+/// Asks for a number until the configuration's `timeout` is over. Returns a registry that has the node info's store.
 fn join(
     config: &Config,
-    card: &mut Card,
+    node_info: &mut NodeInfo,
     machine: &str,
     connector: &Connector,
     bound: Option<SocketAddr>,
 ) -> Result<Registry, OpenError> {
     let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
     match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
-        Some(noted) => card.store = noted,
-        None => notes::write(&config.dir, JOIN, &crate::meta::pack(&card.store)).map_err(unwritable)?,
+        Some(noted) => node_info.store = noted,
+        None => notes::write(&config.dir, JOIN, &crate::meta::pack(&node_info.store)).map_err(unwritable)?,
     }
-    card.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
-    let (question, began) = (Question::Change(Change::Join(card.clone(), machine.into())), clock::now());
+    node_info.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
+    let (meta_request, began) =
+        (MetaRequest::Change(Change::Join(node_info.clone(), machine.into())), clock::now());
     let mut has_told = false;
     loop {
         let (mut reasons, mut addresses) = (Vec::new(), Vec::new());
@@ -165,7 +172,7 @@ fn join(
             addresses.extend(others.into_iter().map(|address| (seed, address)));
         }
         for (seed, address) in addresses {
-            match connector.ask_question(&address, &question, ASK_LIMIT) {
+            match connector.ask_question(&address, &meta_request, ASK_LIMIT) {
                 Ok(Reply::Changed(registry)) => {
                     notes::write(&config.dir, COPY, &crate::meta::pack(&registry)).map_err(unwritable)?;
                     return Ok(registry);
@@ -200,6 +207,6 @@ pub(super) fn addresses_of(name: &str, bound: impl Into<Option<SocketAddr>>) -> 
 
 fn place_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {
     let place =
-        || Some((NodeId(registry.owner_of(store)?.card.node), registry.cluster, registry.founding()?));
+        || Some((NodeId(registry.owner_of(store)?.node_info.node), registry.cluster, registry.founding()?));
     place().ok_or_else(|| OpenError::Join("the cluster's answer makes no sense".into()))
 }

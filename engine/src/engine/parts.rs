@@ -40,7 +40,7 @@ impl Parts {
             cells: ReadCells::new(config.node, random(), &descriptors),
             descriptors: Arc::new(descriptors),
             identity: Arc::new(OnceLock::new()),
-            stores: Arc::new(stores.with_board(Some(entry.board.clone()))),
+            stores: Arc::new(stores.with_cluster_state(Some(entry.cluster_state.clone()))),
             machines,
             disk: Arc::default(),
             tuning: settings.core_tuning(),
@@ -63,7 +63,7 @@ impl Parts {
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),
-            board: Some(self.entry.board.clone()),
+            cluster_state: Some(self.entry.cluster_state.clone()),
         }
     }
 
@@ -83,7 +83,7 @@ impl Parts {
             data_dir: config.dir.clone(),
             mailbox: self.mailboxes[at].clone(),
             siblings: self.mailboxes.clone(),
-            peers: self.entry.board.members().into_iter().collect(),
+            peers: self.entry.cluster_state.members().into_iter().collect(),
             identity: self.identity.clone(),
             stores: self.stores.clone(),
             keyring: self.entry.keyring.clone(),

@@ -1,15 +1,15 @@
-//! The directory: the newest descriptor of each shard that the steward has heard of.
+//! The directory: the newest descriptor of each shard that the placement driver has heard of.
 //!
-//! Descriptors are rows of the meta shard, by start key, so the next steward also knows shards without a leader.
-//! Leaders and sizes change too often for a log: the next steward is told them anew. Sums and indexes follow each
-//! report, so that nobody has to walk all shards.
+//! Descriptors are rows of the meta shard, by start key, so the next placement driver also knows shards without a
+//! leader. Leaders and sizes change too often for a log: the next placement driver is told them anew. Sums and indexes
+//! follow each report, so that nobody has to walk all shards.
 //!
 //! ```text
 //! "shard/" start key            the descriptor
 //! "shard:" id u64, big-endian   the descriptor of a shard whose start key is too long for the first form
 //! ```
 
-use super::question::ShardReport;
+use super::meta_request::ShardReport;
 use super::registry::MoveRecord;
 use bytes::Bytes;
 use floe_shard::{BadDescriptor, Descriptor, KEY_BYTES_MAX, NodeId, ReplicaRole, ShardId, WriteBatch};
@@ -244,8 +244,8 @@ impl Directory {
         self.shards.get(&shard)
     }
 
-    /// A shard whose row has entered the log. What is concluded from it enters the log later, so the next steward
-    /// doesn't find the conclusion without its reason.
+    /// A shard whose row has entered the log. What is concluded from it enters the log later, so the next placement
+    /// driver doesn't find the conclusion without its reason.
     pub fn stored(&self, shard: u64) -> Option<&Listing> {
         self.get(shard).filter(|_| !self.unstored.contains(&shard))
     }

@@ -10,7 +10,7 @@ mod waiting;
 
 use super::directory::{Directory, Listing};
 use super::range_pin::RangePin;
-use super::registry::{Balance, MoveRecord, NodeRecord, Registry, Standing};
+use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Registry};
 use super::status::{NodeState, mebibytes};
 use floe_raft::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub(super) const MOVES_MAX: usize = 256;
 /// Moves in the registry, with those that are held up.
 pub(super) const MOVE_RECORDS_MAX: usize = 2048;
 
-/// What the steward knows of a node besides the registry.
+/// What the placement driver knows of a node besides the registry.
 #[derive(Clone, Copy)]
 pub(super) struct Health {
     /// `Up`, `Silent` or `Dead`.
@@ -106,7 +106,7 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let fixed_load = SMALL_BYTES + directory.bytes() / registry.next_shard.max(1) / 4;
         let host = |record: &'a NodeRecord| {
-            let (node, holding) = (record.card.node, directory.holding(record.card.node));
+            let (node, holding) = (record.node_info.node, directory.holding(record.node_info.node));
             let load = holding.bytes + holding.replicas() * fixed_load;
             (node, Host { record, health: health(node), load, sending: 0, receiving: 0 })
         };
@@ -205,7 +205,7 @@ impl<'a> Planner<'a> {
 
     /// A label that the shard's pin asks for, and that the node lacks.
     fn lacking_label(&self, shard: &Listing, host: &Host) -> Option<&'a String> {
-        self.pin(shard)?.labels.iter().find(|label| !host.record.card.labels.contains(label))
+        self.pin(shard)?.labels.iter().find(|label| !host.record.node_info.labels.contains(label))
     }
 
     /// The cluster looks after its meta shard and after pins whatever the operator has chosen.
@@ -218,8 +218,9 @@ impl<'a> Planner<'a> {
     }
 
     fn voters_wanted(&self, shard: &Listing) -> usize {
-        let lasts =
-            |host: &&Host| host.record.standing == Standing::Active && host.health.state != NodeState::Dead;
+        let lasts = |host: &&Host| {
+            host.record.standing == MemberState::Active && host.health.state != NodeState::Dead
+        };
         match () {
             () if !shard.is_meta() => {
                 self.pin(shard).and_then(|pin| pin.replication).unwrap_or(self.registry.policy.replication)
@@ -279,9 +280,9 @@ impl<'a> Planner<'a> {
 
     fn drain(&self, shard: &Listing) -> Need {
         let is_leaving = |host: &&Host| match host.record.standing {
-            Standing::Active => false,
-            Standing::Evicting | Standing::Evicted => shard.is_meta(),
-            Standing::Draining | Standing::Gone => true,
+            MemberState::Active => false,
+            MemberState::Evicting | MemberState::Evicted => shard.is_meta(),
+            MemberState::Draining | MemberState::Gone => true,
         };
         let host = shard.nodes().filter_map(|node| self.hosts.get(&node)).find(is_leaving)?;
         self.replace(shard, host, format!("node {} is {}", host.node(), host.state()))
@@ -368,10 +369,10 @@ impl<'a> Planner<'a> {
     fn crowding(&self, shard: &Listing, without: Option<&Host>, host: &Host) -> u64 {
         let sharing = |label| {
             let others = self.voters(shard).filter(|other| Some(other.node()) != without.map(Host::node));
-            others.filter(|other| other.record.card.labels.contains(label)).count().min(15) as u64
+            others.filter(|other| other.record.node_info.labels.contains(label)).count().min(15) as u64
         };
         host.record
-            .card
+            .node_info
             .labels
             .iter()
             .zip((0..16).rev())
@@ -389,15 +390,15 @@ impl<'a> Planner<'a> {
 
 impl Host<'_> {
     fn node(&self) -> u64 {
-        self.record.card.node
+        self.record.node_info.node
     }
 
     fn state(&self) -> NodeState {
         match self.record.standing {
-            Standing::Active => self.health.state,
-            Standing::Evicting | Standing::Evicted => NodeState::Evicted,
-            Standing::Draining => NodeState::Draining,
-            Standing::Gone => NodeState::Gone,
+            MemberState::Active => self.health.state,
+            MemberState::Evicting | MemberState::Evicted => NodeState::Evicted,
+            MemberState::Draining => NodeState::Draining,
+            MemberState::Gone => NodeState::Gone,
         }
     }
 

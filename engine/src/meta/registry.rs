@@ -2,7 +2,7 @@
 
 mod first;
 
-use super::question::{Card, unpack, unpack_behind};
+use super::meta_request::{NodeInfo, unpack, unpack_behind};
 use super::range_pin::RangePin;
 use crate::seam::boot_record::{FIRST_SHARDS_MAX, Founding};
 use floe_raft::Nanos;
@@ -101,7 +101,7 @@ impl Policy {
 
 /// What the operator wants of a node, and how far that is.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberState {
     /// The node may get replicas.
     Active,
     /// The operator takes the node out of its shards.
@@ -118,20 +118,20 @@ pub enum Standing {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NodeRecord {
     /// What the node said of itself last. A founder that hasn't reported yet has store 0.
-    pub card: Card,
+    pub node_info: NodeInfo,
     /// What the operator wants of it.
-    pub standing: Standing,
+    pub standing: MemberState,
 }
 
 impl NodeRecord {
     /// Whether the node's number belongs to another store than this one.
     pub fn has_other_store(&self, store: u128) -> bool {
-        ![0, store].contains(&self.card.store) && self.standing != Standing::Evicted
+        ![0, store].contains(&self.node_info.store) && self.standing != MemberState::Evicted
     }
 
     /// Whether this store has been started later than under this boot epoch.
     pub fn has_later_start(&self, store: u128, boot_epoch: u64) -> bool {
-        self.card.store == store && self.card.boot_epoch > boot_epoch
+        self.node_info.store == store && self.node_info.boot_epoch > boot_epoch
     }
 }
 
@@ -185,7 +185,7 @@ impl SplitRecord {
 pub struct Registry {
     /// Rises with each change.
     pub version: u64,
-    /// The store of the first steward. It tells clusters apart that have the same number.
+    /// The store of the first placement driver. It tells clusters apart that have the same number.
     pub(crate) origin: u128,
     pub(crate) cluster: u128,
     /// The fields of [`Founding`], for nodes that join.
@@ -240,22 +240,22 @@ impl Registry {
 
     /// The node with this number.
     pub fn node(&self, node: u64) -> Option<&NodeRecord> {
-        self.nodes.iter().find(|record| record.card.node == node)
+        self.nodes.iter().find(|record| record.node_info.node == node)
     }
 
     pub(super) fn node_mut(&mut self, node: u64) -> Result<&mut NodeRecord, String> {
-        let found = self.nodes.iter_mut().find(|record| record.card.node == node);
+        let found = self.nodes.iter_mut().find(|record| record.node_info.node == node);
         found.ok_or_else(|| format!("there is no node {node}; `floe status` shows the cluster's nodes"))
     }
 
     /// The node that has this store.
     pub fn owner_of(&self, store: u128) -> Option<&NodeRecord> {
-        self.nodes.iter().find(|record| record.card.store == store)
+        self.nodes.iter().find(|record| record.node_info.store == store)
     }
 
     /// The nodes that aren't gone.
     pub fn members(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.iter().filter(|record| record.standing != Standing::Gone)
+        self.nodes.iter().filter(|record| record.standing != MemberState::Gone)
     }
 
     /// The moves under way.
@@ -299,7 +299,7 @@ impl Registry {
     /// Whether somebody waits for the next change.
     pub(super) fn is_busy(&self) -> bool {
         let is_leaving =
-            |record: &NodeRecord| matches!(record.standing, Standing::Evicting | Standing::Draining);
+            |record: &NodeRecord| matches!(record.standing, MemberState::Evicting | MemberState::Draining);
         !self.moves.is_empty() || self.splits_pending() > 0 || self.nodes.iter().any(is_leaving)
     }
 

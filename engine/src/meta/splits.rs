@@ -9,9 +9,9 @@
 //! child's id is never given again.
 
 use super::directory::{Directory, Listing};
-use super::question::Reply;
+use super::meta_request::Reply;
 use super::range_pin::RangePin;
-use super::registry::{Balance, Registry, SplitRecord, Standing};
+use super::registry::{Balance, MemberState, Registry, SplitRecord};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -32,8 +32,8 @@ impl Registry {
     pub(super) fn check_abilities(&self) -> Result<(), String> {
         let mut nodes = self
             .members()
-            .filter(|record| record.standing != Standing::Evicted)
-            .map(|record| record.card.node);
+            .filter(|record| record.standing != MemberState::Evicted)
+            .map(|record| record.node_info.node);
         nodes.try_for_each(|node| match self.can_split.get(&node) {
             Some(true) => Ok(()),
             Some(false) => Err(format!("no shard can split: the state machine of node {node} lacks `split`")),
@@ -222,7 +222,7 @@ fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> Reply {
 }
 
 impl SplitRecord {
-    /// Whether the parent has left the order's range epoch, and the next steward finds what has come of that.
+    /// Whether the parent has left the order's range epoch, and the next placement driver finds what has come of that.
     fn is_over(&self, directory: &Directory) -> bool {
         let parent = directory.stored(self.shard).map(|parent| &parent.descriptor);
         let Some(parent) = parent.filter(|it| it.epoch.range > self.range_epoch) else { return false };

@@ -5,7 +5,7 @@
 
 use super::directory::Directory;
 use super::range_pin::RangePin;
-use super::registry::{Policy, Standing};
+use super::registry::{MemberState, Policy};
 use super::status::NodeState;
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub(super) const SLICE: usize = 2048;
 pub(super) struct Circumstances {
     pub policy: Policy,
     pub pins: Vec<RangePin>,
-    pub nodes: Vec<(Standing, NodeState)>,
+    pub nodes: Vec<(MemberState, NodeState)>,
     pub directory_version: u64,
 }
 

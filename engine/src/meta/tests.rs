@@ -1,4 +1,4 @@
-//! The steward and its planner, with nodes that report each second and carry out each move at once.
+//! The placement driver and its planner, with nodes that report each second and carry out each move at once.
 
 mod cancels;
 mod scale;
@@ -13,7 +13,7 @@ const MIB: u64 = 1 << 20;
 
 struct Play {
     now: u64,
-    steward: Steward,
+    placement_driver: PlacementDriver,
     registry: Registry,
     /// The meta shard first.
     shards: Vec<Descriptor>,
@@ -33,11 +33,21 @@ struct Play {
     told: Option<BTreeMap<(u64, ShardId), floe_shard::Epoch>>,
 }
 
-fn setup(shards: u32) -> BoardSetup {
+fn setup(shards: u32) -> ClusterStateSetup {
     let founding = Founding { members: vec![NodeId(1)], shards, replication: 1, boundaries: Vec::new() };
-    let (card, policy) = (Card { node: 1, store: 1, ..Card::default() }, Policy::new(Balance::Full, 3));
+    let (node_info, policy) =
+        (NodeInfo { node: 1, store: 1, ..NodeInfo::default() }, Policy::new(Balance::Full, 3));
     let (listed, machine) = Default::default();
-    BoardSetup { cluster: 1, founding, card, listed, machine, can_split: true, policy, interval_ns: SECOND }
+    ClusterStateSetup {
+        cluster: 1,
+        founding,
+        node_info,
+        listed,
+        machine,
+        can_split: true,
+        policy,
+        interval_ns: SECOND,
+    }
 }
 
 impl Play {
@@ -46,11 +56,13 @@ impl Play {
         let (setup, (silent, cramped)) = (setup(shards), Default::default());
         let mut shards = pre_split(&setup.founding.members, shards, 1);
         shards.insert(0, Descriptor { shard: ShardId::META, ..shards[0].clone() });
-        let (registry, steward) =
-            (Board::new(setup, None).first_registry(), Steward::new(0, 1, 1, SECOND, [].into_iter()));
+        let (registry, placement_driver) = (
+            ClusterState::new(setup, None).first_registry(),
+            PlacementDriver::new(0, 1, 1, SECOND, [].into_iter()),
+        );
         let mut play = Self {
             now: 0,
-            steward,
+            placement_driver,
             registry,
             shards,
             bytes: |_| 40 * MIB,
@@ -68,42 +80,51 @@ impl Play {
     }
 
     fn change(&mut self, change: Change) -> Result<Reply, String> {
-        self.steward.answer(self.now, &Question::Change(change), &mut self.registry)
+        self.placement_driver.answer(self.now, &MetaRequest::Change(change), &mut self.registry)
     }
 
     fn split(&mut self, keys: &[&[u8]]) {
-        let question = Question::Split(keys.iter().map(|key| key.to_vec()).collect());
-        self.steward.answer(self.now, &question, &mut self.registry).unwrap();
+        let meta_request = MetaRequest::Split(keys.iter().map(|key| key.to_vec()).collect());
+        self.placement_driver.answer(self.now, &meta_request, &mut self.registry).unwrap();
     }
 
     fn join(&mut self, labels: &str) {
         let (store, labels) =
             (self.registry.nodes.len() as u128 + 1, labels.split_whitespace().map(Into::into).collect());
-        self.change(Change::Join(Card { store, labels, ..Card::default() }, String::new())).unwrap();
+        self.change(Change::Join(NodeInfo { store, labels, ..NodeInfo::default() }, String::new())).unwrap();
     }
 
-    fn report(&mut self, card: Card) -> Result<Reply, String> {
+    fn report(&mut self, node_info: NodeInfo) -> Result<Reply, String> {
         let leader = |shard: &Descriptor| {
             shard.replicas.iter().map(|it| it.node.0).find(|it| !self.silent.contains(it))
         };
         let is_news = |shard: &&Descriptor| {
-            let told = self.told.as_mut().and_then(|told| told.insert((card.node, shard.shard), shard.epoch));
+            let told =
+                self.told.as_mut().and_then(|told| told.insert((node_info.node, shard.shard), shard.epoch));
             told != Some(shard.epoch)
         };
-        let shards = self.shards.iter().filter(|shard| leader(shard) == Some(card.node)).filter(is_news).map(
-            |shard| ShardReport {
-                descriptor: shard.encode().to_vec(),
-                term: Some(self.now).filter(|_| !self.unled.contains(&shard.shard.0)),
-                bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
-                percent: 0,
-                split_at: self.wish.clone(),
-            },
-        );
+        let shards =
+            self.shards.iter().filter(|shard| leader(shard) == Some(node_info.node)).filter(is_news).map(
+                |shard| ShardReport {
+                    descriptor: shard.encode().to_vec(),
+                    term: Some(self.now).filter(|_| !self.unled.contains(&shard.shard.0)),
+                    bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
+                    percent: 0,
+                    split_at: self.wish.clone(),
+                },
+            );
         let (shards, room) =
-            (shards.collect(), if self.cramped.contains(&card.node) { 50 * MIB } else { u64::MAX });
-        let report =
-            Report { card, known: 0, room, replicas: 0, has_meta_replica: true, can_split: true, shards };
-        self.steward.answer(self.now, &Question::Report(report), &mut self.registry)
+            (shards.collect(), if self.cramped.contains(&node_info.node) { 50 * MIB } else { u64::MAX });
+        let report = Report {
+            node_info,
+            known: 0,
+            room,
+            replicas: 0,
+            has_meta_replica: true,
+            can_split: true,
+            shards,
+        };
+        self.placement_driver.answer(self.now, &MetaRequest::Report(report), &mut self.registry)
     }
 
     fn at(&self, shard: ShardId) -> usize {
@@ -120,7 +141,7 @@ impl Play {
     }
 
     fn stuck(&mut self) -> Vec<StuckOrder> {
-        match self.steward.answer(self.now, &Question::Stuck, &mut self.registry) {
+        match self.placement_driver.answer(self.now, &MetaRequest::Stuck, &mut self.registry) {
             Ok(Reply::Stuck(orders)) => orders,
             other => panic!("{other:?}"),
         }
@@ -165,16 +186,16 @@ impl Play {
                 }
             }
             for record in self.registry.nodes.clone() {
-                if !self.silent.contains(&record.card.node) {
-                    self.report(record.card).unwrap();
-                    self.steward.store_directory(|batch| {
+                if !self.silent.contains(&record.node_info.node) {
+                    self.report(record.node_info).unwrap();
+                    self.placement_driver.store_directory(|batch| {
                         floe_shard::encode(batch, 1).map_err(|error| error.to_string())?;
                         self.takes_rows.then_some(()).ok_or_else(|| "the disk is full".into())
                     });
                 }
             }
         }
-        match self.steward.answer(self.now, &Question::Status, &mut self.registry) {
+        match self.placement_driver.answer(self.now, &MetaRequest::Status, &mut self.registry) {
             Ok(Reply::Status(status)) => status,
             other => panic!("{other:?}"),
         }
@@ -201,13 +222,13 @@ fn shards_of_different_sizes_spread_evenly_and_then_stay() {
 #[test]
 fn sessions_may_expire_only_when_each_node_that_can_get_a_replica_has_said_so() {
     let mut registry = Play::new(1, &["", "", ""]).registry;
-    registry.node_mut(4).unwrap().standing = super::registry::Standing::Gone;
-    let board = Board::new(setup(1), Some(registry));
-    board.note_expiry(NodeId(2), true);
-    assert!(!board.all_know_expiry(), "node 3 is unheard");
+    registry.node_mut(4).unwrap().standing = super::registry::MemberState::Gone;
+    let cluster_state = ClusterState::new(setup(1), Some(registry));
+    cluster_state.note_expiry(NodeId(2), true);
+    assert!(!cluster_state.all_know_expiry(), "node 3 is unheard");
     for knows_it in [false, true, false] {
-        board.note_expiry(NodeId(3), knows_it);
-        assert_eq!(board.all_know_expiry(), knows_it);
+        cluster_state.note_expiry(NodeId(3), knows_it);
+        assert_eq!(cluster_state.all_know_expiry(), knows_it);
     }
 }
 
@@ -278,13 +299,13 @@ fn a_drain_waits_for_a_node_that_can_take_over() {
 #[test]
 fn a_number_belongs_to_one_store_until_it_is_in_no_shard() {
     let mut play = Play::new(1, &[""; 3]);
-    let card = |store, boot_epoch| Card { node: 2, store, boot_epoch, ..Card::default() };
+    let node_info = |store, boot_epoch| NodeInfo { node: 2, store, boot_epoch, ..NodeInfo::default() };
     play.run(30);
-    play.report(card(2, 5)).unwrap();
-    assert!(play.report(card(2, 4)).is_err(), "an older copy");
+    play.report(node_info(2, 5)).unwrap();
+    assert!(play.report(node_info(2, 4)).is_err(), "an older copy");
     play.change(Change::Evict(2)).unwrap();
     play.run(30);
-    assert!(play.report(card(77, 1)).is_err());
+    assert!(play.report(node_info(77, 1)).is_err());
     let epoch = play.shards[1].epoch.membership;
     assert!(
         play.change(Change::Move { shard: 1, epoch: epoch - 1, from: 2, to: 4 }).is_err(),
@@ -292,7 +313,7 @@ fn a_number_belongs_to_one_store_until_it_is_in_no_shard() {
     );
     play.change(Change::Move { shard: 1, epoch, from: 2, to: 4 }).unwrap();
     play.run(30);
-    play.report(card(77, 1)).unwrap();
+    play.report(node_info(77, 1)).unwrap();
 }
 
 #[test]
@@ -313,9 +334,9 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
         percent: 3,
         split_at: Some(vec![4]),
     };
-    let card = play.registry.nodes[1].card.clone();
+    let node_info = play.registry.nodes[1].node_info.clone();
     let report = Report {
-        card,
+        node_info,
         known: 4,
         room: 5,
         replicas: 6,
@@ -324,10 +345,10 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
         shards: vec![shard],
     };
     let questions = [
-        Question::Report(report),
-        Question::Change(Change::Policy(play.registry.policy.clone())),
-        Question::Split(vec![vec![7]]),
-        Question::Change(Change::Pin(RangePin::prefix("a").label("b=c"))),
+        MetaRequest::Report(report),
+        MetaRequest::Change(Change::Policy(play.registry.policy.clone())),
+        MetaRequest::Split(vec![vec![7]]),
+        MetaRequest::Change(Change::Pin(RangePin::prefix("a").label("b=c"))),
     ];
     let packed = Vec::from_iter([pack(&heard)].into_iter().chain(questions.iter().map(pack)));
     assert_eq!(crate::codec::checksum(&packed.concat()), 2_346_280_726, "a change needs a new magic");
@@ -335,8 +356,9 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
         for (at, byte) in (0..bytes.len()).flat_map(|at| [(at, 0), (at, 2), (at, 0xFF)]) {
             let damaged = [&bytes[..at], &[byte], &bytes[at + 1..]].concat();
             play.now += SECOND;
-            unpack(&damaged)
-                .map(|question| play.steward.answer(play.now, &question, &mut play.registry.clone()));
+            unpack(&damaged).map(|meta_request| {
+                play.placement_driver.answer(play.now, &meta_request, &mut play.registry.clone())
+            });
         }
     }
 }
@@ -366,8 +388,8 @@ fn a_new_cluster_from_a_list_spreads_once_a_shard_splits_by_itself() {
     let mut play = Play::new(1, &[""; 3]);
     play.registry.policy = Policy { balance_after_split: true, ..Policy::new(Balance::Off, 1) };
     play.run(5);
-    let by_hand = Question::Split(vec![b"b".to_vec(), b"c".to_vec()]);
-    assert_eq!(play.steward.answer(play.now, &by_hand, &mut play.registry), Ok(Reply::NotYet));
+    let by_hand = MetaRequest::Split(vec![b"b".to_vec(), b"c".to_vec()]);
+    assert_eq!(play.placement_driver.answer(play.now, &by_hand, &mut play.registry), Ok(Reply::NotYet));
     assert_eq!(replicas(&play.run(30)), [3, 0, 0, 0]);
     play.wish = Some(b"d".to_vec());
     assert_eq!(replicas(&play.run(30)), [1; 4]);
@@ -377,13 +399,14 @@ fn a_new_cluster_from_a_list_spreads_once_a_shard_splits_by_itself() {
 fn a_change_that_finds_nothing_to_do_still_voids_older_ones() {
     let mut play = Play::new(1, &[""]);
     let seen = Some(play.registry.version);
-    let mut ask =
-        |seen, change| play.steward.answer(0, &Question::ChangeAt(seen, change), &mut play.registry);
+    let mut ask = |seen, change| {
+        play.placement_driver.answer(0, &MetaRequest::ChangeAt(seen, change), &mut play.registry)
+    };
     assert_eq!(ask(None, Change::Admit(2)).ok(), seen.map(Reply::Version));
     assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))));
     assert!(matches!(ask(seen, Change::Drain(2)), Ok(Reply::Version(_))));
     assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))), "a copy finds its change made");
-    assert_eq!(play.registry.nodes[1].standing, Standing::Active);
+    assert_eq!(play.registry.nodes[1].standing, MemberState::Active);
 }
 
 #[test]
@@ -466,7 +489,7 @@ fn a_shard_without_a_leader_holds_up_neither_the_balance_nor_the_drain_of_other_
     play.run(60);
     play.split(&[b"\x01"]);
     play.unled.insert(1);
-    play.steward = Steward::new(play.now, 1, 2, SECOND, play.shards[1..].iter().cloned());
+    play.placement_driver = PlacementDriver::new(play.now, 1, 2, SECOND, play.shards[1..].iter().cloned());
     play.join("");
     let status = play.run(60);
     assert!(status.nodes[3].replicas >= 8 && !status.is_settled, "{status:?}");
@@ -489,8 +512,8 @@ fn no_split_lands_within_a_range_after_it_was_pinned() {
 fn only_a_directory_of_an_earlier_release_begins_without_automatic_splits() {
     for (knew_splits, split_bytes) in [(true, 512 * MIB), (false, 0)] {
         let record = BootRecord { stage: Stage::Founded, knew_splits, ..boot_record::tests::record() };
-        let board = Board::new(setup(1), None);
-        board.on_boot(&BootRecord::decode(&record.encode()).unwrap());
-        assert_eq!(board.first_registry().policy.split_bytes, split_bytes);
+        let cluster_state = ClusterState::new(setup(1), None);
+        cluster_state.on_boot(&BootRecord::decode(&record.encode()).unwrap());
+        assert_eq!(cluster_state.first_registry().policy.split_bytes, split_bytes);
     }
 }

@@ -25,7 +25,7 @@ pub enum OpOwner {
     Recovery(u32),
     /// The WAL writer.
     Wal,
-    /// Dumps of state machines.
+    /// Snapshots of state machines.
     Store,
 }
 
@@ -119,7 +119,7 @@ pub enum DiskCall {
         path: DiskPath,
         /// The content, of any length.
         data: Box<dyn Dump>,
-        /// The file is a whole dump for a follower. No other save waits for it, and it isn't made durable.
+        /// The file is a whole snapshot for a follower. No other save waits for it, and it isn't made durable.
         is_long: bool,
     },
     /// Work of a state machine on its files. Answer: `Ran`.

@@ -1,5 +1,5 @@
-//! A checkpoint saves a small memtable in the shard's dump and leaves it in memory. It lets the log go as a flush does,
-//! but makes no table. That takes two syncs instead of nine, and leaves nothing to compact.
+//! A checkpoint saves a small memtable in the shard's snapshot and leaves it in memory. It lets the log go as a flush
+//! does, but makes no table. That takes two syncs instead of nine, and leaves nothing to compact.
 //!
 //! ```text
 //!  0  magic "FLOELSM3"
@@ -8,14 +8,14 @@
 //! 24  number of the tree below the rows u64; 0 = there is none
 //! 32  index of that tree's last flush u64
 //! 40  the shard's range as a row: its start as the key, its end as the value
-//!     rows as in `dump_format`; version 0 = the key is deleted
+//!     rows as in `snapshot_format`; version 0 = the key is deleted
 //! ```
 //!
 //! The rows are all that changed since the tree's flush, so each checkpoint replaces the one before. A start lays them
 //! over the tree, unless a later flush has brought the tree as far as they go.
 
-use super::dump_format::{split_row, write_row};
 use super::memtable::{Entry, Memtable, value};
+use super::snapshot_format::{split_row, write_row};
 use super::tree::Tables;
 use bytes::Bytes;
 use floe_raft::Index;

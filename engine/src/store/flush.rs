@@ -1,13 +1,13 @@
 //! A flush makes a shard's memtables durable in its tree, on a background thread. One ingestion writes their rows
-//! together with the dump's head (mark, descriptor, membership, state hash), all at once. Then the dump, which names
-//! the tree, is saved, and a record in the log names the dump. A crash at any of these steps leaves whole what was
-//! durable before.
+//! together with the snapshot's head (mark, descriptor, membership, state hash), all at once. Then the snapshot, which
+//! names the tree, is saved, and a record in the log names the snapshot. A crash at any of these steps leaves whole
+//! what was durable before.
 //!
 //! lsm-tree has no tombstones for ranges. So a deleted range becomes a tombstone for each key that the tables hold in
 //! it. These keys are found one at a time while writing, so a range may cover any number of them; it only takes longer.
 
-use super::dump_format;
 use super::memtable::{Memtable, Sealed};
+use super::snapshot_format;
 use super::stores::{Home, Stores};
 use super::tree::{Rows, Tables};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::io::{self, Write};
 use std::sync::Arc;
 
-/// A flush, and the dump that comes of it.
+/// A flush, and the snapshot that comes of it.
 pub(super) struct TreeFlush {
     pub(super) stores: Arc<Stores>,
     pub(super) home: Arc<Home>,
@@ -53,9 +53,9 @@ impl Dump for TreeFlush {
     }
 }
 
-/// The dump's bytes for a tree.
+/// The snapshot's bytes for a tree.
 pub(super) fn body(hash: u64, home: &Home) -> Bytes {
-    Bytes::copy_from_slice(&dump_format::of_tree(hash, home.number()))
+    Bytes::copy_from_slice(&snapshot_format::of_tree(hash, home.number()))
 }
 
 /// Writes a memtable's rows within `range`, and tombstones for what its ranges cover in the tables, in ascending order.

@@ -5,15 +5,15 @@
 //! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
 //! found ([`Fetched`]).
 //!
-//! State hash: a chain over every command that was applied and what came of it, kept in flushes and dumps. So it is
+//! State hash: a chain over every command that was applied and what came of it, kept in flushes and snapshots. So it is
 //! equal on replicas that applied the same commands with the same results; unlike the memory store's it doesn't look at
 //! the rows, which would take a read per write.
 
 use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, MEMTABLE_BYTES_MAX, Saved};
-use super::dump_format::{self, WholeDump};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
 use super::memtable::{Active, Charge, Memtable, Sealed, value};
+use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::stores::{Home, Stores};
 #[cfg(test)]
@@ -55,10 +55,10 @@ pub struct LsmStore {
     origin: Option<Arc<Home>>,
     /// Memtables and tables may hold rows outside of it, which count for nothing.
     range: KeyRange,
-    /// Former trees that the last durable dump may still name. They are removed once a dump of another tree is
+    /// Former trees that the last durable snapshot may still name. They are removed once a snapshot of another tree is
     /// installed, or with the next flush.
     retired: Vec<Arc<Home>>,
-    /// A dump from a leader, not installed yet.
+    /// A snapshot from a leader, not installed yet.
     staged: Option<Arc<StagedTree>>,
     hash: u64,
     /// The head and the results of the state that a restore found in the tree. The results may be large, so they are
@@ -92,7 +92,7 @@ impl LsmStore {
     }
 
     /// The state at this moment. Tables are taken last, so they hold every memtable that was let go before.
-    pub(super) fn snapshot(&self) -> LsmView {
+    pub(super) fn current_view(&self) -> LsmView {
         let (at, gaps) = self.deletions.known();
         LsmView {
             active: self.active.lock().sorted().clone(),
@@ -158,13 +158,13 @@ impl LsmStore {
         }
         // This comes last, because gaps are looked for in the state that the whole command leaves.
         if let Some(row) = self.deletions.take_to_look_around()
-            && self.deletions.lookout().add(self.snapshot(), row)
+            && self.deletions.lookout().add(self.current_view(), row)
         {
             self.stores.look(self.deletions.lookout());
         }
     }
 
-    /// Takes the tree that a dump names, staged or on the disk.
+    /// Takes the tree that a snapshot names, staged or on the disk.
     fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
         let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
             return self.open_tree(number).map_err(BadPayload::Malformed);
@@ -181,7 +181,7 @@ impl LsmStore {
         let meta = meta.ok_or_else(|| format!("tree {number} holds no flush"))?;
         let (head, results, body) =
             open_dump_with(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
-        let named = dump_format::tree_of(&body).filter(|_| head.shard == self.shard);
+        let named = snapshot_format::tree_of(&body).filter(|_| head.shard == self.shard);
         let (hash, _) = named.ok_or_else(|| format!("tree {number} is not one of shard {}", self.shard))?;
         home.tree_or_new(&self.stores)?.keep_to(&head.descriptor);
         if tables.are_mostly_deleted() || head.descriptor.epoch.range > 1 {
@@ -287,16 +287,16 @@ impl StateMachine for LsmStore {
     }
 
     fn fetch(&mut self) -> Job {
-        let view = self.snapshot();
+        let view = self.current_view();
         self.fetched.job(move |key| view.get(&key.to_bytes()))
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
-        self.snapshot().read(query, range).expect("only what is in memory is asked for here")
+        self.current_view().read(query, range).expect("only what is in memory is asked for here")
     }
 
     fn read_job(&self, query: &Query, range: &KeyRange) -> Option<Job> {
-        let view = self.snapshot();
+        let view = self.current_view();
         let in_memory = match query {
             Query::Get { key } => view.get_in_memory(&StoredKey::new(key)).is_some(),
             Query::Scan { .. } => view.tables.is_none(),
@@ -309,11 +309,11 @@ impl StateMachine for LsmStore {
     }
 
     fn view(&self) -> Option<Arc<dyn View>> {
-        Some(Arc::new(self.snapshot()))
+        Some(Arc::new(self.current_view()))
     }
 
     fn dump(&self) -> Box<dyn Dump> {
-        Box::new(WholeDump::new(self.snapshot(), self.range.clone(), self.hash))
+        Box::new(WholeSnapshot::new(self.current_view(), self.range.clone(), self.hash))
     }
 
     fn has_files(&self) -> bool {
@@ -409,7 +409,7 @@ impl StateMachine for LsmStore {
         self.stores.budget().pressure()
     }
 
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.deletions = Deletions::default();
         self.active = Mutex::default();
         self.sealed.clear();
@@ -417,11 +417,11 @@ impl StateMachine for LsmStore {
         (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
         self.charge.set(0);
         self.range = KeyRange::all();
-        if let Some(bytes) = dump.strip_prefix(CHECKPOINT_MAGIC) {
+        if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
             return self.open_checkpoint(bytes).map_err(BadPayload::Malformed);
         }
         let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
-        let (hash, number) = dump_format::tree_of(dump).ok_or_else(no_name)?;
+        let (hash, number) = snapshot_format::tree_of(snapshot).ok_or_else(no_name)?;
         self.take_tree(number, hash)
     }
 
@@ -476,7 +476,7 @@ impl StateMachine for LsmStore {
     }
 
     fn rows(&self) -> Option<Rows> {
-        let view = self.snapshot();
+        let view = self.current_view();
         Some(Box::new(move |see| view.sample(see)))
     }
 

@@ -1,6 +1,6 @@
 //! A memtable holds what a shard's tables don't have yet: the newest row per key, and the ranges that were deleted.
 //!
-//! Rows lie in the same kind of tree as the memory store's ([`RowTree`]). A copy of the tree is a snapshot and takes no
+//! Rows lie in the same kind of tree as the memory store's ([`RowTree`]). A copy of the tree is a view and takes no
 //! time. As long as somebody holds a copy, writes copy the nodes that they touch. So the tree has one version per key,
 //! as a flush wants it, and a hot key doesn't make the memtable grow.
 //!
@@ -45,7 +45,7 @@ pub(super) fn successor(key: &StoredKey) -> StoredKey {
     StoredKey::new(&next)
 }
 
-/// A memtable. Copies are snapshots.
+/// A memtable. Copies are views.
 #[derive(Clone, Default)]
 pub(super) struct Memtable {
     rows: RowTree<Entry>,

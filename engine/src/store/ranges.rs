@@ -1,7 +1,7 @@
 //! [`Ranges`]: the key ranges that a memtable has deleted.
 //!
 //! One batch may delete hundreds of thousands of them, in any order, and a view may be taken after each command. So
-//! they lie in a [`RowTree`], as the rows do: adding one takes O(log n), and a copy is a snapshot.
+//! they lie in a [`RowTree`], as the rows do: adding one takes O(log n), and a copy is a view.
 //!
 //! Invariant: no two ranges overlap or touch, and none is empty.
 

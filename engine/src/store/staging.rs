@@ -1,15 +1,15 @@
-//! A whole dump from a leader goes into a tree of its own before it is installed: on a background thread, part by part
-//! as it comes, without a memtable. So installing it takes the core no time, and no memory that writes need.
+//! A whole snapshot from a leader goes into a tree of its own before it is installed: on a background thread, part by
+//! part as it comes, without a memtable. So installing it takes the core no time, and no memory that writes need.
 //!
 //! Rows are collected up to [`BATCH_BYTES`] and then ingested together; the tables of all batches are disjoint, so they
 //! form one run. The last batch brings the head along: until then the tree can't be opened.
 //!
 //! The tree is kept only once the store has swapped it in. Before that it is removed as soon as neither the store nor
 //! the writing thread holds it, so a transfer that is given up leaves nothing behind. The next start removes what a
-//! crash leaves, since no dump names it.
+//! crash leaves, since no snapshot names it.
 
-use super::dump_format::RowReader;
 use super::flush::body;
+use super::snapshot_format::RowReader;
 use super::stores::{Home, Stores};
 use bytes::Bytes;
 use floe_shard::{DumpHead, Job, JobDone, Stage, encode_dump};
@@ -60,7 +60,7 @@ impl Drop for StagedTree {
     }
 }
 
-/// Puts a dump's rows into the tree.
+/// Puts a snapshot's rows into the tree.
 pub(super) struct Staging {
     tree: Arc<StagedTree>,
     /// Rows that came and aren't ingested. Only one job at a time uses them.
@@ -98,7 +98,7 @@ impl Stage for Staging {
         let (tree, rows, head) = (self.tree.clone(), self.rows.clone(), head.clone());
         Box::new(move || {
             let mut rows = rows.lock();
-            // The dump's first bytes hold the hash, so it is known before the last row is read.
+            // The snapshot's first bytes hold the hash, so it is known before the last row is read.
             let body = body(rows.hash()?, tree.home());
             tree.ingest(&mut rows, Some(&encode_dump(&head, &body)))?;
             rows.finish()?;

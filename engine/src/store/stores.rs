@@ -7,10 +7,10 @@
 //! flushes, and so holds up the log of all shards of its core. (When trees took turns, one waited 50 s behind the
 //! others.)
 //!
-//! Each shard has a tree of its own, so destroying a shard removes a directory, and installing a leader's dump swaps
-//! one tree for another. Trees lie in `store/t<number>`. New numbers begin above all that lie there at start, and none
-//! is used twice while the process lives. A tree is live only if a dump named in the log refers to it; a start removes
-//! all others.
+//! Each shard has a tree of its own, so destroying a shard removes a directory, and installing a leader's snapshot
+//! swaps one tree for another. Trees lie in `store/t<number>`. New numbers begin above all that lie there at start, and
+//! none is used twice while the process lives. A tree is live only if a snapshot named in the log refers to it; a start
+//! removes all others.
 
 use super::gaps::Lookout;
 use super::memtable::Budget;
@@ -160,7 +160,7 @@ impl Stores {
         Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// A tree that a dump names.
+    /// A tree that a snapshot names.
     pub(super) fn open_home(&self, number: u64) -> Result<Arc<Home>, String> {
         let tree = Tree::open(&self.path(number), &self.shared)?;
         self.strays.lock().remove(&number);
@@ -230,7 +230,7 @@ impl Janitor {
         self.stores.budget.used()
     }
 
-    /// Removes all trees that no dump names. Called once every shard is restored.
+    /// Removes all trees that no snapshot names. Called once every shard is restored.
     pub fn remove_strays(&self) {
         for number in std::mem::take(&mut *self.stores.strays.lock()) {
             self.stores.hand_over(Task::Remove(self.stores.path(number)));

@@ -1,5 +1,5 @@
 //! The durable store against the memory store, over flushes at any moment, reopening, and crashes between a flush and
-//! its record. A test's `Node` does with dumps what the shard layer and the engine do.
+//! its record. A test's `Node` does with snapshots what the shard layer and the engine do.
 
 mod deleted;
 
@@ -39,14 +39,14 @@ fn head(index: u64) -> DumpHead {
     DumpHead { shard: descriptor.shard, mark: Mark::new(1, index), descriptor, membership }
 }
 
-/// Writes a dump, which first makes durable what it names. Returns its bytes.
-fn saved(dump: Box<dyn floe_shard::Dump>) -> Bytes {
+/// Writes a snapshot, which first makes durable what it names. Returns its bytes.
+fn saved(snapshot: Box<dyn floe_shard::Dump>) -> Bytes {
     let mut bytes = Vec::new();
-    dump.write(&mut bytes).unwrap();
+    snapshot.write(&mut bytes).unwrap();
     bytes.into()
 }
 
-/// Puts a whole dump's rows into files, `part` bytes at a time. Returns the bytes that name the files.
+/// Puts a whole snapshot's rows into files, `part` bytes at a time. Returns the bytes that name the files.
 fn staged(mut stage: impl Stage, head: &DumpHead, rows: &Bytes, part: usize) -> Result<Bytes, String> {
     for part in rows.chunks(part) {
         assert_eq!(stage.take(rows.slice_ref(part))()?, JobDone::Done);
@@ -162,11 +162,11 @@ fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
     }
 }
 
-/// Restores a dump that was made at this index, and returns the index.
-fn restore_at(store: &mut LsmStore, index: u64, dump: &Bytes) -> u64 {
-    store.restore(dump).unwrap();
+/// Restores a snapshot that was made at this index, and returns the index.
+fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
+    store.restore(snapshot).unwrap();
     let in_tree = store.newer().map(|head| head.mark.index);
-    assert_eq!(in_tree, Some(index).filter(|_| !dump.starts_with(CHECKPOINT_MAGIC)));
+    assert_eq!(in_tree, Some(index).filter(|_| !snapshot.starts_with(CHECKPOINT_MAGIC)));
     index
 }
 
@@ -175,7 +175,7 @@ fn model_run(seed: u64) {
     let (mut stores_now, mut janitor) = stores(dir.path());
     let (mut store, mut model) = (LsmStore::new(shard(), &stores_now), MemoryStore::new());
     let mut random = Asker(Random::new(seed));
-    let (mut log, mut dump, mut waited) = (Vec::new(), None, 0);
+    let (mut log, mut snapshot, mut waited) = (Vec::new(), None, 0);
     for index in 1..2_500 {
         let command = payload(&random.batch(index));
         let expected = model.apply(Mark::new(1, index), &command, &KeyRange::all());
@@ -187,7 +187,7 @@ fn model_run(seed: u64) {
             if random.below(3) == 0
                 && let Some(flush) = store.flush(&head(index - 1))
             {
-                dump = Some((index - 1, saved(flush)));
+                snapshot = Some((index - 1, saved(flush)));
                 store.flush_ended();
             }
             assert_eq!(fetch(), Ok(JobDone::Done));
@@ -209,11 +209,11 @@ fn model_run(seed: u64) {
             }
         }
         if random.below(60) == 0 {
-            dump = store.flush(&head(index)).map(|flush| (index, saved(flush))).or(dump);
+            snapshot = store.flush(&head(index)).map(|flush| (index, saved(flush))).or(snapshot);
         } else if random.below(10) == 0
             && let Some(checkpoint) = store.checkpoint(&head(index))
         {
-            dump = Some((index, saved(checkpoint)));
+            snapshot = Some((index, saved(checkpoint)));
         } else if random.below(200) == 0 {
             // As if it came from a leader that stands just here.
             let rows = saved(store.dump());
@@ -221,14 +221,14 @@ fn model_run(seed: u64) {
             let body = staged(store.stage_in_batches_of(10_000), &head(index), &rows, part).unwrap();
             store.restore(&body).unwrap();
             store.installed();
-            dump = Some((index, body));
+            snapshot = Some((index, body));
         } else if random.below(300) == 0 {
-            // The process ends; the log replays what the newest dump doesn't hold.
+            // The process ends; the log replays what the newest snapshot doesn't hold.
             let hash = store.state_hash();
             drop((store, stores_now, janitor));
             (stores_now, janitor) = stores(dir.path());
             store = LsmStore::new(shard(), &stores_now);
-            let from = dump.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
+            let from = snapshot.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
             janitor.remove_strays();
             for (at, command) in log.iter().enumerate().skip(from as usize) {
                 apply(&mut store, at as u64 + 1, command);
@@ -315,14 +315,14 @@ fn a_view_stays_as_it_was_through_flushes_and_compaction() {
 }
 
 #[test]
-fn a_tree_that_is_ahead_of_its_dump_says_so_and_one_that_is_gone_is_refused() {
+fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (first, janitor) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
     let named = saved(store.flush(&head(1)).unwrap());
     put(&mut store, 2, "a", "2");
-    // Ingested, but the process ends before its dump is saved.
+    // Ingested, but the process ends before its snapshot is saved.
     drop(saved(store.flush(&head(2)).unwrap()));
     let hash = store.state_hash();
     drop((store, first, janitor));
@@ -382,19 +382,19 @@ fn apply_is_timed() {
 }
 
 #[test]
-fn what_no_dump_names_is_removed_and_what_one_names_stays() {
+fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
     let dir = tempfile::tempdir().unwrap();
     let (first, janitor) = stores(dir.path());
-    let mut dumps = Vec::new();
+    let mut snapshots = Vec::new();
     for _ in 0..2 {
         let mut store = LsmStore::new(shard(), &first);
         put(&mut store, 1, "a", "1");
-        dumps.push(saved(store.flush(&head(1)).unwrap()));
+        snapshots.push(saved(store.flush(&head(1)).unwrap()));
     }
     drop((first, janitor));
     let (second, janitor) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &second);
-    store.restore(&dumps[1]).unwrap();
+    store.restore(&snapshots[1]).unwrap();
     janitor.remove_strays();
     let exists = |number: u64| dir.path().join(format!("store/t{number}")).exists();
     let begun = Instant::now();
@@ -467,11 +467,11 @@ fn a_flush_that_waits_for_compaction_seals_nothing_and_loses_nothing() {
         assert_eq!(store.unflushed_bytes(), waiting);
     }
     while store.compact_now() {}
-    let dump = saved(store.flush(&head(most + 1)).unwrap());
+    let snapshot = saved(store.flush(&head(most + 1)).unwrap());
     assert_eq!(store.unflushed_bytes(), 0);
     let mut again = LsmStore::new(shard(), &stores);
     drop(store);
-    again.restore(&dump).unwrap();
+    again.restore(&snapshot).unwrap();
     let found = rows(read(&again, &scan("", "", 0, false)));
     assert_eq!((found.len(), &found[0].value.value[..]), (1, &b"last"[..]));
 }
@@ -493,14 +493,14 @@ fn an_open_tree_takes_less_than_16_kib() {
         put(&mut store, 1, "key", &"v".repeat(100));
         saved(store.flush(&head(1)).unwrap())
     };
-    let dumps: Vec<Bytes> = (0..TREES).map(flushed).collect();
+    let snapshots: Vec<Bytes> = (0..TREES).map(flushed).collect();
     drop((first, janitor));
     let (second, _janitor) = stores(dir.path());
     let mut open = Vec::with_capacity(TREES as usize);
     let mut before = 0;
-    for dump in &dumps {
+    for snapshot in &snapshots {
         let mut store = LsmStore::new(shard(), &second);
-        store.restore(dump).unwrap();
+        store.restore(snapshot).unwrap();
         open.push(store);
         // The first trees also bring what all share.
         if open.len() == 100 {

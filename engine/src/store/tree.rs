@@ -53,8 +53,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-/// Key of the row that holds the last flush's dump file. It is a row because lsm-tree writes nothing else together with
-/// rows.
+/// Key of the row that holds the last flush's snapshot file. It is a row because lsm-tree writes nothing else together
+/// with rows.
 ///
 /// The key is short, because an open table has its last key in memory several times. It still sorts after every user's
 /// key, because a user's key that begins with 0xFF is stored with a 0x00 behind that.
@@ -461,7 +461,7 @@ impl Tables {
         (covered + self.bytes / self.keys.max(1) * deleted).min(self.bytes)
     }
 
-    /// The dump file that the last flush brought along.
+    /// The snapshot file that the last flush brought along.
     pub(super) fn meta(&self) -> Result<Option<Bytes>, String> {
         Ok(self.find(&META_KEY)?.map(|found| Bytes::copy_from_slice(&found)))
     }

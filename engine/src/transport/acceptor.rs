@@ -1,7 +1,7 @@
 //! The accepting side: one listening port and one thread per node, and a short-lived thread per hello.
 
 use super::channel::{Channel, ChannelError};
-use super::lobby::{Lobby, SEATS, Seat};
+use super::handshakes::{PendingHandshakes, SEATS, Seat};
 use super::{
     HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode,
     STACK_BYTES,
@@ -41,7 +41,7 @@ struct AcceptorState {
     stores: Arc<PeerStores>,
     keyring: Option<Arc<Keyring>>,
     stop: AtomicBool,
-    lobby: Arc<Lobby>,
+    handshakes: Arc<PendingHandshakes>,
 }
 
 impl Acceptor {
@@ -71,7 +71,7 @@ impl Acceptor {
             stores,
             stop: AtomicBool::new(false),
             keyring,
-            lobby: Arc::default(),
+            handshakes: Arc::default(),
             own,
         });
         let thread = std::thread::Builder::new().name(format!("floe-{}-accept", shared.own.node)).spawn({
@@ -135,7 +135,7 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
 
 /// Gives the connection a thread for its hello, unless too many have one already.
 fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorState>) {
-    let Some(seat) = shared.lobby.enter(&socket, from.ip()) else {
+    let Some(seat) = shared.handshakes.enter(&socket, from.ip()) else {
         return tracing::warn!(%from, "connection closed: {SEATS} others wait for the answer to their hello");
     };
     let thread = std::thread::Builder::new().name("floe-hello".into()).stack_size(STACK_BYTES).spawn({

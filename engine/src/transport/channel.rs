@@ -1,7 +1,7 @@
 //! [`Channel`]: a connection before its first frame. Its calls block, each under a time limit.
 //!
 //! Nothing is read ahead, with TLS not even a part of the next record. So whatever follows the hellos is still in the
-//! socket when a core or a desk begins to wait for it.
+//! socket when a core or a client poller begins to wait for it.
 
 use super::HELLO_TIMEOUT;
 use crate::tls::{Certificate, Cipher, Keyring, TlsError};

@@ -1,10 +1,10 @@
 //! A node's side of its remote clients: who may come, and where each is served. No client has a thread of its own.
 //!
-//! Clients that come for rows are spread over the cores' desks (`access/desk.rs`). All others are served at the front
-//! desk, which has a thread, so that `floe status` is answered while a core hangs. A client may ask any node for
-//! anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything but requests and questions
-//! ends its session, and is named in the log. Over TLS, the client's certificate says what it may ask for
-//! (`gateway/permit.rs`).
+//! Clients that come for rows are spread over the cores' client pollers (`access/client_poller.rs`). All others are
+//! served at the front client poller, which has a thread, so that `floe status` is answered while a core hangs. A
+//! client may ask any node for anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything
+//! but requests and questions ends its session, and is named in the log. Over TLS, the client's certificate says what
+//! it may ask for (`gateway/permit.rs`).
 //!
 //! A node has [`crate::Config::clients_max`] sessions, and a few spare ones for those who look after the cluster. These
 //! see how things stand and may change members, but get no rows.
@@ -18,7 +18,7 @@ mod status;
 
 pub(crate) use self::permit::Permit;
 use crate::access::NodeAccess;
-use crate::access::desk::Door;
+use crate::access::client_poller::PollerHandle;
 use crate::access::mailbox::Control;
 use crate::access::session::Session;
 use crate::clock;
@@ -86,14 +86,14 @@ struct Sessions {
     mapped: BTreeSet<u64>,
     /// Those that have looked the members up. They are told of each change.
     subscribed: BTreeSet<u64>,
-    /// The desks that were needed so far, by their cores; `None` = the front desk.
-    desks: BTreeMap<Option<usize>, Arc<Door>>,
+    /// The client pollers that were needed so far, by their cores; `None` = the front client poller.
+    pollers: BTreeMap<Option<usize>, Arc<PollerHandle>>,
     opened: u64,
     next_core: usize,
     is_closed: bool,
 }
 
-/// A session as its desk holds it. Dropping it counts the session out.
+/// A session as its client poller holds it. Dropping it counts the session out.
 struct Visit {
     gateway: Arc<Gateway>,
     session: Arc<Session>,
@@ -140,9 +140,9 @@ impl Gateway {
     ) -> Arc<Self> {
         Arc::new(Self {
             takes_batches: shared
-                .board
+                .cluster_state
                 .as_ref()
-                .is_some_and(|board| machine_kind::is_built_in(&board.setup.machine)),
+                .is_some_and(|cluster_state| machine_kind::is_built_in(&cluster_state.setup.machine)),
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),
@@ -201,13 +201,13 @@ impl Gateway {
         if is_spare && hello.for_rows {
             return Err(self.too_many());
         }
-        let door = self.desk_for(&mut sessions, hello).map_err(io)?;
+        let poller_handle = self.poller_for(&mut sessions, hello).map_err(io)?;
         let spare = || sessions.spare.values().filter(|other| !other.is_closed());
         if is_spare && spare().count() >= SPARE_SESSIONS {
             spare().min_by_key(|other| other.heard_at()).into_iter().for_each(|silent| silent.close());
         }
         sessions.opened += 1;
-        let session = Session::new(sessions.opened, socket, cipher, Arc::clone(&door));
+        let session = Session::new(sessions.opened, socket, cipher, Arc::clone(&poller_handle));
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
@@ -218,24 +218,26 @@ impl Gateway {
             knows_splits: hello.knows_splits(),
             permit,
         };
-        door.enter(session, Box::new(move |frame| visit.on_frame(frame))).map_err(io)
+        poller_handle.enter(session, Box::new(move |frame| visit.on_frame(frame))).map_err(io)
     }
 
-    /// The desk at which the next client is served. A desk is made for its first client.
-    fn desk_for(&self, sessions: &mut Sessions, hello: &Hello) -> io::Result<Arc<Door>> {
+    /// The client poller at which the next client is served. A client poller is made for its first client.
+    fn poller_for(&self, sessions: &mut Sessions, hello: &Hello) -> io::Result<Arc<PollerHandle>> {
         let mailboxes = &self.shared.mailboxes;
         let core = hello.for_rows.then(|| sessions.next_core % mailboxes.len());
         sessions.next_core += usize::from(hello.for_rows);
-        if let Some(door) = sessions.desks.get(&core).filter(|door| !door.is_closed()) {
-            return Ok(Arc::clone(door));
+        if let Some(poller_handle) =
+            sessions.pollers.get(&core).filter(|poller_handle| !poller_handle.is_closed())
+        {
+            return Ok(Arc::clone(poller_handle));
         }
-        let (door, desk) = Door::open()?;
+        let (poller_handle, client_poller) = PollerHandle::open()?;
         match core {
-            Some(core) => mailboxes[core].control(Control::Serve(desk)),
-            None => drop(desk),
+            Some(core) => mailboxes[core].control(Control::Serve(client_poller)),
+            None => drop(client_poller),
         }
-        sessions.desks.insert(core, Arc::clone(&door));
-        Ok(door)
+        sessions.pollers.insert(core, Arc::clone(&poller_handle));
+        Ok(poller_handle)
     }
 
     /// Sends what clients are still owed and ends all sessions. The cores must have ended: no write is under way, and
@@ -247,7 +249,7 @@ impl Gateway {
         self.await_end(LEAVE_LIMIT);
         self.all_sessions().iter().for_each(|session| session.close());
         self.await_end(CLOSE_LIMIT);
-        self.sessions.lock().desks.values().for_each(|door| door.close());
+        self.sessions.lock().pollers.values().for_each(|poller_handle| poller_handle.close());
         self.readers.close();
         self.clerks.close();
         self.stores.close();
@@ -264,8 +266,8 @@ impl Gateway {
     ///
     /// # Errors
     /// Why the client's connection is to be closed.
-    fn reply_to(&self, question: Info) -> Result<Option<Vec<u8>>, &'static str> {
-        Ok(match question {
+    fn reply_to(&self, meta_request: Info) -> Result<Option<Vec<u8>>, &'static str> {
+        Ok(match meta_request {
             Info::AskMap { known } => Some(self.map_frame(known).ok_or(listing::UPGRADE)?),
             Info::AskStatus => listing::status_frame(self.status()),
             Info::ForgetStore { node } => {

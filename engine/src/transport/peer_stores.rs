@@ -1,5 +1,5 @@
-//! The [`Roster`] of a node on its disk: which store each peer has, which of its starts is known here, and this node's
-//! own starts.
+//! The [`PeerIncarnations`] of a node on its disk: which store each peer has, which of its starts is known here, and
+//! this node's own starts.
 //!
 //! One small file beside `node.floe`, replaced atomically when there is news: once per start of this node and once per
 //! start of each peer, whatever the number of cores and connections. Only hellos need it, and their threads may wait
@@ -11,9 +11,9 @@
 //! Invariant: a peer is connected only once its store and its start are noted durably. If the disk is full, the store
 //! is enough: nodes must find together then, or nothing could ever be deleted.
 
-use super::roster::{Objection, Roster, judge_by_registry};
+use super::incarnations::{Objection, PeerIncarnations, judge_by_registry};
 use super::{Hello, RefusalCode};
-use crate::meta::{Board, NodeRecord};
+use crate::meta::{ClusterState, NodeRecord};
 use floe_shard::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,11 +35,11 @@ const NEWS_LIMIT: Duration = Duration::from_millis(300);
 pub struct PeerStores {
     dir: PathBuf,
     /// What the file says.
-    roster: Mutex<Roster>,
+    incarnations: Mutex<PeerIncarnations>,
     /// Whether this node runs on an older copy. Cores' threads read it here, because they never wait for a disk.
     is_older_copy: AtomicBool,
-    /// The roster as it was opened, if it had that verdict already.
-    barred: Option<Roster>,
+    /// The incarnation table as it was opened, if it had that verdict already.
+    barred: Option<PeerIncarnations>,
     /// The node has stopped: the directory may be another process's.
     is_closed: AtomicBool,
     /// The number of this process's start.
@@ -49,7 +49,7 @@ pub struct PeerStores {
     /// Peers that this process was connected with.
     met: Mutex<BTreeSet<NodeId>>,
     /// Has the node's copy of the registry.
-    board: Option<Arc<Board>>,
+    cluster_state: Option<Arc<ClusterState>>,
 }
 
 impl PeerStores {
@@ -58,9 +58,9 @@ impl PeerStores {
     /// # Errors
     /// The file is there but can't be used: a sentence that says why and what to do.
     pub fn open(dir: &Path) -> Result<Self, String> {
-        let roster = match fs::read(dir.join(FILE)) {
-            Ok(bytes) => Roster::decode(&bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Roster::default()),
+        let incarnations = match fs::read(dir.join(FILE)) {
+            Ok(bytes) => PeerIncarnations::decode(&bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(PeerIncarnations::default()),
             Err(error) => Err(error.to_string()),
         };
         let explain = |why| {
@@ -68,30 +68,32 @@ impl PeerStores {
                 "{FILE} can't be used: {why}. Restore it; or, if no node has lost its disk, remove it: it is made anew"
             )
         };
-        let roster = roster.map_err(explain)?;
-        let is_older_copy = AtomicBool::new(roster.is_older_copy());
-        let barred = roster.is_older_copy().then(|| roster.clone());
-        let (roster, refusals, met) = (Mutex::new(roster), Mutex::default(), Mutex::default());
+        let incarnations = incarnations.map_err(explain)?;
+        let is_older_copy = AtomicBool::new(incarnations.is_older_copy());
+        let barred = incarnations.is_older_copy().then(|| incarnations.clone());
+        let (incarnations, refusals, met) = (Mutex::new(incarnations), Mutex::default(), Mutex::default());
         // A new hasher differs from all before, also in other processes.
         let start = (RandomState::new().hash_one(dir) as u32).max(1);
         let is_closed = AtomicBool::new(false);
         Ok(Self {
             dir: dir.to_owned(),
-            roster,
+            incarnations,
             is_older_copy,
             barred,
             is_closed,
             start,
             refusals,
             met,
-            board: None,
+            cluster_state: None,
         })
     }
 
     /// Lets the registry decide who may connect, too.
-    pub(crate) fn with_board(self, board: Option<Arc<Board>>) -> Self {
-        board.iter().for_each(|board| board.pins().is_older_copy = self.is_older_copy());
-        Self { board, ..self }
+    pub(crate) fn with_cluster_state(self, cluster_state: Option<Arc<ClusterState>>) -> Self {
+        cluster_state
+            .iter()
+            .for_each(|cluster_state| cluster_state.pins().is_older_copy = self.is_older_copy());
+        Self { cluster_state, ..self }
     }
 
     /// Drops an earlier build's verdict that the directory `dir` is an older copy. Returns whether there was one.
@@ -99,17 +101,17 @@ impl PeerStores {
     /// # Errors
     /// As [`PeerStores::open`], or the file can't be written.
     pub(crate) fn recheck(dir: &Path) -> Result<bool, String> {
-        let mut roster = Self::open(dir)?.roster.into_inner();
-        let was_barred = roster.recheck();
+        let mut incarnations = Self::open(dir)?.incarnations.into_inner();
+        let was_barred = incarnations.recheck();
         if was_barred {
-            save(dir, &roster.encode()).map_err(|error| format!("{FILE} can't be written: {error}"))?;
+            save(dir, &incarnations.encode()).map_err(|error| format!("{FILE} can't be written: {error}"))?;
         }
         Ok(was_barred)
     }
 
     /// The identity of this node's cluster; 0 = it isn't known yet.
     pub(super) fn origin(&self) -> u128 {
-        self.board.as_ref().map_or(0, |board| board.origin())
+        self.cluster_state.as_ref().map_or(0, |cluster_state| cluster_state.origin())
     }
 
     /// Whether the registry has a node.
@@ -117,42 +119,48 @@ impl PeerStores {
         self.record_of(node, |record| record.is_some()).is_some()
     }
 
-    /// What the registry says of a node. If that isn't welcome, the copy may be old: the steward is asked for a newer
-    /// one first, and gets a moment to answer.
+    /// What the registry says of a node. If that isn't welcome, the copy may be old: the placement driver is asked for
+    /// a newer one first, and gets a moment to answer.
     fn record_of(
         &self,
         node: NodeId,
         is_welcome: impl Fn(Option<&NodeRecord>) -> bool,
     ) -> Option<NodeRecord> {
-        let board = self.board.as_ref().filter(|board| board.registry().is_some())?;
-        let heard_at = || board.pins().status.as_ref().map(|(at, _)| *at);
+        let cluster_state =
+            self.cluster_state.as_ref().filter(|cluster_state| cluster_state.registry().is_some())?;
+        let heard_at = || cluster_state.pins().status.as_ref().map(|(at, _)| *at);
         let (before, until) = (heard_at(), Instant::now() + NEWS_LIMIT);
-        while !is_welcome(board.record_of(node).as_ref()) && heard_at() == before && Instant::now() < until {
-            board.pins().wants_news = true;
+        while !is_welcome(cluster_state.record_of(node).as_ref())
+            && heard_at() == before
+            && Instant::now() < until
+        {
+            cluster_state.pins().wants_news = true;
             std::thread::sleep(NEWS_LIMIT / 10);
         }
-        board.record_of(node)
+        cluster_state.record_of(node)
     }
 
-    /// This node's hello to `peer`, with what the roster adds. Waits for the disk at the first one of a process.
+    /// This node's hello to `peer`, with what the incarnation table adds. Waits for the disk at the first one of a
+    /// process.
     pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
         let hello = Hello { origin: self.origin(), target: peer, ..hello };
-        let mut roster = self.roster.lock();
-        if !roster.has_begun(self.start) {
-            let mut next = roster.clone();
+        let mut incarnations = self.incarnations.lock();
+        if !incarnations.has_begun(self.start) {
+            let mut next = incarnations.clone();
             next.begin(self.start);
-            if let Err(error) = self.replace(&mut roster, next) {
+            if let Err(error) = self.replace(&mut incarnations, next) {
                 tracing::warn!(%error, "can't note in {FILE} that this node has started; peers aren't told which start it is");
-                return Hello { start: 0, ..roster.introduce(hello, peer) };
+                return Hello { start: 0, ..incarnations.introduce(hello, peer) };
             }
         }
-        roster.introduce(hello, peer)
+        incarnations.introduce(hello, peer)
     }
 
     /// Whether [`PeerStores::judge`] would newly find that this node runs on an older copy.
     pub(super) fn would_give_up(&self, own: &Hello, peer: &Hello) -> bool {
-        let roster = self.roster.lock();
-        !roster.is_older_copy() && matches!(roster.judge(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
+        let incarnations = self.incarnations.lock();
+        !incarnations.is_older_copy()
+            && matches!(incarnations.judge(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
     }
 
     /// Whether there may be a connection with the node whose hello is `peer`; `own` is this node's hello. **Must:** the
@@ -161,7 +169,7 @@ impl PeerStores {
     /// # Errors
     /// Why not.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
-        let verdict = self.roster.lock().judge(own, peer);
+        let verdict = self.incarnations.lock().judge(own, peer);
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
             self.give_up(text);
         }
@@ -177,20 +185,20 @@ impl PeerStores {
     pub fn note(&self, peer: &Hello) -> Result<(), Objection> {
         self.refusals.lock().remove(&peer.node);
         self.met.lock().insert(peer.node);
-        if let Some(board) = &self.board {
-            board.on_hello(peer.node, peer.knows_splits());
-            board.note_expiry(peer.node, peer.knows_expiry());
-            board.on_start_of(peer.node, peer.boot_epoch);
-            board.note_protocol(peer.node, peer.has_control_frames());
+        if let Some(cluster_state) = &self.cluster_state {
+            cluster_state.on_hello(peer.node, peer.knows_splits());
+            cluster_state.note_expiry(peer.node, peer.knows_expiry());
+            cluster_state.on_start_of(peer.node, peer.boot_epoch);
+            cluster_state.note_protocol(peer.node, peer.has_control_frames());
         }
-        let mut roster = self.roster.lock();
-        let mut next = roster.clone();
+        let mut incarnations = self.incarnations.lock();
+        let mut next = incarnations.clone();
         next.note(peer);
-        if next == *roster {
+        if next == *incarnations {
             return Ok(());
         }
-        let knows_store = roster.knows_store_of(peer.node);
-        match self.replace(&mut roster, next) {
+        let knows_store = incarnations.knows_store_of(peer.node);
+        match self.replace(&mut incarnations, next) {
             Err(error) if knows_store && error.kind() == io::ErrorKind::StorageFull => {
                 tracing::warn!(peer = %peer.node, %error, "can't note in {FILE} that this peer has started anew");
                 Ok(())
@@ -220,7 +228,7 @@ impl PeerStores {
     /// Why `own`, which is this node, is kept out, and what to do; `None` if it isn't.
     pub fn exclusion(&self, own: NodeId) -> Option<String> {
         if self.is_older_copy() {
-            return Some(self.barred.as_ref().unwrap_or(&Roster::default()).verdict(own).1);
+            return Some(self.barred.as_ref().unwrap_or(&PeerIncarnations::default()).verdict(own).1);
         }
         self.refusals.lock().values().next().cloned()
     }
@@ -235,14 +243,14 @@ impl PeerStores {
         if !self.is_older_copy.swap(true, Ordering::Relaxed) {
             tracing::error!("{text}");
         }
-        self.board.iter().for_each(|board| board.pins().is_older_copy = true);
-        let mut roster = self.roster.lock();
-        if !roster.is_older_copy() {
-            let mut next = roster.clone();
+        self.cluster_state.iter().for_each(|cluster_state| cluster_state.pins().is_older_copy = true);
+        let mut incarnations = self.incarnations.lock();
+        if !incarnations.is_older_copy() {
+            let mut next = incarnations.clone();
             next.give_up();
-            if let Err(error) = self.replace(&mut roster, next) {
+            if let Err(error) = self.replace(&mut incarnations, next) {
                 tracing::warn!(%error, "can't note in {FILE} that this node runs on an older copy");
-                roster.give_up();
+                incarnations.give_up();
             }
         }
     }
@@ -253,25 +261,25 @@ impl PeerStores {
     /// # Errors
     /// The disk's; nothing is changed then.
     pub fn forget(&self, node: NodeId) -> io::Result<()> {
-        let mut roster = self.roster.lock();
-        let mut next = roster.clone();
+        let mut incarnations = self.incarnations.lock();
+        let mut next = incarnations.clone();
         next.forget(node);
-        if next == *roster { Ok(()) } else { self.replace(&mut roster, next) }
+        if next == *incarnations { Ok(()) } else { self.replace(&mut incarnations, next) }
     }
 
     /// The node has stopped. Threads that still exchange hellos change nothing from now on: what they were told was
     /// meant for this process.
     pub fn close(&self) {
-        let _writes = self.roster.lock();
+        let _writes = self.incarnations.lock();
         self.is_closed.store(true, Ordering::Relaxed);
     }
 
-    fn replace(&self, roster: &mut Roster, next: Roster) -> io::Result<()> {
+    fn replace(&self, incarnations: &mut PeerIncarnations, next: PeerIncarnations) -> io::Result<()> {
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(io::Error::other("this node has stopped"));
         }
         save(&self.dir, &next.encode())?;
-        *roster = next;
+        *incarnations = next;
         Ok(())
     }
 }
@@ -397,13 +405,13 @@ mod tests {
         assert_eq!(take(&before, 1, 100), Some(RefusalCode::NotReady));
         before.refused(NodeId(1), RefusalCode::OlderCopy, "");
         let next = PeerStores::open(dir.path()).unwrap();
-        assert!(next.roster.lock().knows(after.start) && !next.is_older_copy());
+        assert!(next.incarnations.lock().knows(after.start) && !next.is_older_copy());
     }
 
     #[test]
     fn a_damaged_list_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), &Roster::default().encode()[1..]).unwrap();
+        fs::write(dir.path().join(FILE), &PeerIncarnations::default().encode()[1..]).unwrap();
         assert!(PeerStores::open(dir.path()).unwrap_err().contains(FILE));
     }
 }

@@ -1,12 +1,12 @@
 //! A core's part in a cluster that changes (`meta.rs`). Each core carries out the moves and splits of the shards that
-//! it leads, and pins news of them to the node's board. The core that owns the meta shard's id takes the news to the
-//! steward.
+//! it leads, and pins news of them to the node's cluster state. The core that owns the meta shard's id takes the news
+//! to the placement driver.
 
-use crate::meta::{Board, Question, Reply, Report, ShardReport};
+use crate::meta::{ClusterState, MetaRequest, Reply, Report, ShardReport};
 use crate::seam::Effects;
 use crate::space::Fill;
+use crate::worker::core::Core;
 use crate::worker::requests::Origin;
-use crate::worker::running::Running;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, RequestId};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
@@ -33,16 +33,16 @@ pub(crate) struct Agent {
     unled: Vec<ShardId>,
     /// When to look next whether missed voters may still come from replicas here.
     look_at_missed_at: Nanos,
-    /// Epoch, term, size, progress and wish to split of each shard that is led here, as the steward of `steward_term`
-    /// is told them.
+    /// Epoch, term, size, progress and wish to split of each shard that is led here, as the placement driver of
+    /// `placement_term` is told them.
     told: BTreeMap<ShardId, (Epoch, u64, u64, u8, bool)>,
-    steward_term: u64,
+    placement_term: u64,
     report_at: Nanos,
     /// The shards in the report that is under way.
     reporting: Option<Vec<(ShardId, ShardReport)>>,
     /// That report had no room for all news.
     is_report_full: bool,
-    /// Why the steward has refused the last report.
+    /// Why the placement driver has refused the last report.
     refusal: Option<String>,
     /// The shards that the registry had moves for at the last look.
     moving: BTreeSet<ShardId>,
@@ -53,25 +53,28 @@ pub(crate) struct Agent {
     pub(crate) all_are_current: bool,
 }
 
-impl Running {
+impl Core {
     /// Does the core's part. Called regularly.
     pub(crate) fn look_after_cluster(&mut self, now: Nanos, effects: &mut Effects) {
-        if self.config.board.is_none() {
+        if self.config.cluster_state.is_none() {
             // Nobody founds a meta shard here, so nothing has to wait for one.
             self.multi.note_meta_alive();
         }
-        self.multi.allow_expiry(self.config.board.as_ref().is_none_or(|board| board.all_know_expiry()));
+        self.multi.allow_expiry(
+            self.config.cluster_state.as_ref().is_none_or(|cluster_state| cluster_state.all_know_expiry()),
+        );
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
-        let Some(board) = self.config.board.clone().filter(|_| takes_part) else { return };
-        self.take_reply(now, &board);
-        self.follow_board(now, &board);
-        self.maybe_look_at_shards(now, &board);
+        let Some(cluster_state) = self.config.cluster_state.clone().filter(|_| takes_part) else { return };
+        self.take_reply(now, &cluster_state);
+        self.follow_cluster_state(now, &cluster_state);
+        self.maybe_look_at_shards(now, &cluster_state);
         if self.owns(ShardId::META) {
-            let founders = board.pins().founders.take();
+            let founders = cluster_state.pins().founders.take();
             founders.into_iter().for_each(|founders| self.multi.maybe_found_meta(now, founders));
-            self.steward.take_if(|_| !self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader()));
-            self.maybe_report(now, &board, effects);
-            self.maybe_ask_for_ranges(&board);
+            self.placement_driver
+                .take_if(|_| !self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader()));
+            self.maybe_report(now, &cluster_state, effects);
+            self.maybe_ask_for_ranges(&cluster_state);
         }
     }
 
@@ -79,8 +82,8 @@ impl Running {
         shard.core(self.config.cores) == self.config.me.core
     }
 
-    fn follow_board(&mut self, now: Nanos, board: &Board) {
-        let mut pins = board.pins();
+    fn follow_cluster_state(&mut self, now: Nanos, cluster_state: &ClusterState) {
+        let mut pins = cluster_state.pins();
         pins.founders = pins.founders.take().or_else(|| self.multi.meta_founders());
         let newer: Vec<_> = pins.newer.extract_if(.., |shard, _| self.owns(*shard)).collect();
         let (registry, has_older) =
@@ -105,13 +108,15 @@ impl Running {
     }
 
     /// Looks at the shards that have changed, at a slice of them in each turn. A core with many looks less often.
-    fn maybe_look_at_shards(&mut self, now: Nanos, board: &Board) {
-        let (agent, steward_term) = (&mut self.agent, board.pins().steward_term);
-        if std::mem::replace(&mut agent.steward_term, steward_term) != steward_term {
+    fn maybe_look_at_shards(&mut self, now: Nanos, cluster_state: &ClusterState) {
+        let (agent, placement_term) = (&mut self.agent, cluster_state.pins().placement_term);
+        if std::mem::replace(&mut agent.placement_term, placement_term) != placement_term {
             (agent.told, agent.looked, agent.unled) = Default::default();
             agent.unseen = self.multi.shards().collect();
         }
-        let pause_for = |shards: u64| (board.pause_ns() * (1 + shards / 2048)).min(board.setup.interval_ns);
+        let pause_for = |shards: u64| {
+            (cluster_state.pause_ns() * (1 + shards / 2048)).min(cluster_state.setup.interval_ns)
+        };
         if agent.unseen.is_empty() && agent.looked.is_none_or(|(at, shards)| now >= at + pause_for(shards)) {
             let changed = self.multi.take_changed().into_iter();
             // The progress of a transfer takes no turn.
@@ -123,20 +128,22 @@ impl Running {
         }
         agent.looked.get_or_insert((now, 0));
         let shards = agent.unseen.split_off(agent.unseen.len().saturating_sub(LOOKS_MAX));
-        self.look_for_splits(now, board, &shards);
+        self.look_for_splits(now, cluster_state, &shards);
         let (news, replicas) = (self.news_of(&shards), self.multi.replica_count() as u64);
         if now >= self.agent.look_at_missed_at {
             self.agent.look_at_missed_at = now + pause_for(replicas) / 2;
-            self.look_at_missed(now, board);
+            self.look_at_missed(now, cluster_state);
         }
-        let mut pins = board.pins();
+        let mut pins = cluster_state.pins();
         pins.untold.extend(news);
         pins.cores.insert(self.config.me.core, (now, replicas));
     }
 
-    fn look_for_splits(&mut self, now: Nanos, board: &Board, shards: &[ShardId]) {
-        let Some(registry) = board.registry().filter(|_| board.setup.can_split) else { return };
-        let window_ns = LOAD_WINDOW * board.setup.interval_ns;
+    fn look_for_splits(&mut self, now: Nanos, cluster_state: &ClusterState, shards: &[ShardId]) {
+        let Some(registry) = cluster_state.registry().filter(|_| cluster_state.setup.can_split) else {
+            return;
+        };
+        let window_ns = LOAD_WINDOW * cluster_state.setup.interval_ns;
         let requests = u64::from(registry.policy.split_load) * (window_ns / 1_000_000) / 1000;
         let limits = SplitLimits { bytes: registry.policy.split_bytes, requests, window_ns };
         let may_split = |range: &KeyRange| registry.pin_of(range).is_none_or(|pin| pin.may_split);
@@ -146,7 +153,7 @@ impl Running {
         }
     }
 
-    /// What the steward is yet to be told of these shards.
+    /// What the placement driver is yet to be told of these shards.
     fn news_of(&mut self, shards: &[ShardId]) -> Vec<(ShardId, ShardReport)> {
         let (agent, mut news) = (&mut self.agent, Vec::new());
         for &shard in shards {
@@ -177,16 +184,16 @@ impl Running {
         news
     }
 
-    fn maybe_report(&mut self, now: Nanos, board: &Board, effects: &mut Effects) {
-        if board.registry().is_some_and(|registry| registry.splits().next().is_some()) {
-            self.agent.report_at = self.agent.report_at.min(now + board.pause_ns());
+    fn maybe_report(&mut self, now: Nanos, cluster_state: &ClusterState, effects: &mut Effects) {
+        if cluster_state.registry().is_some_and(|registry| registry.splits().next().is_some()) {
+            self.agent.report_at = self.agent.report_at.min(now + cluster_state.pause_ns());
         }
         if self.agent.reporting.is_some()
-            || !std::mem::take(&mut board.pins().wants_news) && now < self.agent.report_at
+            || !std::mem::take(&mut cluster_state.pins().wants_news) && now < self.agent.report_at
         {
             return;
         }
-        let (interval, mut pins) = (board.setup.interval_ns, board.pins());
+        let (interval, mut pins) = (cluster_state.setup.interval_ns, cluster_state.pins());
         pins.connected = self.connections.nodes().collect();
         // A node with a core that has ended or hangs is to count as silent.
         if pins.cores.values().filter(|(at, _)| now < at + 3 * interval).count()
@@ -194,26 +201,26 @@ impl Running {
         {
             return;
         }
-        let shards = if pins.steward_term > 0 { take_news(&mut pins.untold) } else { Vec::new() };
+        let shards = if pins.placement_term > 0 { take_news(&mut pins.untold) } else { Vec::new() };
         self.agent.is_report_full = !shards.is_empty() && !pins.untold.is_empty();
         let report = Report {
-            card: pins.card.clone(),
+            node_info: pins.node_info.clone(),
             known: pins.registry.as_ref().map_or(0, |registry| registry.version),
             room: self.config.disk.room_for_moves(),
             replicas: pins.cores.values().map(|(_, replicas)| replicas).sum(),
-            can_split: board.setup.can_split,
+            can_split: cluster_state.setup.can_split,
             has_meta_replica: self.multi.raft(ShardId::META).is_some(),
             shards: shards.iter().map(|(_, shard)| shard.clone()).collect(),
         };
         drop(pins);
         self.agent.reporting = Some(shards);
-        let request = Question::Report(report).request();
+        let request = MetaRequest::Report(report).request();
         self.admit(now, Origin::Local(OWN_REQUEST), now + interval, now + interval / 20, request, effects);
     }
 
-    fn take_reply(&mut self, now: Nanos, board: &Board) {
+    fn take_reply(&mut self, now: Nanos, cluster_state: &ClusterState) {
         let Some(answer) = self.agent.answer.take() else { return };
-        let (shards, mut pins) = (self.agent.reporting.take().unwrap_or_default(), board.pins());
+        let (shards, mut pins) = (self.agent.reporting.take().unwrap_or_default(), cluster_state.pins());
         let reply = Reply::of(&answer);
         if let Some(Err(why)) = &reply
             && self.agent.refusal.replace(why.clone()).as_ref() != Some(why)
@@ -224,10 +231,10 @@ impl Running {
             for (shard, report) in shards {
                 pins.untold.entry(shard).or_insert(report);
             }
-            self.agent.report_at = now + board.setup.interval_ns / 5;
+            self.agent.report_at = now + cluster_state.setup.interval_ns / 5;
             return;
         };
-        let has_more = std::mem::replace(&mut pins.steward_term, term) != term || self.agent.is_report_full;
+        let has_more = std::mem::replace(&mut pins.placement_term, term) != term || self.agent.is_report_full;
         self.agent.refusal = None;
         pins.status = Some((now, *status));
         let newer = newer.iter().filter_map(|bytes| Descriptor::decode(bytes).ok());
@@ -241,8 +248,8 @@ impl Running {
         }
         pins.newer.extend(newer);
         drop(pins);
-        registry.into_iter().for_each(|registry| board.offer(registry));
-        self.agent.report_at = if has_more { now } else { now + board.pause_ns() };
+        registry.into_iter().for_each(|registry| cluster_state.offer(registry));
+        self.agent.report_at = if has_more { now } else { now + cluster_state.pause_ns() };
     }
 }
 

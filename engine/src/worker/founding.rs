@@ -28,7 +28,7 @@ use crate::seam::disk::{DiskCalls, DiskErrorKind, DiskResult};
 use crate::seam::{CoreMessage, Effects, Failure};
 use crate::worker::WorkerConfig;
 use crate::worker::boot::Boot;
-use crate::worker::running::Running;
+use crate::worker::core::Core;
 use crate::worker::settle::Settling;
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -184,7 +184,7 @@ fn digest(founding: &Founding) -> u64 {
     ))
 }
 
-impl Running {
+impl Core {
     /// Until this node's founding is decided, asks the others how far they are. Called regularly.
     pub(crate) fn look_after_founding(&mut self, now: Nanos, effects: &mut Effects) {
         let me = self.config.me;

@@ -9,13 +9,13 @@ use crate::seam::{Effects, Event, Failure, StartReport};
 use crate::wal::{Record, Wal, WalConfig};
 use crate::worker::WorkerConfig;
 use crate::worker::connections::Connections;
+use crate::worker::core::{Core, HOUSEKEEPING_NS, patience};
 use crate::worker::disk_watch::DiskWatch;
-use crate::worker::dumps::Dumps;
 use crate::worker::founding::{self, Founders};
 use crate::worker::promise::{DurablePromise, wanted_promise_ns};
 use crate::worker::requests::Requests;
-use crate::worker::running::{HOUSEKEEPING_NS, Running, patience};
 use crate::worker::settle::Settling;
+use crate::worker::snapshots::Snapshots;
 use crate::worker::start::{FoundAtStart, FoundShard};
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
 use floe_shard::output::{Output, ShardState};
@@ -23,11 +23,11 @@ use floe_shard::{MultiRaft, Results, ShardId, open_dump_with};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-impl Running {
+impl Core {
     /// Opens the log after its recovered end, and restores the replicas.
     ///
     /// # Errors
-    /// A dump is damaged.
+    /// A snapshot is damaged.
     pub fn new(
         now: Nanos,
         config: &WorkerConfig,
@@ -73,7 +73,7 @@ impl Running {
             config: config.clone(),
             wal,
             multi,
-            dumps: Dumps::default(),
+            snapshots: Snapshots::default(),
             requests: Requests::new(),
             parked: Vec::new(),
             members_found: BTreeMap::new(),
@@ -81,7 +81,7 @@ impl Running {
             held: VecDeque::new(),
             founders: Founders::new(now, record.clone()),
             agent: Default::default(),
-            steward: None,
+            placement_driver: None,
             settled_at: None,
             settling: Settling::new(record.clone()),
             disk_watch: DiskWatch::new(patience(config)),
@@ -141,24 +141,24 @@ fn skip_applied(state: &mut ShardState, to: Mark) -> bool {
     true
 }
 
-/// Adds the replica, with its state restored from the dump that the log names.
+/// Adds the replica, with its state restored from the snapshot that the log names.
 ///
 /// # Errors
-/// The dump, the machine's own files and the log don't fit together.
+/// The snapshot, the machine's own files and the log don't fit together.
 pub(crate) fn restore(
     now: Nanos,
     config: &WorkerConfig,
     found: FoundShard,
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
-    let FoundShard { mut state, dump, moved } = found;
+    let FoundShard { mut state, snapshot, moved } = found;
     let (shard, mut machine, mut results) = (state.shard, config.machine(state.shard), Results::default());
-    if let Some(dump) = dump {
-        let name = crate::worker::dumps::dump_name(state.shard, state.replica, state.generation);
+    if let Some(snapshot) = snapshot {
+        let name = crate::worker::snapshots::snapshot_name(state.shard, state.replica, state.generation);
         let damaged =
             |why: String| Failure::Corrupt(format!("dump/{name}: {why}; restore the file. {WITHOUT_IT}",));
         let (head, body);
-        (head, results, body) = open_dump_with(&dump).map_err(|error| damaged(error.to_string()))?;
+        (head, results, body) = open_dump_with(&snapshot).map_err(|error| damaged(error.to_string()))?;
         let lacked = open_files::lacked_here();
         machine.restore(&body).map_err(|error| {
             match machine_kind::unreadable(&body, machine.kind_name()) {
@@ -183,11 +183,12 @@ pub(crate) fn restore(
         };
         if !fits {
             return Err(damaged(format!(
-                "the dump stands at {}, but the log says {}",
+                "the snapshot stands at {}, but the log says {}",
                 head.mark, state.flushed
             )));
         }
-        // The log's record of a flush only names the dump. The descriptor at the time of the flush is in the dump.
+        // The log's record of a flush only names the snapshot. The descriptor at the time of the flush is in the
+        // snapshot.
         state.descriptor = head.descriptor.encode();
     }
     let no_membership =

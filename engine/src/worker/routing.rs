@@ -7,18 +7,18 @@ use crate::metrics::add;
 use crate::seam::Effects;
 use crate::worker::WorkerConfig;
 use crate::worker::agent::OWN_REQUEST;
+use crate::worker::core::Core;
 use crate::worker::requests::{Origin, Pending, Place};
-use crate::worker::running::Running;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId, ViewId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Questions to the steward that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
+/// Questions to the placement driver that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
 const QUESTIONS_BEYOND: usize = 256;
 
-impl Running {
+impl Core {
     /// A connection is gone. Writes that were forwarded to the peer have an unknown outcome; reads are tried again.
     pub(crate) fn peer_down(&mut self, now: Nanos, peer: CoreAddr, effects: &mut Effects) {
         self.connections.down(peer);
@@ -143,8 +143,8 @@ impl Running {
         }
         let is_question = pending.request.shard() == ShardId::META;
         match answer {
-            Answer::Value(_) if is_question && from.is_none() => self.ask_steward(now, id, effects),
-            // That replica may have been removed long ago, and only the steward can tell it.
+            Answer::Value(_) if is_question && from.is_none() => self.ask_placement_driver(now, id, effects),
+            // That replica may have been removed long ago, and only the placement driver can tell it.
             Answer::Refused(Refusal::NotLeader { leader: None }) if is_local && is_question => {
                 self.seek(now, id, ShardId::META, from);
             }
@@ -159,7 +159,7 @@ impl Running {
                 self.seek(now, id, shard, from);
             }
             Answer::Refused(Refusal::WrongEpoch { ref descriptor }) => {
-                self.config.cells.atlas.learn([&**descriptor]);
+                self.config.cells.routing_table.learn([&**descriptor]);
                 self.finish(now, id, answer, effects);
             }
             Answer::Refused(Refusal::Overwritten) if is_local => self.park(id),
@@ -202,14 +202,16 @@ impl Running {
     fn exists(&self, shard: ShardId) -> bool {
         shard == ShardId::META
             || self.members_found.contains_key(&shard)
-            || self.config.cells.atlas.map().get(shard).is_some()
+            || self.config.cells.routing_table.map().get(shard).is_some()
     }
 
     /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
     /// other nodes in turn. Members change, and nodes without a replica aren't told.
     fn seek(&mut self, now: Nanos, id: RequestId, shard: ShardId, from: Option<CoreAddr>) {
-        let board = self.config.board.as_ref().filter(|_| shard == ShardId::META);
-        let is_too_old = |node: &NodeId| board.is_some_and(|board| board.pins().older.contains(node));
+        let cluster_state = self.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
+        let is_too_old = |node: &NodeId| {
+            cluster_state.is_some_and(|cluster_state| cluster_state.pins().older.contains(node))
+        };
         // A node that refuses this one is connected for a moment, too. A request that was sent there would have an
         // unknown outcome.
         let in_reach = |node: &NodeId| self.connections.hears_of(*node, shard) && !is_too_old(node);

@@ -1,12 +1,12 @@
-//! A core's part in splits: it passes halves between cores, keeps the node's atlas up to date, and creates voters that
-//! have missed their shard's birth.
+//! A core's part in splits: it passes halves between cores, keeps the node's routing table up to date, and creates
+//! voters that have missed their shard's birth.
 //!
-//! Nodes learn of each other's splits without the meta shard. A node whose atlas has a gap, or fewer shards than the
-//! steward counts, asks its peers what they have learned since it last asked.
+//! Nodes learn of each other's splits without the meta shard. A node whose routing table has a gap, or fewer shards
+//! than the placement driver counts, asks its peers what they have learned since it last asked.
 
-use super::running::Running;
-use crate::meta::{Board, Missed, Question, Reply, ShardReport};
-use crate::seam::{CoreMessage, Effects, Parcel};
+use super::core::Core;
+use crate::meta::{ClusterState, MetaRequest, Missed, Reply, ShardReport};
+use crate::seam::{CoreMessage, Effects, SplitChildMessage};
 use floe_raft::{Bug, Nanos};
 use floe_shard::{
     Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, PeerMessage, Refusal, Request, ShardId,
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The request id of every question for ranges.
 pub(crate) const RANGES: u64 = u64::MAX - 3;
 
-impl Running {
+impl Core {
     /// Called in each turn, once the views are published.
     pub(crate) fn pass_splits_on(&mut self, now: Nanos, effects: &mut Effects) {
         let (mut ranges, cores) = (Vec::new(), self.config.cores);
@@ -27,7 +27,7 @@ impl Running {
                 SplitEvent::Half(half) => {
                     effects.to_cores.push((
                         half.shard().core(cores),
-                        CoreMessage::Half(Parcel(Arc::new(Some(half).into()))),
+                        CoreMessage::Half(SplitChildMessage(Arc::new(Some(half).into()))),
                     ));
                 }
                 SplitEvent::Finished { parent, child } => {
@@ -36,12 +36,12 @@ impl Running {
                 SplitEvent::Missed { descriptor, is_ordered } => self.on_missed(now, descriptor, is_ordered),
             }
         }
-        self.config.cells.atlas.learn(&ranges);
+        self.config.cells.routing_table.learn(&ranges);
     }
 
     /// Takes the half that a parent's core has sent.
-    pub(crate) fn adopt(&mut self, now: Nanos, parcel: &Parcel) {
-        let Some(half) = parcel.0.lock().take() else { return };
+    pub(crate) fn adopt(&mut self, now: Nanos, message: &SplitChildMessage) {
+        let Some(half) = message.0.lock().take() else { return };
         let shard = half.shard();
         self.multi.adopt(now, *half);
         if self.multi.raft(shard).is_some() {
@@ -52,12 +52,15 @@ impl Running {
 
     /// Creates a voter that another replica counts on, once it is clear that no replica here is going to split it off.
     fn on_missed(&mut self, now: Nanos, descriptor: Descriptor, is_ordered: bool) {
-        let Some(board) = self.config.board.as_ref().filter(|_| self.founders.is_decided()) else { return };
-        let mut pins = board.pins();
+        let Some(cluster_state) = self.config.cluster_state.as_ref().filter(|_| self.founders.is_decided())
+        else {
+            return;
+        };
+        let mut pins = cluster_state.pins();
         let first_seen = Missed { start: descriptor.range.start.clone(), since: now, listed: None };
         let Missed { since, listed, .. } = *pins.missed.entry(descriptor.shard).or_insert(first_seen);
-        // The steward hears a node's second store only once the first one is in no shard. From then on no leader counts
-        // on a voter of the first one, and the directory lists none.
+        // The placement driver hears a node's second store only once the first one is in no shard. From then on no
+        // leader counts on a voter of the first one, and the directory lists none.
         let is_listed =
             listed.is_some_and(|replica| descriptor.node_of(replica) == Some(self.config.me.node));
         let is_safe = !self.founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
@@ -67,7 +70,7 @@ impl Running {
             let report =
                 ShardReport { descriptor: encoded, term: None, bytes: 0, percent: 0, split_at: None };
             pins.untold.entry(descriptor.shard).or_insert(report);
-        } else if now >= since + 2 * board.setup.interval_ns {
+        } else if now >= since + 2 * cluster_state.setup.interval_ns {
             drop(pins);
             let machine = self.config.machine(descriptor.shard);
             self.multi.create_missed(now, descriptor, machine);
@@ -76,8 +79,8 @@ impl Running {
 
     /// Tells the other cores which missed voters may still come from replicas here. O(shards of this core × log missed)
     /// while a voter is missed.
-    pub(crate) fn look_at_missed(&self, now: Nanos, board: &Board) {
-        let mut pins = board.pins();
+    pub(crate) fn look_at_missed(&self, now: Nanos, cluster_state: &ClusterState) {
+        let mut pins = cluster_state.pins();
         pins.missed.retain(|&shard, _| self.multi.raft(shard).is_none());
         let starts = Vec::from_iter(pins.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
         drop(pins);
@@ -86,25 +89,27 @@ impl Running {
         }
         let shards = self.multi.shards().filter(|&shard| shard != ShardId::META);
         let ranges = shards.filter_map(|shard| Some(&self.multi.descriptor(shard)?.range));
-        let (covered, mut pins) = (within(starts, ranges), board.pins());
+        let (covered, mut pins) = (within(starts, ranges), cluster_state.pins());
         for shard in covered {
             pins.missed.entry(shard).and_modify(|missed| missed.since = now);
         }
     }
 
-    /// Asks all peers for ranges, if the atlas is known to lack some.
-    pub(crate) fn maybe_ask_for_ranges(&mut self, board: &Board) {
-        let (atlas, shards) =
-            (&self.config.cells.atlas, board.pins().status.as_ref().map_or(0, |(_, status)| status.shards));
-        if !atlas.has_gaps() && atlas.map().len() as u64 >= shards {
+    /// Asks all peers for ranges, if the routing table is known to lack some.
+    pub(crate) fn maybe_ask_for_ranges(&mut self, cluster_state: &ClusterState) {
+        let (routing_table, shards) = (
+            &self.config.cells.routing_table,
+            cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards),
+        );
+        if !routing_table.has_gaps() && routing_table.map().len() as u64 >= shards {
             return;
         }
-        for node in self.connections.nodes().filter(|node| !board.pins().older.contains(node)) {
+        for node in self.connections.nodes().filter(|node| !cluster_state.pins().older.contains(node)) {
             let Some(core) = self.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;
             };
             let request =
-                Question::Ranges(self.agent.ranges_heard.get(&node).copied().unwrap_or(0)).request();
+                MetaRequest::Ranges(self.agent.ranges_heard.get(&node).copied().unwrap_or(0)).request();
             let question =
                 PeerMessage::Request { id: RANGES, origin: self.config.me.node, remaining_ns: 0, request };
             self.batches.entry(CoreAddr { node, core }).or_default().messages.push(question);
@@ -112,8 +117,8 @@ impl Running {
     }
 
     pub(crate) fn tell_ranges(&mut self, to: CoreAddr, request: &Request) {
-        let Some(Question::Ranges(heard)) = Question::of(request) else { return };
-        let news = self.config.cells.atlas.since(heard);
+        let Some(MetaRequest::Ranges(heard)) = MetaRequest::of(request) else { return };
+        let news = self.config.cells.routing_table.since(heard);
         if !news.is_empty() {
             let answer = Reply::answer(&Ok(Reply::Ranges(heard + news.len() as u64, news)));
             self.batches.entry(to).or_default().messages.push(PeerMessage::Answer { id: RANGES, answer });
@@ -123,7 +128,7 @@ impl Running {
     pub(crate) fn hear_ranges(&mut self, from: CoreAddr, answer: &Answer) {
         if let Some(Ok(Reply::Ranges(heard, news))) = Reply::of(answer) {
             self.agent.ranges_heard.insert(from.node, heard);
-            self.config.cells.atlas.learn_encoded(&news);
+            self.config.cells.routing_table.learn_encoded(&news);
         }
     }
 
@@ -133,7 +138,12 @@ impl Running {
         if self.agent.all_are_current || CommandHead::version_of(command) == 1 {
             return Ok(());
         }
-        let stragglers = self.config.board.as_ref().map(|board| board.stragglers()).unwrap_or_default();
+        let stragglers = self
+            .config
+            .cluster_state
+            .as_ref()
+            .map(|cluster_state| cluster_state.stragglers())
+            .unwrap_or_default();
         self.agent.all_are_current = stragglers.is_empty();
         let led = self
             .multi

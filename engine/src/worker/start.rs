@@ -1,14 +1,15 @@
 //! Finds a core's replicas at start. Every stream that may hold some of the core's shards is recovered. For each shard
-//! the newest replica's newest history wins, and the dump that it names is read.
+//! the newest replica's newest history wins, and the snapshot that it names is read.
 //!
-//! Dump files that no history names are removed, before a new dump can get the same name. Nothing else is written here.
+//! Snapshot files that no history names are removed, before a new snapshot can get the same name. Nothing else is
+//! written here.
 
 use crate::seam::Failure;
 use crate::seam::boot_record::WITHOUT_IT;
 use crate::seam::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskResult, OpId, OpOwner};
 use crate::wal::{Recovered, Recovery, RecoveryError};
-use crate::worker::dumps::{DUMP_DIR, dump_name, dump_path, dump_shard};
+use crate::worker::snapshots::{SNAPSHOT_DIR, snapshot_name, snapshot_path, snapshot_shard};
 use bytes::Bytes;
 use floe_raft::{Planted, is_planted};
 use floe_shard::ShardId;
@@ -20,8 +21,8 @@ use std::sync::Arc;
 pub struct FoundShard {
     /// The shard's state in the log.
     pub state: ShardState,
-    /// The dump that the log names, if it names one.
-    pub dump: Option<Bytes>,
+    /// The snapshot that the log names, if it names one.
+    pub snapshot: Option<Bytes>,
     /// Whether the state comes from another stream than this core's.
     pub moved: bool,
 }
@@ -40,14 +41,14 @@ pub struct FoundAtStart {
     pub replayed: (u64, u64, u64),
 }
 
-/// A call about dumps in flight.
+/// A call about snapshots in flight.
 #[derive(Clone, Copy)]
 enum Load {
-    /// Lists the dumps.
+    /// Lists the snapshots.
     List,
-    /// Reads a dump of `len` bytes, that of the shard `found[at]`.
+    /// Reads a snapshot of `len` bytes, that of the shard `found[at]`.
     Dump { at: usize, len: usize },
-    /// Removes a dump that no log names.
+    /// Removes a snapshot that no log names.
     Stray,
 }
 
@@ -91,7 +92,7 @@ impl Start {
     /// Takes a call's outcome. `Some` = everything is read.
     ///
     /// # Errors
-    /// A stream or dump is damaged or can't be read.
+    /// A stream or snapshot is damaged or can't be read.
     pub fn on_disk(
         &mut self,
         op: OpId,
@@ -100,7 +101,7 @@ impl Start {
     ) -> Result<Option<FoundAtStart>, Failure> {
         match op.owner {
             OpOwner::Recovery(stream) => self.on_recovery(stream, op.number, result, calls)?,
-            _ => self.on_dump(op.number, result, calls)?,
+            _ => self.on_snapshot(op.number, result, calls)?,
         }
         let reading_streams = !self.running.is_empty();
         Ok((!reading_streams && self.loads.is_empty()).then(|| self.finish()))
@@ -119,7 +120,7 @@ impl Start {
             self.recovered.insert(stream, recovered);
             if self.running.is_empty() {
                 self.choose();
-                self.issue(Load::List, DiskCall::List { dir: DUMP_DIR.into() }, calls);
+                self.issue(Load::List, DiskCall::List { dir: SNAPSHOT_DIR.into() }, calls);
             }
         }
         Ok(())
@@ -143,7 +144,10 @@ impl Start {
                 });
                 if state.replica.get() >= lowest && newer {
                     let state = ShardState { lowest_replica: lowest, ..state.clone() };
-                    best.insert(shard, FoundShard { state, dump: None, moved: stream != self.own_stream });
+                    best.insert(
+                        shard,
+                        FoundShard { state, snapshot: None, moved: stream != self.own_stream },
+                    );
                 }
             }
         }
@@ -168,42 +172,44 @@ impl Start {
         all
     }
 
-    fn on_dump(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
+    fn on_snapshot(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
         let load = self.loads.remove(&number).expect("a completion names a call in flight");
-        let done = result.map_err(|error| Failure::Disk(format!("a dump can't be used: {error}")))?;
+        let done = result.map_err(|error| Failure::Disk(format!("a snapshot can't be used: {error}")))?;
         match (load, done) {
-            (Load::List, DiskDone::Listed(entries)) => self.load_dumps(&entries, calls),
+            (Load::List, DiskDone::Listed(entries)) => self.load_snapshots(&entries, calls),
             (Load::Dump { at, len }, DiskDone::Read(bytes)) if bytes.len() == len => {
-                self.found[at].dump = Some(bytes);
+                self.found[at].snapshot = Some(bytes);
                 Ok(())
             }
             (Load::Dump { at, len }, DiskDone::Read(bytes)) => Err(Failure::Disk(format!(
-                "the dump of shard {} has {len} bytes, but only {} can be read. Check the disk and restart",
+                "the snapshot of shard {} has {len} bytes, but only {} can be read. Check the disk and restart",
                 self.found[at].state.shard,
                 bytes.len()
             ))),
             (Load::Stray, DiskDone::Done) => Ok(()),
-            (_, other) => panic!("a call about dumps was answered by {other:?}"),
+            (_, other) => panic!("a call about snapshots was answered by {other:?}"),
         }
     }
 
-    fn load_dumps(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) -> Result<(), Failure> {
+    fn load_snapshots(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) -> Result<(), Failure> {
         let mut named = BTreeMap::new();
         for (at, found) in self.found.iter().enumerate().filter(|(_, found)| found.state.generation > 0) {
             let state = &found.state;
-            named.insert(dump_name(state.shard, state.replica, state.generation), at);
+            named.insert(snapshot_name(state.shard, state.replica, state.generation), at);
         }
         for entry in entries {
             match named.remove(&entry.name) {
                 Some(at) => {
                     let state = &self.found[at].state;
-                    let path = dump_path(state.shard, state.replica, state.generation);
+                    let path = snapshot_path(state.shard, state.replica, state.generation);
                     let len = usize::try_from(entry.len).expect("files fit the address space");
                     self.issue(Load::Dump { at, len }, DiskCall::Read { path, offset: 0, len }, calls);
                 }
-                None if is_planted(Planted::StrayDumpsKept) => {}
-                None if dump_shard(&entry.name).is_some_and(|shard| shard.core(self.cores) == self.core) => {
-                    let path = format!("{DUMP_DIR}/{}", entry.name).into();
+                None if is_planted(Planted::StraySnapshotsKept) => {}
+                None if snapshot_shard(&entry.name)
+                    .is_some_and(|shard| shard.core(self.cores) == self.core) =>
+                {
+                    let path = format!("{SNAPSHOT_DIR}/{}", entry.name).into();
                     self.issue(Load::Stray, DiskCall::Remove { path }, calls);
                 }
                 None => {}
@@ -212,7 +218,7 @@ impl Start {
         match named.first_key_value() {
             None => Ok(()),
             Some((name, &at)) => Err(Failure::Corrupt(format!(
-                "{DUMP_DIR}/{name}, which holds shard {} up to {}, is missing. Restore the file. {WITHOUT_IT}",
+                "{SNAPSHOT_DIR}/{name}, which holds shard {} up to {}, is missing. Restore the file. {WITHOUT_IT}",
                 self.found[at].state.shard, self.found[at].state.flushed
             ))),
         }

@@ -12,7 +12,7 @@
 //!    log.
 
 use crate::seam::Effects;
-use crate::worker::running::{Progress, Running};
+use crate::worker::core::{Core, Progress};
 use floe_raft::Nanos;
 use floe_shard::CoreAddr;
 use floe_shard::peer::{ALL_OTHERS, PeerMessage};
@@ -52,7 +52,7 @@ impl Stopping {
     }
 }
 
-impl Running {
+impl Core {
     /// Begins to stop the core.
     pub(crate) fn stop(&mut self, now: Nanos) {
         if self.stopping.is_none() {
@@ -107,7 +107,7 @@ impl Running {
         if !std::mem::replace(&mut stopping.sealed, true) {
             self.wal.seal(now, &mut effects.disk);
         }
-        let quiet = self.wal.is_sealed() && self.dumps.is_idle();
+        let quiet = self.wal.is_sealed() && self.snapshots.is_idle();
         if quiet || now >= until + DRAIN_NS { Progress::Stopped } else { Progress::Running }
     }
 

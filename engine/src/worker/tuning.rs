@@ -1,11 +1,11 @@
 //! A running core takes new settings.
 
 use crate::seam::tuning::CoreTuning;
+use crate::worker::core::{Core, HOUSEKEEPING_NS, patience};
 use crate::worker::promise::wanted_promise_ns;
-use crate::worker::running::{HOUSEKEEPING_NS, Running, patience};
 use floe_raft::Nanos;
 
-impl Running {
+impl Core {
     /// Hands each part of the core its new settings. What is under way beyond a lowered bound goes on to its end.
     pub(crate) fn tune(&mut self, now: Nanos, tuning: &CoreTuning) {
         let CoreTuning { shard, limits, sessions, wal, .. } = tuning;

@@ -1,4 +1,4 @@
-//! A descriptor as bytes: in WAL records, dumps and frames.
+//! A descriptor as bytes: in WAL records, snapshots and frames.
 //!
 //! ```text
 //!  0  version u8 = 1

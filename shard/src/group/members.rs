@@ -6,7 +6,7 @@
 //!
 //! - *A newcomer* joins as a learner. With each heartbeat the leader orders the newcomer's node to create it
 //!   ([`crate::PeerMessage::Placement`]), until it answers. A newcomer holds nothing. It lacks even the empty state
-//!   that the founders' log begins after ([`FOUNDED_AT`]), so the first thing that it gets is a dump.
+//!   that the founders' log begins after ([`FOUNDED_AT`]), so the first thing that it gets is a snapshot.
 //! - *A removed replica* is told so by whoever leads, a bounded number of times. If it misses that, it asks for votes
 //!   sooner or later, and is told then. A replica that may ask nobody for votes, or only some of the members, shows
 //!   the others its descriptor instead ([`Replica::is_unled`]). Whoever has a newer one without that replica says so.
@@ -193,7 +193,7 @@ impl Replica {
     }
 
     /// Whether the replica is to be destroyed: the applied descriptor has removed it, and it leads nothing. A
-    /// leader's dump may be older than the replica that installs it; such a descriptor doesn't name the replica
+    /// leader's snapshot may be older than the replica that installs it; such a descriptor doesn't name the replica
     /// *yet*.
     pub(crate) fn is_to_leave(&self) -> bool {
         self.takes_part()

@@ -19,7 +19,7 @@ pub(crate) enum Fate {
     Applied,
     /// Another leader's entry took its index.
     Overwritten,
-    /// A leader's dump has passed its index, so it can't be told.
+    /// A leader's snapshot has passed its index, so it can't be told.
     Unknown,
 }
 
@@ -77,7 +77,7 @@ impl Proposals {
         self.waiting.pop_if(|_| true).map(|(_, id)| id)
     }
 
-    /// A leader's dump has brought the state to `to`. Returns the next proposal that was passed over; call until
+    /// A leader's snapshot has brought the state to `to`. Returns the next proposal that was passed over; call until
     /// `None`.
     pub(crate) fn skip(&mut self, to: Index) -> Option<(RequestId, Fate)> {
         self.waiting.pop_if(|(mark, _)| mark.index <= to).map(|(_, id)| (id, Fate::Unknown))

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `base.flushed <= applied`, by index.
 //! - Raft's log in memory begins at `base.flushed` or before, so that a [`crate::LogWrite::Reset`] can be made. For a
-//!   busy shard that holds only right after a dump: see `dump/log_cut.rs`.
+//!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`].
 
 use super::interner::Interner;
@@ -11,13 +11,13 @@ use super::proposals::Proposals;
 use super::work::Work;
 use crate::command::CommandHead;
 use crate::descriptor::{Descriptor, KeyRange};
-use crate::dump::{Dumping, Incoming, Install};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Peers;
 use crate::machine::{CommandResult, StateMachine};
 use crate::output::{LogWrite, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{EXPIRY_VERSION, Expiry, Results};
+use crate::snapshot::{Dumping, Incoming, Install};
 use bytes::Bytes;
 use floe_raft::{
     Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, is_planted,
@@ -54,13 +54,13 @@ pub(crate) enum Lifecycle {
 /// What is durable of a replica besides its Raft group.
 pub(crate) struct Base {
     pub(crate) home_epoch: u64,
-    /// The dump `generation` holds the state up to here.
+    /// The snapshot `generation` holds the state up to here.
     pub(crate) flushed: Mark,
-    /// Number of that dump; 0 = there is none, because the state at `flushed` is empty.
+    /// Number of that snapshot; 0 = there is none, because the state at `flushed` is empty.
     pub(crate) generation: u64,
-    /// Length of that dump. `None` = it isn't known, since an earlier boot saved the dump; or the dump merely names
-    /// files of this node.
-    pub(crate) dump_len: Option<NonZeroU64>,
+    /// Length of that snapshot. `None` = it isn't known, since an earlier boot saved the snapshot; or the snapshot
+    /// merely names files of this node.
+    pub(crate) snapshot_len: Option<NonZeroU64>,
     /// Encoded descriptor as of `flushed`; `None` = the one in force.
     pub(crate) descriptor: Option<Box<Bytes>>,
     pub(crate) lowest_replica: u64,
@@ -71,7 +71,7 @@ pub(crate) struct Base {
 pub(crate) enum OnDurable {
     /// The replica begins to take part.
     Boot,
-    /// No record names the dump with this number any more.
+    /// No record names the snapshot with this number any more.
     Remove(u64),
     /// The replica is gone.
     Leave,
@@ -96,8 +96,8 @@ pub(crate) struct Replica {
     pub(crate) applied: Mark,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
-    /// The next dump gets this number, which is above that of every dump that a record names. A file that no record
-    /// names may be written over.
+    /// The next snapshot gets this number, which is above that of every snapshot that a record names. A file that no
+    /// record names may be written over.
     pub(crate) generation_next: u64,
     own_write_next: u64,
     /// Proposals whose fate isn't known.
@@ -121,7 +121,7 @@ pub(crate) struct Replica {
     /// the disk.
     pub(crate) apply_to: Index,
     pub(crate) dumping: Dumping,
-    /// Bytes that count for this replica in the core's budget: see `dump/log_budget.rs`.
+    /// Bytes that count for this replica in the core's budget: see `snapshot/log_budget.rs`.
     pub(crate) log_bytes_counted: usize,
     pub(crate) incoming: Option<Box<Incoming>>,
     pub(crate) install: Option<Box<Install>>,
@@ -157,7 +157,7 @@ impl Replica {
                 home_epoch: state.home_epoch,
                 flushed: state.flushed,
                 generation: state.generation,
-                dump_len: None,
+                snapshot_len: None,
                 descriptor: None,
                 lowest_replica: state.lowest_replica,
             },
@@ -224,7 +224,8 @@ impl Replica {
         if self.takes_part() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
     }
 
-    /// Whether the replica has a state. A newcomer has none before its first dump, so others serve its node's readers.
+    /// Whether the replica has a state. A newcomer has none before its first snapshot, so others serve its node's
+    /// readers.
     pub(crate) fn is_fed(&self) -> bool {
         self.applied.index > 0
     }
@@ -267,7 +268,7 @@ impl Replica {
 
     /// Everything durable of the shard, as of now, to be written as one record.
     pub(crate) fn state(&self) -> ShardState {
-        assert!(self.install.is_none(), "{}: no complete state while a dump is installed", self.shard);
+        assert!(self.install.is_none(), "{}: no complete state while a snapshot is installed", self.shard);
         let from = self.base.flushed.index + 1;
         let last = self.raft.last_mark().index;
         let entries = self.raft.entries(from, last, usize::MAX);

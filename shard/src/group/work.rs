@@ -4,10 +4,10 @@
 use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
 use super::replica::{HeldCommand, OnDurable};
-use crate::dump::Outgoing;
 use crate::multi_raft::Move;
 use crate::output::LogWrite;
 use crate::request::RequestId;
+use crate::snapshot::Outgoing;
 use crate::split::{SplitOrder, Splitting};
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
 use std::collections::VecDeque;
@@ -38,9 +38,9 @@ pub(crate) struct Work {
     pub(crate) split_order: Option<Box<SplitOrder>>,
     /// Splits that the replica has applied, and that aren't finished on this node.
     pub(crate) splitting: Option<Box<Splitting>>,
-    /// The replica was split off, and its first dump isn't saved yet.
+    /// The replica was split off, and its first snapshot isn't saved yet.
     pub(crate) is_unborn: bool,
-    /// Dumps on their way to followers.
+    /// Snapshots on their way to followers.
     pub(crate) outgoing: Vec<Outgoing>,
     /// Removed replicas that are still to be told so by whoever leads.
     pub(crate) farewells: Vec<Farewell>,

@@ -1,7 +1,7 @@
 //! The built-in state machine: an ordered map in memory (`row_tree.rs`), read by `memory_view.rs`.
 //!
-//! Dumps make it durable. What came after the last dump is in the Raft log. Keys and values are copied once, out of
-//! the command, so that a small slice never pins the big buffer that a command arrived in.
+//! Snapshots make it durable. What came after the last snapshot is in the Raft log. Keys and values are copied once,
+//! out of the command, so that a small slice never pins the big buffer that a command arrived in.
 //!
 //! ```text
 //! body of a dump:
@@ -9,7 +9,7 @@
 //!  8  rows u64
 //! 16  rows x { key_len u32, value_len u32, version u64, key, value }, keys ascending
 //! ```
-//! The dump's file has a checksum over these bytes.
+//! The snapshot's file has a checksum over these bytes.
 //!
 //! Invariant: `hash` is the wrapping sum of the rows' hashes, and `bytes` that of their sizes. So both cost nothing
 //! to ask for, and the order in which rows came doesn't matter.
@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 /// [`StateMachine::kind_name`] of the memory store.
 pub const MEMORY_KIND: &str = "floe/memory";
-/// Dumps of the memory store begin with these bytes.
+/// Snapshots of the memory store begin with these bytes.
 pub const MEMORY_DUMP_MAGIC: &[u8; 8] = b"FLOEMEM2";
 /// Memory that a row takes besides its bytes, roughly.
 const ROW_OVERHEAD_BYTES: u64 = 128;
@@ -114,8 +114,8 @@ impl MemoryStore {
         CommandResult::Written
     }
 
-    fn restore_rows(&mut self, dump: &[u8]) -> Option<()> {
-        let mut cursor = Cursor::new(dump);
+    fn restore_rows(&mut self, snapshot: &[u8]) -> Option<()> {
+        let mut cursor = Cursor::new(snapshot);
         if &cursor.array::<8>()? != MEMORY_DUMP_MAGIC {
             return None;
         }
@@ -154,22 +154,22 @@ impl StateMachine for MemoryStore {
         Some(Arc::new(self.rows.clone()))
     }
 
-    /// Shares the rows. What is put before the dump is written copies what it touches.
+    /// Shares the rows. What is put before the snapshot is written copies what it touches.
     fn dump(&self) -> Box<dyn Dump> {
         let mut rows = self.rows.clone();
-        if is_planted(Planted::DumpLosesRow)
+        if is_planted(Planted::SnapshotLosesRow)
             && let Some((key, _)) = self.rows.last()
         {
             rows.remove(key);
         }
-        Box::new(RowsDump(rows))
+        Box::new(RowsSnapshot(rows))
     }
 
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         *self = Self::default();
-        if self.restore_rows(dump).is_none() {
+        if self.restore_rows(snapshot).is_none() {
             *self = Self::default();
-            return Err(BadPayload::Malformed("not a dump of a memory store".to_owned()));
+            return Err(BadPayload::Malformed("not a snapshot of a memory store".to_owned()));
         }
         Ok(())
     }
@@ -221,9 +221,9 @@ impl StateMachine for MemoryStore {
 }
 
 /// The rows at one moment.
-struct RowsDump(RowTree<Slot>);
+struct RowsSnapshot(RowTree<Slot>);
 
-impl Dump for RowsDump {
+impl Dump for RowsSnapshot {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(MEMORY_DUMP_MAGIC)?;
         out.write_all(&(self.0.len() as u64).to_le_bytes())?;
@@ -395,14 +395,14 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_brings_back_the_state_and_what_is_none_an_empty_one() {
+    fn a_snapshot_brings_back_the_state_and_what_is_none_an_empty_one() {
         let mut store = MemoryStore::new();
         put(&mut store, 1, "a", "1");
         put(&mut store, 2, "b", "22");
-        let dump = store.dump();
+        let snapshot = store.dump();
         put(&mut store, 3, "b", "later");
         let mut bytes = Vec::new();
-        dump.write(&mut bytes).unwrap();
+        snapshot.write(&mut bytes).unwrap();
         let mut restored = MemoryStore::new();
         restored.restore(&Bytes::from(bytes.clone())).unwrap();
         let row = View::get(&restored.rows, b"b").unwrap().unwrap();

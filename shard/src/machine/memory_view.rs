@@ -1,4 +1,4 @@
-//! How the rows of a memory store are read. A core reads the rows as they are, and callers' threads read a snapshot
+//! How the rows of a memory store are read. A core reads the rows as they are, and callers' threads read a view
 //! of them, with the same code.
 
 use super::row_tree::{RowTree, Slot};

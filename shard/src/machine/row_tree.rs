@@ -1,4 +1,4 @@
-//! [`RowTree`]: rows in memory, of a memory store or of a memtable. It is an ordered tree whose copies are snapshots.
+//! [`RowTree`]: rows in memory, of a memory store or of a memtable. It is an ordered tree whose copies are views.
 //!
 //! A copy costs one reference. A write copies the nodes on its way from the root that a copy still shares, and
 //! changes the others in place. So a writer without copies pays nothing. A copy costs it at most one path per later
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use std::iter::Peekable;
 use std::sync::Arc;
 
-/// Rows of one leaf. They are few, because all of them are copied when one is written that a snapshot shares.
+/// Rows of one leaf. They are few, because all of them are copied when one is written that a view shares.
 const LEAF_MAX: usize = 16;
 /// Children of one inner node.
 const INNER_MAX: usize = 32;

@@ -2,9 +2,9 @@
 //! Everything else is called on the core and does no I/O, except for `restore`, which may read the machine's own
 //! files at start.
 //!
-//! There are two kinds of machines. One keeps its state in memory, and its whole state is dumped from time to time.
-//! The other has files of its own ([`StateMachine::has_files`]): it flushes its state into them, and stages the dumps
-//! that it gets from leaders.
+//! There are two kinds of machines. One keeps its state in memory, and its whole state is saved from time to time.
+//! The other has files of its own ([`StateMachine::has_files`]): it flushes its state into them, and stages the
+//! snapshots that it gets from leaders.
 
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::ShardId;
@@ -61,7 +61,7 @@ pub trait StateMachine: Send {
 
     /// The state as it is now, for readers on any thread. Taken quickly, and unchanged by later commands. `None` =
     /// there are no views. Then every read goes through the core, and each page of a scan (1 MiB of rows) is a
-    /// snapshot of its own.
+    /// view of its own.
     fn view(&self) -> Option<Arc<dyn View>> {
         None
     }
@@ -75,17 +75,17 @@ pub trait StateMachine: Send {
     }
 
     /// Flushes the state: [`Dump::write`] makes it durable in the machine's own files, together with `head`, which
-    /// says where it stands. The dump merely names these files, for this node. Files that only earlier dumps name may
-    /// go once this one is about to be written. `None` = not now: the machine is asked again a second later. Asked
-    /// for only if there are files.
+    /// says where it stands. The snapshot merely names these files, for this node. Files that only earlier snapshots
+    /// name may go once this one is about to be written. `None` = not now: the machine is asked again a second later.
+    /// Asked for only if there are files.
     fn flush(&mut self, _head: &DumpHead) -> Option<Box<dyn Dump>> {
         panic!("a machine with files flushes into them")
     }
 
-    /// A leader's dump is about to come. The returned [`Stage`] puts it, chunk by chunk, into files that
+    /// A leader's snapshot is about to come. The returned [`Stage`] puts it, chunk by chunk, into files that
     /// [`StateMachine::restore`] only has to swap in. Asked for only if there are files.
     fn stage(&mut self) -> Box<dyn Stage> {
-        panic!("a machine with files puts dumps into them")
+        panic!("a machine with files puts snapshots into them")
     }
 
     /// What was staged last isn't going to be restored. Its files may go, even while they are being written.
@@ -101,8 +101,8 @@ pub trait StateMachine: Send {
         false
     }
 
-    /// The dump that [`StateMachine::flush`] gave is saved, or couldn't be. The machine frees the memory of what its
-    /// files hold. It can't leave that to the next command: where memory is short, none is taken before.
+    /// The snapshot that [`StateMachine::flush`] gave is saved, or couldn't be. The machine frees the memory of what
+    /// its files hold. It can't leave that to the next command: where memory is short, none is taken before.
     fn flush_ended(&mut self) {}
 
     /// How short memory for what isn't flushed runs, on this node as a whole.
@@ -110,18 +110,18 @@ pub trait StateMachine: Send {
         Pressure::None
     }
 
-    /// Replaces the whole state by that of a dump. A machine without files gets the state's bytes; one with files
+    /// Replaces the whole state by that of a snapshot. A machine without files gets the state's bytes; one with files
     /// gets the bytes that name them.
     ///
     /// # Errors
-    /// The bytes are not a dump, or name files that don't hold what they should; the state is then empty.
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload>;
+    /// The bytes are not a snapshot, or name files that don't hold what they should; the state is then empty.
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload>;
 
-    /// A durable record names the leader's dump that was restored last. Files of the states before it may go.
+    /// A durable record names the leader's snapshot that was restored last. Files of the states before it may go.
     fn installed(&mut self) {}
 
-    /// The head of the state that was found in the machine's files, if that is *ahead* of the dump restored from: a
-    /// crash came between a flush and the record that names it. `None` = the state stands where the dump says.
+    /// The head of the state that was found in the machine's files, if that is *ahead* of the snapshot restored from: a
+    /// crash came between a flush and the record that names it. `None` = the state stands where the snapshot says.
     fn newer(&self) -> Option<DumpHead> {
         None
     }
@@ -182,9 +182,9 @@ pub trait StateMachine: Send {
         !self.has_files()
     }
 
-    /// A cheaper way than a flush to let the log go, asked for when only that is wanted. The dump names the machine's
-    /// files as they are, and itself holds what they lack up to `head`. No memory need be freed. After
-    /// [`StateMachine::restore`] from such a dump, [`StateMachine::newer`] is `None` unless the files have reached
+    /// A cheaper way than a flush to let the log go, asked for when only that is wanted. The snapshot names the
+    /// machine's files as they are, and itself holds what they lack up to `head`. No memory need be freed. After
+    /// [`StateMachine::restore`] from such a snapshot, [`StateMachine::newer`] is `None` unless the files have reached
     /// `head` since. `None` = the machine is flushed instead.
     fn checkpoint(&mut self, _head: &DumpHead) -> Option<Box<dyn Dump>> {
         None
@@ -222,7 +222,7 @@ pub enum JobDone {
     Done,
     /// What a query found.
     Read(QueryResult),
-    /// All chunks of a dump are staged. These bytes name the files that they were put into.
+    /// All chunks of a snapshot are staged. These bytes name the files that they were put into.
     Staged(Bytes),
 }
 
@@ -246,11 +246,11 @@ pub trait View: Send + Sync {
     }
 }
 
-/// Stages a leader's dump: puts it into a machine's own files. One job at a time is under way. If the stage is
+/// Stages a leader's snapshot: puts it into a machine's own files. One job at a time is under way. If the stage is
 /// dropped, or the machine is told to [`StateMachine::unstage`], before what was staged is restored, nothing is left
 /// of it.
 pub trait Stage: Send {
-    /// The job that stages the next chunk of the dump's body; cuts lie anywhere. It brings [`JobDone::Done`]. A
+    /// The job that stages the next chunk of the snapshot's body; cuts lie anywhere. It brings [`JobDone::Done`]. A
     /// bounded part of what was staged may lie in memory.
     fn take(&mut self, part: Bytes) -> Job;
 
@@ -259,7 +259,7 @@ pub trait Stage: Send {
     fn finish(&mut self, head: &DumpHead) -> Job;
 }
 
-/// What a dump says about itself.
+/// What a snapshot says about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DumpHead {
     /// Whose state it is.
@@ -274,15 +274,15 @@ pub struct DumpHead {
 
 /// A shard's state as of one mark, to be written on another thread.
 pub trait Dump: Send {
-    /// Makes durable what has to be before the dump is, then writes the dump in pieces of any length. Takes memory
-    /// for a few pieces, however large the state is.
+    /// Makes durable what has to be before the snapshot is, then writes the snapshot in pieces of any length. Takes
+    /// memory for a few pieces, however large the state is.
     ///
     /// # Errors
-    /// That of `out`; or it can't be done now: nothing is saved, and the dump is tried again later.
+    /// That of `out`; or it can't be done now: nothing is saved, and the snapshot is tried again later.
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()>;
 }
 
-/// Bytes that are a dump already.
+/// Bytes that are a snapshot already.
 impl Dump for Bytes {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&self)

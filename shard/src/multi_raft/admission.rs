@@ -31,7 +31,7 @@ impl MultiRaft {
 
     /// Whether followers take no commands.
     pub(super) fn is_full(&self) -> bool {
-        self.admission.refused_for.is_some() || self.dumps.log_budget.refuses
+        self.admission.refused_for.is_some() || self.snapshots.log_budget.refuses
     }
 
     /// Tells the replicas whether there is room for commands, if that has changed.

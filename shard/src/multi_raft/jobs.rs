@@ -1,15 +1,15 @@
 //! Jobs: work of state machines that may have to wait for the disk. The core never waits for one.
 //!
-//! Three things do: a replica's next command, and only that replica's applying stands still; a caller's read; a dump
-//! that a replica receives.
+//! Three things do: a replica's next command, and only that replica's applying stands still; a caller's read; a
+//! snapshot that a replica receives.
 
 use super::MultiRaft;
 use super::next_output::NextOutput;
-use crate::dump::RETRY_AFTER_NS;
 use crate::group::{Fetching, Replica};
 use crate::ids::ShardId;
 use crate::machine::{Job, JobDone, StateView};
 use crate::request::{Answer, Query, Refusal, RequestId};
+use crate::snapshot::RETRY_AFTER_NS;
 use floe_raft::ReplicaId;
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ enum Waits {
     Command { shard: ShardId, replica: ReplicaId },
     /// A caller has asked this. `state` is what the job reads, if a scan can go on in it.
     Read { id: RequestId, query: Query, state: Option<StateView> },
-    /// A replica receives a dump, and the job stages a chunk of it.
+    /// A replica receives a snapshot, and the job stages a chunk of it.
     Chunk { shard: ShardId, replica: ReplicaId },
     /// The job looks for the key at which this shard should split.
     Middle(ShardId),
@@ -48,7 +48,7 @@ impl Jobs {
         self.next
     }
 
-    /// Stages a chunk of a dump that a replica receives; returns the job's number.
+    /// Stages a chunk of a snapshot that a replica receives; returns the job's number.
     pub(crate) fn stage(
         &mut self,
         shard: ShardId,
@@ -134,7 +134,7 @@ impl MultiRaft {
         // If there is no such replica, it was destroyed meanwhile.
         let Some(slot) = self.slot_of(shard, replica) else { return };
         let replica = &mut self.replicas[slot];
-        // Otherwise a leader's dump has replaced the state that the job was for.
+        // Otherwise a leader's snapshot has replaced the state that the job was for.
         if !matches!(replica.work.fetching, Some(Fetching::Runs(runs)) if runs == token) {
             return;
         }

@@ -113,7 +113,7 @@ impl MultiRaft {
         }
     }
 
-    /// A replica whose leadership has ended sends no more dumps.
+    /// A replica whose leadership has ended sends no more snapshots.
     pub(super) fn note_tenure(&mut self, slot: usize) {
         if self.leadership.note_tenure(slot, &mut self.replicas[slot]) {
             self.end_outgoing(slot);

@@ -4,7 +4,7 @@
 //! 1. The first shard's leader proposes its descriptor anew, under the next membership epoch, with this epoch as its
 //!    `feature_level`. That never changes again.
 //! 2. Each voter whose descriptor has just that epoch founds a replica of the meta shard, with the same voters. It
-//!    doesn't matter whether the descriptor came by the entry or by a dump.
+//!    doesn't matter whether the descriptor came by the entry or by a snapshot.
 //! 3. The first shard's members stay as they are until its leader knows that the meta shard has committed something. So
 //!    a majority of the founders sees that descriptor.
 //!

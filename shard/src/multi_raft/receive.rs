@@ -1,14 +1,14 @@
-//! What other nodes' cores send: heartbeats, messages of Raft groups, dumps, orders to create or destroy a replica.
+//! What other nodes' cores send: heartbeats, messages of Raft groups, snapshots, orders to create or destroy a replica.
 //! Each handler gets the message that it handles; one for a replica that isn't here is dropped.
 //!
 //! Invariant: a node is trusted with the replicas that live on it, and with no others.
 
 use super::MultiRaft;
 use super::prefetch::PREFETCHED_MAX;
-use crate::dump::Offer;
 use crate::ids::{CoreAddr, ShardId};
 use crate::output::{Fault, RefusedMessage};
 use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use crate::snapshot::Offer;
 use floe_raft::{Body, Bug, Message, Nanos, Nonsense, ReplicaId};
 
 /// Refused messages of one turn that are reported one by one.
@@ -58,17 +58,17 @@ impl MultiRaft {
             PeerMessage::Raft { shard, message, .. } => self.step(sender, shard, message),
             PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len } => {
                 if let Some(slot) = self.addressee(sender, shard, from, to) {
-                    self.on_dump_offer(slot, sender, Offer { from, term, generation, mark, len });
+                    self.on_snapshot_offer(slot, sender, Offer { from, term, generation, mark, len });
                 }
             }
             PeerMessage::DumpPull { shard, from, to, generation, offset, len } => {
                 if let Some(slot) = self.addressee(sender, shard, from, to) {
-                    self.on_dump_pull(slot, from, generation, offset, len);
+                    self.on_snapshot_pull(slot, from, generation, offset, len);
                 }
             }
             PeerMessage::DumpChunk { shard, from, to, generation, offset, data } => {
                 if let Some(slot) = self.addressee(sender, shard, from, to) {
-                    self.on_dump_chunk(slot, from, generation, offset, data);
+                    self.on_snapshot_chunk(slot, from, generation, offset, data);
                 }
             }
             PeerMessage::Placement { shard, from, to, descriptor } => {
@@ -93,7 +93,7 @@ impl MultiRaft {
     }
 
     /// Hands a message to the group's Raft. `InstallSnapshot` is none that a peer sends: a replica tells its own Raft
-    /// of a dump that it has pulled.
+    /// of a snapshot that it has pulled.
     fn step(&mut self, peer: CoreAddr, shard: ShardId, message: Message) {
         let is_hand_over = matches!(message.body, Body::TimeoutNow);
         let is_unwanted = is_hand_over && !self.leadership.takes_hand_overs();

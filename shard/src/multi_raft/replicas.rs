@@ -50,8 +50,8 @@ impl MultiRaft {
     }
 
     /// Brings back a replica that recovery found. `machine` holds the state at `state.flushed`, and
-    /// `state.descriptor` is the one in force there. If there is a dump, that is the descriptor in the dump's head.
-    /// With `rehome` the replica first writes its whole state into this core's log, under the next home epoch.
+    /// `state.descriptor` is the one in force there. If there is a snapshot, that is the descriptor in the snapshot's
+    /// head. With `rehome` the replica first writes its whole state into this core's log, under the next home epoch.
     ///
     /// # Panics
     /// If the shard is here already, or `state` is not what was once written.
@@ -107,7 +107,7 @@ impl MultiRaft {
             raft.owe_promise(self.now, self.promise_owed_ns);
         }
         raft.set_full(self.is_full());
-        raft.set_pressed(self.dumps.log_budget.is_pressed());
+        raft.set_pressed(self.snapshots.log_budget.is_pressed());
         let mut replica = Box::new(Replica::new(&state, descriptor, raft, machine));
         replica.refresh_routes(self.leadership.peers(), &mut self.interner);
         let is_wedged = self.leadership.is_wedged() || replica.lacks_its_half();
@@ -307,9 +307,9 @@ impl MultiRaft {
         self.leadership.on_awake(slot);
         self.end_outgoing(slot);
         self.drop_incoming(slot);
-        self.forget_dump(slot);
+        self.forget_snapshot(slot);
         let replica = &mut self.replicas[slot];
-        assert!(replica.install.is_none(), "{}: leaves while a dump is installed", replica.shard);
+        assert!(replica.install.is_none(), "{}: leaves while a snapshot is installed", replica.shard);
         replica.lifecycle = Lifecycle::Leaving;
         if is_planted(Planted::FilesGoneBeforeTombstone) {
             replica.machine.destroy();

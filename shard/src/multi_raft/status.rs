@@ -27,9 +27,9 @@ pub struct Stats {
     pub reads: u64,
     /// ReadIndex rounds asked for.
     pub read_rounds: u64,
-    /// Dumps installed that came from a leader.
+    /// Snapshots installed that came from a leader.
     pub installs: u64,
-    /// Received dumps that were not what their leader had offered.
+    /// Received snapshots that were not what their leader had offered.
     pub bad_dumps: u64,
     /// Flushes that machines put off: their files waited for something else.
     pub flushes_postponed: u64,
@@ -64,7 +64,7 @@ pub struct ShardStatus {
     pub last: Mark,
     /// First index of the log in memory.
     pub first: Index,
-    /// Mark of the newest dump.
+    /// Mark of the newest snapshot.
     pub flushed: Mark,
     /// Its number; 0 = there is none.
     pub generation: u64,

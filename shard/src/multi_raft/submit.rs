@@ -115,7 +115,7 @@ impl MultiRaft {
         }
         self.refuse_if_standing(slot)?;
         let replica = &self.replicas[slot];
-        let out_of_memory = self.dumps.log_budget.is_full().then_some(BusyReason::LogMemory);
+        let out_of_memory = self.snapshots.log_budget.is_full().then_some(BusyReason::LogMemory);
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
             return Err(Refusal::Busy(reason));
         }

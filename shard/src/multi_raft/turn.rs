@@ -35,7 +35,7 @@ impl MultiRaft {
             }
         }
         self.weigh_logs();
-        self.start_dumps(out);
+        self.start_snapshots(out);
         self.leadership.post_older_heartbeats(self.boot_epoch, out);
         self.next_output.move_to(out);
     }
@@ -46,7 +46,7 @@ impl MultiRaft {
             || !self.acking.is_empty()
             || self.leadership.has_work()
             || !self.next_output.is_empty()
-            || self.may_start_dump()
+            || self.may_start_snapshot()
     }
 
     /// Sends the acknowledgements of followers that have nothing else to do. That saves each of them a turn.
@@ -102,7 +102,7 @@ impl MultiRaft {
     fn end_turn(&mut self, slot: usize) {
         self.note_tenure(slot);
         self.go_on_splitting(slot);
-        self.maybe_want_dump(slot);
+        self.maybe_want_snapshot(slot);
         let replica = &mut self.replicas[slot];
         if replica.routes_since != replica.raft.membership_index() {
             replica.refresh_routes(self.leadership.peers(), &mut self.interner);
@@ -183,11 +183,11 @@ impl MultiRaft {
         }
     }
 
-    /// Writes what Raft wants durable. The record of a dump that is installed comes after the entries: of them it
+    /// Writes what Raft wants durable. The record of a snapshot that is installed comes after the entries: of them it
     /// keeps those after its mark.
     fn write(&mut self, slot: usize, ready: &mut Ready, out: &mut Output) {
         let install = ready.snapshot.take();
-        self.drop_unwanted_dump(slot, install.is_some());
+        self.drop_unwanted_snapshot(slot, install.is_some());
         let Some(write) = ready.write else { return };
         let (shard, replica) = (self.replicas[slot].shard, self.replicas[slot].id);
         if let Some(state) = ready.hard_state {
@@ -199,7 +199,7 @@ impl MultiRaft {
             out.writes.push(LogWrite::Entries { shard, replica, entries });
         }
         if let Some(install) = install {
-            self.install_dump(slot, write, install, out);
+            self.install_snapshot(slot, write, install, out);
             if is_planted(Planted::InstallBeforeRecord) {
                 self.finish_install(slot);
             }

@@ -1,9 +1,10 @@
 //! How the replica of a shard that was split off comes to be.
 //!
-//! Mostly it is made from its [`Half`]: that is saved as its first dump, a `Reset` names the dump, and once this record
-//! is durable the replica takes part. It then greets the others, and the *heir* campaigns with each greeting.
+//! Mostly it is made from its [`Half`]: that is saved as its first snapshot, a `Reset` names the snapshot, and once
+//! this record is durable the replica takes part. It then greets the others, and the *heir* campaigns with each
+//! greeting.
 //!
-//! A node that was away may get past the split by a dump of the parent. It has *missed* the birth, and its voter is
+//! A node that was away may get past the split by a snapshot of the parent. It has *missed* the birth, and its voter is
 //! created empty when another replica asks for it. That voter has never voted or acknowledged anything, so it is one
 //! that lags. It doesn't campaign before it is fed.
 
@@ -75,7 +76,7 @@ impl MultiRaft {
         self.booting += 1;
         self.leadership.add_starter(slot);
         self.watched.insert(slot);
-        self.maybe_dump_half(slot);
+        self.maybe_snapshot_half(slot);
     }
 
     /// The replica has begun to take part.

@@ -27,7 +27,7 @@ const KEPT: usize = 64;
 const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
 /// Keys among which the middle of a shard is chosen, roughly.
 const CANDIDATES: u64 = 4096;
-/// A machine without files is dumped whole, so it splits at this part of the size.
+/// A machine without files is saved whole, so it splits at this part of the size.
 const IN_MEMORY_PART: u64 = 8;
 
 /// When shards split by themselves. A limit of 0 means never.

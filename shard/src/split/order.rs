@@ -24,7 +24,7 @@ const SPLIT_VERSION: u8 = 2;
 const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
 /// Each flush ahead has less to write than the one before, unless writers are faster than the disk.
 const PREPARES_MAX: u8 = 3;
-/// How long a split waits for flushes, and for followers that are sent a dump.
+/// How long a split waits for flushes, and for followers that are sent a snapshot.
 const PATIENCE_NS: Nanos = 5_000_000_000;
 
 /// An order to split. It has an effect only under its range epoch. So it may be proposed again and again, and its
@@ -139,7 +139,8 @@ impl MultiRaft {
         }
     }
 
-    /// Proposes the next entry of the replica's split, if that is due. Called with each heartbeat, and after each dump.
+    /// Proposes the next entry of the replica's split, if that is due. Called with each heartbeat, and after each
+    /// snapshot.
     pub(crate) fn check_split(&mut self, slot: usize) {
         let replica = &self.replicas[slot];
         let Some(order) = &replica.work.split_order else { return };

@@ -99,7 +99,7 @@ impl MultiRaft {
         });
         if finished.is_some() && replica.machine.has_files() {
             // A flush lets the machine drop the child's rows from its files.
-            self.want_dump(slot);
+            self.want_snapshot(slot);
         }
         self.touch(slot);
     }

@@ -23,19 +23,19 @@ pub struct Node {
     pub multi: MultiRaft,
     in_flight: VecDeque<Commit>,
     pub disk: BTreeMap<ShardId, ShardState>,
-    pub dumps: BTreeMap<(ShardId, u64), Bytes>,
+    pub snapshots: BTreeMap<(ShardId, u64), Bytes>,
     /// Lowest replicas that may come, of destroyed ones.
     pub tombstones: BTreeMap<ShardId, u64>,
     saved: Vec<(ShardId, floe_raft::ReplicaId, u64, u64)>,
     /// Shards whose whole state was written, as it became durable.
     pub resets: Vec<ShardId>,
-    /// Dumps aren't saved for the time being.
-    pub dumps_stuck: bool,
+    /// Snapshots aren't saved for the time being.
+    pub snapshots_stuck: bool,
     pub answers: BTreeMap<RequestId, Answer>,
     pub beats_sent: u64,
-    /// Messages of groups and rows of beats.
+    /// Messages of groups and rows of heartbeats.
     pub words_sent: u64,
-    /// Most messages of groups that one turn sent, apart from beats.
+    /// Most messages of groups that one turn sent, apart from heartbeats.
     pub messages_per_turn: usize,
     /// Turns in which there was something to do.
     pub turns: u64,
@@ -286,7 +286,8 @@ impl Cluster {
             let (shard, mut machine, mut results) = (state.shard, MemoryStore::new(), Results::default());
             if state.generation > 0 {
                 let (head, body);
-                (head, results, body) = open_dump_with(&before.dumps[&(shard, state.generation)]).unwrap();
+                (head, results, body) =
+                    open_dump_with(&before.snapshots[&(shard, state.generation)]).unwrap();
                 assert_eq!(head.mark, state.flushed);
                 machine.restore(&body).unwrap();
                 state.descriptor = head.descriptor.encode();
@@ -295,7 +296,7 @@ impl Cluster {
             self.nodes[node].multi.restore(self.now, state, Box::new(machine), rehome);
             self.nodes[node].multi.restore_results(shard, results);
         }
-        self.nodes[node].dumps = before.dumps;
+        self.nodes[node].snapshots = before.snapshots;
         self.connect(node);
     }
 
@@ -312,11 +313,11 @@ impl Node {
             multi: MultiRaft::new(addr(node), config.clone(), boot_epoch, 7 + node as u64),
             in_flight: VecDeque::new(),
             disk: BTreeMap::new(),
-            dumps: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             saved: Vec::new(),
             resets: Vec::new(),
-            dumps_stuck: false,
+            snapshots_stuck: false,
             answers: BTreeMap::new(),
             beats_sent: 0,
             words_sent: 0,
@@ -354,7 +355,7 @@ impl Node {
                 sends.entry(to).or_default().messages.push(message);
             }
         }
-        let saved = if self.dumps_stuck { Vec::new() } else { std::mem::take(&mut self.saved) };
+        let saved = if self.snapshots_stuck { Vec::new() } else { std::mem::take(&mut self.saved) };
         for (shard, replica, generation, len) in saved {
             self.multi.dump_saved(shard, replica, generation, Ok(len));
         }
@@ -388,15 +389,17 @@ impl Node {
             let mut bytes = Vec::new();
             save.data.write(&mut bytes).expect("memory takes what it is given");
             self.saved.push((save.shard, save.replica, save.generation, bytes.len() as u64));
-            self.dumps.insert((save.shard, save.generation), Bytes::from(bytes));
+            self.snapshots.insert((save.shard, save.generation), Bytes::from(bytes));
         }
         for remove in out.dump_removes {
-            self.dumps.remove(&(remove.shard, remove.generation)).expect("removed once");
+            self.snapshots.remove(&(remove.shard, remove.generation)).expect("removed once");
         }
         for read in out.dump_reads {
             let (offset, len) = (read.offset as usize, read.len as usize);
-            let part =
-                self.dumps.get(&(read.shard, read.generation)).map(|dump| dump.slice(offset..offset + len));
+            let part = self
+                .snapshots
+                .get(&(read.shard, read.generation))
+                .map(|snapshot| snapshot.slice(offset..offset + len));
             self.multi.dump_read(read.token, part.ok_or("gone".to_owned()));
         }
         for (id, answer) in out.answers {

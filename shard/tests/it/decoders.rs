@@ -79,18 +79,18 @@ fn commands_are_read_within_bounds() {
     assert!((1_000..90_000).contains(&taken), "{taken} are taken");
 }
 
-/// The newest dump of a shard with a few rows.
-fn dump() -> Bytes {
+/// The newest snapshot of a shard with a few rows.
+fn snapshot() -> Bytes {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 80);
-    cluster.run_until("a dump", |cluster| !cluster.nodes[leader].dumps.is_empty());
-    cluster.nodes[leader].dumps.last_key_value().expect("one was awaited").1.clone()
+    cluster.run_until("a snapshot", |cluster| !cluster.nodes[leader].snapshots.is_empty());
+    cluster.nodes[leader].snapshots.last_key_value().expect("one was awaited").1.clone()
 }
 
 #[test]
-fn dumps_are_opened_and_restored_within_bounds() {
-    let sound = dump();
+fn snapshots_are_opened_and_restored_within_bounds() {
+    let sound = snapshot();
     // Lengths and rows lie in front; the rest of a row is its value.
     let front = sound.slice(..sound.len().min(1500));
     let with_rest = |bytes: &[u8]| {

@@ -26,7 +26,7 @@ fn pulls(out: &Output) -> Vec<u64> {
 }
 
 #[test]
-fn a_part_of_a_dump_that_was_not_asked_for_ends_the_transfer() {
+fn a_part_of_a_snapshot_that_was_not_asked_for_ends_the_transfer() {
     const PART: u64 = 16 << 10;
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);

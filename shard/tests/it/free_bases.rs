@@ -1,4 +1,4 @@
-//! Shards that pin the log's oldest segment are copied forward or dumped, a few at a time.
+//! Shards that pin the log's oldest segment are copied forward or saved, a few at a time.
 
 use crate::cluster::Cluster;
 use crate::{S1, one_shard, others};
@@ -7,7 +7,7 @@ use floe_shard::{ShardId, encode_delete};
 use std::collections::BTreeSet;
 
 #[test]
-fn a_pinned_segment_is_freed_by_writing_the_whole_state_or_by_a_dump() {
+fn a_pinned_segment_is_freed_by_writing_the_whole_state_or_by_a_snapshot() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -20,7 +20,7 @@ fn a_pinned_segment_is_freed_by_writing_the_whole_state_or_by_a_dump() {
     cluster.nodes[leader].multi.free_bases(&[S1]);
     cluster.run(20);
     let state = &cluster.nodes[leader].disk[&S1];
-    assert!(state.generation > 0 && state.entries.is_empty(), "dumped first");
+    assert!(state.generation > 0 && state.entries.is_empty(), "saved first");
 }
 
 /// As the log says so, once more.
@@ -31,7 +31,7 @@ fn pin(cluster: &mut Cluster, node: usize) -> u64 {
 }
 
 #[test]
-fn what_pins_again_after_it_was_copied_is_dumped() {
+fn what_pins_again_after_it_was_copied_is_saved() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     for round in 0..3 {
@@ -45,7 +45,7 @@ fn what_pins_again_after_it_was_copied_is_dumped() {
 }
 
 #[test]
-fn a_dump_of_what_was_deleted_since_goes_though_nobody_writes_any_more() {
+fn a_snapshot_of_what_was_deleted_since_goes_though_nobody_writes_any_more() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", &vec![7; 2 << 20]);
@@ -64,18 +64,18 @@ fn a_dump_of_what_was_deleted_since_goes_though_nobody_writes_any_more() {
     assert_eq!((look_around(&mut cluster), look_around(&mut cluster)), (2, 2), "once");
 }
 
-/// A dump would free nothing as long as none of it is committed.
+/// A snapshot would free nothing as long as none of it is committed.
 #[test]
 fn a_log_that_is_not_committed_is_copied_whenever_it_pins() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
     pin(&mut cluster, leader);
-    let dumped = pin(&mut cluster, leader);
+    let saved = pin(&mut cluster, leader);
     cluster.isolated.extend(others(leader));
     cluster.submit(leader, crate::cluster::write(S1, b"a", b"2"));
     for _ in 0..3 {
-        assert_eq!(pin(&mut cluster, leader), dumped);
+        assert_eq!(pin(&mut cluster, leader), saved);
         assert_eq!(cluster.nodes[leader].disk[&S1].entries.len(), 1);
     }
 }
@@ -120,9 +120,9 @@ fn ten_thousand_cold_shards_neither_pin_the_log_nor_are_rewritten_in_a_storm() {
     let first = free_a_segment(&mut cluster);
     assert!(first.largest <= 256, "{} shards in one pass", first.largest);
     assert!(first.passes <= 50, "{} passes, every 20 ms", first.passes);
-    assert_eq!(generations(&cluster), BTreeSet::from([0]), "copied, not dumped");
+    assert_eq!(generations(&cluster), BTreeSet::from([0]), "copied, not saved");
     free_a_segment(&mut cluster);
-    assert_eq!(generations(&cluster), BTreeSet::from([1]), "each is dumped once");
+    assert_eq!(generations(&cluster), BTreeSet::from([1]), "each is saved once");
     let third = free_a_segment(&mut cluster);
     assert!(third.largest <= 256 && third.passes <= 50, "{} passes", third.passes);
     assert_eq!(generations(&cluster), BTreeSet::from([1]), "nothing was applied since");

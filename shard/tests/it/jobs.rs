@@ -1,4 +1,4 @@
-//! Machines that keep files of their own: what waits for the disk, what doesn't, and dumps that only name files.
+//! Machines that keep files of their own: what waits for the disk, what doesn't, and snapshots that only name files.
 
 use bytes::Bytes;
 use floe_raft::Mark;
@@ -65,8 +65,8 @@ impl StateMachine for Shelf {
         // Its rows were there, and aren't any more.
         self.fetched.is_some() && self.rows.is_empty()
     }
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
-        self.rows.restore(dump)
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.rows.restore(snapshot)
     }
     fn size_bytes(&self) -> u64 {
         self.rows.size_bytes()

@@ -13,7 +13,7 @@ fn flushed(cluster: &Cluster, node: usize) -> Index {
     cluster.nodes[node].multi.status(S1).expect("every node has the shard").flushed.index
 }
 
-/// Two have taken 100 KiB and dumped on the way; the third was cut off meanwhile. Answers who leads, who follows
+/// Two have taken 100 KiB and saved on the way; the third was cut off meanwhile. Answers who leads, who follows
 /// and who is behind.
 fn one_behind(cluster: &mut Cluster) -> [usize; 3] {
     let leader = cluster.await_leader(S1);
@@ -24,7 +24,7 @@ fn one_behind(cluster: &mut Cluster) -> [usize; 3] {
     fill(cluster, leader, 100);
     cluster.run(100);
     let has = raft(cluster, behind).last_mark().index;
-    assert!(flushed(cluster, follower) > has + 10, "the follower has dumped what the third lacks");
+    assert!(flushed(cluster, follower) > has + 10, "the follower has saved what the third lacks");
     [leader, follower, behind]
 }
 
@@ -32,7 +32,7 @@ fn assert_catches_up_by_log(cluster: &mut Cluster, behind: usize, leader: usize)
     let last = raft(cluster, leader).last_mark().index;
     cluster.run_until("it has caught up", |cluster| {
         let peers = raft(cluster, leader).status().peers;
-        assert!(peers.iter().all(|peer| peer.state != FeedState::Snapshot), "a dump is due: {peers:?}");
+        assert!(peers.iter().all(|peer| peer.state != FeedState::Snapshot), "a snapshot is due: {peers:?}");
         raft(cluster, behind).applied_index() >= last
     });
     assert_eq!(cluster.nodes[behind].multi.stats().installs, 0);
@@ -81,7 +81,7 @@ fn a_follower_drops_what_all_hold() {
     cluster.run(100);
     for node in others(leader) {
         let (first, flushed) = (raft(&cluster, node).first_index(), flushed(&cluster, node));
-        assert!(flushed > 50 && first == flushed + 1, "it begins at {first}, and {flushed} is dumped");
+        assert!(flushed > 50 && first == flushed + 1, "it begins at {first}, and {flushed} is saved");
     }
 }
 
@@ -97,7 +97,7 @@ fn a_quiet_follower_keeps_nothing_for_a_dead_replica() {
     assert!(raft(&cluster, leader).first_index() <= kept, "its leader keeps it");
 }
 
-/// A core takes in two dumps at a time.
+/// A core takes in two snapshots at a time.
 #[test]
 fn a_follower_that_lags_in_many_shards_is_fed_without_pauses() {
     let config = ShardConfig { flush_log_bytes: 4 << 10, log_bytes_max: 4 << 10, ..ShardConfig::default() };
@@ -124,5 +124,5 @@ fn a_follower_that_lags_in_many_shards_is_fed_without_pauses() {
         shards.iter().all(|(shard, _)| applied(cluster, 2, *shard) >= applied(cluster, 0, *shard))
     });
     assert_eq!(cluster.nodes[2].multi.stats().installs, 12);
-    assert!(waited_ms < patience_ms, "12 dumps of 20 KiB took {waited_ms} ms");
+    assert!(waited_ms < patience_ms, "12 snapshots of 20 KiB took {waited_ms} ms");
 }

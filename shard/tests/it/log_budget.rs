@@ -71,13 +71,13 @@ fn what_a_silent_node_still_needs_goes_before_writers_notice_anything() {
     // A megabyte: four times the budget.
     put_all(&mut cluster, &shards, 128);
     cluster.isolated.clear();
-    // Dumps come in few at a time.
+    // Snapshots come in few at a time.
     cluster.run(9000);
     for shard in shards {
         cluster.assert_equal_states(shard);
     }
     let installs = cluster.nodes[2].multi.stats().installs;
-    assert!(installs > 0, "nothing was left to a dump");
+    assert!(installs > 0, "nothing was left to a snapshot");
 }
 
 #[test]
@@ -90,15 +90,15 @@ fn the_slowest_follower_pays_and_one_that_is_nearly_there_does_not() {
     put_all(&mut cluster, &[nearly], 20);
     put_all(&mut cluster, &[slow], 150);
     cluster.run(100);
-    assert!(first(&cluster, 0, slow) > 10, "its follower gets a dump");
+    assert!(first(&cluster, 0, slow) > 10, "its follower gets a snapshot");
     assert_eq!(first(&cluster, 0, nearly), 2, "its follower gets the log");
 }
 
 #[test]
-fn without_dumps_callers_are_told_busy_at_last_and_no_longer_once_there_are() {
+fn without_snapshots_callers_are_told_busy_at_last_and_no_longer_once_there_are() {
     let mut cluster = cluster(4);
     let shards = shards(&cluster);
-    cluster.nodes.iter_mut().for_each(|node| node.dumps_stuck = true);
+    cluster.nodes.iter_mut().for_each(|node| node.snapshots_stuck = true);
     let mut written = 0;
     let busy = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
     loop {
@@ -115,7 +115,7 @@ fn without_dumps_callers_are_told_busy_at_last_and_no_longer_once_there_are() {
         let bytes = node.multi.log_bytes();
         assert!(bytes < BUDGET + SLACK, "{}: {bytes} bytes", node.addr);
     }
-    cluster.nodes.iter_mut().for_each(|node| node.dumps_stuck = false);
+    cluster.nodes.iter_mut().for_each(|node| node.snapshots_stuck = false);
     cluster.run(1000);
     put_all(&mut cluster, &shards, 50);
     cluster.run(1000);
@@ -125,19 +125,19 @@ fn without_dumps_callers_are_told_busy_at_last_and_no_longer_once_there_are() {
 }
 
 #[test]
-fn a_follower_that_can_not_dump_refuses_and_the_others_write_on() {
+fn a_follower_that_can_not_snapshot_refuses_and_the_others_write_on() {
     let mut cluster = cluster(1);
     let shard = shards(&cluster)[0];
     let leader = cluster.leader_of(shard).unwrap();
     let [stuck, _] = others(leader);
-    cluster.nodes[stuck].dumps_stuck = true;
+    cluster.nodes[stuck].snapshots_stuck = true;
     for number in 0..1000 {
         let answer = put(&mut cluster, shard, number);
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
         let bytes = cluster.nodes[stuck].multi.log_bytes();
         assert!(bytes < BUDGET + SLACK, "{bytes} bytes of log on the follower, put {number}");
     }
-    cluster.nodes[stuck].dumps_stuck = false;
+    cluster.nodes[stuck].snapshots_stuck = false;
     cluster.run(3000);
     cluster.assert_equal_states(shard);
 }
@@ -176,10 +176,10 @@ fn two_leaders_full_of_what_waits_for_each_other_both_go_on() {
     assert!(count * 1024 > BUDGET, "{count} of {} written", asked.len());
 }
 
-/// One of three nodes has gone, and the one that is left to commit with needs a dump that takes longer than a beat.
-/// What waits to be committed fills the leader's memory: giving up the dump would free nothing of it.
+/// One of three nodes has gone, and the one that is left to commit with needs a snapshot that takes longer than a
+/// heartbeat. What waits to be committed fills the leader's memory: giving up the snapshot would free nothing of it.
 #[test]
-fn a_leader_full_of_what_waits_for_a_dump_to_arrive_goes_on_with_the_dump() {
+fn a_leader_full_of_what_waits_for_a_snapshot_to_arrive_goes_on_with_the_snapshot() {
     let mut cluster = cluster(1);
     let shard = shards(&cluster)[0];
     let leader = cluster.leader_of(shard).unwrap();
@@ -199,7 +199,11 @@ fn a_leader_full_of_what_waits_for_a_dump_to_arrive_goes_on_with_the_dump() {
     cluster.run_until("answered", |cluster| {
         asked.iter().all(|id| cluster.nodes[leader].answers.contains_key(id))
     });
-    assert!(cluster.now - begun > 100 * MS, "{} ns: the dump came within a beat or two", cluster.now - begun);
+    assert!(
+        cluster.now - begun > 100 * MS,
+        "{} ns: the snapshot came within a heartbeat or two",
+        cluster.now - begun
+    );
     let first = &cluster.nodes[leader].answers[&asked[0]];
     assert!(matches!(first, Answer::Written { .. }), "{first:?}");
     assert_eq!(cluster.nodes[behind].multi.stats().installs, 1, "it began anew");

@@ -5,7 +5,7 @@ mod cluster;
 mod connectivity;
 mod decoders;
 mod faulty_peer;
-mod follower_dumps;
+mod follower_snapshots;
 mod free_bases;
 mod jobs;
 mod laggards;
@@ -34,7 +34,7 @@ fn one_shard() -> Cluster {
     Cluster::new(ShardConfig::default(), 1)
 }
 
-/// Dumps after 64 KiB of log, keeps at most 128 KiB of it.
+/// Snapshots after 64 KiB of log, keeps at most 128 KiB of it.
 fn small_logs() -> Cluster {
     let config = ShardConfig {
         flush_log_bytes: 64 << 10,
@@ -107,7 +107,7 @@ fn one_beat_per_interval_goes_to_each_peer_whatever_the_number_of_groups() {
         cluster.run(300);
         for (node, before) in cluster.nodes.iter().zip(before) {
             let sent = node.beats_sent - before;
-            assert!((18..=22).contains(&sent), "{sent} beats to 2 peers in 10 intervals");
+            assert!((18..=22).contains(&sent), "{sent} heartbeats to 2 peers in 10 intervals");
         }
     }
 }
@@ -190,10 +190,10 @@ fn a_wedged_leader_steps_down_and_its_callers_learn_that_their_writes_were_repla
     cluster.isolated.clear();
     cluster.run_until("another leader", |cluster| cluster.leader_of(S1).is_some_and(|next| next != leader));
     cluster.run(100);
-    assert_eq!(cluster.nodes[leader].beats_sent, beats, "a wedged core beats");
+    assert_eq!(cluster.nodes[leader].beats_sent, beats, "a wedged core heartbeats");
     cluster.nodes[leader].multi.set_wedged(cluster.now, false);
     cluster.run(100);
-    assert!(cluster.nodes[leader].beats_sent > beats, "it has forgotten to beat");
+    assert!(cluster.nodes[leader].beats_sent > beats, "it has forgotten to heartbeat");
     cluster.assert_equal_states(S1);
     assert_eq!(cluster.nodes[leader].answers[&id], Answer::Refused(Refusal::Overwritten));
 }
@@ -323,7 +323,7 @@ fn nothing_is_answered_before_it_is_durable_on_a_majority() {
 }
 
 #[test]
-fn a_dump_cuts_the_log_and_the_one_before_it_goes() {
+fn a_snapshot_cuts_the_log_and_the_one_before_it_goes() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 400);
@@ -333,13 +333,13 @@ fn a_dump_cuts_the_log_and_the_one_before_it_goes() {
         assert!(status.generation >= 2, "{status:?}");
         assert!(status.log_bytes < 128 << 10, "{status:?}");
         assert!(node.disk[&S1].entries.len() < 200, "{} entries left", node.disk[&S1].entries.len());
-        assert_eq!(node.dumps.keys().collect::<Vec<_>>(), [&(S1, status.generation)]);
+        assert_eq!(node.snapshots.keys().collect::<Vec<_>>(), [&(S1, status.generation)]);
     }
     cluster.assert_equal_states(S1);
 }
 
 #[test]
-fn a_follower_behind_the_log_gets_the_dump_and_goes_on() {
+fn a_follower_behind_the_log_gets_the_snapshot_and_goes_on() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -349,13 +349,17 @@ fn a_follower_behind_the_log_gets_the_dump_and_goes_on() {
     assert!(cluster.nodes[leader].multi.raft(S1).unwrap().first_index() > 100);
     cluster.isolated.clear();
     let leader = cluster.await_leader(S1);
-    cluster.run_until("the dump", |cluster| cluster.nodes[behind].multi.stats().installs == 1);
+    cluster.run_until("the snapshot", |cluster| cluster.nodes[behind].multi.stats().installs == 1);
     cluster.put(leader, S1, b"b", b"2");
     cluster.run(200);
     cluster.assert_equal_states(S1);
     for node in &cluster.nodes {
         let generation = node.multi.status(S1).unwrap().generation;
-        assert_eq!(node.dumps.keys().collect::<Vec<_>>(), [&(S1, generation)], "only what is named stays");
+        assert_eq!(
+            node.snapshots.keys().collect::<Vec<_>>(),
+            [&(S1, generation)],
+            "only what is named stays"
+        );
     }
     cluster.restart(behind, false);
     cluster.run(500);
@@ -372,7 +376,7 @@ fn log_of_less_than_half_the_state_is_kept_for_a_slow_follower() {
     cluster.run(100);
     let behind = others(leader)[0];
     cluster.isolated.insert(behind);
-    // Twice `log_bytes_max`, and dumped on the way.
+    // Twice `log_bytes_max`, and saved on the way.
     fill(&mut cluster, leader, 256);
     let raft = cluster.nodes[leader].multi.raft(S1).unwrap();
     assert!(raft.log_bytes() > 256 << 10 && raft.first_index() > 1, "{} bytes of log", raft.log_bytes());
@@ -387,7 +391,7 @@ fn log_of_less_than_half_the_state_is_kept_for_a_slow_follower() {
 }
 
 #[test]
-fn a_proposal_that_a_dump_passed_over_is_unknown() {
+fn a_proposal_that_a_snapshot_passed_over_is_unknown() {
     let mut cluster = small_logs();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
@@ -403,7 +407,7 @@ fn a_proposal_that_a_dump_passed_over_is_unknown() {
 }
 
 #[test]
-fn a_proposal_beyond_a_later_leaders_dump_is_answered_overwritten_although_nothing_follows() {
+fn a_proposal_beyond_a_later_leaders_snapshot_is_answered_overwritten_although_nothing_follows() {
     let mut cluster = small_logs();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
@@ -413,31 +417,31 @@ fn a_proposal_beyond_a_later_leaders_dump_is_answered_overwritten_although_nothi
     cluster.put(new, S1, b"large", &vec![1; 512 << 10]);
     cluster.run(500);
     cluster.isolated.clear();
-    cluster.run_until("the dump", |cluster| cluster.nodes[old].multi.stats().installs == 1);
+    cluster.run_until("the snapshot", |cluster| cluster.nodes[old].multi.stats().installs == 1);
     cluster.run(200);
     assert_eq!(cluster.nodes[old].answers.get(&lost[9]), Some(&Answer::Refused(Refusal::Overwritten)));
 }
 
 #[test]
-fn a_rotten_dump_is_refused_and_the_next_one_taken() {
+fn a_rotten_snapshot_is_refused_and_the_next_one_taken() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     let behind = others(leader)[0];
     cluster.isolated.insert(behind);
     fill(&mut cluster, leader, 400);
     cluster.run(50);
-    let rot = |dump: &Bytes| {
-        let mut bytes = dump.to_vec();
+    let rot = |snapshot: &Bytes| {
+        let mut bytes = snapshot.to_vec();
         bytes[30_000] ^= 1;
         Bytes::from(bytes)
     };
-    cluster.nodes[leader].dumps.values_mut().for_each(|dump| *dump = rot(dump));
+    cluster.nodes[leader].snapshots.values_mut().for_each(|snapshot| *snapshot = rot(snapshot));
     cluster.isolated.clear();
     let stats = |cluster: &Cluster| cluster.nodes[behind].multi.stats();
     cluster.run_until("a refusal", |cluster| stats(cluster).bad_dumps > 0);
     assert_eq!(stats(&cluster).installs, 0);
     fill(&mut cluster, leader, 200);
-    cluster.run_until("a dump", |cluster| stats(cluster).installs == 1);
+    cluster.run_until("a snapshot", |cluster| stats(cluster).installs == 1);
     cluster.run(1000);
     cluster.assert_equal_states(S1);
 }

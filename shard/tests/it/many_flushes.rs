@@ -55,7 +55,7 @@ impl StateMachine for Counting {
     }
 }
 
-/// The only node of a cluster. Its log and its dumps are durable at once.
+/// The only node of a cluster. Its log and its snapshots are durable at once.
 struct Core {
     multi: MultiRaft,
     shards: Vec<ShardId>,

@@ -58,13 +58,13 @@ fn add_spare(cluster: &mut Cluster) -> ReplicaId {
 }
 
 #[test]
-fn a_learner_gets_a_dump_and_is_promoted() {
+fn a_learner_gets_a_snapshot_and_is_promoted() {
     let (mut cluster, leader) = four_nodes();
     let before = descriptor(&cluster, leader).epoch;
     let id = add_spare(&mut cluster);
     assert_eq!(id.get(), 4, "the next id of the descriptor");
     cluster.run(50);
-    assert!(cluster.nodes[SPARE].multi.stats().installs == 1, "its first state is a dump");
+    assert!(cluster.nodes[SPARE].multi.stats().installs == 1, "its first state is a snapshot");
     let stale = cluster.ask(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
     assert!(value_of(&stale).is_some());
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), Answer::Done);
@@ -105,7 +105,7 @@ fn a_replacement_goes_through_a_joint_configuration_and_leaves_it() {
     let nodes: Vec<_> = after.replicas.iter().map(|place| place.node).collect();
     assert!(nodes.len() == 3 && !nodes.contains(&addr(gone).node), "{nodes:?}");
     fill(&mut cluster, leader, 5);
-    assert!(!cluster.nodes[gone].disk.contains_key(&S1) && cluster.nodes[gone].dumps.is_empty());
+    assert!(!cluster.nodes[gone].disk.contains_key(&S1) && cluster.nodes[gone].snapshots.is_empty());
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn only_an_order_creates_and_only_a_learner() {
     assert!(!has_replica(&cluster, SPARE));
 }
 
-/// The removed replica trusts the core that led it, and so asks for no votes as long as that core beats.
+/// The removed replica trusts the core that led it, and so asks for no votes as long as that core heartbeats.
 #[test]
 fn a_group_that_goes_quiet_at_once_has_told_the_replica_that_it_removed() {
     let mut cluster = Cluster::with_spares(ShardConfig { quiet_after_ns: 0, ..ShardConfig::default() }, 1, 1);
@@ -371,7 +371,7 @@ fn a_restarted_voter_reaches_whom_only_its_log_names() {
         assert_eq!(change(&mut cluster, &[seat(gone, Seat::Vacant)]), Answer::Done);
     }
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
-    // Promoted as soon as it is heard, before there is a dump for it, and cut off: the change stands in the log
+    // Promoted as soon as it is heard, before there is a snapshot for it, and cut off: the change stands in the log
     // of the only voter and goes no further.
     let promotion =
         Request::ChangeMembers { shard: S1, changes: vec![seat(SPARE, Seat::Voter)], force: true };

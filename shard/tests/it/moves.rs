@@ -43,7 +43,7 @@ fn a_leader_moves_even_as_the_sole_voter_and_a_late_order_undoes_nothing() {
 fn a_newcomer_that_holds_nothing_neither_votes_nor_serves_reads() {
     let (mut cluster, leader) = four_nodes();
     let from = others(leader)[0];
-    cluster.nodes[SPARE].dumps_stuck = true;
+    cluster.nodes[SPARE].snapshots_stuck = true;
     let stuck = order(&cluster, from, SPARE);
     carry_out(&mut cluster, stuck);
     assert!(has_replica(&cluster, SPARE) && has_replica(&cluster, from));

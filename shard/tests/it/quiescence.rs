@@ -43,9 +43,12 @@ fn of_idle_groups_nothing_is_sent_but_one_beat_per_core_pair() {
     cluster.run(3000);
     assert_eq!(words_sent(&cluster), words, "no word about any group in three seconds");
     let sent = cluster.nodes[0].beats_sent - beats;
-    assert!((198..=202).contains(&sent), "{sent} beats to 2 peers in 100 intervals");
+    assert!((198..=202).contains(&sent), "{sent} heartbeats to 2 peers in 100 intervals");
     let turns = cluster.nodes[0].turns - turns;
-    assert!(turns <= 102, "{turns} turns: a core of quiet groups wakes up to beat, and for nothing else");
+    assert!(
+        turns <= 102,
+        "{turns} turns: a core of quiet groups wakes up to heartbeat, and for nothing else"
+    );
     for (shard, leader) in shards.into_iter().zip(leaders) {
         assert_eq!(cluster.leader_of(shard), Some(leader));
         assert_eq!((0..3).map(|node| term(&cluster, node, shard)).collect::<Vec<_>>(), [1; 3]);
@@ -197,15 +200,15 @@ fn elections(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| node.multi.stats().elections).sum()
 }
 
-/// A core that had no turn hasn't looked whether beats came: they are in its sockets.
+/// A core that had no turn hasn't looked whether heartbeats came: they are in its sockets.
 #[test]
 fn a_core_that_was_busy_itself_wakes_nobody() {
     const SHARDS: u32 = 300;
     let mut cluster = quiet_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
     let beats = cluster.nodes[0].beats_sent;
-    cluster.run_until("a beat", |cluster| cluster.nodes[0].beats_sent > beats);
-    // The beats that the others have sent in the same moment come in only after the turn that takes so long.
+    cluster.run_until("a heartbeat", |cluster| cluster.nodes[0].beats_sent > beats);
+    // The heartbeats that the others have sent in the same moment come in only after the turn that takes so long.
     cluster.cut.extend([(1, 0), (2, 0)]);
     let before = cluster.now;
     cluster.nodes[0].busy_until = before + 125 * MS;
@@ -216,7 +219,8 @@ fn a_core_that_was_busy_itself_wakes_nobody() {
     assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize);
 }
 
-/// Somebody reads all of six thousand shards, one after the other, from cores that can't beat for all of them at once.
+/// Somebody reads all of six thousand shards, one after the other, from cores that can't heartbeat for all of them at
+/// once.
 #[test]
 fn who_reads_every_shard_costs_no_leadership() {
     const SHARDS: u32 = 6_000;
@@ -239,7 +243,7 @@ fn who_reads_every_shard_costs_no_leadership() {
     assert_eq!(elections(&cluster), before, "nobody had to be replaced");
 }
 
-/// Somebody writes to all of six thousand shards at once: no core can beat for all of them before their followers'
+/// Somebody writes to all of six thousand shards at once: no core can heartbeat for all of them before their followers'
 /// timers run out.
 #[test]
 fn who_writes_every_shard_at_once_costs_no_leadership() {
@@ -260,8 +264,8 @@ fn who_writes_every_shard_at_once_costs_no_leadership() {
     assert_eq!(elections(&cluster), before, "nobody had to be replaced");
 }
 
-/// A node of thousands of shards starts anew. Its peers wake all that it has a part in, more than they can beat for in
-/// time; but only what it led needs a leader.
+/// A node of thousands of shards starts anew. Its peers wake all that it has a part in, more than they can heartbeat
+/// for in time; but only what it led needs a leader.
 #[test]
 fn a_restart_costs_the_leaderships_of_that_node_and_no_others() {
     const SHARDS: u32 = 6_000;
@@ -328,7 +332,7 @@ fn readers_of_a_dead_leaders_quiet_followers_put_off_no_election() {
 fn a_new_boot_of_the_leaders_node_is_not_trusted_for_what_the_old_one_led() {
     let mut cluster = quiet_cluster(3);
     let shard = shards(&cluster).into_iter().find(|shard| cluster.leader_of(*shard) == Some(1)).unwrap();
-    // It comes back at once and beats on, but without this replica: nobody but the followers can help.
+    // It comes back at once and heartbeats on, but without this replica: nobody but the followers can help.
     cluster.nodes[1].disk.remove(&shard);
     cluster.restart(1, false);
     cluster.run(3 * ELECTION_TIMEOUT_MS);
@@ -402,7 +406,7 @@ fn groups_stay_awake_if_they_are_told_to() {
     assert_eq!(quiet_replicas(&cluster), 0);
 }
 
-/// A leader hears of a peer's return from its beat; nothing else is said in a quiet group.
+/// A leader hears of a peer's return from its heartbeat; nothing else is said in a quiet group.
 #[test]
 fn a_returning_peer_is_woken_although_nobody_has_anything_to_say() {
     let mut cluster = one_shard();
@@ -415,7 +419,7 @@ fn a_returning_peer_is_woken_although_nobody_has_anything_to_say() {
         (0..3).all(|node| (node == away) != (cluster.nodes[node].multi.quiet_replicas() == 1))
     });
     cluster.run(1000);
-    // The one that comes back hears, but isn't heard but for its beats: it can't ask for anything by itself.
+    // The one that comes back hears, but isn't heard but for its heartbeats: it can't ask for anything by itself.
     cluster.isolated.clear();
     cluster.beats_only.insert(away);
     cluster.run(100);
@@ -424,7 +428,7 @@ fn a_returning_peer_is_woken_although_nobody_has_anything_to_say() {
     assert_eq!(follows, Some(cluster.nodes[leader].addr.node));
 }
 
-/// All orphans of a node hear of its death at once. Each counts a timeout of its own from the last beat on.
+/// All orphans of a node hear of its death at once. Each counts a timeout of its own from the last heartbeat on.
 #[test]
 fn timers_are_spread_when_orphans_wake() {
     const SHARDS: u32 = 300;

@@ -251,7 +251,7 @@ fn a_quiet_follower_asks_before_it_serves_a_stale_read() {
     assert!(!quiet(&cluster));
 }
 
-/// A quiet leader's core beats on, but it can't know whether the others have elected another one meanwhile.
+/// A quiet leader's core heartbeats on, but it can't know whether the others have elected another one meanwhile.
 #[test]
 fn the_beats_of_a_quiet_leaders_core_vouch_for_nothing() {
     let mut cluster = Cluster::of_five();
@@ -267,7 +267,7 @@ fn the_beats_of_a_quiet_leaders_core_vouch_for_nothing() {
     cluster.run_until("a new leader", |cluster| rest(cluster).is_some());
     cluster.put(rest(&cluster).unwrap(), S1, b"a", b"new");
     cluster.run(200);
-    assert_eq!(cluster.nodes[follower].multi.quiet_replicas(), 1, "its leader's core beats");
+    assert_eq!(cluster.nodes[follower].multi.quiet_replicas(), 1, "its leader's core heartbeats");
     let answer = cluster.ask(follower, get(S1, b"a", stale(100)));
     assert!(matches!(answer, Answer::Refused(Refusal::TooStale { .. })), "{answer:?}");
 }

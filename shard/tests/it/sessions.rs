@@ -66,8 +66,9 @@ fn session_bytes(cluster: &Cluster) -> Vec<usize> {
     cluster.nodes.iter().map(|node| node.multi.session_bytes()).collect()
 }
 
-fn dump_versions(cluster: &Cluster) -> Vec<u8> {
-    let newest = |node: &crate::cluster::Node| node.dumps.values().last().map(|dump: &Bytes| dump[8]);
+fn snapshot_versions(cluster: &Cluster) -> Vec<u8> {
+    let newest =
+        |node: &crate::cluster::Node| node.snapshots.values().last().map(|snapshot: &Bytes| snapshot[8]);
     cluster.nodes.iter().filter_map(newest).collect()
 }
 
@@ -87,8 +88,8 @@ impl StateMachine for Released {
     fn dump(&self) -> Box<dyn Dump> {
         self.0.dump()
     }
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
-        self.0.restore(dump)
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.0.restore(snapshot)
     }
     fn size_bytes(&self) -> u64 {
         self.0.size_bytes()
@@ -124,7 +125,7 @@ fn a_machine_of_an_earlier_release_is_given_no_more_results_than_it_was_promised
         cluster.nodes[0].multi.free_bases(&[S1]);
         cluster.run(50);
     }
-    assert_eq!(dump_versions(&cluster), [3]);
+    assert_eq!(snapshot_versions(&cluster), [3]);
 }
 
 #[test]
@@ -210,7 +211,7 @@ fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_ba
     ask_all(&mut cluster, &requests);
     assert!(ask_all(&mut cluster, &requests).iter().any(is_forgotten), "as the older release has");
     cluster.run(100);
-    assert_eq!(dump_versions(&cluster), [3; 3]);
+    assert_eq!(snapshot_versions(&cluster), [3; 3]);
 
     cluster = upgraded(cluster);
     cluster.run(3 * EXPIRE_AFTER_MS);
@@ -219,7 +220,7 @@ fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_ba
     // After the restart no node has heard all others.
     let leader = cluster.await_leader(S1);
     crate::fill(&mut cluster, leader, 200);
-    assert_eq!(dump_versions(&cluster), [4; 3]);
+    assert_eq!(snapshot_versions(&cluster), [4; 3]);
     (0..3).for_each(|node| cluster.restart(node, false));
     limit(&mut cluster, |_| {});
     let requests = Vec::from_iter((5001..9000).map(|number| addition(S1, 9, number, 5001)));
@@ -230,7 +231,7 @@ fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_ba
 }
 
 #[test]
-fn a_table_of_megabytes_reaches_a_follower_by_a_dump_and_causes_no_further_dumps() {
+fn a_table_of_megabytes_reaches_a_follower_by_a_snapshot_and_causes_no_further_snapshots() {
     let mut cluster = upgraded(crate::small_logs());
     let leader = cluster.await_leader(S1);
     let away = crate::others(leader)[0];

@@ -1,5 +1,5 @@
-//! A machine with files of its own gets a leader's dump: it stages each chunk, names its files and installs them; or
-//! nothing is left of them. The other way round, it dumps its whole state for a follower.
+//! A machine with files of its own gets a leader's snapshot: it stages each chunk, names its files and installs them;
+//! or nothing is left of them. The other way round, it snapshots its whole state for a follower.
 
 use crate::cluster::addr;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ type Calls = Arc<Mutex<Vec<&'static str>>>;
 pub struct Filing {
     rows: MemoryStore,
     calls: Calls,
-    /// What was staged of a dump.
+    /// What was staged of a snapshot.
     taken: Arc<Mutex<Vec<u8>>>,
 }
 
@@ -52,8 +52,8 @@ impl StateMachine for Filing {
     fn unstage(&mut self) {
         note(&self.calls, "unstage");
     }
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
-        assert_eq!(dump, NAMES_FILES);
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        assert_eq!(snapshot, NAMES_FILES);
         note(&self.calls, "restore");
         Ok(())
     }
@@ -86,13 +86,13 @@ impl Stage for Parts {
 
 const OFFERED: Mark = Mark { term: 1, index: 1000 };
 
-/// Node 2, a follower that is sent a dump by node 1.
+/// Node 2, a follower that is sent a snapshot by node 1.
 struct Follower {
     multi: MultiRaft,
     descriptor: Descriptor,
     calls: Calls,
     taken: Arc<Mutex<Vec<u8>>>,
-    /// The dump's file.
+    /// The snapshot's file.
     file: Bytes,
     /// Offsets and lengths that were asked for.
     pulled: Vec<(u64, u32)>,
@@ -108,7 +108,7 @@ impl Follower {
         let (calls, taken) = (machine.calls.clone(), machine.taken.clone());
         multi.bootstrap(0, descriptor.clone(), Box::new(machine));
         [0, 2].into_iter().for_each(|node| multi.peer_up(0, addr(node).node, 1));
-        let file = dump_at(OFFERED, &descriptor);
+        let file = snapshot_at(OFFERED, &descriptor);
         let (pulled, stagings) = Default::default();
         let mut follower = Self { multi, descriptor, calls, taken, file, pulled, stagings };
         follower.turns();
@@ -168,7 +168,7 @@ impl Follower {
         self.turns()
     }
 
-    /// Receives the whole dump, and returns the number that it is saved under.
+    /// Receives the whole snapshot, and returns the number that it is saved under.
     fn take(&mut self) -> u64 {
         self.offer();
         assert_eq!(self.calls(), ["stage"]);
@@ -199,15 +199,15 @@ fn body() -> Bytes {
     (0..10 * CHUNK + 7).map(|at| (at / 100) as u8).collect()
 }
 
-/// The file of a dump that stands there.
-fn dump_at(mark: Mark, descriptor: &Descriptor) -> Bytes {
+/// The file of a snapshot that stands there.
+fn snapshot_at(mark: Mark, descriptor: &Descriptor) -> Bytes {
     let (descriptor, membership) = (descriptor.clone(), descriptor.membership());
     let head = DumpHead { shard: descriptor.shard, mark, descriptor, membership };
     encode_dump(&head, &body()).into()
 }
 
 #[test]
-fn a_staged_dump_is_installed_by_the_name_of_its_files() {
+fn a_staged_snapshot_is_installed_by_the_name_of_its_files() {
     let mut follower = Follower::new();
     let generation = follower.take();
     assert_eq!(follower.taken(), body());
@@ -263,7 +263,7 @@ fn what_can_not_be_put_into_files_is_given_up() {
 }
 
 #[test]
-fn a_part_of_a_dump_that_was_given_up_counts_for_no_other() {
+fn a_part_of_a_snapshot_that_was_given_up_counts_for_no_other() {
     let mut follower = Follower::new();
     follower.offer();
     follower.send_pulled();
@@ -277,7 +277,7 @@ fn a_part_of_a_dump_that_was_given_up_counts_for_no_other() {
 }
 
 #[test]
-fn a_dump_with_a_byte_that_was_not_written_is_not_named() {
+fn a_snapshot_with_a_byte_that_was_not_written_is_not_named() {
     let mut follower = Follower::new();
     let mut bytes = follower.file.to_vec();
     let at = bytes.len() / 2;
@@ -293,9 +293,9 @@ fn a_dump_with_a_byte_that_was_not_written_is_not_named() {
 }
 
 #[test]
-fn another_dump_than_the_one_that_was_offered_is_given_up_when_it_begins() {
+fn another_snapshot_than_the_one_that_was_offered_is_given_up_when_it_begins() {
     let mut follower = Follower::new();
-    follower.file = dump_at(Mark::new(1, OFFERED.index + 1), &follower.descriptor);
+    follower.file = snapshot_at(Mark::new(1, OFFERED.index + 1), &follower.descriptor);
     follower.offer();
     follower.send_pulled();
     assert_eq!((follower.multi.stats().bad_dumps, follower.calls()), (1, vec!["stage", "unstage"]));

@@ -217,7 +217,7 @@ fn config(args: &Args, node: NodeId, members: &[Member]) -> Config {
         StoreKind::Memory => Store::Memory,
         StoreKind::Lsm => Store::Lsm(LsmSettings::default()),
     };
-    // Small enough that dumps, truncation and recycling happen between the kills.
+    // Small enough that snapshots, truncation and recycling happen between the kills.
     config.flush_log_bytes = 64 << 10;
     config.wal.segment_bytes_min = 256 << 10;
     config.wal.segment_bytes_max = 1 << 20;

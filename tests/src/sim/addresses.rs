@@ -1,11 +1,12 @@
 //! Who answers at an address, and how nodes find each other.
 //!
-//! A node connects to the address that its board has for a peer. Founders from a list keep theirs. Other nodes come
-//! back at each other's addresses, at those of dead nodes, or at new ones. A node of another cluster, a *stranger*, may
-//! get the address that they have left. Besides, any address may lead elsewhere for a while, as an outdated name does.
+//! A node connects to the address that its cluster state has for a peer. Founders from a list keep theirs. Other nodes
+//! come back at each other's addresses, at those of dead nodes, or at new ones. A node of another cluster, a
+//! *stranger*, may get the address that they have left. Besides, any address may lead elsewhere for a while, as an
+//! outdated name does.
 //!
-//! Each node swaps cards with those that it misses, at the addresses that the real board names. The address to join at
-//! leads to the oldest other node that lives.
+//! Each node swaps node infos with those that it misses, at the addresses that the real cluster state names. The
+//! address to join at leads to the oldest other node that lives.
 //!
 //! Checked here: a stranger is refused for its cluster alone, and changes nothing that a node knows.
 //!
@@ -18,7 +19,7 @@ use crate::sim::elastic::REPORT_EVERY_NS;
 use crate::sim::node::Node;
 use crate::sim::plan::FaultKind;
 use floe::boot::Founding;
-use floe::meta::{Balance, Board, BoardSetup, Card, Policy};
+use floe::meta::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
 use floe::transport::{Hello, HelloIdentity, RefusalCode};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
@@ -58,35 +59,37 @@ pub(crate) fn first_address(node: NodeId) -> String {
 }
 
 /// A node of a cluster with the same settings, the same numbers and a newer registry.
-fn stranger(node: NodeId, founding: Founding) -> Arc<Board> {
-    let card = Card {
+fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
+    let node_info = NodeInfo {
         node: node.0,
         store: FOREIGN,
         boot_epoch: u64::MAX,
         address: "abroad".into(),
-        ..Card::default()
+        ..NodeInfo::default()
     };
     let policy = Policy::new(Balance::Off, founding.replication);
     let (listed, machine) = Default::default();
-    let setup = BoardSetup {
+    let setup = ClusterStateSetup {
         cluster: 0xF10E,
         founding,
-        card,
+        node_info,
         listed,
         machine,
         can_split: true,
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
-    let mut registry = Board::new(setup.clone(), None).first_registry();
+    let mut registry = ClusterState::new(setup.clone(), None).first_registry();
     registry.version = u64::MAX / 2;
-    Board::new(setup, Some(registry))
+    ClusterState::new(setup, Some(registry))
 }
 
 impl Cluster {
     /// Where a node looks for a peer; `None` = it knows of no such member.
     pub(crate) fn address_of(&self, node: usize, peer: NodeId) -> Option<String> {
-        self.nodes[node].board().map_or(Some(first_address(peer)), |board| board.members().remove(&peer))
+        self.nodes[node]
+            .cluster_state()
+            .map_or(Some(first_address(peer)), |cluster_state| cluster_state.members().remove(&peer))
     }
 
     /// Whom a node reaches at an address.
@@ -154,29 +157,34 @@ impl Cluster {
         Some(std::mem::take(&mut dead.address))
     }
 
-    /// What a node's own threads do regularly: they dial the members that are down, too, and swap cards.
+    /// What a node's own threads do regularly: they dial the members that are down, too, and swap node infos.
     pub(crate) fn look_for_peers(&mut self, node: usize, incarnation: u64, round: usize) {
         let Node { id, incarnation: current, paused_until, .. } = self.nodes[node];
-        let Some(board) = self.nodes[node].board().filter(|_| current == incarnation).cloned() else {
+        let Some(cluster_state) =
+            self.nodes[node].cluster_state().filter(|_| current == incarnation).cloned()
+        else {
             return;
         };
         self.queue.after(REPORT_EVERY_NS, Event::Round(node, incarnation, round + 1));
         if !self.nodes[node].is_started() || paused_until > self.now() {
             return;
         }
-        for peer in board.members().into_keys().filter(|peer| *peer > id) {
+        for peer in cluster_state.members().into_keys().filter(|peer| *peer > id) {
             if self.nodes.get(index(peer)).is_none_or(|peer| peer.process.is_none()) {
                 self.dial(node, peer);
             }
         }
         let oldest = self.nodes.iter().find(|other| other.id != id && !other.is_condemned);
         let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
-        for address in board.whom_to_ask(round, (!self.plan.lists(id)).then_some(|| seeds)) {
+        for address in cluster_state.whom_to_ask(round, (!self.plan.lists(id)).then_some(|| seeds)) {
             match self.who_answers(node, &address) {
                 Some(Party::Node(other)) if self.nodes[other].is_started() => {
-                    self.nodes[other].board().into_iter().for_each(|other| swap_cards(&board, other));
+                    self.nodes[other]
+                        .cluster_state()
+                        .into_iter()
+                        .for_each(|other| swap_node_infos(&cluster_state, other));
                 }
-                Some(Party::Stranger) => self.swap_with_stranger(node, &board),
+                Some(Party::Stranger) => self.swap_with_stranger(node, &cluster_state),
                 _ => {}
             }
         }
@@ -199,20 +207,20 @@ impl Cluster {
             ..identity.hello(0, 0)
         };
         self.stray(node, foreign, RefusalCode::WrongCluster);
-        if let Some(board) = self.nodes[node].board().cloned() {
-            self.swap_with_stranger(node, &board);
+        if let Some(cluster_state) = self.nodes[node].cluster_state().cloned() {
+            self.swap_with_stranger(node, &cluster_state);
         }
     }
 
-    fn swap_with_stranger(&mut self, node: usize, board: &Board) {
-        let knowledge = || (board.origin(), board.members(), board.show());
+    fn swap_with_stranger(&mut self, node: usize, cluster_state: &ClusterState) {
+        let knowledge = || (cluster_state.origin(), cluster_state.members(), cluster_state.show());
         let before = knowledge();
         if before.0 == 0 {
             return;
         }
         self.found.strangers += 1;
         let number = self.nodes[self.random.index(self.nodes.len())].id;
-        swap_cards(board, &stranger(number, self.plan.founding()));
+        swap_node_infos(cluster_state, &stranger(number, self.plan.founding()));
         if knowledge() != before {
             let detail = format!("node {} believes a stranger: {:?}", node + 1, knowledge());
             self.break_promise(Violation::new("identity", detail));
@@ -223,16 +231,16 @@ impl Cluster {
     pub(crate) fn wrong_address(&self) -> Option<String> {
         let registry = self.elastic.registry.as_ref()?;
         self.nodes.iter().filter(|node| !node.is_condemned).find_map(|Node { id, address, .. }| {
-            let noted = &registry.node(id.0)?.card.address;
+            let noted = &registry.node(id.0)?.node_info.address;
             (noted != address).then(|| format!("{id} is at {address}, and the registry says {noted}"))
         })
     }
 }
 
-/// One node shows its cards and its registry, and the other one answers with its own.
-fn swap_cards(asker: &Board, asked: &Board) {
+/// One node shows its node infos and its registry, and the other one answers with its own.
+fn swap_node_infos(asker: &ClusterState, asked: &ClusterState) {
     for (from, to) in [(asker, asked), (asked, asker)] {
-        let (cards, copy) = from.show();
-        to.see(cards, copy);
+        let (node_infos, copy) = from.show();
+        to.see(node_infos, copy);
     }
 }

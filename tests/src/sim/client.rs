@@ -19,7 +19,7 @@ use crate::sim::clock::{MS, SEC};
 use crate::sim::counter;
 use crate::sim::load::Load;
 use bytes::Bytes;
-use floe::access::errand::Aim;
+use floe::access::routed_request::RoutingKey;
 use floe_checker::linearizability::{Action, Operation};
 use floe_raft::Nanos;
 use floe_shard::{Answer, Consistency, Descriptor, MemberChange, NodeId, Query, Request, ShardId, Versioned};
@@ -188,13 +188,13 @@ impl Clients {
     }
 
     /// What the shard of a client's get or write is found by, and the checker's number for a write.
-    pub(crate) fn aim_of(&self, client: ClientId) -> Option<(Aim, u64)> {
+    pub(crate) fn routing_key_of(&self, client: ClientId) -> Option<(RoutingKey, u64)> {
         match &self.clients.get(&client)?.pending.as_ref()?.doing {
             Doing::Write { write, command, .. } => Some(match write.effects[..] {
-                [Effect::Put(key)] if self.load.counts => (Aim::Key(self.keys.name(key)), *command),
-                _ => (Aim::UpTo(write.shard.range.end.clone()), *command),
+                [Effect::Put(key)] if self.load.counts => (RoutingKey::Key(self.keys.name(key)), *command),
+                _ => (RoutingKey::UpTo(write.shard.range.end.clone()), *command),
             }),
-            Doing::Get { .. } => Some((Aim::Inside, 0)),
+            Doing::Get { .. } => Some((RoutingKey::Inside, 0)),
             _ => None,
         }
     }

@@ -16,13 +16,13 @@ use crate::sim::clock::{MS, Queue, US};
 use crate::sim::coverage::Coverage;
 use crate::sim::disk::{Crash, Disk};
 use crate::sim::elastic::{Elastic, JOINER};
-use crate::sim::errands::Errands;
 use crate::sim::fault::{Fault, Plot};
 pub use crate::sim::found::Found;
 use crate::sim::network::{Delivery, NetEvent, Network};
 use crate::sim::node::{Core, Node};
 use crate::sim::older_copy::Step;
 use crate::sim::plan::{FaultKind, Plan};
+use crate::sim::routed_requests::RoutedRequests;
 use crate::sim::run::FAULTS_MIN;
 use crate::sim::splits::Splits;
 use crate::sim::trace::Trace;
@@ -88,8 +88,8 @@ pub enum Event {
     Crowd(usize, u32),
     /// Nodes are struck while a split isn't finished.
     AmidSplit,
-    /// A client's errand goes on.
-    Errand(ClientId),
+    /// A client's routed request goes on.
+    RoutedRequest(ClientId),
     /// A fault ends.
     Undo(Fault),
     /// A copy of a node's directory waits to be put back.
@@ -160,7 +160,7 @@ pub struct Cluster {
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
     pub(crate) splits: Splits,
-    pub(crate) errands: Errands,
+    pub(crate) routed_requests: RoutedRequests,
     violation: Option<Violation>,
     /// Whether the last call of each of the harness's own clients was carried out.
     pub(crate) probes: BTreeMap<ClientId, bool>,
@@ -203,7 +203,7 @@ impl Cluster {
             trace: Trace::new(plan.prints),
             founded: shards.clone(),
             splits: Splits::default(),
-            errands: Errands::default(),
+            routed_requests: RoutedRequests::default(),
             shards,
             faults: Coverage::default(),
             traffic: Traffic::None,
@@ -326,7 +326,7 @@ impl Cluster {
             Event::Round(node, incarnation, round) => self.look_for_peers(node, incarnation, round),
             Event::Answer(client @ JOINER.., answer) => self.on_reply(client, answer.as_ref()),
             Event::Answer(client, answer) => self.on_copy_answered(client, answer),
-            Event::Errand(client) => self.go_on_errand(client),
+            Event::RoutedRequest(client) => self.route(client),
             Event::AskForSplits => self.ask_for_splits(),
             Event::Crowd(node, key) => self.crowd_in(node, key),
             Event::AmidSplit => self.strike_amid_split(),

@@ -82,8 +82,8 @@ pub(super) fn encoded(recipe: &dyn Recipe) -> Bytes {
 }
 
 /// The bytes of a file that is saved.
-pub(super) fn written(dump: Box<dyn Dump>) -> Bytes {
+pub(super) fn written(snapshot: Box<dyn Dump>) -> Bytes {
     let mut bytes = Vec::new();
-    dump.write(&mut bytes).expect("memory takes what it is given");
+    snapshot.write(&mut bytes).expect("memory takes what it is given");
     bytes.into()
 }

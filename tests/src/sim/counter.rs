@@ -1,6 +1,6 @@
 //! A state machine of a user's own, whose commands are no batches: counters. An addition takes what is there three
 //! times and adds its number, so what is left out, done twice or done in another order shows in every later value. It
-//! has no views: all reads go through the core, and each page of a scan is a snapshot of its own.
+//! has no views: all reads go through the core, and each page of a scan is a view of its own.
 //!
 //! A command is `number (8 bytes, little-endian) | key`, a value `number of the last addition | total`. A reply is
 //! the new value, filled up to the longest that a reply may be.
@@ -76,8 +76,8 @@ impl StateMachine for Counters {
         self.0.dump()
     }
 
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
-        self.0.restore(dump)
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.0.restore(snapshot)
     }
 
     fn size_bytes(&self) -> u64 {

@@ -2,7 +2,7 @@
 //!
 //! Damage only strikes what can be told from a torn write (the one case of promise 4 that can't is rot in
 //! the last unsealed frames together with a crash): a frame of the log that a later, completed frame says was
-//! durable, a copy of a segment's header, a dump, the boot record. Nothing reads the log while a process runs,
+//! durable, a copy of a segment's header, a snapshot, the boot record. Nothing reads the log while a process runs,
 //! so a write that is lost the moment another one proves that it had been acknowledged is, to all who look,
 //! a write that never landed.
 

@@ -1,5 +1,5 @@
 //! A cluster that changes: nodes join, are drained, and are lost for good, replicas move, and the meta shard's leader
-//! is cut off. The operator asks the real steward. Other kinds of faults strike in between. Now and then the
+//! is cut off. The operator asks the real placement driver. Other kinds of faults strike in between. Now and then the
 //! operator changes a shard's members by hand in the middle of a move: it adds a learner, and removes that again.
 //!
 //! Bounds, so that healing brings every shard back: a node is lost only while each shard has three voters without the
@@ -17,7 +17,7 @@ use crate::sim::disk::{Crash, Disk};
 use crate::sim::hellos::store_of;
 use crate::sim::node::Node;
 use crate::sim::plan::{FaultKind, Meta};
-use floe::meta::{Card, Change, Question, Registry, Reply, Standing};
+use floe::meta::{Change, MemberState, MetaRequest, NodeInfo, Registry, Reply};
 use floe_raft::Nanos;
 use floe_shard::{Answer, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 use std::sync::Arc;
@@ -65,9 +65,10 @@ impl Cluster {
             FaultKind::Loss if self.may_lose_a_node() && !self.nodes[node].is_condemned => {
                 self.lose(node, lasts)
             }
-            FaultKind::StewardCutOff => {
-                let (steward, hears) = (self.leader(ShardId::META).unwrap_or(node), self.random.percent(30));
-                self.isolate(steward, hears, false, 2 * lasts);
+            FaultKind::PlacementDriverCutOff => {
+                let (placement_driver, hears) =
+                    (self.leader(ShardId::META).unwrap_or(node), self.random.percent(30));
+                self.isolate(placement_driver, hears, false, 2 * lasts);
             }
             _ => return,
         }
@@ -127,7 +128,8 @@ impl Cluster {
     pub(crate) fn is_on_every_record(&self, node: usize) -> bool {
         let (id, epoch) = (self.nodes[node].id, self.nodes[node].boot_epoch.values().max().copied());
         let knows = |other: &Node| {
-            other.papers.copy.as_ref().and_then(|copy| copy.node(id.0)).map(|it| it.card.boot_epoch) == epoch
+            other.papers.copy.as_ref().and_then(|copy| copy.node(id.0)).map(|it| it.node_info.boot_epoch)
+                == epoch
         };
         !self.elastic.is_joining && self.nodes.iter().filter(|other| !other.is_condemned).all(knows)
     }
@@ -158,21 +160,22 @@ impl Cluster {
     /// The nodes that may get replicas.
     fn active_nodes(&self) -> Vec<u64> {
         let records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
-        let active =
-            records.filter(|record| record.standing == Standing::Active).map(|record| record.card.node);
+        let active = records
+            .filter(|record| record.standing == MemberState::Active)
+            .map(|record| record.node_info.node);
         active.filter(|&node| !self.is_lost_node(NodeId(node))).collect()
     }
 
     /// Asks for a change once, whatever comes of it.
     pub fn ask_for(&mut self, change: Change) {
-        self.ask_steward(OPERATOR, Question::Change(change));
+        self.ask_placement_driver(OPERATOR, MetaRequest::Change(change));
     }
 
-    pub(crate) fn ask_steward(&mut self, client: ClientId, question: Question) {
+    pub(crate) fn ask_placement_driver(&mut self, client: ClientId, meta_request: MetaRequest) {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
         let (now, node) = (self.now(), *self.random.pick(&nodes));
-        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {question:?}", node + 1));
-        self.send_call(client, node, Call { request: question.request(), patience_ns: SEC });
+        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
+        self.send_call(client, node, Call { request: meta_request.request(), patience_ns: SEC });
     }
 
     /// Lets one more node join, unless one is at it.
@@ -184,8 +187,9 @@ impl Cluster {
 
     pub(crate) fn ask_to_join(&mut self) {
         let id = NodeId(self.nodes.len() as u64 + 1);
-        let card = Card { store: store_of(id, 0), address: first_address(id), ..Card::default() };
-        self.ask_steward(JOINER, Question::Change(Change::Join(card, String::new())));
+        let node_info =
+            NodeInfo { store: store_of(id, 0), address: first_address(id), ..NodeInfo::default() };
+        self.ask_placement_driver(JOINER, MetaRequest::Change(Change::Join(node_info, String::new())));
     }
 
     /// Takes the answer to a question. A newcomer may crash before it has noted its number, and then asks again.
@@ -222,7 +226,9 @@ impl Cluster {
         if let Some(shard) = self.elastic.moves.take_added() {
             self.maybe_meddle(shard);
         }
-        let Some(registry) = self.nodes[node].board().and_then(|board| board.registry()) else {
+        let Some(registry) =
+            self.nodes[node].cluster_state().and_then(|cluster_state| cluster_state.registry())
+        else {
             return Ok(());
         };
         if self.steps.is_multiple_of(8) {
@@ -235,11 +241,13 @@ impl Cluster {
         self.found.moves = self.elastic.moves.count();
         self.elastic.moves.on_orders(&Vec::from_iter(registry.moves()))?;
         for record in &registry.nodes {
-            let id = NodeId(record.card.node);
-            if record.card.store > 0 && registry.owner_of(record.card.store) != Some(record) {
+            let id = NodeId(record.node_info.node);
+            if record.node_info.store > 0 && registry.owner_of(record.node_info.store) != Some(record) {
                 return Err(Violation::new("one number per store", format!("{:?}", registry.nodes)));
             }
-            if record.standing == Standing::Gone && self.plan.meta == Meta::Elastic && !self.is_lost_node(id)
+            if record.standing == MemberState::Gone
+                && self.plan.meta == Meta::Elastic
+                && !self.is_lost_node(id)
             {
                 self.switch_off(id)?;
             }
@@ -255,7 +263,7 @@ impl Cluster {
         let shards = Vec::from_iter(splits.chain(registry.moves().map(|order| order.shard)));
         if self.faults_on && !shards.is_empty() && self.random.percent(CANCEL_PERCENT) {
             let change = Change::Cancel(self.random.pick(&shards).0);
-            self.ask_steward(OPERATOR, Question::ChangeAt(Some(registry.version), change));
+            self.ask_placement_driver(OPERATOR, MetaRequest::ChangeAt(Some(registry.version), change));
         }
     }
 

@@ -234,7 +234,7 @@ impl Cluster {
                 self.begin_plot(kind, node, lasts);
             }
             FaultKind::Join | FaultKind::Drain | FaultKind::Move => self.strike_elastic(kind, node, lasts),
-            FaultKind::Absence | FaultKind::Loss | FaultKind::StewardCutOff => {
+            FaultKind::Absence | FaultKind::Loss | FaultKind::PlacementDriverCutOff => {
                 self.strike_elastic(kind, node, lasts)
             }
             FaultKind::Detour => self.detour(node, lasts),

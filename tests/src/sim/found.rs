@@ -9,7 +9,7 @@ pub struct Found {
     pub torn_tails: u64,
     /// Replicas that came from streams of another core count.
     pub rehomed: u64,
-    /// Transferred dumps installed.
+    /// Transferred snapshots installed.
     pub installs: u64,
     /// Replicas that started from a checkpoint, on the disks that are left at the end.
     pub checkpoints: u64,

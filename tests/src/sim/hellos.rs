@@ -1,5 +1,5 @@
 //! What two nodes say when they connect, judged by the same code as in real nodes: each notes the other's directory and
-//! start ([`Roster`]), and refuses another directory, or an older copy of it, under the same number.
+//! start ([`PeerIncarnations`]), and refuses another directory, or an older copy of it, under the same number.
 //!
 //! A hello goes to whoever answers at an address (`addresses.rs`). Any other node than the one that is meant must
 //! refuse it for that alone, since every other verdict is held against a node.
@@ -7,14 +7,14 @@
 use crate::checker::Violation;
 use crate::sim::addresses::Party;
 use crate::sim::cluster::{Cluster, index};
-use floe::transport::{Hello, HelloIdentity, Objection, RefusalCode, Roster, judge_by_registry};
+use floe::transport::{Hello, HelloIdentity, Objection, PeerIncarnations, RefusalCode, judge_by_registry};
 use floe_shard::{CoreAddr, NodeId};
 use std::sync::Arc;
 
 /// What `peers.floe` and the boot record of a directory say that hellos need.
 #[derive(Clone, Debug, Default)]
 pub struct Papers {
-    pub(crate) roster: Roster,
+    pub(crate) incarnations: PeerIncarnations,
     /// What `cluster.floe` says.
     pub(crate) copy: Option<Arc<floe::meta::Registry>>,
     boots: u64,
@@ -37,7 +37,7 @@ impl Papers {
     /// A process starts on the directory; no other one has its number, on any node.
     pub(crate) fn start(&mut self, node: NodeId, incarnation: u64) {
         self.boots += 1;
-        self.roster.begin((node.0 << 20 | incarnation) as u32);
+        self.incarnations.begin((node.0 << 20 | incarnation) as u32);
     }
 
     /// An empty directory takes the place of this one.
@@ -62,8 +62,8 @@ impl Cluster {
         let (id, papers) = (self.nodes[from].id, &self.nodes[from].papers);
         let store_uuid = papers.store(id);
         let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
-        let origin = self.nodes[from].board().map_or(0, |board| board.origin());
-        papers.roster.introduce(Hello { origin, target, ..own.hello(0, 0) }, target)
+        let origin = self.nodes[from].cluster_state().map_or(0, |cluster_state| cluster_state.origin());
+        papers.incarnations.introduce(Hello { origin, target, ..own.hello(0, 0) }, target)
     }
 
     fn judge(&self, judge: usize, judged: usize) -> Result<(), Objection> {
@@ -74,8 +74,9 @@ impl Cluster {
     fn hear(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
         let own = self.hello_to(judge, peer.node);
         peer.check_meant_for(&own)?;
-        self.nodes[judge].papers.roster.judge(&own, &peer)?;
-        let record = self.nodes[judge].board().and_then(|board| board.record_of(peer.node));
+        self.nodes[judge].papers.incarnations.judge(&own, &peer)?;
+        let record =
+            self.nodes[judge].cluster_state().and_then(|cluster_state| cluster_state.record_of(peer.node));
         record.map_or(Ok(()), |record| judge_by_registry(&record, &peer))
     }
 
@@ -148,18 +149,18 @@ impl Cluster {
             return false;
         }
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
-        self.nodes[ends[0]].papers.roster.note(&hellos[1]);
-        self.nodes[ends[1]].papers.roster.note(&hellos[0]);
+        self.nodes[ends[0]].papers.incarnations.note(&hellos[1]);
+        self.nodes[ends[1]].papers.incarnations.note(&hellos[0]);
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
-            let Some(board) = self.nodes[end].board() else { continue };
-            board.on_hello(peer.node, true);
-            board.note_expiry(peer.node, self.now() >= self.plan.upgraded_at);
-            // Simulated nodes connect while they boot, too, when their cards have no epoch yet.
+            let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };
+            cluster_state.on_hello(peer.node, true);
+            cluster_state.note_expiry(peer.node, self.now() >= self.plan.upgraded_at);
+            // Simulated nodes connect while they boot, too, when their node infos have no epoch yet.
             let peer = &self.nodes[index(peer.node)];
             peer.boot_epoch
                 .get(&peer.incarnation)
                 .into_iter()
-                .for_each(|&epoch| board.on_start_of(peer.id, epoch));
+                .for_each(|&epoch| cluster_state.on_start_of(peer.id, epoch));
         }
         true
     }

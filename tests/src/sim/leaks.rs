@@ -17,7 +17,7 @@ use crate::sim::disk::Crash;
 use crate::sim::machine::tree_of;
 use crate::sim::node::{Node, Process};
 use floe::boot::{BootRecord, StreamSet, stream_name};
-use floe::dumps::dump_path;
+use floe::worker::snapshots::snapshot_path;
 use floe_raft::Nanos;
 use std::collections::BTreeSet;
 
@@ -68,9 +68,9 @@ fn left_on(node: &Node) -> Vec<String> {
     for core in &process.cores {
         named.extend(core.worker.log_files().iter().map(|path| path.to_string()));
         for status in core.worker.statuses().into_iter().flatten() {
-            let dump = dump_path(status.shard, status.replica, status.generation).to_string();
-            trees.extend(node.disk.content(&dump).and_then(|dump| tree_of(&dump)));
-            named.insert(dump);
+            let snapshot = snapshot_path(status.shard, status.replica, status.generation).to_string();
+            trees.extend(node.disk.content(&snapshot).and_then(|snapshot| tree_of(&snapshot)));
+            named.insert(snapshot);
         }
     }
     let old = old_streams(node);

@@ -42,7 +42,7 @@ impl Machine {
     /// Sets what a run with such machines needs, and what makes it worth while.
     pub(crate) fn suit(self, plan: &mut Plan) {
         if plan.faults.iter().any(|(kind, _)| *kind == FaultKind::BitRot) {
-            // Bits rot in the dumps on the disk: so the rows are to be there.
+            // Bits rot in the snapshots on the disk: so the rows are to be there.
             plan.machine = Self::Memory;
         } else if self == Self::Shelf {
             // Writes for which more than one row must be fetched.
@@ -72,8 +72,8 @@ impl Machine {
     }
 }
 
-/// The tree that a dump's file names, if it names one.
-pub(crate) fn tree_of(dump: &Bytes) -> Option<u64> {
-    let (_, body) = open_dump(dump).ok()?;
+/// The tree that a snapshot's file names, if it names one.
+pub(crate) fn tree_of(snapshot: &Bytes) -> Option<u64> {
+    let (_, body) = open_dump(snapshot).ok()?;
     shelf::Name::decode(&body).map(|name| name.tree).or_else(|| checkpoint::Checkpoint::decode(&body)?.tree)
 }

@@ -11,7 +11,7 @@ use crate::sim::hellos::Papers;
 use crate::sim::machine::Machine;
 use crate::sim::plan::{ELASTIC_REPLICATION, Meta, Plan};
 use floe::boot::Founding;
-use floe::meta::{Balance, Board, BoardSetup, Card, Policy};
+use floe::meta::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
 use floe::metrics::CoreMetrics;
 use floe::read_cell::ReadCells;
 use floe::seam::tuning::CoreTuning;
@@ -50,7 +50,7 @@ pub struct Process {
     /// What its clients read without them.
     pub cells: Arc<ReadCells>,
     /// What it knows of its cluster.
-    pub board: Option<Arc<Board>>,
+    pub cluster_state: Option<Arc<ClusterState>>,
     /// How many have started.
     pub started: usize,
     /// How many have stopped.
@@ -123,12 +123,12 @@ impl Node {
         self.process.as_mut().filter(|_| self.incarnation == incarnation)
     }
 
-    /// The board of the process, if that runs.
-    pub fn board(&self) -> Option<&Arc<Board>> {
-        self.process.as_ref()?.board.as_ref()
+    /// The cluster state of the process, if that runs.
+    pub fn cluster_state(&self) -> Option<&Arc<ClusterState>> {
+        self.process.as_ref()?.cluster_state.as_ref()
     }
 
-    fn new_board(&self, plan: &Plan, founding: &Founding) -> Option<Arc<Board>> {
+    fn new_cluster_state(&self, plan: &Plan, founding: &Founding) -> Option<Arc<ClusterState>> {
         let mut policy = match plan.meta {
             Meta::Absent => return None,
             Meta::Idle => Policy::new(Balance::Off, founding.replication),
@@ -146,17 +146,22 @@ impl Node {
         let zones = plan.seed % 4;
         let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
         let listed = founding.members.iter().filter(|_| plan.lists(self.id));
-        let setup = BoardSetup {
+        let setup = ClusterStateSetup {
             cluster: 0xF10E,
             founding: founding.clone(),
-            card: Card { node: self.id.0, address: self.address.clone(), labels, ..Card::default() },
+            node_info: NodeInfo {
+                node: self.id.0,
+                address: self.address.clone(),
+                labels,
+                ..NodeInfo::default()
+            },
             listed: listed.map(|&node| (node, first_address(node))).collect(),
             machine: String::new(),
             can_split: true,
             policy,
             interval_ns: REPORT_EVERY_NS,
         };
-        Some(Board::new(setup, self.papers.copy.as_deref().cloned()))
+        Some(ClusterState::new(setup, self.papers.copy.as_deref().cloned()))
     }
 
     /// Mostly as far off as it may be.
@@ -184,7 +189,7 @@ impl Node {
 }
 
 impl Process {
-    /// Transferred dumps that its replicas have installed.
+    /// Transferred snapshots that its replicas have installed.
     pub fn installs(&self) -> u64 {
         self.cores.iter().filter_map(|core| core.worker.multi()).map(|multi| multi.stats().installs).sum()
     }
@@ -212,8 +217,8 @@ impl Process {
         *tuned = *node.random.pick(&[*tuned, other]);
         let cells = ReadCells::new(node.id, node.incarnation, shards);
         let founding = plan.founding();
-        let board = node.new_board(plan, &founding);
-        let uuid = if board.is_some() { node.papers.store(node.id) } else { uuid };
+        let cluster_state = node.new_cluster_state(plan, &founding);
+        let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
         let machines = if plan.load.counts {
             counter::factory()
         } else {
@@ -234,7 +239,7 @@ impl Process {
                 cells: cells.clone(),
                 metrics: Arc::new(CoreMetrics::default()),
                 disk: node.disk_space.clone(),
-                board: board.clone(),
+                cluster_state: cluster_state.clone(),
             };
             let (shard, wal, sessions) = (config.shard.clone(), plan.wal.clone(), plan.sessions);
             // Only the limits of sessions differ from what a core starts with.
@@ -257,7 +262,7 @@ impl Process {
         Self {
             cores,
             cells,
-            board,
+            cluster_state,
             started: 0,
             stopped: 0,
             is_ending: false,

@@ -82,6 +82,6 @@ impl Cluster {
         let Some((_, copy)) = &self.nodes[node].copy else { return false };
         let is_concerned = |other: &usize| *other != node && !self.nodes[*other].is_condemned;
         let mut known = (0..self.nodes.len()).filter(is_concerned).map(|other| self.hello(other, node).known);
-        known.all(|start| start != 0 && !copy.roster.knows(start))
+        known.all(|start| start != 0 && !copy.incarnations.knows(start))
     }
 }

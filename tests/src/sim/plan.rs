@@ -107,7 +107,7 @@ pub enum FaultKind {
     /// A node is gone for good, or its directory is.
     Loss,
     /// The meta shard's leader is cut off.
-    StewardCutOff,
+    PlacementDriverCutOff,
     /// On some connections only urgent frames are on time: heartbeats, releases and votes overtake the rest.
     SlowLine,
     /// One replica gets no turn for a while, though its core goes on.
@@ -178,7 +178,7 @@ impl FaultKind {
         Self::Move,
         Self::Absence,
         Self::Loss,
-        Self::StewardCutOff,
+        Self::PlacementDriverCutOff,
         Self::NewAddress,
     ];
 
@@ -413,7 +413,7 @@ impl Plan {
         self.sessions.core_bytes_max = result_bytes * 64;
         self.upgraded_at = *random.pick(&[0, 0, 2 * SEC, Nanos::MAX]);
         if self.seed % 7 < 3 {
-            // A follower that was away needs a dump.
+            // A follower that was away needs a snapshot.
             (self.shard.flush_log_bytes, self.shard.log_bytes_max) = (4 << 10, 4 << 10);
         }
     }

@@ -2,8 +2,8 @@
 //! the middle of it.
 //!
 //! Checked here:
-//! - No dump gets past a split before the child has committed an entry.
-//! - No replica names a dump of its own past a split before the child's replica on its node has applied an entry.
+//! - No snapshot gets past a split before the child has committed an entry.
+//! - No replica names a snapshot of its own past a split before the child's replica on its node has applied an entry.
 //! - A child's versions go on behind the split.
 //! - After healing all splits end, and every node knows all ranges.
 
@@ -13,9 +13,9 @@ use crate::sim::cluster::{BURSTS, Cluster, Event, PROBES, index};
 use crate::sim::disk::Crash;
 use crate::sim::elastic::OPERATOR;
 use crate::sim::node::Node;
-use floe::dumps::dump_shard;
-use floe::meta::{Change, Question};
+use floe::meta::{Change, MetaRequest};
 use floe::seam::disk::DiskCall;
+use floe::worker::snapshots::snapshot_shard;
 use floe_raft::{Index, Nanos, ReplicaId};
 use floe_shard::{Descriptor, MultiRaft, ShardId, ShardMap, ShardStatus, Split, open_dump};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +33,14 @@ pub(crate) struct Splits {
     proposed: BTreeSet<ShardId>,
     /// Committed splits whose child has committed nothing.
     unfinished: Vec<(Index, Split)>,
-    /// Dumps that were looked at meanwhile, by node and incarnation.
-    dumps_seen: BTreeSet<(usize, u64, String)>,
+    /// Snapshots that were looked at meanwhile, by node and incarnation.
+    snapshots_seen: BTreeSet<(usize, u64, String)>,
     crowd: u32,
     /// Each parent's children.
     births: BTreeMap<ShardId, Vec<Birth>>,
-    /// The dump that each node's replica of a parent named when it was last looked at.
+    /// The snapshot that each node's replica of a parent named when it was last looked at.
     bases: BTreeMap<(usize, ShardId), Base>,
-    /// Until when a node's disk takes to save the dumps of a child.
+    /// Until when a node's disk takes to save the snapshots of a child.
     slow: BTreeMap<(usize, ShardId), Nanos>,
 }
 
@@ -54,8 +54,8 @@ struct Birth {
 
 struct Base {
     index: Index,
-    /// The process, the replica, and how many leaders' dumps its core has installed. While these stay, a newer dump is
-    /// the replica's own.
+    /// The process, the replica, and how many leaders' snapshots its core has installed. While these stay, a newer
+    /// snapshot is the replica's own.
     maker: (u64, ReplicaId, u64),
 }
 
@@ -63,7 +63,7 @@ impl Splits {
     /// How much longer than others a call to a node's disk takes.
     pub(crate) fn delay_ns(&self, now: Nanos, node: usize, call: &DiskCall) -> Nanos {
         let DiskCall::Save { path, .. } = call else { return 0 };
-        let shard = path.strip_prefix("dump/").and_then(dump_shard);
+        let shard = path.strip_prefix("dump/").and_then(snapshot_shard);
         shard.and_then(|shard| self.slow.get(&(node, shard))).map_or(0, |until| until.saturating_sub(now))
     }
 }
@@ -85,7 +85,7 @@ impl Cluster {
     /// Asks once for boundaries just before these keys, whatever comes of it.
     pub fn split_at(&mut self, keys: &[u32]) {
         let keys = keys.iter().map(|&key| self.clients.boundary_at(key).to_vec()).collect();
-        self.ask_steward(OPERATOR, Question::Split(keys));
+        self.ask_placement_driver(OPERATOR, MetaRequest::Split(keys));
     }
 
     /// One of the calls around a split.
@@ -133,11 +133,11 @@ impl Cluster {
         self.splits
             .unfinished
             .retain(|(index, split)| self.safety.committed(split.child, index + 1).is_none());
-        self.check_dumps(node)?;
+        self.check_snapshots(node)?;
         self.check_bases(node)
     }
 
-    /// One follower's disk takes long to save a child's first dump, and the parent splits again meanwhile. So that
+    /// One follower's disk takes long to save a child's first snapshot, and the parent splits again meanwhile. So that
     /// node has two unfinished splits, and finishes the second one first.
     fn maybe_overtake(&mut self, leader: usize, parent: &Descriptor, child: ShardId) {
         let keys = self.clients.keys_of_shard(parent);
@@ -181,7 +181,7 @@ impl Cluster {
         }
     }
 
-    /// Nodes that were away come back, and may need a dump, while others go.
+    /// Nodes that were away come back, and may need a snapshot, while others go.
     pub(crate) fn strike_amid_split(&mut self) {
         for node in (0..self.nodes.len()).filter(|_| self.faults_on).collect::<Vec<_>>() {
             if self.nodes[node].process.is_none() {
@@ -195,16 +195,16 @@ impl Cluster {
         }
     }
 
-    fn check_dumps(&mut self, node: usize) -> Result<(), Violation> {
+    fn check_snapshots(&mut self, node: usize) -> Result<(), Violation> {
         let Node { id, incarnation, ref disk, .. } = self.nodes[node];
         for (index, split) in &self.splits.unfinished {
             let is_parents =
-                |path: &String| path.strip_prefix("dump/").and_then(dump_shard) == Some(split.shard);
+                |path: &String| path.strip_prefix("dump/").and_then(snapshot_shard) == Some(split.shard);
             for path in disk.listing().into_iter().map(|(path, _)| path).filter(is_parents) {
-                if self.splits.dumps_seen.insert((node, incarnation, path.clone()))
+                if self.splits.snapshots_seen.insert((node, incarnation, path.clone()))
                     && disk
                         .content(&path)
-                        .and_then(|dump| open_dump(&dump).ok())
+                        .and_then(|snapshot| open_dump(&snapshot).ok())
                         .is_some_and(|(head, _)| head.mark.index >= *index)
                 {
                     return Err(Violation::new(
@@ -240,7 +240,7 @@ impl Cluster {
                 let status = multis().find_map(|multi| multi.status(*child));
                 if status.is_some_and(|status| status.replica == replica && status.applied.index <= *index) {
                     let detail = format!(
-                        "{parent} on {id} names a dump at {flushed}, and {child} there is still at {index}"
+                        "{parent} on {id} names a snapshot at {flushed}, and {child} there is still at {index}"
                     );
                     return Err(Violation::new("unfinished split", detail));
                 }
@@ -291,7 +291,7 @@ impl Cluster {
             .nodes
             .iter()
             .filter(|node| !node.is_condemned)
-            .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.atlas.map())));
+            .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.routing_table.map())));
         // Only callers learn the epoch that a cancel has raised.
         let knows = |map: &ShardMap, shard: &Descriptor| {
             map.locate(&shard.range.start)

@@ -14,7 +14,7 @@ use crate::sim::cluster::{Cluster, Event, index};
 use crate::sim::disk::{Crash, Disk};
 use crate::sim::elastic::REPORT_EVERY_NS;
 use crate::sim::plan::{FaultKind, Meta};
-use floe::meta::{Change, Standing};
+use floe::meta::{Change, MemberState};
 use floe_raft::{Nanos, ReplicaId};
 use floe_shard::{
     CoreAddr, Descriptor, MemberChange, MultiRaft, PeerBatch, PeerMessage, ReplicaRole, Seat, ShardId, Split,
@@ -168,13 +168,13 @@ impl Cluster {
         let next = match stage {
             _ if !self.faults_on && (!has_meta || stage == Stage::Seat) => None,
             Stage::Evict if self.ask_for_seats(node, false) => Some(stage),
-            Stage::Evict if has_meta && standing != Some(Standing::Evicted) => {
+            Stage::Evict if has_meta && standing != Some(MemberState::Evicted) => {
                 self.ask_for(Change::Evict(id));
                 Some(stage)
             }
             Stage::Evict if !self.forget_directory(node) => Some(stage),
             Stage::Evict => Some(if has_meta { Stage::Admit } else { Stage::Seat }),
-            Stage::Admit if standing != Some(Standing::Active) => {
+            Stage::Admit if standing != Some(MemberState::Active) => {
                 self.ask_for(Change::Admit(id));
                 Some(stage)
             }
@@ -255,7 +255,7 @@ impl Cluster {
         let mut all = true;
         for other in others {
             if consents(self, other) {
-                self.nodes[other].papers.roster.forget(id);
+                self.nodes[other].papers.incarnations.forget(id);
             } else {
                 all = false;
             }

@@ -1,10 +1,10 @@
-//! Counters, and what an errand makes of the answers to a write that counts once.
+//! Counters, and what a routed request makes of the answers to a write that counts once.
 
 use crate::elastic::small;
 use crate::processes::temp_dir;
-use floe::access::atlas::Atlas;
-use floe::access::errand::{Aim, Errand};
 use floe::access::once::Handle;
+use floe::access::routed_request::{RoutedRequest, RoutingKey};
+use floe::access::routing_table::RoutingTable;
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
 use floe_shard::{Answer, CommandHead, Refusal, Request, Split, UnknownReason, encode, pre_split};
 
@@ -31,27 +31,31 @@ fn additions_see_the_effects_before_them_and_fail_as_conditions() {
     assert_eq!(client.get_blocking("b").unwrap().unwrap(), "1025");
 }
 
-fn errand(batch: &WriteBatch) -> Errand {
-    Errand::new(
+fn routed_request(batch: &WriteBatch) -> RoutedRequest {
+    RoutedRequest::new(
         Request::Write { shard: ShardId(1), command: encode(batch, 1).unwrap() },
-        Aim::UpTo(Bytes::new()),
+        RoutingKey::UpTo(Bytes::new()),
         u64::MAX,
     )
 }
 
 #[test]
 fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
-    let (atlas, handle, mut errand) =
-        (Atlas::default(), Handle::new(7), errand(WriteBatch::new().add("a", 1)));
-    errand.count_once(handle.open(10).unwrap());
+    let (routing_table, handle, mut routed_request) =
+        (RoutingTable::default(), Handle::new(7), routed_request(WriteBatch::new().add("a", 1)));
+    routed_request.count_once(handle.open(10).unwrap());
     let forgotten = |horizon| Answer::Refused(Refusal::Forgotten { horizon });
-    errand.on_answer(0, forgotten(500), &atlas).unwrap();
-    let (Request::Write { command, .. }, _) = errand.copy(|| 0) else { panic!() };
+    routed_request.on_answer(0, forgotten(500), &routing_table).unwrap();
+    let (Request::Write { command, .. }, _) = routed_request.copy(|| 0) else { panic!() };
     assert_eq!(CommandHead::split(&command).unwrap().0.stamp.unwrap().number, 501);
     let doubt = Answer::Unknown(UnknownReason::Disconnected);
-    errand.on_answer(0, doubt.clone(), &atlas).unwrap();
-    assert_eq!(errand.on_answer(0, forgotten(900), &atlas), Err(doubt));
-    assert_eq!(Vec::from_iter(std::iter::from_fn(|| handle.open(0))).len(), 1023, "beside the errand's");
+    routed_request.on_answer(0, doubt.clone(), &routing_table).unwrap();
+    assert_eq!(routed_request.on_answer(0, forgotten(900), &routing_table), Err(doubt));
+    assert_eq!(
+        Vec::from_iter(std::iter::from_fn(|| handle.open(0))).len(),
+        1023,
+        "beside the routed request's"
+    );
 }
 
 #[test]
@@ -60,16 +64,19 @@ fn a_delete_up_to_the_end_of_a_shard_is_not_cut_short_by_a_split() {
     let halves = Split { shard: ShardId(1), range_epoch: 1, child: ShardId(2), key: "m".into() }
         .halves(&shards[0])
         .unwrap();
-    let atlas = Atlas::new(&shards);
-    atlas.learn(&halves[1..]);
-    assert!(atlas.has_gaps());
+    let routing_table = RoutingTable::new(&shards);
+    routing_table.learn(&halves[1..]);
+    assert!(routing_table.has_gaps());
     for (start, routed) in
         [("a", Err(Answer::Refused(Refusal::SpansShards { boundary: "m".into() }))), ("n", Ok(ShardId(2)))]
     {
-        let mut errand = errand(WriteBatch::new().delete_range(start, ""));
+        let mut routed_request = routed_request(WriteBatch::new().delete_range(start, ""));
         let refusal = Refusal::WrongEpoch { descriptor: Box::new(halves[0].clone()) };
-        assert_eq!(errand.on_answer(0, Answer::Refused(refusal), &atlas), Ok(0));
-        assert_eq!(errand.reroute(&atlas).map(|()| errand.copy(|| 0).0.shard()), routed);
+        assert_eq!(routed_request.on_answer(0, Answer::Refused(refusal), &routing_table), Ok(0));
+        assert_eq!(
+            routed_request.reroute(&routing_table).map(|()| routed_request.copy(|| 0).0.shard()),
+            routed
+        );
     }
-    assert!(!atlas.has_gaps());
+    assert!(!routing_table.has_gaps());
 }

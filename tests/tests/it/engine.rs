@@ -218,7 +218,7 @@ fn shards_move_to_another_node_and_stay_there_after_a_restart() {
 }
 
 #[test]
-fn shards_in_tables_move_to_another_node_as_whole_dumps() {
+fn shards_in_tables_move_to_another_node_as_whole_snapshots() {
     shards_move(&Store::Lsm(LsmSettings::default()));
 }
 
@@ -248,7 +248,7 @@ fn shards_move(store: &Store) {
 }
 
 #[test]
-fn a_dump_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it() {
+fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it() {
     let (dir, members) = (temp_dir(), members_of(4));
     let settings = LsmSettings { write_buffer_bytes: 4 << 20, ..LsmSettings::default() };
     let open = |member: &Member| {
@@ -269,22 +269,24 @@ fn a_dump_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it(
     // Nodes 1 to 3 have the only shard.
     change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
     let (begun, mut buffered_max) = (Instant::now(), 0);
-    while engines[3].metrics().dumps_installed == 0 {
+    while engines[3].metrics().snapshots_installed == 0 {
         buffered_max = buffered_max.max(engines[3].metrics().write_buffer_bytes);
-        assert!(begun.elapsed() < Duration::from_secs(60), "no dump came");
+        assert!(begun.elapsed() < Duration::from_secs(60), "no snapshot came");
         std::thread::sleep(Duration::from_millis(1));
     }
     buffered_max = buffered_max.max(engines[3].metrics().write_buffer_bytes);
     assert!(buffered_max <= settings.write_buffer_bytes, "{buffered_max} bytes were buffered");
     let local = engines[3].client().with_consistency(Consistency::LinearizableLocal);
     (0..320).for_each(|at| assert_eq!(local.get_blocking(key(at)).unwrap().unwrap(), value, "{at}"));
-    // It was made for the learner alone: on no node a dump stays that holds rows.
+    // It was made for the learner alone: on no node a snapshot stays that holds rows.
     let holds_rows = |member: &Member| {
-        let dumps = std::fs::read_dir(dir.path().join(&member.address).join("dump")).unwrap();
-        dumps.flatten().any(|dump| dump.metadata().is_ok_and(|metadata| metadata.len() > 64 << 10))
+        let snapshots = std::fs::read_dir(dir.path().join(&member.address).join("dump")).unwrap();
+        snapshots
+            .flatten()
+            .any(|snapshot| snapshot.metadata().is_ok_and(|metadata| metadata.len() > 64 << 10))
     };
     while members.iter().any(holds_rows) {
-        assert!(begun.elapsed() < Duration::from_secs(60), "a whole dump stays");
+        assert!(begun.elapsed() < Duration::from_secs(60), "a whole snapshot stays");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

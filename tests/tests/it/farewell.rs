@@ -40,7 +40,7 @@ impl Core {
     fn start(members: &[NodeId], holder: NodeId) -> Self {
         let shards = Arc::new(pre_split(&[holder], 1, 1));
         let config = WorkerConfig {
-            board: None,
+            cluster_state: None,
             me: CoreAddr { node: ME, core: 0 },
             cores: 1,
             cluster: 5,
@@ -73,7 +73,8 @@ impl Core {
         core
     }
 
-    /// A millisecond passes. Returns what the core says to its peer, but for beats and questions about the founding.
+    /// A millisecond passes. Returns what the core says to its peer, but for heartbeats and questions about the
+    /// founding.
     fn turn(&mut self) -> Vec<PeerMessage> {
         self.now += MS;
         if !self.disk.profile.stuck {

@@ -340,8 +340,8 @@ pub fn shell(line: &str) -> (bool, String) {
 #[test]
 fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
     let dir = temp_dir();
-    let [listen, door] = free_ports(2)[..] else { unreachable!("two were asked for") };
-    let (listen, address) = (format!("127.0.0.1:{listen}"), format!("127.0.0.1:{door}"));
+    let [listen, poller_handle] = free_ports(2)[..] else { unreachable!("two were asked for") };
+    let (listen, address) = (format!("127.0.0.1:{listen}"), format!("127.0.0.1:{poller_handle}"));
     let proxy = Proxy::start(&address, &listen).unwrap();
     let (file, data) = (dir.path().join("node.toml"), dir.path().join("data"));
     let text =

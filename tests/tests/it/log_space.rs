@@ -20,9 +20,9 @@ fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
     let engine = Engine::open(config).unwrap();
     let client = engine.client().with_timeout(GUARD);
     client.put_blocking("first", "value").unwrap();
-    // No dump can be saved below a file.
-    let dumps = dir.path().join("node/dump");
-    fs::write(&dumps, "in the way").unwrap();
+    // No snapshot can be saved below a file.
+    let snapshots = dir.path().join("node/dump");
+    fs::write(&snapshots, "in the way").unwrap();
     let put = |at: u32| client.put_blocking(at.to_be_bytes(), vec![1; 16 << 10]);
     let refused = (0..4_000).find_map(|at| put(at).err());
     assert_eq!(refused, Some(WriteError::Busy(BusyReason::LogSpace)));
@@ -31,7 +31,7 @@ fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
     let most = 4 * LOG_BYTES_MAX + 12 * SEGMENT_BYTES;
     assert!((4 * LOG_BYTES_MAX..=most).contains(&taken), "{taken} bytes of log");
     assert_eq!(client.get_blocking("first").unwrap().as_deref(), Some(&b"value"[..]));
-    fs::remove_file(&dumps).unwrap();
+    fs::remove_file(&snapshots).unwrap();
     let until = Instant::now() + GUARD;
     while let Err(error) = put(0) {
         assert!(matches!(error, WriteError::Busy(_)) && Instant::now() < until, "{error}");

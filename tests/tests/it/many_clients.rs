@@ -45,7 +45,7 @@ fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
     const GETS: u64 = 100;
     let (dir, members) = (temp_dir(), members(1));
     let _engine = open(dir.path(), &members, 0, |config| (config.cores, config.shards) = (1, 1));
-    // Both clients are served at the front desk.
+    // Both clients are served at the front client poller.
     let other =
         floe::remote::connect_to_administer(&[members[0].address.clone()]).unwrap().with_timeout(GUARD);
     other.put_blocking("big", vec![7; 1 << 20]).unwrap();

@@ -112,7 +112,7 @@ fn a_founder_that_never_reported_is_drained() -> Result<(), Violation> {
     Ok(())
 }
 
-/// The order that creates a learner tells of the split. The dump that feeds it is older, and doesn't.
+/// The order that creates a learner tells of the split. The snapshot that feeds it is older, and doesn't.
 #[test]
 fn replicas_that_were_fed_from_before_a_split_can_campaign() {
     let plan = |seed: u64| {
@@ -124,7 +124,7 @@ fn replicas_that_were_fed_from_before_a_split_can_campaign() {
     on_plans(plan, |cluster| {
         let parent = shard(cluster);
         load(cluster, 100)?;
-        // The dump for this learner serves the later ones, too.
+        // The snapshot for this learner serves the later ones, too.
         make(cluster, 2, Seat::Learner)?;
         cluster.run_for(SEC)?;
         make(cluster, 2, Seat::Vacant)?;

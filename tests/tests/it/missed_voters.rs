@@ -3,7 +3,7 @@
 
 use crate::members::{make_in, shard};
 use crate::scenarios::{heal_and_judge, load, on_plans};
-use floe::meta::{Change, Standing};
+use floe::meta::{Change, MemberState};
 use floe_shard::{NodeId, PeerMessage, Seat, ShardId};
 use floe_tests::checker::Violation;
 use floe_tests::sim::clock::{MS, SEC};
@@ -35,11 +35,12 @@ fn third_has(cluster: &Cluster, shard: ShardId) -> bool {
 }
 
 /// Asks for a change until node 3 has this standing.
-fn tell(cluster: &mut Cluster, change: &Change, standing: Standing) -> Result<(), Violation> {
+fn tell(cluster: &mut Cluster, change: &Change, standing: MemberState) -> Result<(), Violation> {
     for _ in 0..20 {
         cluster.ask_for(change.clone());
         cluster.run_for(SEC)?;
-        let record = cluster.node(0).board().and_then(|board| board.record_of(NodeId(3)));
+        let record =
+            cluster.node(0).cluster_state().and_then(|cluster_state| cluster_state.record_of(NodeId(3)));
         if record.is_some_and(|record| record.standing == standing) {
             return Ok(());
         }
@@ -54,9 +55,9 @@ fn replace_third(cluster: &mut Cluster) -> Result<(), Violation> {
     for known in cluster.shards.clone().iter() {
         make_in(cluster, known.shard, 3, Seat::Vacant)?;
     }
-    tell(cluster, &Change::Evict(3), Standing::Evicted)?;
+    tell(cluster, &Change::Evict(3), MemberState::Evicted)?;
     assert!(cluster.run_until(5 * SEC, |cluster| cluster.forget_directory(2))?);
-    tell(cluster, &Change::Admit(3), Standing::Active)?;
+    tell(cluster, &Change::Admit(3), MemberState::Active)?;
     assert!(cluster.run_until(10 * SEC, |cluster| third_has(cluster, ShardId::META))?);
     cluster.run_for(2 * SEC)
 }
@@ -91,7 +92,7 @@ fn a_new_directory_creates_the_voter_of_a_later_shard_to_make_a_majority() {
         }
         cluster.crash_node(2, Crash::Process, 600 * SEC);
         split(cluster)?;
-        // The parent's log is cut, so node 3 gets past the split by a dump.
+        // The parent's log is cut, so node 3 gets past the split by a snapshot.
         load(cluster, cluster.clients.counts.begun + 2000)?;
         cluster.crash_node(0, Crash::Process, 600 * SEC);
         cluster.run_for(2 * SEC)?;

@@ -49,7 +49,7 @@ fn another_kind_of_store_is_named_and_nothing_is_lost() {
             let engine = Engine::open(config(dir.path(), &store)).unwrap();
             fill(&engine, rows);
             engine.shutdown();
-            let flushed = dir.path().join("dump").read_dir().is_ok_and(|dumps| dumps.count() > 0);
+            let flushed = dir.path().join("dump").read_dir().is_ok_and(|snapshots| snapshots.count() > 0);
             assert_eq!(flushed, rows > 1, "{name}");
             if !has_note {
                 std::fs::remove_file(dir.path().join("machine.floe")).unwrap();
@@ -91,8 +91,8 @@ impl StateMachine for Counter {
         Box::new(bytes::Bytes::copy_from_slice(&self.1.to_le_bytes()))
     }
 
-    fn restore(&mut self, dump: &bytes::Bytes) -> Result<(), BadPayload> {
-        let count = dump[..].try_into().map_err(|_| BadPayload::Malformed("not a count".into()))?;
+    fn restore(&mut self, snapshot: &bytes::Bytes) -> Result<(), BadPayload> {
+        let count = snapshot[..].try_into().map_err(|_| BadPayload::Malformed("not a count".into()))?;
         self.1 = u64::from_le_bytes(count);
         Ok(())
     }

@@ -20,8 +20,8 @@ const WRITERS: u64 = 4;
 /// Writes that a writer has under way.
 const BURST: u64 = 24;
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The state in memory, dumped whenever some ten commands are in a shard's log.
-const DUMPS: &str = "flush_log_bytes = \"16 KiB\"\n";
+/// The state in memory, saved whenever some ten commands are in a shard's log.
+const SNAPSHOTS: &str = "flush_log_bytes = \"16 KiB\"\n";
 const SMALL_LOG: &str =
     "[wal]\nsegment_bytes_min = \"256 KiB\"\nsegment_bytes_max = \"1 MiB\"\nbytes_max = \"8 MiB\"\n";
 
@@ -211,7 +211,7 @@ fn what_was_acknowledged_survives_power_cuts_with_tables_on_disk() {
 
 #[test]
 fn what_was_acknowledged_survives_power_cuts_with_the_state_in_memory() {
-    with_mounts(|dir| cut_power(dir, DUMPS, 2));
+    with_mounts(|dir| cut_power(dir, SNAPSHOTS, 2));
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn what_was_acknowledged_survives_power_cuts_with_the_state_in_memory() {
 fn many_power_cuts() {
     with_mounts(|dir| {
         cut_power(&dir.join("tables"), TABLES, 50);
-        cut_power(&dir.join("memory"), DUMPS, 50);
+        cut_power(&dir.join("memory"), SNAPSHOTS, 50);
     });
 }
 

@@ -35,7 +35,7 @@ struct Cluster {
     files: Vec<PathBuf>,
     nodes: Vec<Option<Process>>,
     links: Vec<Proxy>,
-    doors: Vec<Proxy>,
+    poller_handles: Vec<Proxy>,
     /// Where the nodes listen in fact.
     addresses: Vec<String>,
 }
@@ -46,7 +46,7 @@ impl Cluster {
         let addresses: Vec<_> = free_ports(NODES).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let proxy =
             |target: &String| Proxy::start(&format!("127.0.0.1:{}", free_ports(1)[0]), target).unwrap();
-        let doors = addresses.iter().map(proxy).collect();
+        let poller_handles = addresses.iter().map(proxy).collect();
         let mut links = Vec::new();
         let mut files = Vec::new();
         for (node, own) in (1..).zip(&addresses) {
@@ -67,7 +67,7 @@ impl Cluster {
             std::fs::write(&file, text).unwrap();
             files.push(file);
         }
-        let mut cluster = Self { files, nodes: Vec::new(), links, doors, addresses };
+        let mut cluster = Self { files, nodes: Vec::new(), links, poller_handles, addresses };
         for node in 0..NODES {
             cluster.nodes.push(None);
             cluster.restart(node);
@@ -110,9 +110,9 @@ impl Cluster {
                 self.links[node].heal();
             }
             3 => {
-                self.doors[node].cut(random.below(2) == 0, true);
+                self.poller_handles[node].cut(random.below(2) == 0, true);
                 thread::sleep(length);
-                self.doors[node].heal();
+                self.poller_handles[node].heal();
             }
             4 => {
                 self.links[node].delay(Duration::from_millis(30));
@@ -125,11 +125,11 @@ impl Cluster {
             }
             5 => {
                 self.links[node].reset();
-                self.doors[(node + 1) % NODES].reset();
+                self.poller_handles[(node + 1) % NODES].reset();
             }
             _ => {
                 let how = [Spoil::Lost, Spoil::Repeated, Spoil::Damaged][random.below(3) as usize];
-                self.links.iter().chain(&self.doors).for_each(|proxy| proxy.spoil_next(how));
+                self.links.iter().chain(&self.poller_handles).for_each(|proxy| proxy.spoil_next(how));
             }
         }
     }
@@ -236,7 +236,7 @@ fn killed_processes_with_tables_on_disk_lose_nothing() {
 /// Clients read and write under these faults, in an order of the seed's, and what they saw is judged.
 fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
     let mut cluster = Cluster::start(dir, settings);
-    let doors: Vec<_> = cluster.doors.iter().map(Proxy::address).collect();
+    let poller_handles: Vec<_> = cluster.poller_handles.iter().map(Proxy::address).collect();
     let (history, done, origin) = (History::default(), AtomicBool::new(false), Instant::now());
     let seed = std::env::var("FLOE_SEED")
         .map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
@@ -245,7 +245,7 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
     thread::scope(|scope| {
         for number in 0..CLIENTS {
             // Before the first fault, which may be that nobody is there.
-            let client = Client::connect(&doors).unwrap().with_timeout(DEADLINE);
+            let client = Client::connect(&poller_handles).unwrap().with_timeout(DEADLINE);
             let (history, done) = (&history, &done);
             scope.spawn(move || {
                 let mut random = Random::new(seed.wrapping_add(u64::from(number) + 1));

@@ -79,11 +79,7 @@ fn pages_are_one_snapshot(store: &Store) {
             while let Some(page) = pages.next_blocking() {
                 rest.extend(versions(Some(page)));
             }
-            assert_eq!(
-                [first, rest].concat(),
-                [version; ROWS as usize],
-                "client {round}: all of one snapshot"
-            );
+            assert_eq!([first, rest].concat(), [version; ROWS as usize], "client {round}: all of one view");
             let fresh = versions(client.pages(rows()).next_blocking());
             assert!(fresh[0] != version, "client {round}: another scan sees what was written meanwhile");
         }
@@ -124,7 +120,7 @@ fn a_snapshot_outlives_its_leader_and_goes_with_its_node() {
     while let Some(page) = pages.next_blocking() {
         rest.extend(versions(Some(page)));
     }
-    assert_eq!(rest, [2; ROWS as usize - 4], "behind the last row, in a newer snapshot");
+    assert_eq!(rest, [2; ROWS as usize - 4], "behind the last row, in a newer view");
 }
 
 #[test]

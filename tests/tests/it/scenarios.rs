@@ -114,7 +114,7 @@ fn a_connection_that_brings_nothing_any_more_is_replaced() {
     });
 }
 
-/// At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout. Beats overtake it.
+/// At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout. Heartbeats overtake it.
 #[test]
 fn large_values_on_a_slow_network_cost_no_leadership() {
     let plan = |seed| {
@@ -137,7 +137,7 @@ fn large_values_on_a_slow_network_cost_no_leadership() {
     });
 }
 
-/// A core whose disk doesn't answer doesn't beat, but it says something.
+/// A core whose disk doesn't answer doesn't heartbeat, but it says something.
 #[test]
 fn a_stuck_disk_costs_no_connection() {
     on_seeds(3, |cluster| {
@@ -245,7 +245,7 @@ fn a_starting_core_goes_by_the_core_count_of_each_peers_newest_process() {
 }
 
 #[test]
-fn a_lagging_follower_catches_up_through_a_dump() {
+fn a_lagging_follower_catches_up_through_a_snapshot() {
     let plan = |seed| {
         let mut plan = Plan::quiet(seed, 3);
         plan.shard.flush_log_bytes = 4 << 10;
@@ -258,7 +258,7 @@ fn a_lagging_follower_catches_up_through_a_dump() {
         cluster.crash_node(2, Crash::Process, 60 * SEC);
         load(cluster, 900)?;
         heal_and_judge(cluster)?;
-        assert!(cluster.found().installs > 0, "nobody needed a dump");
+        assert!(cluster.found().installs > 0, "nobody needed a snapshot");
         Ok(())
     });
 }
@@ -347,7 +347,7 @@ fn disks_that_are_nearly_full_take_deletes_and_nothing_that_grows() {
     });
 }
 
-/// A dump that found no room, or was cut off, mustn't take up what is left.
+/// A snapshot that found no room, or was cut off, mustn't take up what is left.
 #[test]
 fn what_a_full_disk_cut_off_is_removed() {
     on_seeds(3, |cluster| {

@@ -1,4 +1,4 @@
-//! Values that a network needs longer for than an election takes are committed: beats don't wait behind them.
+//! Values that a network needs longer for than an election takes are committed: heartbeats don't wait behind them.
 
 use crate::processes::{drivers, on_driver, temp_dir};
 use floe::{Config, Engine, Member, NodeId};

@@ -240,7 +240,7 @@ pub fn add(args: AddArgs) -> Result<(), Failure> {
 /// Prints keys and values in order of the keys: one row per line, with a tab between key and value.
 ///
 /// Tabs, line ends, backslashes, control characters and bytes that aren't text are printed as \t, \n, \r, \\ and \xNN.
-/// The rows of one shard are from one consistent snapshot; each shard has a snapshot of its own.
+/// The rows of one shard are from one consistent view; each shard has a view of its own.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe scan --endpoints 127.0.0.1:7401 --prefix user/ --limit 10")]
 pub struct ScanArgs {
@@ -287,7 +287,7 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
                 )
                 .into());
             }
-            // A slow reader of the output is no error: the scan goes on in a new snapshot.
+            // A slow reader of the output is no error: the scan goes on in a new view.
             Err(error @ ReadError::SnapshotGone) => {
                 eprintln!("{error}");
                 continue;

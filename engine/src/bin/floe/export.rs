@@ -23,8 +23,8 @@ type Page = Result<Vec<Row>, ReadError>;
 
 /// Exports rows in order of their keys, one per line. `floe import FILE` reads the file back.
 ///
-/// The rows of one shard are from one consistent snapshot; each shard has a snapshot of its own. If reading a shard
-/// takes more than 30 s, or the node that holds the snapshot stops, the rest is from a newer snapshot, and a message
+/// The rows of one shard are from one consistent view; each shard has a view of its own. If reading a shard
+/// takes more than 30 s, or the node that holds the view stops, the rest is from a newer view, and a message
 /// says so. So the export of a cluster that takes writes is not one state of that cluster.
 ///
 /// The rows go to NAME.floe-part, which is renamed to NAME when the export is complete. An older file NAME stays until

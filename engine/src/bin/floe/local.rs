@@ -44,7 +44,8 @@ pub struct LocalArgs {
     /// Threads per node that own shards.
     #[arg(long, default_value_t = 1)]
     cores: u16,
-    /// Where a new cluster keeps its state: `lsm` in tables on disk, `memory` in memory with a dump from time to time.
+    /// Where a new cluster keeps its state: `lsm` in tables on disk, `memory` in memory with a snapshot from time to
+    /// time.
     #[arg(long, value_enum, default_value_t = StoreKind::Lsm)]
     store: StoreKind,
     /// Let only those in who have a certificate. DIR/certs gets a CA, and certificates for the nodes and one client.

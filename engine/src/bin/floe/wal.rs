@@ -24,8 +24,8 @@ pub enum WalCommand {
     Verify(Target),
     /// Shows what the log holds: segments, records, and the state of each shard. Also checks the log.
     ///
-    /// A shard's log goes from the entry after `flushed` to `last`. Earlier entries are in the shard's dump, the file
-    /// of the generation that is shown. The exit status means the same as for `verify`.
+    /// A shard's log goes from the entry after `flushed` to `last`. Earlier entries are in the shard's snapshot, the
+    /// file of the generation that is shown. The exit status means the same as for `verify`.
     Inspect(Target),
 }
 

@@ -9,7 +9,7 @@ use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::config::DriverKind;
 use crate::control::{ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
-use crate::meta::{ClusterStatus, Question, Reply, StuckOrder};
+use crate::meta::{ClusterStatus, MetaRequest, Reply, StuckOrder};
 use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_shard::NodeId;
 use std::sync::Arc;
@@ -138,7 +138,7 @@ impl Connector {
     /// # Errors
     /// The node can't be reached, or gets no answer from the meta shard.
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
-        match self.ask_question(endpoint, &Question::Status, limit)? {
+        match self.ask_question(endpoint, &MetaRequest::Status, limit)? {
             Reply::Status(status) => Ok(status),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
@@ -149,7 +149,7 @@ impl Connector {
     /// # Errors
     /// As there, and as [`Connector::ask_cluster`].
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
-        match self.ask_question(endpoint, &Question::Stuck, limit)? {
+        match self.ask_question(endpoint, &MetaRequest::Stuck, limit)? {
             Reply::Stuck(orders) => Ok(orders),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
@@ -159,10 +159,10 @@ impl Connector {
     pub(crate) fn ask_question(
         &self,
         endpoint: &str,
-        question: &Question,
+        meta_request: &MetaRequest,
         limit: Duration,
     ) -> Result<Reply, ClusterError> {
-        match self.ask_node(endpoint, ControlRequest::Meta(question.clone()), limit) {
+        match self.ask_node(endpoint, ControlRequest::Meta(meta_request.clone()), limit) {
             Ok(ControlReply::Meta(reply)) => Ok(reply),
             Ok(other) => Err(error_of(other)),
             Err(error) => Err(ClusterError::Unanswered(error.reason())),

@@ -199,8 +199,8 @@ impl Conversation<'_> {
         Ok(self.frames.remove(0))
     }
 
-    pub(super) fn ask(&mut self, question: &Info) -> Result<Info, ConnectError> {
-        self.send(codec::encode_info(question))?;
+    pub(super) fn ask(&mut self, meta_request: &Info) -> Result<Info, ConnectError> {
+        self.send(codec::encode_info(meta_request))?;
         let Frame::Info(info) = self.receive()? else { return Err(no_answer(self.endpoint)) };
         Ok(info)
     }

@@ -1,5 +1,5 @@
 //! The connection pool of a remote client: which nodes it knows, and which of them it wants a connection to. Plain
-//! data: the carrier dials and closes.
+//! data: the I/O thread dials and closes.
 //!
 //! - The endpoints are dialed at once. Any other node is dialed when a request would go there, and that request takes
 //!   another connection meanwhile.
@@ -7,7 +7,7 @@
 //! - A node that has left the cluster is forgotten. An endpoint is kept as a last resort, since its name may lead to
 //!   another node later.
 
-use crate::access::atlas::Position;
+use crate::access::routing_table::Position;
 use crate::control::listing::Members;
 use floe_raft::Nanos;
 use floe_shard::{NodeId, ShardId};
@@ -42,7 +42,7 @@ pub(super) struct Link {
     pub(super) page: PageState,
     /// When bytes last came or went. The bytes of an incomplete frame count, too.
     pub(super) moved_at: Nanos,
-    /// Why the carrier is to close the connection.
+    /// Why the I/O thread is to close the connection.
     pub(super) given_up: Option<&'static str>,
 }
 

@@ -4,8 +4,8 @@
 use super::link::is_turned_away;
 use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
-use crate::access::atlas::Position;
 use crate::access::mailbox::Slot;
+use crate::access::routing_table::Position;
 use crate::codec::{Info, MapInfo, encode_info};
 use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
 use bytes::Bytes;
@@ -71,7 +71,7 @@ pub(super) struct Table {
     /// Whether a node has told any ranges yet.
     pub(super) has_ranges: bool,
     pub(super) closed: bool,
-    /// The carrier must be woken for a new request.
+    /// The I/O thread must be woken for a new request.
     pub(super) is_asleep: bool,
     /// The cluster of the first node that answered; 0 before that.
     pub(super) cluster: u128,

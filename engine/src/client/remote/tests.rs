@@ -1,5 +1,5 @@
-//! Remote clients of a node whose map is large. The node has four real shards. Its atlas is told that the second one
-//! has split many times, so the last two lie beyond the first page.
+//! Remote clients of a node whose map is large. The node has four real shards. Its routing table is told that the
+//! second one has split many times, so the last two lie beyond the first page.
 
 use super::*;
 use crate::codec::{FRAME_BYTES_MAX, Info};
@@ -32,7 +32,7 @@ impl Site {
         (config.wal.segment_bytes_min, config.wal.segment_bytes_max) = (256 << 10, 256 << 10);
         let engine = Engine::open(config).unwrap();
         let client = engine.client();
-        let whole = client.atlas().map().get(ShardId(2)).unwrap().clone();
+        let whole = client.routing_table().map().get(ShardId(2)).unwrap().clone();
         let bound = |part: u32| match part {
             0 => whole.range.start.clone(),
             _ if part == parts => whole.range.end.clone(),
@@ -44,7 +44,7 @@ impl Site {
             epoch: Epoch { range: 2, ..whole.epoch },
             ..whole.clone()
         };
-        client.atlas().learn(&Vec::from_iter((0..parts).map(part)));
+        client.routing_table().learn(&Vec::from_iter((0..parts).map(part)));
         Self { engine, received: Arc::default(), _dir: dir }
     }
 
@@ -110,7 +110,7 @@ fn calls_all_over_the_keys_fetch_each_range_once() {
         let key = [&[0x41][..], &(step * 7919 % 20_000).to_be_bytes(), b"\xFF"].concat();
         assert_eq!(client.shard_of(&key), here.shard_of(&key));
     }
-    let (bytes, map) = (site.take_received(), here.atlas().map());
+    let (bytes, map) = (site.take_received(), here.routing_table().map());
     let needed: usize = map.iter().map(|shard| shard.encode().len() + 16).sum();
     assert!(bytes < needed + needed / 10, "{bytes} bytes for a map of {needed}");
 }
@@ -139,7 +139,9 @@ fn every_kind_of_call_finds_its_shard_in_a_map_beyond_a_frame() {
     assert!(site.client().shards() == here.shards());
     let map = ask_map(site.address(), GUARD).unwrap();
     assert!(map.shards.iter().map(Vec::len).sum::<usize>() > FRAME_BYTES_MAX);
-    assert!(map.shards.iter().cloned().eq(here.atlas().map().iter().map(|shard| shard.encode().to_vec())));
+    assert!(
+        map.shards.iter().cloned().eq(here.routing_table().map().iter().map(|shard| shard.encode().to_vec()))
+    );
     assert_eq!((map.leaders.len(), map.leaders[802], map.nodes), (803, 1, vec![1]));
 }
 

@@ -7,7 +7,7 @@ use super::super::links::{ConnectionId, Links};
 use super::connection::{Connection, ConnectionError};
 use super::files::Files;
 use super::{Completion, CoreSetup, Proactor, Work};
-use crate::access::desk::{Desk, DeskLoan};
+use crate::access::client_poller::{ClientPoller, PollerLoan};
 use crate::clock;
 use crate::seam::Input;
 use crate::seam::disk::{DiskCall, DiskError, DiskErrorKind};
@@ -45,7 +45,7 @@ impl Wake for Bell {
 pub(super) struct CoreLoop<P> {
     // The first field is dropped first: callers that wait are answered.
     host: CoreHost,
-    clients: Option<DeskLoan>,
+    clients: Option<PollerLoan>,
     links: Links<Connection>,
     spin: Duration,
     files: Files,
@@ -92,18 +92,18 @@ impl<P: Proactor> CoreLoop<P> {
             if self.host.turn() {
                 self.carry_out();
             }
-            self.at_desk(Desk::send);
+            self.at_poller(ClientPoller::send);
             self.enter()?;
-            self.at_desk(|desk| desk.attend());
+            self.at_poller(|client_poller| client_poller.attend());
             self.reap();
             self.files.try_again(&mut self.proactor);
         }
         self.finish()
     }
 
-    fn at_desk(&mut self, act: impl FnOnce(&mut Desk)) {
+    fn at_poller(&mut self, act: impl FnOnce(&mut ClientPoller)) {
         if let Some(clients) = &mut self.clients {
-            act(clients.desk());
+            act(clients.client_poller());
         }
     }
 
@@ -113,8 +113,8 @@ impl<P: Proactor> CoreLoop<P> {
         let start = |opened| Connection::start(opened, &mut self.proactor);
         self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
         if let Some(clients) = collected.clients {
-            let door = Arc::clone(&self.clients.insert(clients).desk().door);
-            self.proactor.start(Work::Clients(door));
+            let poller_handle = Arc::clone(&self.clients.insert(clients).client_poller().poller_handle);
+            self.proactor.start(Work::Clients(poller_handle));
         }
     }
 
@@ -193,9 +193,9 @@ impl<P: Proactor> CoreLoop<P> {
                 Work::Wake { event, count } if !self.host.stopped => {
                     self.proactor.start(Work::Wake { event, count });
                 }
-                Work::Clients(door) if !self.host.stopped => {
-                    self.at_desk(|desk| desk.receive(false));
-                    self.proactor.start(Work::Clients(door));
+                Work::Clients(poller_handle) if !self.host.stopped => {
+                    self.at_poller(|client_poller| client_poller.receive(false));
+                    self.proactor.start(Work::Clients(poller_handle));
                 }
                 Work::Wake { .. } | Work::Clients(_) => {}
                 Work::Receive { of, landing, .. } => self.on_received(of, landing, result, more),
@@ -250,7 +250,7 @@ impl<P: Proactor> CoreLoop<P> {
         self.wait_for(FLUSH_LIMIT, is_flushed)?;
         self.links.clear();
         self.waker.wake_by_ref();
-        self.at_desk(|desk| desk.door.ring());
+        self.at_poller(|client_poller| client_poller.poller_handle.ring());
         self.wait_for(DRAIN_LIMIT, |core| core.proactor.in_flight() == 0)
     }
 

@@ -8,7 +8,7 @@ use crate::meta::sweep::{Circumstances, Sweep};
 
 impl Planner<'_> {
     /// Takes the sweep's next look. Returns how the cluster stands, and the moves that may begin now.
-    pub fn survey(self, steward: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
+    pub fn survey(self, placement_driver: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
         let (registry, directory) = (self.registry, self.directory);
         let all_are_led = directory.are_all_led(|node| self.is_up(node));
         let shards = sweep.begin(directory, self.circumstances());
@@ -25,7 +25,7 @@ impl Planner<'_> {
         let planned = plan.moves.iter().map(|record| record.shard);
         sweep.end(directory, hindered.into_iter().chain(planned).chain(plan.waiting), has_found_moves);
         let status = ClusterStatus {
-            meta_leader: steward,
+            meta_leader: placement_driver,
             meta_voters: directory.get(0).into_iter().flat_map(Listing::voters).collect(),
             policy: registry.policy.clone(),
             nodes,
@@ -58,8 +58,8 @@ impl Planner<'_> {
         let holding = self.directory.holding(host.node());
         ClusterNode {
             node: host.node(),
-            address: host.record.card.address.clone(),
-            labels: host.record.card.labels.clone(),
+            address: host.record.node_info.address.clone(),
+            labels: host.record.node_info.labels.clone(),
             state: host.state(),
             replicas: holding.replicas(),
             leads: holding.leads,
@@ -76,7 +76,8 @@ impl Planner<'_> {
     pub fn explain(&self, shard: &Listing) -> Explanation {
         let moving = self.registry.move_of(shard.shard()).map(|record| self.show(record));
         let line = |host: &Host| {
-            let labels: String = host.record.card.labels.iter().map(|label| format!(", {label}")).collect();
+            let labels: String =
+                host.record.node_info.labels.iter().map(|label| format!(", {label}")).collect();
             let fit = self.objection(shard, host.node()).unwrap_or_else(|| "could take a replica".into());
             format!("node {} ({}{labels}, load {}) {fit}", host.node(), host.state(), mebibytes(host.load))
         };

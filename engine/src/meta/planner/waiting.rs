@@ -2,7 +2,7 @@
 
 use super::{Concern, Host, Planner};
 use crate::meta::directory::Listing;
-use crate::meta::registry::{MoveRecord, SplitRecord, Standing};
+use crate::meta::registry::{MemberState, MoveRecord, SplitRecord};
 use crate::meta::stalls::Waiting;
 use crate::meta::status::Order;
 use crate::meta::sweep::SLICE;
@@ -74,15 +74,15 @@ impl Planner<'_> {
     fn waiting_node(&self, host: &Host) -> Option<Waiting> {
         let node = host.node();
         let (what, undo) = match host.record.standing {
-            Standing::Draining => ("drain", format!("floe drain {node} --cancel")),
-            Standing::Evicting => ("eviction", format!("floe admit {node}")),
-            Standing::Active | Standing::Evicted | Standing::Gone => return None,
+            MemberState::Draining => ("drain", format!("floe drain {node} --cancel")),
+            MemberState::Evicting => ("eviction", format!("floe admit {node}")),
+            MemberState::Active | MemberState::Evicted | MemberState::Gone => return None,
         };
         let holding = self.directory.holding(node);
         let left = &holding.shards;
         let hindrance = |&shard: &u64| self.need(self.directory.get(shard)?, Concern::Drain)?.err();
         let why = match self.directory.first_gap() {
-            _ if host.record.standing == Standing::Evicting && holding.replicas() > 0 => {
+            _ if host.record.standing == MemberState::Evicting && holding.replicas() > 0 => {
                 format!("it is still a member of shards: run `floe evict {node}` again")
             }
             // Shards that can't leave are the first ones sooner or later.

@@ -2,10 +2,10 @@
 
 use super::*;
 
-/// Asks for a change as a client does. Returns a copy of the question that has made it.
-fn change_at(play: &mut Play, change: Change) -> Result<Question, String> {
-    let question = Question::ChangeAt(Some(play.registry.version), change);
-    play.steward.answer(play.now, &question, &mut play.registry).map(|_| question)
+/// Asks for a change as a client does. Returns a copy of the meta request that has made it.
+fn change_at(play: &mut Play, change: Change) -> Result<MetaRequest, String> {
+    let meta_request = MetaRequest::ChangeAt(Some(play.registry.version), change);
+    play.placement_driver.answer(play.now, &meta_request, &mut play.registry).map(|_| meta_request)
 }
 
 /// Three nodes with one shard, whose leader carries out no order, and a fourth node.
@@ -39,7 +39,10 @@ fn a_cancelled_move_is_undone_and_a_late_copy_of_the_cancel_spares_the_next_one(
     let status = play.run(5);
     assert_eq!((replicas(&status), status.is_settled), (vec![1, 1, 1, 0], true));
     order_move(&mut play);
-    assert!(matches!(play.steward.answer(play.now, &copy, &mut play.registry), Ok(Reply::Version(_))));
+    assert!(matches!(
+        play.placement_driver.answer(play.now, &copy, &mut play.registry),
+        Ok(Reply::Version(_))
+    ));
     assert!(play.change(Change::Cancel(1)).is_err(), "a copy without a version");
     assert_eq!(replicas(&play.run(5)), [0, 1, 1, 1]);
 }
@@ -76,7 +79,7 @@ fn a_cancelled_split_leaves_its_id_unused_and_holds_nothing_up() {
     play.commit_split(&order);
     assert_eq!(play.shards.len(), 2, "a leader with an old copy of the order is too late");
     play.change(pin).unwrap();
-    play.steward = Steward::new(play.now, 1, 2, SECOND, play.shards[1..].iter().cloned());
+    play.placement_driver = PlacementDriver::new(play.now, 1, 2, SECOND, play.shards[1..].iter().cloned());
     play.change(Change::Drain(1)).unwrap();
     let status = play.run(30);
     assert_eq!((status.is_settled, status.nodes[0].state), (true, NodeState::Gone));
@@ -102,7 +105,7 @@ fn a_split_that_is_committed_although_it_was_cancelled_reaches_the_directory() {
 fn no_split_is_cancelled_while_a_node_runs_an_earlier_release() {
     let mut play = with_idle_leader();
     play.split(&[b"m"]);
-    play.steward.outdated = [NodeId(3)].into();
+    play.placement_driver.outdated = [NodeId(3)].into();
     let before = play.registry.clone();
     assert!(change_at(&mut play, Change::Cancel(1)).unwrap_err().contains("node 3 runs an earlier release"));
     assert_eq!(play.registry, before);

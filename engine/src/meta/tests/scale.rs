@@ -18,9 +18,10 @@ fn at_rest(shards: u32) -> Play {
 fn settle(play: &mut Play) -> (u64, usize) {
     let (mut visits, mut moves) = (0, 0);
     for _ in 0..400 {
-        let before = play.steward.visits();
+        let before = play.placement_driver.visits();
         let status = play.run(1);
-        (visits, moves) = (visits.max(play.steward.visits() - before), moves.max(status.moves.len()));
+        (visits, moves) =
+            (visits.max(play.placement_driver.visits() - before), moves.max(status.moves.len()));
         if status.is_settled {
             return (visits, moves);
         }
@@ -76,8 +77,10 @@ fn the_shards_beside_many_boundaries_come_in_pages() {
     let mut keys = Vec::from_iter(play.shards[2..].iter().map(|shard| shard.range.start.to_vec()));
     let mut told = BTreeSet::new();
     loop {
-        let reply =
-            play.steward.answer(play.now, &Question::Split(keys.clone()), &mut play.registry).unwrap();
+        let reply = play
+            .placement_driver
+            .answer(play.now, &MetaRequest::Split(keys.clone()), &mut play.registry)
+            .unwrap();
         assert!(pack(&reply).len() < 512 << 10, "a reply of {} bytes", pack(&reply).len());
         let Reply::Ranges(next, shards) = reply else { panic!("{reply:?}") };
         told.extend(shards.iter().map(|bytes| Descriptor::decode(bytes).unwrap().shard));

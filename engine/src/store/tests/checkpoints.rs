@@ -1,10 +1,10 @@
-//! Small memtables that are saved in their dumps.
+//! Small memtables that are saved in their snapshots.
 
 use super::*;
 
-fn restored(stores: &Arc<Stores>, dump: &Bytes) -> LsmStore {
+fn restored(stores: &Arc<Stores>, snapshot: &Bytes) -> LsmStore {
     let mut store = LsmStore::new(shard(), stores);
-    store.restore(dump).unwrap();
+    store.restore(snapshot).unwrap();
     store
 }
 
@@ -22,13 +22,13 @@ fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
     let checkpoint = store.checkpoint(&head(2)).unwrap();
     let (before, used) = (state(&store), stores.budget().used());
     put(&mut store, 3, "a", "too late");
-    let dump = saved(checkpoint);
+    let snapshot = saved(checkpoint);
     drop(store);
     assert_eq!(std::fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
-    let store = restored(&stores, &dump);
+    let store = restored(&stores, &snapshot);
     assert_eq!((state(&store), stores.budget().used(), store.newer().is_none()), (before, used, true));
-    for cut in [8, 39, 40, dump.len() - 1] {
-        assert!(LsmStore::new(shard(), &stores).restore(&dump.slice(..cut)).is_err(), "cut at {cut}");
+    for cut in [8, 39, 40, snapshot.len() - 1] {
+        assert!(LsmStore::new(shard(), &stores).restore(&snapshot.slice(..cut)).is_err(), "cut at {cut}");
     }
 }
 
@@ -42,11 +42,11 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
     put(&mut store, 2, "in the tree", "2");
     saved(store.flush(&head(2)).unwrap());
     apply(&mut store, 3, &payload(WriteBatch::new().delete("gone").put("a", "3")));
-    let (dump, at_3) = (saved(store.checkpoint(&head(3)).unwrap()), state(&store));
+    let (snapshot, at_3) = (saved(store.checkpoint(&head(3)).unwrap()), state(&store));
     assert_eq!(at_3.0.len(), 2);
     drop(store);
 
-    let mut store = restored(&stores, &dump);
+    let mut store = restored(&stores, &snapshot);
     assert_eq!((state(&store), store.newer().is_none()), (at_3, true));
     put(&mut store, 4, "a", "4");
     // The process ends before a record names this flush.
@@ -54,7 +54,7 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
     let at_4 = state(&store);
     drop(store);
 
-    let store = restored(&stores, &dump);
+    let store = restored(&stores, &snapshot);
     assert_eq!((state(&store), store.newer().unwrap().mark.index), (at_4, 4));
     drop(store);
 
@@ -65,7 +65,7 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
     put(&mut store, 1, "gone", "1");
     saved(store.flush(&head(1)).unwrap());
     drop(store);
-    let refused = format!("{:?}", LsmStore::new(shard(), &stores).restore(&dump).unwrap_err());
+    let refused = format!("{:?}", LsmStore::new(shard(), &stores).restore(&snapshot).unwrap_err());
     assert!(refused.contains("tree 1 stands at index 1, but was flushed up to 2"), "{refused}");
 }
 

@@ -50,7 +50,7 @@ fn the_first_row_of_a_queue_is_found_past_all_that_were_deleted() {
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
     store.look_now();
-    let view = store.snapshot();
+    let view = store.current_view();
     let (found, looked_at) = first(&view, false);
     assert_eq!(found.unwrap(), name(ROWS - 10));
     assert!(looked_at < 50, "{looked_at} keys for the first row");
@@ -58,7 +58,7 @@ fn the_first_row_of_a_queue_is_found_past_all_that_were_deleted() {
     delete_rows(&mut store, (ROWS - 10..ROWS).rev(), index);
     put(&mut store, index + 20, &name(0), "value");
     store.look_now();
-    let (found, looked_at) = first(&store.snapshot(), true);
+    let (found, looked_at) = first(&store.current_view(), true);
     assert_eq!(found.unwrap(), name(0));
     assert!(looked_at < 50, "{looked_at} keys for the last row");
     assert_eq!(first(&view, false).0.unwrap(), name(ROWS - 10), "an older view stays as it was");
@@ -70,7 +70,7 @@ fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
     let (_stores, mut store) = queue(dir.path());
     delete(&mut store, ROWS + 1, WriteBatch::new().delete_range(name(0), name(ROWS - 1)));
     for flushed in [false, true] {
-        let (found, looked_at) = first(&store.snapshot(), false);
+        let (found, looked_at) = first(&store.current_view(), false);
         assert_eq!(found.unwrap(), name(ROWS - 1), "flushed: {flushed}");
         assert!(looked_at < 50, "{looked_at} keys for the first row; flushed: {flushed}");
         saved(store.flush(&head(ROWS + 1)).unwrap());
@@ -78,7 +78,7 @@ fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
     }
     // No gap is remembered here: the memtable's deleted range is enough.
     let dir = tempfile::tempdir().unwrap();
-    let mut view = queue(dir.path()).1.snapshot();
+    let mut view = queue(dir.path()).1.current_view();
     view.active.delete_range(StoredKey::new(b"job/"), Some(StoredKey::new(name(ROWS - 1).as_bytes())));
     let (found, looked_at) = first(&view, false);
     assert_eq!(found.unwrap(), name(ROWS - 1));
@@ -90,14 +90,14 @@ fn a_scan_that_has_walked_through_deleted_rows_once_does_not_again() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
-    let view = store.snapshot();
+    let view = store.current_view();
     assert!(first(&view, false).1 > ROWS - 10, "nobody has looked yet");
     assert!(first(&view, false).1 < 50);
     // What is put there is found nevertheless.
     put(&mut store, index + 1, &name(77), "value");
-    assert_eq!(first(&store.snapshot(), false).0.unwrap(), name(77));
+    assert_eq!(first(&store.current_view(), false).0.unwrap(), name(77));
     delete_rows(&mut store, std::iter::once(77), index + 1);
-    assert_eq!(first(&store.snapshot(), false).0.unwrap(), name(ROWS - 10));
+    assert_eq!(first(&store.current_view(), false).0.unwrap(), name(ROWS - 10));
 }
 
 /// All pages of a scan; each goes on behind the last row of the one before.
@@ -164,7 +164,7 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
     saved(store.flush(&head(index)).unwrap());
     store.flush_ended();
     while store.compact_now() {}
-    let tables = store.snapshot().tables.unwrap();
+    let tables = store.current_view().tables.unwrap();
     let left = tables.rows(b"", None, false).count();
     assert_eq!(left, 0, "deletions are gone with what they deleted");
     assert!(tables.bytes() < 4096, "{} bytes for nothing", tables.bytes());
@@ -222,7 +222,7 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
     for _ in 0..2 {
         ends.recv_timeout(Duration::from_secs(60)).expect("they wait for each other");
     }
-    assert_eq!(store.snapshot().tables.unwrap().rows(b"", None, false).count(), 80);
+    assert_eq!(store.current_view().tables.unwrap().rows(b"", None, false).count(), 80);
 }
 
 #[test]

@@ -16,7 +16,7 @@ struct Flushed {
     store: LsmStore,
     stores: Arc<Stores>,
     rows: BTreeMap<u64, Vec<Row>>,
-    /// The last dump that was saved.
+    /// The last snapshot that was saved.
     named: Bytes,
 }
 

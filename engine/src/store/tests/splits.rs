@@ -51,11 +51,11 @@ fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_
             assert!(parent.checkpoint(&heads[0]).is_none());
             saved(parent.flush(&heads[0]).unwrap());
         }
-        let dump = saved(parent.checkpoint(&heads[0]).unwrap());
+        let snapshot = saved(parent.checkpoint(&heads[0]).unwrap());
         let rows = saved(parent.dump());
         drop((parent, child));
         let mut again = LsmStore::new(shard(), &stores);
-        again.restore(&dump).unwrap();
+        again.restore(&snapshot).unwrap();
         assert_eq!((count(&again, &heads[0].descriptor.range), saved(again.dump())), (5, rows));
     }
 }
@@ -81,9 +81,9 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
     drop((parent, child, first));
 
     let (second, _) = stores(dir.path());
-    for (head, dump, rows) in [(&heads[0], of_parent, 1000), (&heads[1], of_child, 3000)] {
+    for (head, snapshot, rows) in [(&heads[0], of_parent, 1000), (&heads[1], of_child, 3000)] {
         let (mut half, range) = (LsmStore::new(head.shard, &second), &head.descriptor.range);
-        half.restore(&dump).unwrap();
+        half.restore(&snapshot).unwrap();
         assert_eq!(half.newer_results(), Some(results.encode()));
         let mut sampled = 0;
         half.rows().unwrap()(&mut |key, bytes| sampled += if range.contains(key) { bytes } else { 0 })
@@ -93,7 +93,7 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
         }
         while half.compact_now() {}
         assert_eq!(count(&half, range), rows as usize);
-        let (_, tree) = super::super::dump_format::tree_of(&dump).unwrap();
+        let (_, tree) = super::super::snapshot_format::tree_of(&snapshot).unwrap();
         let files = std::fs::read_dir(dir.path().join(format!("store/t{tree}/tables"))).unwrap();
         let on_disk: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
         assert!(on_disk < 1500 * rows, "{on_disk} bytes of files for {rows} rows");
@@ -140,7 +140,7 @@ fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
         let child = parent.split(ShardId(2), &KeyRange::all()).unwrap();
         seen.push(child.view().unwrap().get(b"k").unwrap().unwrap().value);
     };
-    super::super::memtable::Sealed::set_flushed(parent.snapshot().sealed.iter().inspect(split_now));
+    super::super::memtable::Sealed::set_flushed(parent.current_view().sealed.iter().inspect(split_now));
     assert_eq!(seen, ["value 3"; 3]);
 }
 

@@ -1,9 +1,9 @@
-//! A leader's dump on its way into a follower's tables.
+//! A leader's snapshot on its way into a follower's tables.
 
 use super::*;
 
-/// A leader's whole dump after three commands.
-fn leaders_dump(leader: &mut LsmStore) -> Bytes {
+/// A leader's whole snapshot after three commands.
+fn leaders_snapshot(leader: &mut LsmStore) -> Bytes {
     put(leader, 1, "a", "1");
     put(leader, 2, "b", "2");
     saved(leader.flush(&head(2)).unwrap());
@@ -20,11 +20,11 @@ fn await_gone(path: &Path) {
 }
 
 #[test]
-fn a_staged_dump_is_swapped_in_from_its_tree_without_a_memtable_and_a_restart_finds_it() {
+fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restart_finds_it() {
     let dir = tempfile::tempdir().unwrap();
     let (first, janitor) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &first);
-    let rows = leaders_dump(&mut leader);
+    let rows = leaders_snapshot(&mut leader);
     let mut follower = LsmStore::new(shard(), &first);
     put(&mut follower, 1, "z", "gone");
     saved(follower.flush(&head(1)).unwrap());
@@ -59,7 +59,7 @@ fn a_staged_dump_is_swapped_in_from_its_tree_without_a_memtable_and_a_restart_fi
 fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let (first, janitor) = stores(dir.path());
-    let rows = leaders_dump(&mut LsmStore::new(shard(), &first));
+    let rows = leaders_snapshot(&mut LsmStore::new(shard(), &first));
     let mut follower = LsmStore::new(shard(), &first);
     let tree = |number: u64| dir.path().join(format!("store/t{number}"));
 
@@ -93,13 +93,13 @@ fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the
 }
 
 #[test]
-fn what_is_no_whole_dump_is_not_staged() {
+fn what_is_no_whole_snapshot_is_not_staged() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = stores(dir.path());
-    let rows = leaders_dump(&mut LsmStore::new(shard(), &stores));
+    let rows = leaders_snapshot(&mut LsmStore::new(shard(), &stores));
     let mut follower = LsmStore::new(shard(), &stores);
     let cut = rows.slice(..rows.len() - 1);
-    let of_a_tree = Bytes::copy_from_slice(&dump_format::of_tree(1, 1));
+    let of_a_tree = Bytes::copy_from_slice(&snapshot_format::of_tree(1, 1));
     for (number, bytes) in [Bytes::new(), cut, of_a_tree].into_iter().enumerate() {
         let refused = staged(follower.stage_in_batches_of(1), &head(3), &bytes, 50);
         assert!(refused.is_err(), "{number}: {refused:?}");
@@ -108,7 +108,7 @@ fn what_is_no_whole_dump_is_not_staged() {
 }
 
 #[test]
-fn batches_of_a_dump_form_one_run() {
+fn batches_of_a_snapshot_form_one_run() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _janitor) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &stores);

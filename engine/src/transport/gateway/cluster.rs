@@ -1,4 +1,4 @@
-//! What a node says about its cluster by itself, and what it asks the steward on a client's behalf.
+//! What a node says about its cluster by itself, and what it asks the placement driver on a client's behalf.
 
 use super::{Gateway, Sessions};
 use crate::access::change;
@@ -6,7 +6,7 @@ use crate::access::mailbox::{Control, Slot, Wait};
 use crate::clock;
 use crate::control::listing::Listing;
 use crate::control::{ControlReply, Notice};
-use crate::meta::{Balance, Change, Question, Reply, Standing};
+use crate::meta::{Balance, Change, MemberState, MetaRequest, Reply};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,24 +44,29 @@ impl Gateway {
         }
     }
 
-    /// Answers a client's question that isn't to reach the steward. `sender` is the node that its certificate names.
-    pub(super) fn intercept(&self, question: &Question, sender: Option<NodeId>) -> Option<ControlReply> {
-        let board = self.shared.board.as_ref()?;
-        match question {
-            Question::Swap(cards, copy) => {
+    /// Answers a client's question that isn't to reach the placement driver. `sender` is the node that its certificate
+    /// names.
+    pub(super) fn intercept(
+        &self,
+        meta_request: &MetaRequest,
+        sender: Option<NodeId>,
+    ) -> Option<ControlReply> {
+        let cluster_state = self.shared.cluster_state.as_ref()?;
+        match meta_request {
+            MetaRequest::Swap(node_infos, copy) => {
                 // A node that was drained may hear so, but isn't believed any more.
                 if sender
-                    .and_then(|node| board.record_of(node))
-                    .is_none_or(|it| it.standing != Standing::Gone)
+                    .and_then(|node| cluster_state.record_of(node))
+                    .is_none_or(|it| it.standing != MemberState::Gone)
                 {
-                    board.see(cards.clone(), copy.clone());
+                    cluster_state.see(node_infos.clone(), copy.clone());
                 }
-                let (cards, copy) = board.show();
-                Some(ControlReply::Meta(Reply::Swap(cards, copy)))
+                let (node_infos, copy) = cluster_state.show();
+                Some(ControlReply::Meta(Reply::Swap(node_infos, copy)))
             }
-            Question::Report(_) => Some(ControlReply::Refused("only nodes report".into())),
+            MetaRequest::Report(_) => Some(ControlReply::Refused("only nodes report".into())),
             _ => {
-                let pins = board.pins();
+                let pins = cluster_state.pins();
                 let is_unborn = pins.registry.is_none() && !pins.older.is_disjoint(&pins.connected);
                 is_unborn.then_some(ControlReply::NoMetaShard)
             }
@@ -71,23 +76,28 @@ impl Gateway {
     /// Frees a node's number in the registry, if there is one. Waits until the node has left the meta shard, too.
     /// While the meta shard is away, the number is freed in this node's copy alone.
     pub(super) fn free_number(&self, node: NodeId) -> Result<(), String> {
-        let Some(board) = self.shared.board.as_ref().filter(|board| board.record_of(node).is_some()) else {
+        let Some(cluster_state) = self
+            .shared
+            .cluster_state
+            .as_ref()
+            .filter(|cluster_state| cluster_state.record_of(node).is_some())
+        else {
             return Ok(());
         };
         let deadline = clock::now() + EVICT_LIMIT_NS;
         loop {
-            let (slot, evict) = (Slot::new(), Question::ChangeAt(None, Change::Evict(node.0)));
+            let (slot, evict) = (Slot::new(), MetaRequest::ChangeAt(None, Change::Evict(node.0)));
             change::ask(&self.shared, evict, deadline, slot.clone());
             let answer = Wait { slot, deadline }.wait();
             let Some(Reply::Changed(registry)) = Reply::of(&answer).transpose()? else {
-                if board.status(clock::now()).is_none() {
-                    board.forget_store(node);
+                if cluster_state.status(clock::now()).is_none() {
+                    cluster_state.forget_store(node);
                     return Ok(());
                 }
                 return Err("the meta shard doesn't answer; it needs a majority of its nodes".into());
             };
-            board.offer(registry);
-            if board.record_of(node).is_some_and(|record| record.standing == Standing::Evicted) {
+            cluster_state.offer(registry);
+            if cluster_state.record_of(node).is_some_and(|record| record.standing == MemberState::Evicted) {
                 return Ok(());
             }
             if clock::now() + 2 * ASK_AGAIN_AFTER.as_nanos() as Nanos >= deadline {
@@ -99,14 +109,17 @@ impl Gateway {
 
     /// Why the registry gives this node no replicas.
     pub(super) fn cluster_notice(&self) -> Option<Notice> {
-        let (board, node) = (self.shared.board.as_ref()?, self.node.0);
-        let is_newcomer = !board.setup.founding.members.contains(&self.node)
+        let (cluster_state, node) = (self.shared.cluster_state.as_ref()?, self.node.0);
+        let is_newcomer = !cluster_state.setup.founding.members.contains(&self.node)
             && self.metrics.iter().all(|core| core.leaders.lock().is_empty());
-        let text = match (board.record_of(self.node)?.standing, board.registry()?.policy.balance) {
-            (Standing::Gone, _) => {
+        let text = match (
+            cluster_state.record_of(self.node)?.standing,
+            cluster_state.registry()?.policy.balance,
+        ) {
+            (MemberState::Gone, _) => {
                 format!("node {node} was drained and is no member any more: stop it for good")
             }
-            (Standing::Active, balance) if is_newcomer && balance < Balance::Full => format!(
+            (MemberState::Active, balance) if is_newcomer && balance < Balance::Full => format!(
                 "node {node} has joined, but the cluster's balance is {balance}. To give the node its part of the \
                  shards: `floe balance --mode full`"
             ),

@@ -1,12 +1,12 @@
-//! A client's control requests, in either encoding. This code runs at a desk, so it never waits.
+//! A client's control requests, in either encoding. This code runs at a client poller, so it never waits.
 
 use super::requests::REMAINING_MAX_NS;
 use super::{Permit, Visit};
-use crate::access::dispatch::Way;
+use crate::access::dispatch::RequestSink;
 use crate::access::mailbox::Slot;
 use crate::clock;
 use crate::control::{ControlMessage, ControlReply, ControlRequest, legacy};
-use crate::meta::Question;
+use crate::meta::MetaRequest;
 use floe_shard::request::{Answer, Request};
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 enum Served<'a> {
     Here(ControlReply),
-    ByMetaShard(&'a Question),
+    ByMetaShard(&'a MetaRequest),
 }
 
 impl Visit {
@@ -33,10 +33,10 @@ impl Visit {
         let send = move |reply| session.reply(ControlMessage::Reply { id, reply }.encode());
         match self.serve(&request) {
             Served::Here(reply) => send(reply),
-            Served::ByMetaShard(question) => {
+            Served::ByMetaShard(meta_request) => {
                 let deadline = clock::now() + remaining_ns.min(REMAINING_MAX_NS);
                 let slot = Slot::calling(Box::new(move |answer| send(legacy::decode_meta_reply(answer))));
-                if let Err(refusal) = self.gateway.send(question.request(), deadline, slot.clone()) {
+                if let Err(refusal) = self.gateway.send(meta_request.request(), deadline, slot.clone()) {
                     slot.answer(Answer::Refused(refusal));
                 }
             }
@@ -69,10 +69,10 @@ impl Visit {
             ControlRequest::Tune(tune) => {
                 gateway.tuner.serve(tune).map_or_else(ControlReply::Refused, ControlReply::Settings)
             }
-            ControlRequest::Meta(question) => {
-                match gateway.intercept(question, permit.and_then(Permit::node)) {
+            ControlRequest::Meta(meta_request) => {
+                match gateway.intercept(meta_request, permit.and_then(Permit::node)) {
                     Some(reply) => reply,
-                    None => return Served::ByMetaShard(question),
+                    None => return Served::ByMetaShard(meta_request),
                 }
             }
         })

@@ -47,12 +47,14 @@ impl Visit {
 
 impl Gateway {
     pub(super) fn members(&self) -> Members {
-        let Some(board) = &self.shared.board else { return Members { replication: 1, ..Members::default() } };
-        let registry = board.registry();
+        let Some(cluster_state) = &self.shared.cluster_state else {
+            return Members { replication: 1, ..Members::default() };
+        };
+        let registry = cluster_state.registry();
         Members {
             version: registry.as_ref().map_or(0, |registry| registry.version),
-            nodes: board.members().into_iter().map(|(node, address)| (node.0, address)).collect(),
-            replication: registry.as_ref().map_or(&board.setup.policy, |it| &it.policy).replication,
+            nodes: cluster_state.members().into_iter().map(|(node, address)| (node.0, address)).collect(),
+            replication: registry.as_ref().map_or(&cluster_state.setup.policy, |it| &it.policy).replication,
         }
     }
 
@@ -81,7 +83,7 @@ impl Gateway {
 
     /// The reply to [`Lookup::Ranges`].
     fn ranges(&self, within: &KeyRange, from: Option<Vec<u8>>) -> Page {
-        let (map, mut room) = (self.shared.cells.atlas.map(), PAGE_BYTES);
+        let (map, mut room) = (self.shared.cells.routing_table.map(), PAGE_BYTES);
         let first = from.map_or_else(|| map.last_below(&within.end), |key| map.locate(&key));
         let Some(first) = first else { return Page::default() };
         let above = KeyRange { start: first.range.start.clone(), end: within.end.clone() };
@@ -96,7 +98,7 @@ impl Gateway {
 
     /// The reply to [`Lookup::Leaders`].
     fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
-        let (map, mut room) = (self.shared.cells.atlas.map(), PAGE_BYTES);
+        let (map, mut room) = (self.shared.cells.routing_table.map(), PAGE_BYTES);
         let newer =
             |&(shard, epoch): &(u64, u64)| map.get(ShardId(shard)).filter(|it| it.epoch.range > epoch);
         Listing::Leaders {
@@ -108,13 +110,20 @@ impl Gateway {
     /// Whether the whole map fits into a frame. O(what fits).
     pub(super) fn map_fits_a_frame(&self) -> bool {
         let take = |room: usize, shard: &Descriptor| room.checked_sub(shard.encode().len() + ENTRY_BYTES);
-        self.shared.cells.atlas.map().iter().try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take).is_some()
+        self.shared
+            .cells
+            .routing_table
+            .map()
+            .iter()
+            .try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take)
+            .is_some()
     }
 
     /// The reply to [`Info::AskMap`]. If the map has outgrown a frame, a client that has a `known` one is left with
     /// that: this node reroutes its gets and batches. Any other client gets `None`.
     pub(super) fn map_frame(&self, known: u64) -> Option<Vec<u8>> {
-        let (map, Members { nodes, replication, .. }) = (self.shared.cells.atlas.map(), self.members());
+        let (map, Members { nodes, replication, .. }) =
+            (self.shared.cells.routing_table.map(), self.members());
         let (nodes, addresses) = nodes.into_iter().unzip();
         let version = MapInfo::version_of(map.iter());
         let mut info = MapInfo { nodes, addresses, version, replication, ..MapInfo::default() };

@@ -10,9 +10,9 @@
 //! | join, swap of registries | a node's certificate, which is good for nothing else here |
 //! | anything else | `admin` on all keys |
 
-use crate::access::atlas::Atlas;
+use crate::access::routing_table::RoutingTable;
 use crate::control::ControlRequest;
-use crate::meta::{Change, Question};
+use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
 use floe_shard::command::{Batch, EffectView};
@@ -54,7 +54,12 @@ impl Permit {
     }
 
     /// Says what is missing for a request to a shard. With `takes_batches` the keys of commands can be read.
-    pub(super) fn check(&self, request: &Request, atlas: &Atlas, takes_batches: bool) -> Result<(), String> {
+    pub(super) fn check(
+        &self,
+        request: &Request,
+        routing_table: &RoutingTable,
+        takes_batches: bool,
+    ) -> Result<(), String> {
         match request {
             Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
@@ -63,13 +68,14 @@ impl Permit {
             }
             Request::Write { .. } if self.role.allows(Right::Write, &KeyRange::all()) => Ok(()),
             Request::Write { shard, command } => {
-                let of_batch =
-                    |payload| with_batch(payload, |batch| self.check_batch(batch, *shard, atlas)).ok();
+                let of_batch = |payload| {
+                    with_batch(payload, |batch| self.check_batch(batch, *shard, routing_table)).ok()
+                };
                 let payload =
                     CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
                 payload
                     .and_then(of_batch)
-                    .unwrap_or_else(|| self.check_range(Right::Write, &range_of(*shard, atlas)))
+                    .unwrap_or_else(|| self.check_range(Right::Write, &range_of(*shard, routing_table)))
             }
             Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => self.check_admin(),
         }
@@ -77,36 +83,48 @@ impl Permit {
 
     /// Says what is missing for a control request.
     pub(super) fn check_control(&self, request: &ControlRequest) -> Result<(), String> {
-        let question = match request {
+        let meta_request = match request {
             ControlRequest::Notice | ControlRequest::Tls | ControlRequest::Driver => return Ok(()),
             ControlRequest::Tune(_) => return self.check_admin(),
-            ControlRequest::Meta(question) => question,
+            ControlRequest::Meta(meta_request) => meta_request,
         };
-        match question {
-            Question::Status | Question::Explain(_) | Question::Plan | Question::Stuck => Ok(()),
-            Question::Split(keys) | Question::SplitAt(_, keys) => {
+        match meta_request {
+            MetaRequest::Status | MetaRequest::Explain(_) | MetaRequest::Plan | MetaRequest::Stuck => Ok(()),
+            MetaRequest::Split(keys) | MetaRequest::SplitAt(_, keys) => {
                 keys.iter().try_for_each(|key| self.check_key(Right::Admin, key))
             }
-            Question::Swap(..) if self.node().is_some() => Ok(()),
-            Question::Change(Change::Join(card, _)) if self.node() == Some(NodeId(card.node)) => Ok(()),
-            Question::Swap(..)
-            | Question::Report(_)
-            | Question::Ranges(_)
-            | Question::Change(Change::Join(..))
-            | Question::ChangeAt(_, Change::Join(..)) => {
+            MetaRequest::Swap(..) if self.node().is_some() => Ok(()),
+            MetaRequest::Change(Change::Join(node_info, _))
+                if self.node() == Some(NodeId(node_info.node)) =>
+            {
+                Ok(())
+            }
+            MetaRequest::Swap(..)
+            | MetaRequest::Report(_)
+            | MetaRequest::Ranges(_)
+            | MetaRequest::Change(Change::Join(..))
+            | MetaRequest::ChangeAt(_, Change::Join(..)) => {
                 Err(format!("{} can't speak for a node: that takes the node's own certificate", self.holder))
             }
-            Question::Change(_) | Question::ChangeAt(..) => self.check_admin(),
+            MetaRequest::Change(_) | MetaRequest::ChangeAt(..) => self.check_admin(),
         }
     }
 
-    fn check_batch(&self, batch: &Batch<'_>, shard: ShardId, atlas: &Atlas) -> Result<(), String> {
+    fn check_batch(
+        &self,
+        batch: &Batch<'_>,
+        shard: ShardId,
+        routing_table: &RoutingTable,
+    ) -> Result<(), String> {
         batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key))?;
         batch.command.effects.iter().try_for_each(|effect| match effect {
             EffectView::Put { key, .. } | EffectView::Delete { key } => self.check_key(Right::Write, key),
             EffectView::DeleteRange { start, end } => {
-                let end =
-                    if end.is_empty() { range_of(shard, atlas).end } else { Bytes::copy_from_slice(end) };
+                let end = if end.is_empty() {
+                    range_of(shard, routing_table).end
+                } else {
+                    Bytes::copy_from_slice(end)
+                };
                 self.check_range(Right::Write, &KeyRange { start: Bytes::copy_from_slice(start), end })
             }
         })
@@ -144,9 +162,9 @@ impl Permit {
     }
 }
 
-/// A range that has all keys of a shard. Shards only shrink, so an old atlas errs on the safe side.
-fn range_of(shard: ShardId, atlas: &Atlas) -> KeyRange {
-    atlas.map().get(shard).map_or(KeyRange::all(), |known| known.range.clone())
+/// A range that has all keys of a shard. Shards only shrink, so an old routing table errs on the safe side.
+fn range_of(shard: ShardId, routing_table: &RoutingTable) -> KeyRange {
+    routing_table.map().get(shard).map_or(KeyRange::all(), |known| known.range.clone())
 }
 
 fn quoted(key: &[u8]) -> String {

@@ -1,13 +1,13 @@
-//! What a client's frames mean. This code runs at a desk, mostly on a core's thread, so it never waits.
+//! What a client's frames mean. This code runs at a client poller, mostly on a core's thread, so it never waits.
 //!
 //! Writes go into the mailbox of the core that owns the shard. Reads may need the disk, so all reads of a frame go to
 //! one of the gateway's readers, which tries them under the lease and sends their answers together.
 
 use super::{Gateway, Visit};
-use crate::access::atlas::Atlas;
-use crate::access::dispatch::{self, Way};
-use crate::access::errand::{Aim, Errand};
+use crate::access::dispatch::{self, RequestSink};
 use crate::access::mailbox::Slot;
+use crate::access::routed_request::{RoutedRequest, RoutingKey};
+use crate::access::routing_table::RoutingTable;
 use crate::access::session::{Session, Ticket};
 use crate::clock;
 use crate::codec::frames::Frame;
@@ -41,30 +41,30 @@ impl Visit {
     pub(super) fn on_frame(&mut self, frame: Frame) -> Result<(), String> {
         match frame {
             Frame::Batch(batch) => self.on_batch(batch),
-            Frame::Info(question) => self.on_question(question),
+            Frame::Info(meta_request) => self.on_question(meta_request),
             Frame::Control(body) => self.on_control(&body),
         }
     }
 
-    fn on_question(&self, mut question: Info) -> Result<(), String> {
-        if let Info::AskMap { known } = &mut question
+    fn on_question(&self, mut meta_request: Info) -> Result<(), String> {
+        if let Info::AskMap { known } = &mut meta_request
             && !self.knows_splits
         {
             // An older client takes it for a fault if the shards are left out and it has got another map meanwhile.
             *known = 0;
         }
         self.session.begin_question()?;
-        if let (Info::ForgetStore { .. }, Some(permit)) = (&question, &self.permit)
+        if let (Info::ForgetStore { .. }, Some(permit)) = (&meta_request, &self.permit)
             && let Err(refusal) = permit.check_admin()
         {
             self.session.reply(encode_info(&Info::Forgotten { refusal }));
             return Ok(());
         }
         // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
-        let is_quick = matches!(question, Info::AskMap { .. });
+        let is_quick = matches!(meta_request, Info::AskMap { .. });
         let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
-        pool.run(move || match gateway.reply_to(question) {
+        pool.run(move || match gateway.reply_to(meta_request) {
             Ok(reply) => {
                 session.reply(reply);
                 let mut sessions = gateway.sessions.lock();
@@ -81,7 +81,7 @@ impl Visit {
 
     fn on_batch(&mut self, batch: PeerBatch) -> Result<(), String> {
         if batch.beat.is_some() || batch.beat_reply.is_some() {
-            return Err("a client sent a beat, as only nodes do".into());
+            return Err("a client sent a heartbeat, as only nodes do".into());
         }
         let (now, mut reads) = (clock::now(), Vec::new());
         for message in batch.messages {
@@ -105,13 +105,13 @@ impl Visit {
         if is_question {
             self.answer_legacy_control(&request).map_or(Ok(()), Err)?;
         } else if let Some(permit) = &self.permit {
-            let checked = permit.check(&request, self.gateway.atlas(), self.gateway.takes_batches);
+            let checked = permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches);
             checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
         }
         if !is_question
             && matches!(request, Request::TransferLeadership { .. } | Request::ChangeMembers { .. })
         {
-            self.gateway.atlas().check_shard(request.shard()).map_err(Answer::Refused)?;
+            self.gateway.routing_table().check_shard(request.shard()).map_err(Answer::Refused)?;
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
@@ -129,9 +129,9 @@ impl Visit {
 
 type Reads = std::vec::IntoIter<Taken>;
 
-impl Way for Gateway {
-    fn atlas(&self) -> &Atlas {
-        self.shared.atlas()
+impl RequestSink for Gateway {
+    fn routing_table(&self) -> &RoutingTable {
+        self.shared.routing_table()
     }
 
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
@@ -148,8 +148,9 @@ fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answ
         }
         // The client finds the boundary by itself once it has a descriptor that ends there.
         Answer::Refused(Refusal::SpansShards { boundary }) => {
-            let lower =
-                gateway.upgrade().and_then(|gateway| gateway.atlas().map().last_below(&boundary).cloned());
+            let lower = gateway
+                .upgrade()
+                .and_then(|gateway| gateway.routing_table().map().last_below(&boundary).cloned());
             lower.map_or(Refusal::NotLeader { leader: None }, |lower| Refusal::WrongEpoch {
                 descriptor: Box::new(lower),
             })
@@ -172,7 +173,7 @@ impl Gateway {
             _ => false,
         };
         let posted = match shows_keys {
-            true => dispatch::start(self, Errand::new(request, Aim::Inside, deadline), done),
+            true => dispatch::start(self, RoutedRequest::new(request, RoutingKey::Inside, deadline), done),
             false => self.send(request, deadline, Slot::calling(Box::new(done))),
         };
         posted.unwrap_or_else(|refusal| session.finish(ticket, Answer::Refused(refusal)));

@@ -2,7 +2,7 @@
 //! them others write. What is asked for is what `Client::scan` would ask for: what is left of the whole range, of the
 //! shard that has its beginning. All pages of a shard must be of the state that the first was read from, which is
 //! checked twice over: each row as a read that was done when the first page was ([`floe_checker`]), and all of them
-//! together as a snapshot ([`crate::checker::snapshots`]).
+//! together as a view ([`crate::checker::snapshots`]).
 
 use super::keys::successor;
 use super::{Call, ClientId, Clients, Doing, Pending};

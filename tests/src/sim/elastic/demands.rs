@@ -5,7 +5,7 @@ use crate::checker::Violation;
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::Cluster;
 use crate::sim::plan::{ELASTIC_REPLICATION, Meta};
-use floe::meta::Standing;
+use floe::meta::MemberState;
 use floe_raft::Nanos;
 use floe_shard::{ReplicaRole, ShardId};
 
@@ -59,7 +59,9 @@ impl Cluster {
         });
         let mut records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
         let unsettled = self.nodes.iter().filter(|node| !node.is_condemned).find_map(|node| {
-            let status = node.board().and_then(|board| board.status(node.clock.local(self.now())));
+            let status = node
+                .cluster_state()
+                .and_then(|cluster_state| cluster_state.status(node.clock.local(self.now())));
             status
                 .as_ref()
                 .is_none_or(|status| !status.is_settled)
@@ -70,7 +72,7 @@ impl Cluster {
                 Some(format!("{shard} isn't where it should be:\n{}\n{unsettled:?}", self.describe(shard)))
             }
             None if self.elastic.is_joining => Some("a node can't join".into()),
-            None if records.any(|record| record.standing == Standing::Draining) => {
+            None if records.any(|record| record.standing == MemberState::Draining) => {
                 Some("a drain doesn't end".into())
             }
             None => unsettled.or_else(|| self.wrong_address()),

@@ -1,4 +1,4 @@
-//! A shelf's checkpoint: a dump that holds the state itself and leaves the tree as it is. The durable store's holds
+//! A shelf's checkpoint: a snapshot that holds the state itself and leaves the tree as it is. The durable store's holds
 //! only the rows that its tree lacks, which makes no difference to the shard layer.
 
 use super::shelf::open_whole;

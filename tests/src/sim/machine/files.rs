@@ -155,7 +155,7 @@ impl Opened {
         self.lock().iter_mut().for_each(|trees| trees.checkpoints_restored += 1);
     }
 
-    /// What a dump names.
+    /// What a snapshot names.
     pub(super) fn read(&self, number: u64) -> Result<Flushed, String> {
         let mut trees = self.lock().ok_or("the process has ended")?;
         let tree = trees.trees.get(&number).ok_or_else(|| format!("tree {number} is missing"))?;

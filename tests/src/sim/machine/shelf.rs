@@ -1,6 +1,6 @@
 //! A state machine with files of its own. To the shard layer it behaves as the durable store does: it flushes into a
-//! tree, may be found ahead of the dump that names it, takes dumps from leaders in part by part, and needs jobs for
-//! what it wrote before its last flush. It takes checkpoints, too. How the durable store keeps what was fetched
+//! tree, may be found ahead of the snapshot that names it, takes snapshots from leaders in part by part, and needs jobs
+//! for what it wrote before its last flush. It takes checkpoints, too. How the durable store keeps what was fetched
 //! ([`Fetched`]) is the production code.
 //!
 //! All rows lie in memory as well: what differs is what the machine knows without a job.
@@ -39,7 +39,7 @@ pub struct Shelf {
     tree: u64,
     /// Trees of states before this one, which the log may still name.
     former: Vec<u64>,
-    /// A dump from a leader, not installed yet.
+    /// A snapshot from a leader, not installed yet.
     staged: Option<Arc<Staged>>,
     /// Where the state stands that was found in the tree.
     found: Option<DumpHead>,
@@ -149,7 +149,7 @@ impl Shelf {
         noted.expect("it was just applied");
     }
 
-    /// Takes what a dump names, staged or on the disk.
+    /// Takes what a snapshot names, staged or on the disk.
     fn take_tree(&mut self, name: &Name) -> Result<(), String> {
         let Flushed { head, results, hash, rows } = self.files.read(name.tree)?;
         if head.shard != self.shard {
@@ -323,16 +323,16 @@ impl StateMachine for Shelf {
         self.files.pressure()
     }
 
-    fn restore(&mut self, dump: &Bytes) -> Result<(), BadPayload> {
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.leave_tree();
         (self.rows, self.hash, self.found) = (MemoryStore::new(), 0, None);
         (self.fetched, self.waited, self.flushed_bytes) = (Fetched::default(), Default::default(), 0);
         self.written = Written::new(&self.files);
         self.flushing = (Written::new(&self.files), Arc::default());
-        if let Some(saved) = Checkpoint::decode(dump) {
+        if let Some(saved) = Checkpoint::decode(snapshot) {
             return self.take_checkpoint(saved).map_err(BadPayload::Malformed);
         }
-        let name = Name::decode(dump).ok_or_else(|| "not the name of a shelf's tree".to_owned());
+        let name = Name::decode(snapshot).ok_or_else(|| "not the name of a shelf's tree".to_owned());
         name.and_then(|name| self.take_tree(&name)).map_err(BadPayload::Malformed)
     }
 
@@ -386,7 +386,7 @@ impl StateMachine for Shelf {
     }
 }
 
-/// A flush, and the dump that comes of it.
+/// A flush, and the snapshot that comes of it.
 struct Flush {
     files: Arc<Opened>,
     tree: u64,
@@ -406,7 +406,7 @@ impl Dump for Flush {
     }
 }
 
-/// The dump of a machine with files: which tree holds the state, and the hash of what led to it.
+/// The snapshot of a machine with files: which tree holds the state, and the hash of what led to it.
 pub(super) struct Name {
     pub(super) tree: u64,
     pub(super) hash: u64,
@@ -426,7 +426,7 @@ impl Name {
     }
 }
 
-/// The dump for followers: the hash, then all rows.
+/// The snapshot for followers: the hash, then all rows.
 struct Whole {
     hash: u64,
     rows: Box<dyn Dump>,

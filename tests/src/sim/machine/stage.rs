@@ -1,5 +1,5 @@
-//! A leader's dump on its way into a tree of its own. Until a machine takes the tree over, it belongs to whoever holds
-//! it, the machine or a job; the last of them removes it.
+//! A leader's snapshot on its way into a tree of its own. Until a machine takes the tree over, it belongs to whoever
+//! holds it, the machine or a job; the last of them removes it.
 
 use super::files::{Flushed, Opened};
 use super::shelf::{Name, open_whole};
@@ -13,7 +13,7 @@ pub(super) struct Staged {
     files: Arc<Opened>,
     pub(super) number: u64,
     is_kept: AtomicBool,
-    /// What has come of the dump.
+    /// What has come of the snapshot.
     body: Mutex<Vec<u8>>,
 }
 
@@ -36,7 +36,7 @@ impl Staged {
 
     fn finish(&self, head: DumpHead) -> Result<JobDone, String> {
         let body = std::mem::take(&mut *self.body.lock().expect("nobody panics with it"));
-        let (hash, rows) = open_whole(&body.into()).ok_or("what came is no whole dump")?;
+        let (hash, rows) = open_whole(&body.into()).ok_or("what came is no whole snapshot")?;
         self.files.write(self.number, Flushed { head, results: Bytes::new(), hash, rows });
         Ok(JobDone::Staged(Name { tree: self.number, hash }.encode()))
     }
@@ -50,7 +50,7 @@ impl Drop for Staged {
     }
 }
 
-/// Takes a dump in.
+/// Takes a snapshot in.
 pub(super) struct Staging(pub(super) Arc<Staged>);
 
 impl Stage for Staging {

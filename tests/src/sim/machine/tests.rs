@@ -26,9 +26,9 @@ fn put(shelf: &mut Shelf, index: u64) {
     assert_eq!(result, CommandResult::Written);
 }
 
-fn written(dump: Box<dyn Dump>) -> Bytes {
+fn written(snapshot: Box<dyn Dump>) -> Bytes {
     let mut bytes = Vec::new();
-    dump.write(&mut bytes).expect("memory takes what it is given");
+    snapshot.write(&mut bytes).expect("memory takes what it is given");
     bytes.into()
 }
 
@@ -56,7 +56,7 @@ fn a_flush_that_no_record_names_yet_is_ahead_at_the_next_start() {
 }
 
 #[test]
-fn a_dump_that_is_given_up_leaves_nothing_and_one_that_is_taken_replaces_the_state() {
+fn a_snapshot_that_is_given_up_leaves_nothing_and_one_that_is_taken_replaces_the_state() {
     let files = Files::default();
     let mut leader = start(&Files::default());
     put(&mut leader, 9);

@@ -6,7 +6,7 @@ use crate::elastic::{address, await_rest, drain, small};
 use crate::processes::GUARD;
 use crate::splits::Plain;
 use floe::codec::{self, HEADER_LEN};
-use floe::meta::{Card, Change, Question, Reply};
+use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
@@ -125,7 +125,7 @@ fn the_default_role_can_be_narrowed() {
 }
 
 /// Asks what no call of a client asks.
-fn ask(engine: &Engine, files: &Tls, question: &Question) -> Answer {
+fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Answer {
     let mut stream = dial(engine.address().unwrap(), "floe-node", &files.ca, Some(files));
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
     stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
@@ -156,22 +156,26 @@ fn only_members_tell_a_node_where_its_peers_are() {
     policy.replication = 1;
     first.client().set_policy(policy).wait().unwrap();
     drain(&first.client(), third);
-    let cards =
-        |files: &Tls, shown: Vec<Card>| match Reply::of(&ask(&first, files, &Question::Swap(shown, None))) {
-            Some(Ok(Reply::Swap(cards, Some(registry)))) => (cards, registry),
-            other => panic!("{other:?}"),
-        };
-    let is_gone =
-        |(_, registry): &(_, floe::meta::Registry)| registry.nodes[2].standing == floe::meta::Standing::Gone;
-    let registry = eventually(|| holds(cards(&files[2], Vec::new()), is_gone)).1;
-    let moved = Card { labels: vec!["told=so".into()], ..registry.nodes[1].card.clone() };
+    let node_infos = |files: &Tls, shown: Vec<NodeInfo>| match Reply::of(&ask(
+        &first,
+        files,
+        &MetaRequest::Swap(shown, None),
+    )) {
+        Some(Ok(Reply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
+        other => panic!("{other:?}"),
+    };
+    let is_gone = |(_, registry): &(_, floe::meta::Registry)| {
+        registry.nodes[2].standing == floe::meta::MemberState::Gone
+    };
+    let registry = eventually(|| holds(node_infos(&files[2], Vec::new()), is_gone)).1;
+    let moved = NodeInfo { labels: vec!["told=so".into()], ..registry.nodes[1].node_info.clone() };
     let is_denied = |answer| matches!(answer, Answer::Refused(Refusal::Denied { .. }));
-    assert!(is_denied(ask(&first, &admin, &Question::Swap(vec![moved.clone()], None))));
+    assert!(is_denied(ask(&first, &admin, &MetaRequest::Swap(vec![moved.clone()], None))));
     for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
-        let join = Change::Join(Card { node, store: 77, ..Card::default() }, String::new());
-        assert!(is_denied(ask(&first, files, &Question::Change(join))));
+        let join = Change::Join(NodeInfo { node, store: 77, ..NodeInfo::default() }, String::new());
+        assert!(is_denied(ask(&first, files, &MetaRequest::Change(join))));
     }
-    assert!(!cards(&files[2], vec![moved.clone()]).0.contains(&moved), "a drained node was believed");
-    assert!(cards(&files[1], vec![moved.clone()]).0.contains(&moved));
+    assert!(!node_infos(&files[2], vec![moved.clone()]).0.contains(&moved), "a drained node was believed");
+    assert!(node_infos(&files[1], vec![moved.clone()]).0.contains(&moved));
     drop(second);
 }

@@ -2,7 +2,7 @@
 
 use crate::codec;
 use crate::control::legacy;
-use crate::meta::Steward;
+use crate::meta::PlacementDriver;
 use crate::metrics::{add, set};
 use crate::seam::disk::{DiskResult, OpId, OpOwner};
 use crate::seam::{CoreMessage, DisconnectReason, Effects, Event, Failure, Input, OutFrame};
@@ -11,11 +11,11 @@ use crate::worker::WorkerConfig;
 use crate::worker::agent::Agent;
 use crate::worker::connections::{self, Connections};
 use crate::worker::disk_watch::{Change, DiskWatch};
-use crate::worker::dumps::Dumps;
 use crate::worker::founding::{self, Founders};
 use crate::worker::promise::DurablePromise;
 use crate::worker::requests::{Origin, Place, Requests};
 use crate::worker::settle::Settling;
+use crate::worker::snapshots::Snapshots;
 use crate::worker::splits::RANGES;
 use crate::worker::stopping::Stopping;
 use floe_raft::Nanos;
@@ -46,11 +46,11 @@ pub(crate) struct HeldBack {
 }
 
 /// A core that runs.
-pub struct Running {
+pub struct Core {
     pub(crate) config: WorkerConfig,
     pub(crate) wal: Wal,
     pub(crate) multi: MultiRaft,
-    pub(crate) dumps: Dumps,
+    pub(crate) snapshots: Snapshots,
     pub(crate) requests: Requests,
     pub(crate) parked: Vec<RequestId>,
     /// For shards without a replica on this node: a node where a replica was found.
@@ -60,7 +60,7 @@ pub struct Running {
     pub(crate) founders: Founders,
     pub(crate) agent: Agent,
     /// Is there while this core leads the meta shard.
-    pub(crate) steward: Option<Steward>,
+    pub(crate) placement_driver: Option<PlacementDriver>,
     /// The last frame with tombstones that the start has written; `FrameSeq::MAX` once this core has reported that its
     /// stream holds everything that was found.
     pub(crate) settled_at: Option<FrameSeq>,
@@ -72,7 +72,7 @@ pub struct Running {
     pub(crate) flush_at: Nanos,
     /// When to look next after shards that nobody writes to.
     pub(crate) look_around_at: Nanos,
-    pub(crate) round: Option<super::room::Round>,
+    pub(crate) round: Option<super::backpressure::Round>,
     /// If the log has more bytes than this, the shards that keep its oldest segment are flushed or copied forward.
     pub(crate) log_bytes_max: u64,
     pub(crate) stopping: Option<Stopping>,
@@ -82,7 +82,7 @@ pub struct Running {
     pub(crate) latencies: Vec<u64>,
 }
 
-impl Running {
+impl Core {
     // ---- inputs
 
     /// Takes one input.
@@ -169,7 +169,7 @@ impl Running {
                 .on_disk(now, op.number, result, &mut effects.disk)
                 .map_err(|failure| Failure::Disk(failure.to_string())),
             OpOwner::Store => {
-                self.dumps.on_disk(op.number, result, &mut self.multi, &mut effects.disk);
+                self.snapshots.on_disk(op.number, result, &mut self.multi, &mut effects.disk);
                 Ok(())
             }
             OpOwner::Boot => self.on_boot_disk(now, op.number, result, effects),
@@ -287,19 +287,19 @@ impl Running {
             self.config.metrics.change_leaders().remove(&shard);
         }
         for save in output.dump_saves.drain(..) {
-            self.dumps.save(save, &mut effects.disk);
+            self.snapshots.save(save, &mut effects.disk);
         }
         for read in output.dump_reads.drain(..) {
-            self.dumps.read(read, &mut effects.disk);
+            self.snapshots.read(read, &mut effects.disk);
         }
         for job in output.jobs.drain(..) {
-            self.dumps.run(job, false, &mut effects.disk);
+            self.snapshots.run(job, false, &mut effects.disk);
         }
         for job in output.stagings.drain(..) {
-            self.dumps.run(job, true, &mut effects.disk);
+            self.snapshots.run(job, true, &mut effects.disk);
         }
         for remove in output.dump_removes.drain(..) {
-            self.dumps.remove(remove, &mut effects.disk);
+            self.snapshots.remove(remove, &mut effects.disk);
         }
         // A node creates no replica before its founding is decided. The leader that ordered one repeats the order.
         for descriptor in output.creates.drain(..).filter(|_| self.founders.is_decided()) {
@@ -416,7 +416,7 @@ impl Running {
         set(&metrics.applied, shard.applied);
         set(&metrics.elections, shard.elections);
         set(&metrics.hand_overs, shard.hand_overs);
-        set(&metrics.dumps_installed, shard.installs);
+        set(&metrics.snapshots_installed, shard.installs);
         set(&metrics.flushes_postponed, shard.flushes_postponed);
         set(&metrics.reads, shard.reads);
         set(&metrics.read_rounds, shard.read_rounds);
@@ -462,7 +462,7 @@ impl Running {
         match message {
             CoreMessage::Settled => self.settling.core_settled(&mut effects.disk),
             CoreMessage::Boot(record) => self.on_stage(now, record, effects),
-            CoreMessage::Half(parcel) => self.adopt(now, parcel),
+            CoreMessage::Half(message) => self.adopt(now, message),
             CoreMessage::SplitFinished { parent, child } => self.multi.finish_split(*parent, *child),
         }
     }
@@ -477,11 +477,11 @@ fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
 
 fn merge(into: &mut PeerBatch, mut from: PeerBatch) {
     if from.beat.is_some() {
-        assert!(into.beat.is_none(), "one beat per peer and turn");
+        assert!(into.beat.is_none(), "one heartbeat per peer and turn");
         into.beat = from.beat;
     }
     if from.beat_reply.is_some() {
-        assert!(into.beat_reply.is_none(), "one beat reply per peer and turn");
+        assert!(into.beat_reply.is_none(), "one heartbeat reply per peer and turn");
         into.beat_reply = from.beat_reply;
     }
     match into.messages.is_empty() {

@@ -1,7 +1,8 @@
-//! [`Atlas`]: the map of the shards that a node or a remote client routes by.
+//! [`RoutingTable`]: the map of the shards that a node or a remote client routes by.
 //!
-//! A node's atlas learns of splits from replicas here, from refusals, and from other nodes (`worker/splits.rs`). A
-//! remote client's atlas begins as one gap, and learns the ranges that its calls need. Neither is ever saved.
+//! A node's routing table learns of splits from replicas here, from refusals, and from other nodes
+//! (`worker/splits.rs`). A remote client's routing table begins as one gap, and learns the ranges that its calls need.
+//! Neither is ever saved.
 
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Bytes of descriptors that [`Atlas::since`] hands out at a time, roughly.
+/// Bytes of descriptors that [`RoutingTable::since`] hands out at a time, roughly.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// A place among the keys whose shard is wanted.
@@ -41,19 +42,19 @@ impl Position {
 
 /// A map that any thread reads without a lock.
 #[derive(Debug, Default)]
-pub struct Atlas {
+pub struct RoutingTable {
     map: ArcSwap<ShardMap>,
     /// What the map has learned, in that order. Whoever changes the map holds this lock.
     journal: Mutex<Vec<Descriptor>>,
 }
 
-impl Atlas {
-    /// An atlas that begins with these shards, which cover every key.
+impl RoutingTable {
+    /// A routing table that begins with these shards, which cover every key.
     pub fn new(shards: &[Descriptor]) -> Self {
         Self { map: ArcSwap::from_pointee(ShardMap::new(shards.to_vec())), journal: Mutex::default() }
     }
 
-    /// An atlas that knows no shard: all keys lie in one gap.
+    /// A routing table that knows no shard: all keys lie in one gap.
     pub(crate) fn blank() -> Self {
         let first = pre_split(&[NodeId(0)], 1, 1).remove(0);
         Self::new(&[Descriptor { epoch: Epoch::default(), ..first }])
@@ -87,7 +88,7 @@ impl Atlas {
         self.map().get(shard).map(drop).ok_or_else(unknown)
     }
 
-    /// How many descriptors the atlas has learned.
+    /// How many descriptors the routing table has learned.
     pub(crate) fn learned(&self) -> usize {
         self.journal.lock().len()
     }
@@ -103,7 +104,7 @@ impl Atlas {
         fitting.collect()
     }
 
-    /// [`Atlas::learn`] for descriptors as they travel.
+    /// [`RoutingTable::learn`] for descriptors as they travel.
     pub(crate) fn learn_encoded(&self, descriptors: &[Vec<u8>]) {
         self.learn(&Vec::from_iter(descriptors.iter().filter_map(|bytes| Descriptor::decode(bytes).ok())));
     }

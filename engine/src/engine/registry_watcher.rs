@@ -1,18 +1,18 @@
 //! Keeps a node's connections and its directory in step with the registry.
 //!
 //! Of two nodes the one with the lower number connects. It may have been away while the other one joined, or got a new
-//! address. So a node swaps cards and copies of the registry with each member that it isn't connected to. That needs no
-//! meta shard, which may be waiting for these very connections.
+//! address. So a node swaps node infos and copies of the registry with each member that it isn't connected to. That
+//! needs no meta shard, which may be waiting for these very connections.
 //!
 //! A node that has a cluster needs no address to join at. But it says so if another cluster answers at one of them.
 
 use super::entry::addresses_of;
 use super::notes::{self, COPY};
-use crate::access::dispatch::Way;
+use crate::access::dispatch::RequestSink;
 use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::Config;
-use crate::meta::{self, Board, NodeRecord, Question, Reply};
+use crate::meta::{self, ClusterState, MetaRequest, NodeRecord, Reply};
 use crate::transport::gateway::Gateway;
 use std::io;
 use std::net::SocketAddr;
@@ -28,23 +28,23 @@ const ANNOUNCE_EVERY_NS: u64 = 1_000_000_000;
 const SWAP_EVERY: Duration = Duration::from_secs(1);
 
 /// Its threads end when this is dropped.
-pub(super) struct Liaison {
+pub(super) struct RegistryWatcher {
     until_dropped: Vec<Sender<()>>,
     /// The thread that writes to the directory. Nobody waits for the other one, which may wait for a dead node.
     follower: Option<JoinHandle<()>>,
 }
 
-impl Liaison {
+impl RegistryWatcher {
     pub fn start(
         config: &Config,
-        board: &Arc<Board>,
+        cluster_state: &Arc<ClusterState>,
         gateway: Arc<Gateway>,
         connector: Connector,
         bound: SocketAddr,
     ) -> io::Result<Self> {
         let thread = |job| thread::Builder::new().name(format!("floe-{}-{job}", config.node));
         let ((swaps, swapping), (follows, following)) = (channel(), channel());
-        let (shared, seeds) = (board.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
+        let (shared, seeds) = (cluster_state.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
         thread("swap").spawn(move || {
             let mut unchecked = seeds.clone();
             for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
@@ -54,13 +54,13 @@ impl Liaison {
                 }
             }
         })?;
-        let (board, dir) = (board.clone(), config.dir.clone());
-        let follower = thread("follow").spawn(move || follow(&board, &dir, &gateway, &following))?;
+        let (cluster_state, dir) = (cluster_state.clone(), config.dir.clone());
+        let follower = thread("follow").spawn(move || follow(&cluster_state, &dir, &gateway, &following))?;
         Ok(Self { until_dropped: vec![swaps, follows], follower: Some(follower) })
     }
 }
 
-impl Drop for Liaison {
+impl Drop for RegistryWatcher {
     fn drop(&mut self) {
         self.until_dropped.clear();
         if self.follower.take().is_some_and(|thread| thread.join().is_err()) {
@@ -73,21 +73,22 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
     until_dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
 }
 
-fn follow(board: &Board, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
+fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
     let (mut told, mut learned, mut told_at) = (None, 0, 0);
     let mut saved = Saved { nodes: Vec::new(), has_failed: false };
     loop {
-        let members = board.members();
-        let has_split = gateway.atlas().learned() > learned && clock::now() >= told_at + ANNOUNCE_EVERY_NS;
+        let members = cluster_state.members();
+        let has_split =
+            gateway.routing_table().learned() > learned && clock::now() >= told_at + ANNOUNCE_EVERY_NS;
         if told.as_ref() != Some(&members) {
             gateway.announce(&members);
             told = Some(members);
         } else if has_split {
-            (learned, told_at) = (gateway.atlas().learned(), clock::now());
+            (learned, told_at) = (gateway.routing_table().learned(), clock::now());
             gateway.announce_map();
         }
         let goes_on = goes_on(until_dropped, LOOK_EVERY);
-        saved.maybe_save(board, dir);
+        saved.maybe_save(cluster_state, dir);
         if !goes_on {
             return;
         }
@@ -101,8 +102,10 @@ struct Saved {
 }
 
 impl Saved {
-    fn maybe_save(&mut self, board: &Board, dir: &Path) {
-        let Some(registry) = board.registry().filter(|registry| registry.nodes != self.nodes) else { return };
+    fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
+        let Some(registry) = cluster_state.registry().filter(|registry| registry.nodes != self.nodes) else {
+            return;
+        };
         match notes::write(dir, COPY, &meta::pack(&*registry)) {
             Ok(()) => *self = Self { nodes: registry.nodes.clone(), has_failed: false },
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
@@ -112,13 +115,13 @@ impl Saved {
 }
 
 /// Warns if another cluster answers at an address to join at. Returns whether it is known which one answers.
-fn check_seed(connector: &Connector, board: &Board, seed: &str, bound: SocketAddr) -> bool {
-    let (own, addresses) = (board.origin(), addresses_of(seed, bound));
+fn check_seed(connector: &Connector, cluster_state: &ClusterState, seed: &str, bound: SocketAddr) -> bool {
+    let (own, addresses) = (cluster_state.origin(), addresses_of(seed, bound));
     let Some(hello) = addresses.iter().find_map(|address| connector.identify(address).ok()) else {
         return addresses.is_empty();
     };
     let are_known = own != 0 && hello.origin != 0;
-    let is_another = hello.cluster != board.setup.cluster || are_known && hello.origin != own;
+    let is_another = hello.cluster != cluster_state.setup.cluster || are_known && hello.origin != own;
     if is_another {
         tracing::warn!(
             "this node is told to join {seed}, but its directory belongs to another cluster, {own:032x}, and it stays \
@@ -128,14 +131,20 @@ fn check_seed(connector: &Connector, board: &Board, seed: &str, bound: SocketAdd
     is_another || are_known
 }
 
-fn swap(connector: &Connector, board: &Board, seeds: &[String], bound: SocketAddr, round: usize) {
+fn swap(
+    connector: &Connector,
+    cluster_state: &ClusterState,
+    seeds: &[String],
+    bound: SocketAddr,
+    round: usize,
+) {
     let resolve = || seeds.iter().flat_map(|seed| addresses_of(seed, bound)).collect();
-    for address in board.whom_to_ask(round, (!seeds.is_empty()).then_some(resolve)) {
-        let (cards, copy) = board.show();
-        if let Ok(Reply::Swap(cards, copy)) =
-            connector.ask_question(&address, &Question::Swap(cards, copy), SWAP_EVERY)
+    for address in cluster_state.whom_to_ask(round, (!seeds.is_empty()).then_some(resolve)) {
+        let (node_infos, copy) = cluster_state.show();
+        if let Ok(Reply::Swap(node_infos, copy)) =
+            connector.ask_question(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)
         {
-            board.see(cards, copy);
+            cluster_state.see(node_infos, copy);
         }
     }
 }

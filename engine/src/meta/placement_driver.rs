@@ -1,12 +1,13 @@
-//! The steward: the meta shard's leader in one term. It hears reports, answers operators, and decides what changes.
+//! The placement driver: the meta shard's leader in one term. It hears reports, answers operators, and decides what
+//! changes.
 //!
 //! It works on a draft of the committed registry. Its core writes the draft if that differs. A write may be lost, so
-//! the steward takes nothing for done that it doesn't find in the committed registry.
+//! the placement driver takes nothing for done that it doesn't find in the committed registry.
 
 use super::directory::{Directory, Listing};
+use super::meta_request::{Change, MetaRequest, NodeInfo, Reply, Report};
 use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
-use super::question::{Card, Change, Question, Reply, Report};
-use super::registry::{Balance, MoveRecord, NodeRecord, Policy, Registry, Standing};
+use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Registry};
 use super::stalls::{Stalls, Waiting};
 use super::status::{ClusterStatus, NodeState, Order};
 use super::sweep::Sweep;
@@ -18,13 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 const SILENT_AFTER: Nanos = 3;
 /// Intervals for which a voter of the meta shard may say that it has no replica.
 const LACKING_AFTER: Nanos = 5;
-/// Intervals for which a new steward waits for the sizes of all shards before it balances without some.
+/// Intervals for which a new placement driver waits for the sizes of all shards before it balances without some.
 const SIZES_WITHIN: Nanos = 10;
-/// Nodes in a registry, those that are gone included. With [`CARD_BYTES_MAX`] this keeps it within one value.
+/// Nodes in a registry, those that are gone included. With [`NODE_INFO_BYTES_MAX`] this keeps it within one value.
 const NODES_MAX: usize = 4096;
-const CARD_BYTES_MAX: usize = 700;
+const NODE_INFO_BYTES_MAX: usize = 700;
 
-/// What the steward has noted of a node.
+/// What the placement driver has noted of a node.
 #[derive(Clone, Copy, Default)]
 struct Notes {
     heard_at: Option<Nanos>,
@@ -36,7 +37,7 @@ struct Notes {
     receives_until: Nanos,
 }
 
-pub(crate) struct Steward {
+pub(crate) struct PlacementDriver {
     me: u64,
     pub(crate) term: u64,
     interval_ns: Nanos,
@@ -59,7 +60,7 @@ pub(crate) struct Steward {
     surveyed: Option<(Nanos, ClusterStatus)>,
 }
 
-impl Steward {
+impl PlacementDriver {
     /// `stored` are the rows of the directory. Nodes report at least every `interval_ns`.
     pub fn new(
         now: Nanos,
@@ -88,46 +89,54 @@ impl Steward {
         }
     }
 
-    /// Answers a question, and makes the changes that follow from it in `draft`, a copy of the committed registry. The
-    /// reply to a [`Change`] counts only if the draft is unchanged.
-    pub fn answer(&mut self, now: Nanos, question: &Question, draft: &mut Registry) -> Result<Reply, String> {
-        Ok(match question {
-            Question::Report(report) => self.hear(now, report, draft)?,
-            Question::Change(Change::Cancel(_)) => {
+    /// Answers a meta request, and makes the changes that follow from it in `draft`, a copy of the committed registry.
+    /// The reply to a [`Change`] counts only if the draft is unchanged.
+    pub fn answer(
+        &mut self,
+        now: Nanos,
+        meta_request: &MetaRequest,
+        draft: &mut Registry,
+    ) -> Result<Reply, String> {
+        Ok(match meta_request {
+            MetaRequest::Report(report) => self.hear(now, report, draft)?,
+            MetaRequest::Change(Change::Cancel(_)) => {
                 return Err("the meta shard's leader has just changed: cancel the order again".into());
             }
-            Question::Change(change) => {
+            MetaRequest::Change(change) => {
                 self.change(now, change, draft).map(|()| Reply::Changed(draft.clone()))?
             }
-            Question::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
-            Question::Status => Reply::Status(self.survey(now, draft).0),
-            Question::Explain(shard) => {
+            MetaRequest::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
+            MetaRequest::Status => Reply::Status(self.survey(now, draft).0),
+            MetaRequest::Explain(shard) => {
                 Reply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
             }
-            Question::Plan => {
+            MetaRequest::Plan => {
                 let mut trial = draft.clone();
                 trial.policy.balance = Balance::Full;
                 let plan = self.planner(now, &trial).plan(self.directory.ids_from(0));
                 let planner = self.planner(now, draft);
                 Reply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
             }
-            Question::Split(keys) => {
+            MetaRequest::Split(keys) => {
                 self.plan_splits(now, draft);
                 let reply = draft.cut(keys, &self.directory)?;
                 self.plan_splits(now, draft);
                 reply
             }
-            Question::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
-            Question::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
-            Question::Swap(..) | Question::Ranges(_) => return Err("nodes ask that among themselves".into()),
+            MetaRequest::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
+            MetaRequest::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
+            MetaRequest::Swap(..) | MetaRequest::Ranges(_) => {
+                return Err("nodes ask that among themselves".into());
+            }
         })
     }
 
-    /// Whether the steward has been in office long enough to judge: everybody who runs has reported.
+    /// Whether the placement driver has been in office long enough to judge: everybody who runs has reported.
     pub fn is_informed(&self, now: Nanos, registry: &Registry) -> bool {
         let has_all = || {
             registry.members().all(|record| {
-                self.is_heard(now, record.card.node) && registry.can_split.contains_key(&record.card.node)
+                self.is_heard(now, record.node_info.node)
+                    && registry.can_split.contains_key(&record.node_info.node)
             }) && self.directory.are_all_led(|_| true)
         };
         now >= self.began_at + 2 * self.interval_ns || has_all()
@@ -216,12 +225,12 @@ impl Steward {
 
     fn hear(&mut self, now: Nanos, report: &Report, draft: &mut Registry) -> Result<Reply, String> {
         let registry = (draft.version > report.known).then(|| draft.clone());
-        let Card { node, store, boot_epoch, .. } = report.card;
+        let NodeInfo { node, store, boot_epoch, .. } = report.node_info;
         let record = draft.node_mut(node)?;
         if record.has_other_store(store) || record.has_later_start(store, boot_epoch) {
             return Err(format!("node {node} has lost its directory, or runs on an older copy of it"));
         }
-        record.card = checked(&report.card)?;
+        record.node_info = checked(&report.node_info)?;
         draft.can_split.insert(node, report.can_split);
         let mut newer = Vec::new();
         for shard in &report.shards {
@@ -244,7 +253,7 @@ impl Steward {
     /// Ends the moves that are over, lets empty nodes go, and begins the next moves.
     fn look_after(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
         let hosts: BTreeSet<u64> = self.directory.hosts().collect();
-        let heard = draft.members().filter(|record| self.is_heard(now, record.card.node)).count();
+        let heard = draft.members().filter(|record| self.is_heard(now, record.node_info.node)).count();
         // If many are silent at once, the network is likelier to be broken than they are.
         if heard < 2 * hosts.iter().filter(|&&node| !self.is_heard(now, node)).count() {
             self.listens_since = now;
@@ -252,17 +261,17 @@ impl Steward {
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
         self.plan_splits(now, draft);
-        // The next steward must find the rows that show a node to be empty.
+        // The next placement driver must find the rows that show a node to be empty.
         let knows_hosts = self.directory.is_complete() && self.directory.is_stored();
         for record in draft.nodes.iter_mut().filter(|_| knows_hosts) {
-            let node = record.card.node;
+            let node = record.node_info.node;
             let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
             let has_tidied = !self.is_heard(now, node) || self.notes(node).replicas == 0;
             record.standing = match record.standing {
-                Standing::Draining if is_empty && has_tidied => Standing::Gone,
-                Standing::Evicting if is_empty => Standing::Evicted,
+                MemberState::Draining if is_empty && has_tidied => MemberState::Gone,
+                MemberState::Evicting if is_empty => MemberState::Evicted,
                 // Somebody has given it a replica by hand, so its store counts again.
-                Standing::Evicted if !is_empty && self.notes(node).replicas > 0 => Standing::Active,
+                MemberState::Evicted if !is_empty && self.notes(node).replicas > 0 => MemberState::Active,
                 other => other,
             };
         }
@@ -321,7 +330,7 @@ impl Steward {
             if let Some(to) = record.to.filter(|_| !record.is_given_up) {
                 let Health { state, room, .. } = self.health(now, draft, to);
                 let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
-                let is_leaving = draft.node(to).is_none_or(|target| target.standing != Standing::Active);
+                let is_leaving = draft.node(to).is_none_or(|target| target.standing != MemberState::Active);
                 if state == NodeState::Dead || is_full || is_leaving {
                     (record.is_given_up, record.reason) =
                         (true, format!("given up, since node {to} can't take it"));
@@ -368,10 +377,10 @@ impl Steward {
 
     fn change(&mut self, now: Nanos, change: &Change, draft: &mut Registry) -> Result<(), String> {
         match *change {
-            Change::Join(ref card, ref machine) => self.join(now, card, machine, draft),
-            Change::Drain(node) => set_standing(draft, node, Standing::Draining),
-            Change::Evict(node) => set_standing(draft, node, Standing::Evicting),
-            Change::Admit(node) => set_standing(draft, node, Standing::Active),
+            Change::Join(ref node_info, ref machine) => self.join(now, node_info, machine, draft),
+            Change::Drain(node) => set_standing(draft, node, MemberState::Draining),
+            Change::Evict(node) => set_standing(draft, node, MemberState::Evicting),
+            Change::Admit(node) => set_standing(draft, node, MemberState::Active),
             Change::Policy(ref policy) => {
                 let balance_after_split = policy.balance_after_split && policy.balance == Balance::Off;
                 policy.validate().map(|()| draft.policy = Policy { balance_after_split, ..policy.clone() })
@@ -412,9 +421,9 @@ impl Steward {
 
     fn cancel(&self, shard: u64, draft: &mut Registry) -> Result<(), String> {
         let is_outdated = |record: &&NodeRecord| {
-            record.standing != Standing::Evicted && self.outdated.contains(&NodeId(record.card.node))
+            record.standing != MemberState::Evicted && self.outdated.contains(&NodeId(record.node_info.node))
         };
-        let outdated = draft.members().find(is_outdated).map(|record| record.card.node);
+        let outdated = draft.members().find(is_outdated).map(|record| record.node_info.node);
         draft.cancel_splits(self.listing(shard)?, outdated)?;
         // A removal is withdrawn. Any other move has to be undone by the shard's leader.
         draft.moves.retain(|record| record.shard != shard || record.to.is_some());
@@ -424,11 +433,17 @@ impl Steward {
         Ok(())
     }
 
-    fn join(&mut self, now: Nanos, card: &Card, machine: &str, draft: &mut Registry) -> Result<(), String> {
+    fn join(
+        &mut self,
+        now: Nanos,
+        node_info: &NodeInfo,
+        machine: &str,
+        draft: &mut Registry,
+    ) -> Result<(), String> {
         let is_forgotten = |owner: &NodeRecord| {
-            is_planted(Planted::JoinedTwice) && !self.notes.contains_key(&owner.card.node)
+            is_planted(Planted::JoinedTwice) && !self.notes.contains_key(&owner.node_info.node)
         };
-        if draft.owner_of(card.store).is_some_and(|owner| !is_forgotten(owner)) {
+        if draft.owner_of(node_info.store).is_some_and(|owner| !is_forgotten(owner)) {
             return Ok(());
         }
         if machine != draft.machine {
@@ -437,16 +452,19 @@ impl Steward {
                 "the cluster's state machine is \"{theirs}\", and this node's is \"{machine}\""
             ));
         }
-        let node = draft.nodes.last().and_then(|last| last.card.node.checked_add(1));
+        let node = draft.nodes.last().and_then(|last| last.node_info.node.checked_add(1));
         let node = node.filter(|_| draft.nodes.len() < NODES_MAX).ok_or("the cluster has no number left")?;
-        if ![0, node].contains(&card.node) {
+        if ![0, node].contains(&node_info.node) {
             return Err(format!(
                 "the next node gets number {node}, but this one's certificate is of node {}: `floe cert node {node}` \
                  makes the right one",
-                card.node
+                node_info.node
             ));
         }
-        draft.nodes.push(NodeRecord { card: Card { node, ..checked(card)? }, standing: Standing::Active });
+        draft.nodes.push(NodeRecord {
+            node_info: NodeInfo { node, ..checked(node_info)? },
+            standing: MemberState::Active,
+        });
         // Its report follows; until then its machine counts as one like the others.
         draft.can_split.insert(node, true);
         // The newcomer is silent, and not dead, until it reports.
@@ -465,33 +483,33 @@ fn accept(seen: Option<u64>, changed: Registry, draft: &mut Registry) -> bool {
     true
 }
 
-fn checked(card: &Card) -> Result<Card, String> {
-    let bytes = card.address.len() + card.labels.iter().map(|label| label.len() + 8).sum::<usize>();
-    if bytes <= CARD_BYTES_MAX {
-        Ok(card.clone())
+fn checked(node_info: &NodeInfo) -> Result<NodeInfo, String> {
+    let bytes = node_info.address.len() + node_info.labels.iter().map(|label| label.len() + 8).sum::<usize>();
+    if bytes <= NODE_INFO_BYTES_MAX {
+        Ok(node_info.clone())
     } else {
         Err("the node's address and labels are too long".into())
     }
 }
 
-fn set_standing(draft: &mut Registry, node: u64, wanted: Standing) -> Result<(), String> {
+fn set_standing(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<(), String> {
     let has_others =
-        draft.nodes.iter().any(|other| other.card.node != node && other.standing == Standing::Active);
+        draft.nodes.iter().any(|other| other.node_info.node != node && other.standing == MemberState::Active);
     let record = draft.node_mut(node)?;
     match (record.standing, wanted) {
-        (Standing::Gone, Standing::Draining) | (Standing::Evicted, Standing::Evicting) => {}
-        (Standing::Gone, _) => {
+        (MemberState::Gone, MemberState::Draining) | (MemberState::Evicted, MemberState::Evicting) => {}
+        (MemberState::Gone, _) => {
             return Err(format!(
                 "node {node} was drained and is gone; its machine can join with an empty directory"
             ));
         }
-        (_, Standing::Draining | Standing::Evicting) if !has_others => {
+        (_, MemberState::Draining | MemberState::Evicting) if !has_others => {
             return Err(format!(
                 "node {node} is the last node that takes replicas: let another one join first"
             ));
         }
         // The next store that reports under the number gets it.
-        (Standing::Evicted, _) => (record.standing, record.card.store) = (wanted, 0),
+        (MemberState::Evicted, _) => (record.standing, record.node_info.store) = (wanted, 0),
         _ => record.standing = wanted,
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! A machine with files dumps its whole state for a follower that the log has left behind. No record names that dump,
-//! no other shard's dump waits for it, and it goes when the follower has it.
+//! A machine with files snapshots its whole state for a follower that the log has left behind. No record names that
+//! snapshot, no other shard's snapshot waits for it, and it goes when the follower has it.
 
 use crate::cluster::addr;
 use crate::staging::Filing;
@@ -87,7 +87,7 @@ impl Leader {
     fn leave_behind(&mut self, shard: usize) -> Vec<LogWrite> {
         let out = self.fill(shard, 5000);
         let [DumpSave { is_long: false, generation, .. }] = out.dump_saves[..] else {
-            panic!("{} dumps", out.dump_saves.len())
+            panic!("{} snapshots", out.dump_saves.len())
         };
         self.saved(shard, generation, 100).writes
     }
@@ -144,12 +144,12 @@ fn names(writes: &[LogWrite], wanted: u64) -> bool {
 }
 
 #[test]
-fn a_dump_for_a_follower_is_named_by_no_record() {
+fn a_snapshot_for_a_follower_is_named_by_no_record() {
     let mut leader = Leader::new();
     assert!(names(&leader.leave_behind(0), 1));
     let out = leader.hear_nothing_is_there(0);
     let [DumpSave { is_long: true, generation, .. }] = out.dump_saves[..] else {
-        panic!("{} dumps", out.dump_saves.len())
+        panic!("{} snapshots", out.dump_saves.len())
     };
     // The other shard's flush doesn't wait for it.
     leader.leave_behind(1);
@@ -168,14 +168,14 @@ fn a_dump_for_a_follower_is_named_by_no_record() {
     assert!(names(&leader.leave_behind(0), 3));
     let first = leader.multi.status(leader.descriptors[0].shard).expect("it is here").first;
     // Marks 1 and 2 are the founding one and the leader's first entry.
-    assert_eq!(first, 4, "the dump stands at 3");
+    assert_eq!(first, 4, "the snapshot stands at 3");
     let out = leader.hear_pull(0, generation, 9000, 0);
     let (shard, replica) = (leader.descriptors[0].shard, leader.replica(0, 0));
     assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
 }
 
 #[test]
-fn a_dump_for_a_follower_that_is_gone_goes_at_once() {
+fn a_snapshot_for_a_follower_that_is_gone_goes_at_once() {
     let mut leader = Leader::new();
     leader.leave_behind(0);
     let generation = leader.hear_nothing_is_there(0).dump_saves[0].generation;

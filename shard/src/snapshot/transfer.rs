@@ -1,4 +1,4 @@
-//! Transfers: a dump on its way from a leader to a follower whose next entry is no longer in the log.
+//! Transfers: a snapshot on its way from a leader to a follower whose next entry is no longer in the log.
 //!
 //! ```text
 //! leader (sender.rs)                        follower (receiver.rs)
@@ -15,15 +15,16 @@
 //!                                      <-     DumpPull {offset: len, len: 0}: I have it
 //!   report_snapshot(delivered)
 //! ```
-//! The leader keeps the dump's file, and its log from the dump's mark on, until the transfer ends. Either side gives
-//! up after [`PATIENCE`] election timeouts of silence; the leader's Raft then asks again. An empty
-//! chunk says that the dump is gone.
+//! The leader keeps the snapshot's file, and its log from the snapshot's mark on, until the transfer ends. Either side
+//! gives up after [`PATIENCE`] election timeouts of silence; the leader's Raft then asks again. An empty chunk says
+//! that the snapshot is gone.
 //!
-//! Bounds: a shard receives one dump at a time, and a core [`INCOMING_MAX`]. Of each, a machine with files has a few
-//! chunks in memory. One without has its whole state there, and the dump beside it until it is swapped in: the dump's
-//! buffer has the address space that the offer claims, or the offer is turned down; its memory grows with what arrives.
+//! Bounds: a shard receives one snapshot at a time, and a core [`INCOMING_MAX`]. Of each, a machine with files has a
+//! few chunks in memory. One without has its whole state there, and the snapshot beside it until it is swapped in: the
+//! snapshot's buffer has the address space that the offer claims, or the offer is turned down; its memory grows with
+//! what arrives.
 
-use super::file::DumpReader;
+use super::file::SnapshotReader;
 use crate::group::Replica;
 use crate::machine::{DumpHead, Stage};
 use crate::multi_raft::MultiRaft;
@@ -35,51 +36,51 @@ use std::num::NonZeroU64;
 
 /// Silence, in election timeouts, after which a transfer is given up.
 const PATIENCE: u64 = 4;
-/// Dumps that one core receives at a time.
+/// Snapshots that one core receives at a time.
 pub(super) const INCOMING_MAX: usize = 2;
 
-/// A dump on its way to a follower.
+/// A snapshot on its way to a follower.
 pub(crate) struct Outgoing {
     pub(super) to: ReplicaId,
     pub(super) state: OutgoingState,
-    /// No record names the dump any more: it is removed when the follower has it.
+    /// No record names the snapshot any more: it is removed when the follower has it.
     pub(super) remove_after: bool,
 }
 
 pub(super) enum OutgoingState {
-    /// There is no dump from which the log goes on: one is being made.
-    AwaitsDump,
-    /// The follower is told of the dump, with each heartbeat until it has pulled a chunk. It has asked for the
+    /// There is no snapshot from which the log goes on: one is being made.
+    AwaitsSnapshot,
+    /// The follower is told of the snapshot, with each heartbeat until it has pulled a chunk. It has asked for the
     /// bytes up to `pulled`.
     Offered { generation: u64, mark: Mark, len: u64, heard_at: Nanos, pulled: u64 },
 }
 
 impl Replica {
-    /// Whether a follower waits for a dump to be made.
-    pub(super) fn awaits_dump(&self) -> bool {
-        self.work.outgoing.iter().any(Outgoing::awaits_dump)
+    /// Whether a follower waits for a snapshot to be made.
+    pub(super) fn awaits_snapshot(&self) -> bool {
+        self.work.outgoing.iter().any(Outgoing::awaits_snapshot)
     }
 }
 
 impl Outgoing {
-    pub(super) fn awaits_dump(&self) -> bool {
-        matches!(self.state, OutgoingState::AwaitsDump)
+    pub(super) fn awaits_snapshot(&self) -> bool {
+        matches!(self.state, OutgoingState::AwaitsSnapshot)
     }
 
-    /// Whether this is the dump that the follower is sent.
-    pub(super) fn sends(&self, dump: u64) -> bool {
-        matches!(self.state, OutgoingState::Offered { generation, .. } if generation == dump)
+    /// Whether this is the snapshot that the follower is sent.
+    pub(super) fn sends(&self, snapshot: u64) -> bool {
+        matches!(self.state, OutgoingState::Offered { generation, .. } if generation == snapshot)
     }
 
     /// From here on the follower is going to need the log; `None` = that isn't known yet.
     pub(super) fn holds_from(&self) -> Option<Index> {
         match self.state {
             OutgoingState::Offered { mark, .. } => Some(mark.index),
-            OutgoingState::AwaitsDump => None,
+            OutgoingState::AwaitsSnapshot => None,
         }
     }
 
-    /// How much of the dump was sent, if it goes to `follower`.
+    /// How much of the snapshot was sent, if it goes to `follower`.
     pub(crate) fn percent_sent_to(&self, follower: ReplicaId) -> Option<u8> {
         let OutgoingState::Offered { len, pulled, .. } = self.state else { return None };
         (self.to == follower).then(|| (pulled.min(len) * 100 / len.max(1)) as u8)
@@ -98,19 +99,19 @@ pub(super) struct ChunkRead {
     pub(super) offset: u64,
 }
 
-/// What a leader says of a dump that it offers.
+/// What a leader says of a snapshot that it offers.
 #[derive(Clone, Copy)]
 pub(crate) struct Offer {
     /// The leader, and its term.
     pub(crate) from: ReplicaId,
     pub(crate) term: Term,
-    /// The leader's number for the dump.
+    /// The leader's number for the snapshot.
     pub(crate) generation: u64,
     pub(crate) mark: Mark,
     pub(crate) len: u64,
 }
 
-/// A dump on its way from a leader.
+/// A snapshot on its way from a leader.
 pub(crate) struct Incoming {
     pub(super) offer: Offer,
     pub(super) state: IncomingState,
@@ -119,19 +120,19 @@ pub(crate) struct Incoming {
 pub(super) enum IncomingState {
     /// Chunks are pulled; those up to `pulled` were asked for. Chunks that came too early wait in `ahead`.
     Pulling {
-        reader: Box<DumpReader>,
+        reader: Box<SnapshotReader>,
         target: ChunkTarget,
         ahead: BTreeMap<u64, Bytes>,
         pulled: u64,
         heard_at: Nanos,
     },
-    /// All chunks are here and are what was offered. The dump is being saved.
-    Saving(ReceivedDump),
-    /// The dump is saved, and Raft was told of it.
-    Saved(ReceivedDump),
+    /// All chunks are here and are what was offered. The snapshot is being saved.
+    Saving(ReceivedSnapshot),
+    /// The snapshot is saved, and Raft was told of it.
+    Saved(ReceivedSnapshot),
 }
 
-/// Where the chunks of a dump go.
+/// Where the chunks of a snapshot go.
 pub(super) enum ChunkTarget {
     /// They are put together to the file that the leader has: for a machine without files.
     Memory(Vec<u8>),
@@ -142,17 +143,17 @@ pub(super) enum ChunkTarget {
 /// Chunks on their way into a machine's files.
 pub(super) struct Staging {
     pub(super) stage: Box<dyn Stage>,
-    /// Chunks whose turn has come, and where each ends in the dump's file.
+    /// Chunks whose turn has come, and where each ends in the snapshot's file.
     pub(super) waiting: VecDeque<(u64, Bytes)>,
     /// The job that is under way, and where its chunk ends.
     pub(super) job: Option<(u64, u64)>,
-    /// The dump's file is staged up to here.
+    /// The snapshot's file is staged up to here.
     pub(super) staged_to: u64,
 }
 
-/// A dump of which all is here, and is what was offered.
+/// A snapshot of which all is here, and is what was offered.
 #[derive(Clone)]
-pub(super) struct ReceivedDump {
+pub(super) struct ReceivedSnapshot {
     /// The number that this replica saves it under.
     pub(super) generation: u64,
     pub(super) head: Box<DumpHead>,
@@ -160,16 +161,16 @@ pub(super) struct ReceivedDump {
     /// What the machine is to restore.
     pub(super) body: Bytes,
     /// Length of what is saved, if a follower could be sent that, too.
-    pub(super) dump_len: Option<NonZeroU64>,
+    pub(super) snapshot_len: Option<NonZeroU64>,
 }
 
-/// A leader's dump that has taken the state's place. The record that makes it count is on its way to the disk.
+/// A leader's snapshot that has taken the state's place. The record that makes it count is on its way to the disk.
 pub(crate) struct Install {
     pub(crate) write: WriteId,
     pub(super) offer: Offer,
-    /// The number that this replica has saved the dump under.
+    /// The number that this replica has saved the snapshot under.
     pub(super) generation: u64,
-    pub(super) dump_len: Option<NonZeroU64>,
+    pub(super) snapshot_len: Option<NonZeroU64>,
     pub(super) descriptor: Bytes,
 }
 
@@ -179,7 +180,7 @@ impl ChunkTarget {
         matches!(self, Self::Files(Staging { job: Some(_), .. }))
     }
 
-    /// If the dump's file was read up to `read`, no chunk before the returned place takes memory.
+    /// If the snapshot's file was read up to `read`, no chunk before the returned place takes memory.
     pub(super) fn done_to(&self, read: u64) -> u64 {
         match self {
             Self::Files(staging) if staging.job.is_some() || !staging.waiting.is_empty() => staging.staged_to,
@@ -205,7 +206,7 @@ impl MultiRaft {
             self.check_change(slot);
             self.check_move(slot);
             self.check_split(slot);
-            self.maybe_dump_half(slot);
+            self.maybe_snapshot_half(slot);
             let replica = &self.replicas[slot];
             if !replica.work.outgoing.is_empty()
                 || replica.incoming.is_some()

@@ -1,11 +1,11 @@
-//! Where shards split, gets and writes go as the engine's clients send them: as errands, which follow new routes by the
-//! atlas of their node. Most writes count once. Their handles come and go, and have wrong clocks.
+//! Where shards split, gets and writes go as the engine's clients send them: as routed requests, which follow new
+//! routes by the routing table of their node. Most writes count once. Their handles come and go, and have wrong clocks.
 
 use crate::sim::client::{Call, ClientId};
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event};
-use floe::access::errand::Errand;
 use floe::access::once::Handle;
+use floe::access::routed_request::RoutedRequest;
 use floe::read_cell::ReadCells;
 use floe_shard::{Answer, CommandHead, Request, UnknownReason};
 use std::collections::BTreeMap;
@@ -15,16 +15,16 @@ use std::sync::Arc;
 const HANDLES: u32 = 3;
 
 #[derive(Default)]
-pub(crate) struct Errands {
+pub(crate) struct RoutedRequests {
     under_way: BTreeMap<ClientId, UnderWay>,
     /// Each with how far its clock is ahead.
     handles: BTreeMap<u32, (Arc<Handle>, u64)>,
 }
 
 struct UnderWay {
-    errand: Errand,
+    routed_request: RoutedRequest,
     node: usize,
-    /// The atlas of the process that was asked last.
+    /// The routing table of the process that was asked last.
     cells: Arc<ReadCells>,
     /// The checker's number for the write.
     command: u64,
@@ -33,11 +33,11 @@ struct UnderWay {
 }
 
 impl Cluster {
-    /// Sends a call to a node, as an errand if shards split.
+    /// Sends a call to a node, as a routed request if shards split.
     pub(crate) fn send_call(&mut self, client: ClientId, node: usize, mut call: Call) {
         let process = self.nodes[node].process.as_ref().filter(|_| self.plan.splits);
-        let Some((cells, (aim, command))) =
-            process.and_then(|it| Some((it.cells.clone(), self.clients.aim_of(client)?)))
+        let Some((cells, (routing_key, command))) =
+            process.and_then(|it| Some((it.cells.clone(), self.clients.routing_key_of(client)?)))
         else {
             return self.send_copy(client, node, call);
         };
@@ -53,29 +53,31 @@ impl Cluster {
                 Handle::new(self.random.next_u64().into()),
                 *self.random.pick(&[0, 0, 0, 100 * MS, 5 * SEC]),
             );
-            let handle = self.errands.handles.entry(client % HANDLES).or_insert(fresh.clone());
+            let handle = self.routed_requests.handles.entry(client % HANDLES).or_insert(fresh.clone());
             if self.random.percent(30) {
                 *handle = fresh;
             }
             once = handle.0.open(self.queue.now() + handle.1);
         }
-        let mut errand = Errand::new(call.request, aim, self.now() + call.patience_ns);
-        once.into_iter().for_each(|write| errand.count_once(write));
-        self.errands.under_way.insert(client, UnderWay { errand, node, cells, command, wants_sum });
-        self.go_on_errand(client);
+        let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.patience_ns);
+        once.into_iter().for_each(|write| routed_request.count_once(write));
+        self.routed_requests
+            .under_way
+            .insert(client, UnderWay { routed_request, node, cells, command, wants_sum });
+        self.route(client);
     }
 
-    /// Sends an errand's next copy.
-    pub(crate) fn go_on_errand(&mut self, client: ClientId) {
+    /// Sends a routed request's next copy.
+    pub(crate) fn route(&mut self, client: ClientId) {
         let now = self.now();
-        let UnderWay { errand, node, cells, command, .. } =
-            self.errands.under_way.get_mut(&client).expect("it was paused");
+        let UnderWay { routed_request, node, cells, command, .. } =
+            self.routed_requests.under_way.get_mut(&client).expect("it was paused");
         self.nodes[*node].process.iter().for_each(|process| *cells = process.cells.clone());
-        if let Err(answer) = errand.reroute(&cells.atlas) {
-            self.errands.under_way.remove(&client);
+        if let Err(answer) = routed_request.reroute(&cells.routing_table) {
+            self.routed_requests.under_way.remove(&client);
             return self.client_answer(client, Some(answer));
         }
-        let ((request, deadline), node) = (errand.copy(|| now), *node);
+        let ((request, deadline), node) = (routed_request.copy(|| now), *node);
         if let Request::Write { command: copy, .. } = &request {
             self.clients.durability.copied(*command, copy);
         }
@@ -84,22 +86,22 @@ impl Cluster {
 
     /// Takes the answer to a copy; `None` = its node has died.
     pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Answer>) {
-        let Some(mut under_way) = self.errands.under_way.remove(&client) else {
+        let Some(mut under_way) = self.routed_requests.under_way.remove(&client) else {
             return self.client_answer(client, answer);
         };
         // A remote client's connection may break when all is done.
         let answer = answer.filter(|_| !(self.faults_on && self.random.percent(3)));
         let answer = answer.unwrap_or(Answer::Unknown(UnknownReason::Disconnected));
         let is_in_doubt = matches!(answer, Answer::Unknown(_));
-        match under_way.errand.on_answer(self.now(), answer, &under_way.cells.atlas) {
+        match under_way.routed_request.on_answer(self.now(), answer, &under_way.cells.routing_table) {
             Ok(pause) => {
                 let late = if is_in_doubt { *self.random.pick(&[0, 0, 20 * MS, 400 * MS]) } else { 0 };
                 if is_in_doubt || self.nodes[under_way.node].process.is_none() {
                     under_way.node = self.random.index(self.nodes.len());
                 }
                 self.found.second_copies += u64::from(is_in_doubt);
-                self.errands.under_way.insert(client, under_way);
-                self.queue.after(pause + late, Event::Errand(client));
+                self.routed_requests.under_way.insert(client, under_way);
+                self.queue.after(pause + late, Event::RoutedRequest(client));
             }
             Err(answer) if under_way.wants_sum => match self.clients.take_sum(client, answer, &self.safety) {
                 Ok(answer) => self.client_answer(client, Some(answer)),

@@ -3,7 +3,7 @@
 
 use crate::config::WalSettings;
 use crate::space::Fill;
-use crate::worker::running::Running;
+use crate::worker::core::Core;
 use floe_raft::Nanos;
 use floe_shard::state_machine::Pressure;
 use floe_shard::{BusyReason, ShardId};
@@ -23,7 +23,7 @@ pub(crate) struct Round {
     bytes: u64,
 }
 
-impl Running {
+impl Core {
     /// Whether the disk has no room for new segments. Only freed ones can be used next.
     pub(crate) fn lacks_segments(&self) -> bool {
         self.wal.is_tight() || self.config.disk.fill() == Fill::Full

@@ -1,5 +1,5 @@
-//! The format of a dump's file. It has a head that says what the dump is, the state machine's own bytes, and a
-//! checksum. So a dump can be written, sent and taken apart piece by piece, however large it is.
+//! The format of a snapshot's file. It has a head that says what the snapshot is, the state machine's own bytes, and a
+//! checksum. So a snapshot can be written, sent and taken apart piece by piece, however large it is.
 //!
 //! ```text
 //!  0  magic "FLOEDUMP"
@@ -14,7 +14,7 @@
 //! The same bytes travel to a follower and may become its file. That is why neither replica nor generation is in
 //! them.
 //!
-//! A dump has the lowest version that can hold it, so that older releases read it: 2 without [`Results`], 3 with
+//! A snapshot has the lowest version that can hold it, so that older releases read it: 2 without [`Results`], 3 with
 //! results that have had no [`Expiry`](crate::Expiry), and 4 with all others.
 
 use crate::cursor::Cursor;
@@ -42,12 +42,12 @@ fn head_bytes_max(version: u32) -> usize {
     (1 << 20) + if version == VERSION_WITH_EXPIRY { ENCODED_BYTES_MAX } else { 0 }
 }
 
-/// Why bytes are not a dump. None of them may be used then.
+/// Why bytes are not a snapshot. None of them may be used then.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DumpError {
-    /// It doesn't begin as a dump does.
-    NotADump,
+    /// It doesn't begin as a snapshot does.
+    NotASnapshot,
     /// Written by another version.
     Version(u32),
     /// It ends within its head, or before its checksum.
@@ -69,30 +69,30 @@ pub enum DumpError {
 impl fmt::Display for DumpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotADump => write!(f, "not a dump"),
-            Self::Version(version) => write!(f, "a dump of version {version}, not known here"),
-            Self::Length { is } => write!(f, "{is} bytes are too few for a dump"),
+            Self::NotASnapshot => write!(f, "not a snapshot"),
+            Self::Version(version) => write!(f, "a snapshot of version {version}, not known here"),
+            Self::Length { is } => write!(f, "{is} bytes are too few for a snapshot"),
             Self::Checksum { is, should } => write!(f, "checksum {is:016x} instead of {should:016x}"),
-            Self::Head => write!(f, "the head of the dump makes no sense"),
+            Self::Head => write!(f, "the head of the snapshot makes no sense"),
         }
     }
 }
 
 impl std::error::Error for DumpError {}
 
-/// A whole dump file, to be written in the background.
-pub(crate) struct DumpFile {
+/// A whole snapshot file, to be written in the background.
+pub(crate) struct SnapshotFile {
     head: Vec<u8>,
     body: Box<dyn Dump>,
 }
 
-impl DumpFile {
+impl SnapshotFile {
     pub(crate) fn new(head: &DumpHead, results: &[u8], body: Box<dyn Dump>) -> Self {
         Self { head: encode_head(head, results), body }
     }
 }
 
-impl Dump for DumpFile {
+impl Dump for SnapshotFile {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let mut summed = Summed { out, digest: new_digest() };
         summed.write_all(&self.head)?;
@@ -124,14 +124,14 @@ fn new_digest() -> Digest {
     Digest::new(CrcAlgorithm::Crc64Nvme)
 }
 
-/// The file of a dump whose body is at hand.
+/// The file of a snapshot whose body is at hand.
 pub fn encode_dump(head: &DumpHead, body: &Bytes) -> Vec<u8> {
     encode_dump_with(head, &[], body)
 }
 
 /// [`encode_dump`] with encoded [`Results`].
 pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8> {
-    let file = Box::new(DumpFile::new(head, results, Box::new(body.clone())));
+    let file = Box::new(SnapshotFile::new(head, results, Box::new(body.clone())));
     let mut bytes = Vec::new();
     file.write(&mut bytes).expect("memory takes what it is given");
     bytes
@@ -153,7 +153,7 @@ fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
     let membership = head.membership.encode(b"");
     let parts = [&descriptor[..], &membership[..], results_len, results];
     let head_len = (FIXED_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()).next_multiple_of(8);
-    assert!(head_len <= head_bytes_max(version), "a dump's head of {head_len} bytes");
+    assert!(head_len <= head_bytes_max(version), "a snapshot's head of {head_len} bytes");
     let mut out = Vec::with_capacity(head_len);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
@@ -163,13 +163,13 @@ fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
     }
     out.extend_from_slice(&(descriptor.len() as u32).to_le_bytes());
     out.extend_from_slice(&(membership.len() as u32).to_le_bytes());
-    assert_eq!(out.len(), FIXED_BYTES, "the fixed part of a dump's head");
+    assert_eq!(out.len(), FIXED_BYTES, "the fixed part of a snapshot's head");
     parts.iter().for_each(|part| out.extend_from_slice(part));
     out.resize(head_len, 0);
     out
 }
 
-/// Checks every byte of a dump and takes it apart without copying its body. Needs the whole file;
+/// Checks every byte of a snapshot and takes it apart without copying its body. Needs the whole file;
 /// reads it once.
 ///
 /// # Errors
@@ -178,19 +178,19 @@ pub fn open_dump(bytes: &Bytes) -> Result<(DumpHead, Bytes), DumpError> {
     open_dump_with(bytes).map(|(head, _, body)| (head, body))
 }
 
-/// [`open_dump`] that also returns the dump's [`Results`].
+/// [`open_dump`] that also returns the snapshot's [`Results`].
 ///
 /// # Errors
 /// As there.
 pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpError> {
-    let mut reader = DumpReader::new(bytes.len() as u64);
+    let mut reader = SnapshotReader::new(bytes.len() as u64);
     let body = reader.take(bytes)?;
     Ok((reader.finish()?.clone(), reader.results, body))
 }
 
-/// Takes a dump's file apart as it comes in, in parts that are cut anywhere. Only its head is gathered in
+/// Takes a snapshot's file apart as it comes in, in parts that are cut anywhere. Only its head is gathered in
 /// memory.
-pub(crate) struct DumpReader {
+pub(crate) struct SnapshotReader {
     len: u64,
     read: u64,
     /// The head's bytes, until all of them are here.
@@ -203,7 +203,7 @@ pub(crate) struct DumpReader {
     foot: Vec<u8>,
 }
 
-impl DumpReader {
+impl SnapshotReader {
     pub(crate) fn new(len: u64) -> Self {
         let (head_bytes, foot) = (Vec::new(), Vec::new());
         Self {
@@ -223,7 +223,7 @@ impl DumpReader {
         self.read
     }
 
-    /// The dump's head, once it has come. Whether it is true only [`DumpReader::finish`] tells.
+    /// The snapshot's head, once it has come. Whether it is true only [`SnapshotReader::finish`] tells.
     pub(crate) fn head(&self) -> Option<&DumpHead> {
         self.head.as_ref()
     }
@@ -231,7 +231,7 @@ impl DumpReader {
     /// Takes the next part, and returns what of the body it holds, as a slice of it.
     ///
     /// # Errors
-    /// It can't be a dump.
+    /// It can't be a snapshot.
     pub(crate) fn take(&mut self, part: &Bytes) -> Result<Bytes, DumpError> {
         let left = self.len.saturating_sub(FOOT_BYTES as u64).saturating_sub(self.read);
         let summed = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
@@ -274,7 +274,7 @@ impl DumpReader {
         };
         let head = self.head.as_ref().ok_or(DumpError::Length { is: self.read })?;
         let (is, should) = (self.digest.finalize(), u64::from_le_bytes(*should));
-        if is != should && !is_planted(Planted::DumpNotChecked) {
+        if is != should && !is_planted(Planted::SnapshotNotChecked) {
             return Err(DumpError::Checksum { is, should });
         }
         Ok(head)
@@ -284,7 +284,7 @@ impl DumpReader {
 /// Length of the head that begins so; `None` = its first bytes aren't there yet.
 fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
     if !MAGIC.starts_with(&bytes[..bytes.len().min(MAGIC.len())]) {
-        return Err(DumpError::NotADump);
+        return Err(DumpError::NotASnapshot);
     }
     let mut cursor = Cursor::new(bytes);
     let (Some(_), Some(version), Some(len)) = (cursor.take(MAGIC.len()), cursor.u32(), cursor.len32()) else {
@@ -332,7 +332,7 @@ mod tests {
         let membership = descriptor.membership();
         let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 17), descriptor, membership };
         let mut bytes = Vec::new();
-        Box::new(DumpFile::new(&head, &[], MemoryStore::new().dump())).write(&mut bytes).unwrap();
+        Box::new(SnapshotFile::new(&head, &[], MemoryStore::new().dump())).write(&mut bytes).unwrap();
         (head, Bytes::from(bytes))
     }
 
@@ -350,7 +350,7 @@ mod tests {
         let whole = open_dump(&bytes).unwrap().1;
         for first in 0..bytes.len() {
             for second in [first, first + 3, first + 9].map(|at| at.min(bytes.len())) {
-                let mut reader = DumpReader::new(bytes.len() as u64);
+                let mut reader = SnapshotReader::new(bytes.len() as u64);
                 let parts = [0..first, first..second, second..bytes.len()].map(|part| bytes.slice(part));
                 let body: Vec<u8> = parts.iter().flat_map(|part| reader.take(part).unwrap()).collect();
                 assert_eq!((reader.read(), reader.head()), (bytes.len() as u64, Some(&head)));
@@ -373,7 +373,7 @@ mod tests {
         assert!(matches!(open_dump(&longer), Err(DumpError::Checksum { .. })));
         assert_eq!(open_dump(&Bytes::new()), Err(DumpError::Length { is: 0 }));
         assert_eq!(open_dump(&bytes.slice(..50)), Err(DumpError::Length { is: 50 }));
-        assert_eq!(open_dump(&Bytes::from_static(b"something else")), Err(DumpError::NotADump));
+        assert_eq!(open_dump(&Bytes::from_static(b"something else")), Err(DumpError::NotASnapshot));
     }
 
     #[test]
@@ -381,7 +381,7 @@ mod tests {
         let (_, bytes) = sample();
         let mut endless = bytes.to_vec();
         endless[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
-        let mut reader = DumpReader::new(u64::MAX);
+        let mut reader = SnapshotReader::new(u64::MAX);
         assert_eq!(reader.take(&Bytes::from(endless).slice(..16)), Err(DumpError::Head));
     }
 }

@@ -1,11 +1,11 @@
-//! A desk is the set of remote clients that one thread serves. That thread is a core, whose ring waits for the desk
-//! along with everything else. Before a turn the core reads what the clients have sent. After the turn it gives each of
-//! them all its answers in one write.
+//! A client poller is the set of remote clients that one thread serves. That thread is a core, whose ring waits for the
+//! client poller along with everything else. Before a turn the core reads what the clients have sent. After the turn it
+//! gives each of them all its answers in one write.
 //!
-//! A desk is never left alone: when a core drops its [`DeskLoan`], the desk gets a thread of its own. So clients are
-//! answered and can ask how the node stands after a core has ended.
+//! A client poller is never left alone: when a core drops its [`PollerLoan`], the client poller gets a thread of its
+//! own. So clients are answered and can ask how the node stands after a core has ended.
 //!
-//! Other threads reach a desk through its [`Door`]. The gateway decides what a client's frames mean.
+//! Other threads reach a client poller through its [`PollerHandle`]. The gateway decides what a client's frames mean.
 
 use super::session::Session;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
@@ -25,15 +25,15 @@ const TURN_BYTES_MAX: usize = 1 << 20;
 /// Takes a client's frame, and must not wait. An error ends the session. It is dropped when the session has ended.
 pub(crate) type OnFrame = Box<dyn FnMut(Frame) -> Result<(), String> + Send>;
 
-/// A session, with what only the desk's thread needs of it.
+/// A session, with what only the client poller's thread needs of it.
 struct Guest {
     session: Arc<Session>,
     reader: FrameReader,
     on_frame: OnFrame,
 }
 
-/// The way to a desk from any thread. Its descriptor can be read while the desk has something to do.
-pub struct Door {
+/// The way to a client poller from any thread. Its descriptor can be read while the client poller has something to do.
+pub struct PollerHandle {
     pub(super) sockets: Epoll,
     bell: Doorbell,
     news: Mutex<News>,
@@ -44,21 +44,26 @@ struct News {
     arrived: Vec<Guest>,
     /// Numbers of the sessions that have something to send.
     due: Vec<u64>,
-    /// The desk will look at `due` without another ring of the bell.
+    /// The client poller will look at `due` without another ring of the bell.
     is_noticed: bool,
     is_closed: bool,
 }
 
-impl Door {
-    /// Makes a desk.
-    pub(crate) fn open() -> io::Result<(Arc<Self>, DeskLoan)> {
-        let door = Arc::new(Self { sockets: Epoll::new()?, bell: Doorbell::new()?, news: Mutex::default() });
-        door.sockets.add(door.bell.as_fd(), BELL)?;
-        let desk = Desk { door: Arc::clone(&door), guests: BTreeMap::new(), buffer: vec![0; BUFFER_BYTES] };
-        Ok((door, DeskLoan(Some(desk))))
+impl PollerHandle {
+    /// Makes a client poller.
+    pub(crate) fn open() -> io::Result<(Arc<Self>, PollerLoan)> {
+        let poller_handle =
+            Arc::new(Self { sockets: Epoll::new()?, bell: Doorbell::new()?, news: Mutex::default() });
+        poller_handle.sockets.add(poller_handle.bell.as_fd(), BELL)?;
+        let client_poller = ClientPoller {
+            poller_handle: Arc::clone(&poller_handle),
+            guests: BTreeMap::new(),
+            buffer: vec![0; BUFFER_BYTES],
+        };
+        Ok((poller_handle, PollerLoan(Some(client_poller))))
     }
 
-    /// Has the desk serve a session that was made with this door.
+    /// Has the client poller serve a session that was made with this poller handle.
     pub(crate) fn enter(&self, session: Arc<Session>, on_frame: OnFrame) -> io::Result<()> {
         let mut news = self.news.lock();
         if news.is_closed {
@@ -80,12 +85,12 @@ impl Door {
         }
     }
 
-    /// Wakes whoever waits for the desk.
+    /// Wakes whoever waits for the client poller.
     pub fn ring(&self) {
         self.bell.ring();
     }
 
-    /// Ends the desk's own thread, and with it all sessions.
+    /// Ends the client poller's own thread, and with it all sessions.
     pub(crate) fn close(&self) {
         self.news.lock().is_closed = true;
         self.ring();
@@ -96,34 +101,34 @@ impl Door {
     }
 }
 
-impl AsFd for Door {
+impl AsFd for PollerHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.sockets.as_fd()
     }
 }
 
 /// See the head of this file.
-pub struct Desk {
+pub struct ClientPoller {
     /// What to wait for.
-    pub door: Arc<Door>,
+    pub poller_handle: Arc<PollerHandle>,
     guests: BTreeMap<u64, Guest>,
     buffer: Vec<u8>,
 }
 
-impl Desk {
-    /// Promises a call of [`Desk::send`] before this thread sleeps, so that answers ring no bell until then.
+impl ClientPoller {
+    /// Promises a call of [`ClientPoller::send`] before this thread sleeps, so that answers ring no bell until then.
     pub fn attend(&self) {
-        self.door.news.lock().is_noticed = true;
+        self.poller_handle.news.lock().is_noticed = true;
     }
 
     /// Takes in what clients have sent. With `waits` it first waits until there is something to do.
     pub fn receive(&mut self, waits: bool) {
-        let all = self.door.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
+        let all = self.poller_handle.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
         let part = TURN_BYTES_MAX / all.len().max(1);
         self.seat_arrived();
         for ready in all {
             if ready.token == BELL {
-                self.door.bell.silence();
+                self.poller_handle.bell.silence();
             } else if ready.is_over {
                 self.guests.remove(&ready.token);
             } else if let Some(guest) = self.guests.get_mut(&ready.token) {
@@ -137,7 +142,7 @@ impl Desk {
 
     /// Sends the answers that have come.
     pub fn send(&mut self) {
-        let mut news = self.door.news.lock();
+        let mut news = self.poller_handle.news.lock();
         news.is_noticed = false;
         let due = std::mem::take(&mut news.due);
         drop(news);
@@ -146,21 +151,21 @@ impl Desk {
     }
 
     fn seat_arrived(&mut self) {
-        let arrived = std::mem::take(&mut self.door.news.lock().arrived);
+        let arrived = std::mem::take(&mut self.poller_handle.news.lock().arrived);
         self.guests.extend(arrived.into_iter().map(|guest| (guest.session.number, guest)));
     }
 
     fn serve_until_closed(mut self) {
-        while !self.door.is_closed() {
+        while !self.poller_handle.is_closed() {
             self.send();
             self.receive(true);
         }
     }
 }
 
-impl Drop for Desk {
+impl Drop for ClientPoller {
     fn drop(&mut self) {
-        self.door.close();
+        self.poller_handle.close();
         self.seat_arrived();
     }
 }
@@ -192,21 +197,21 @@ impl Drop for Guest {
     }
 }
 
-/// A desk for a core to serve. Dropping it gives the desk a thread of its own.
-pub struct DeskLoan(Option<Desk>);
+/// A client poller for a core to serve. Dropping it gives the client poller a thread of its own.
+pub struct PollerLoan(Option<ClientPoller>);
 
-impl DeskLoan {
-    /// The desk.
-    pub fn desk(&mut self) -> &mut Desk {
+impl PollerLoan {
+    /// The client poller.
+    pub fn client_poller(&mut self) -> &mut ClientPoller {
         self.0.as_mut().expect("it is taken only when the loan is dropped")
     }
 }
 
-impl Drop for DeskLoan {
+impl Drop for PollerLoan {
     fn drop(&mut self) {
-        let Some(desk) = self.0.take() else { return };
+        let Some(client_poller) = self.0.take() else { return };
         let thread = std::thread::Builder::new().name("floe-desk".into());
-        if let Err(error) = thread.spawn(move || desk.serve_until_closed()) {
+        if let Err(error) = thread.spawn(move || client_poller.serve_until_closed()) {
             tracing::error!(%error, "clients are disconnected: no thread can be started for them");
         }
     }

@@ -13,9 +13,9 @@ use floe_raft::{Mark, ReplicaId};
 const READS_MAX: usize = 4;
 
 impl MultiRaft {
-    /// A chunk of a dump was read, or couldn't be.
+    /// A chunk of a snapshot was read, or couldn't be.
     pub fn dump_read(&mut self, token: u64, part: Result<Bytes, String>) {
-        let Some(ChunkRead { slot, to, generation, offset }) = self.dumps.reads.remove(&token) else {
+        let Some(ChunkRead { slot, to, generation, offset }) = self.snapshots.reads.remove(&token) else {
             return;
         };
         let now = self.now;
@@ -33,8 +33,8 @@ impl MultiRaft {
         self.send_chunk(slot, to, generation, offset, data);
     }
 
-    /// A follower needs the state. It is offered the newest dump, if that is of use to another node and the log goes on
-    /// from there; else one is made.
+    /// A follower needs the state. It is offered the newest snapshot, if that is of use to another node and the log
+    /// goes on from there; else one is made.
     pub(crate) fn begin_transfer(&mut self, slot: usize, to: ReplicaId) {
         if let Some(at) = self.replicas[slot].work.outgoing.iter().position(|outgoing| outgoing.to == to) {
             self.end_outgoing_at(slot, at, None);
@@ -43,30 +43,30 @@ impl MultiRaft {
         if replica.route(to).is_none() {
             return replica.raft.report_snapshot(to, false);
         }
-        let state = OutgoingState::AwaitsDump;
+        let state = OutgoingState::AwaitsSnapshot;
         replica.work.outgoing.push(Outgoing { to, state, remove_after: false });
         let reaches_log = replica.base.flushed.index + 1 >= replica.raft.first_index();
-        let has_dump = replica.base.dump_len.is_some();
+        let has_snapshot = replica.base.snapshot_len.is_some();
         self.watched.insert(slot);
-        if has_dump && reaches_log {
+        if has_snapshot && reaches_log {
             self.offer_base_or_give_up(slot);
         } else {
-            self.want_dump(slot);
+            self.want_snapshot(slot);
         }
     }
 
-    /// Followers that wait for a dump are offered the one that the log names. If that is of no use to them, they are
-    /// given up for now.
+    /// Followers that wait for a snapshot are offered the one that the log names. If that is of no use to them, they
+    /// are given up for now.
     pub(super) fn offer_base_or_give_up(&mut self, slot: usize) {
-        let Base { generation, flushed, dump_len, .. } = self.replicas[slot].base;
-        self.offer_or_give_up(slot, dump_len.map(|len| (generation, flushed, len.get())));
+        let Base { generation, flushed, snapshot_len, .. } = self.replicas[slot].base;
+        self.offer_or_give_up(slot, snapshot_len.map(|len| (generation, flushed, len.get())));
     }
 
-    /// Followers that wait for a dump are offered this one (number, mark, length), or given up for now.
-    pub(super) fn offer_or_give_up(&mut self, slot: usize, dump: Option<(u64, Mark, u64)>) {
-        while let Some(at) = self.replicas[slot].work.outgoing.iter().position(Outgoing::awaits_dump) {
-            match dump {
-                Some(dump) => self.offer(slot, at, dump),
+    /// Followers that wait for a snapshot are offered this one (number, mark, length), or given up for now.
+    pub(super) fn offer_or_give_up(&mut self, slot: usize, snapshot: Option<(u64, Mark, u64)>) {
+        while let Some(at) = self.replicas[slot].work.outgoing.iter().position(Outgoing::awaits_snapshot) {
+            match snapshot {
+                Some(snapshot) => self.offer(slot, at, snapshot),
                 None => self.end_outgoing_at(slot, at, Some(false)),
             }
         }
@@ -96,13 +96,13 @@ impl MultiRaft {
         }
     }
 
-    /// Once per heartbeat: a follower that lags in many shards accepts a few dumps at a time.
+    /// Once per heartbeat: a follower that lags in many shards accepts a few snapshots at a time.
     pub(super) fn repeat_offers(&mut self, slot: usize) {
         (0..self.replicas[slot].work.outgoing.len()).for_each(|at| self.send_offer(slot, at));
     }
 
     /// A follower asks for a chunk. With `len` 0 it says how far it is.
-    pub(crate) fn on_dump_pull(
+    pub(crate) fn on_snapshot_pull(
         &mut self,
         slot: usize,
         from: ReplicaId,
@@ -128,7 +128,7 @@ impl MultiRaft {
             return self.end_outgoing_at(slot, at, Some(true));
         }
         // All reads for this follower count: those of an earlier offer may still be under way.
-        let reads = self.dumps.reads.values().filter(|read| read.slot == slot && read.to == from).count();
+        let reads = self.snapshots.reads.values().filter(|read| read.slot == slot && read.to == from).count();
         if len > 0 && len <= DUMP_PULL_BYTES_MAX && offset.is_multiple_of(4096) && reads < READS_MAX {
             let len = u64::from(len).min(total - offset) as u32;
             self.read_chunk(ChunkRead { slot, to: from, generation, offset }, len);
@@ -136,8 +136,8 @@ impl MultiRaft {
     }
 
     fn read_chunk(&mut self, read: ChunkRead, len: u32) {
-        let token = self.dumps.read_next;
-        self.dumps.read_next += 1;
+        let token = self.snapshots.read_next;
+        self.snapshots.read_next += 1;
         let replica = &self.replicas[read.slot];
         self.next_output.dump_reads.push(DumpRead {
             token,
@@ -147,7 +147,7 @@ impl MultiRaft {
             offset: read.offset,
             len,
         });
-        self.dumps.reads.insert(token, read);
+        self.snapshots.reads.insert(token, read);
     }
 
     fn send_chunk(&mut self, slot: usize, to: ReplicaId, generation: u64, offset: u64, data: Bytes) {
@@ -166,7 +166,7 @@ impl MultiRaft {
         }
     }
 
-    /// A transfer is over. Raft is told whether the follower has the dump, unless `delivered` is `None`.
+    /// A transfer is over. Raft is told whether the follower has the snapshot, unless `delivered` is `None`.
     pub(super) fn end_outgoing_at(&mut self, slot: usize, at: usize, delivered: Option<bool>) {
         let replica = &mut self.replicas[slot];
         let ended = replica.work.outgoing.remove(at);
@@ -176,7 +176,7 @@ impl MultiRaft {
         if let OutgoingState::Offered { generation, .. } = ended.state
             && ended.remove_after
         {
-            self.remove_dump(slot, generation);
+            self.remove_snapshot(slot, generation);
         }
         self.touch(slot);
     }

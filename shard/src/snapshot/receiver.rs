@@ -1,8 +1,8 @@
 //! The follower's side of a transfer. `transfer.rs` shows how it goes.
 
-use super::file::{DumpFile, DumpReader};
+use super::file::{SnapshotFile, SnapshotReader};
 use super::transfer::{
-    ChunkTarget, INCOMING_MAX, Incoming, IncomingState, Install, Offer, ReceivedDump, Staging,
+    ChunkTarget, INCOMING_MAX, Incoming, IncomingState, Install, Offer, ReceivedSnapshot, Staging,
 };
 use crate::group::Replica;
 use crate::ids::{CoreAddr, ShardId};
@@ -21,8 +21,8 @@ use std::num::NonZeroU64;
 const PULLS_IN_FLIGHT: u64 = 2;
 
 impl MultiRaft {
-    /// A leader offers a dump.
-    pub(crate) fn on_dump_offer(&mut self, slot: usize, sender: CoreAddr, offer: Offer) {
+    /// A leader offers a snapshot.
+    pub(crate) fn on_snapshot_offer(&mut self, slot: usize, sender: CoreAddr, offer: Offer) {
         let replica = &self.replicas[slot];
         let is_members = replica.route(offer.from) == Some(sender);
         if !is_members || offer.term < replica.raft.term() || replica.install.is_some() {
@@ -41,20 +41,20 @@ impl MultiRaft {
             }
             Some(_) => return,
         }
-        if self.dumps.incoming >= INCOMING_MAX {
+        if self.snapshots.incoming >= INCOMING_MAX {
             return self.send_pull(slot, offer, 0, 0);
         }
         let Some(target) = self.replicas[slot].make_room(offer.len) else { return };
-        let (reader, ahead) = (Box::new(DumpReader::new(offer.len)), BTreeMap::new());
+        let (reader, ahead) = (Box::new(SnapshotReader::new(offer.len)), BTreeMap::new());
         let state = IncomingState::Pulling { reader, target, ahead, pulled: 0, heard_at: self.now };
         self.replicas[slot].incoming = Some(Box::new(Incoming { offer, state }));
-        self.dumps.incoming += 1;
+        self.snapshots.incoming += 1;
         self.watched.insert(slot);
         self.pull(slot);
     }
 
     /// A chunk has come.
-    pub(crate) fn on_dump_chunk(
+    pub(crate) fn on_snapshot_chunk(
         &mut self,
         slot: usize,
         from: ReplicaId,
@@ -77,7 +77,7 @@ impl MultiRaft {
         }
         *heard_at = now;
         if incoming.add_chunk(offset, data, shard).is_none() {
-            return self.drop_bad_dump(slot);
+            return self.drop_bad_snapshot(slot);
         }
         self.go_on_receiving(slot);
     }
@@ -113,7 +113,7 @@ impl MultiRaft {
         let (ends_at, job) = match (staging.waiting.pop_front(), reader.finish()) {
             (Some((ends_at, chunk)), _) => (ends_at, staging.stage.take(chunk)),
             (None, Ok(head)) => (incoming.offer.len, staging.stage.finish(head)),
-            (None, Err(_)) => return self.drop_bad_dump(slot),
+            (None, Err(_)) => return self.drop_bad_snapshot(slot),
         };
         staging.job = Some((self.jobs.stage(shard, id, job, &mut self.next_output), ends_at));
     }
@@ -132,7 +132,8 @@ impl MultiRaft {
         match done {
             Ok(JobDone::Staged(body)) => {
                 let head = reader.head().expect("it was read before all was staged").clone();
-                let data = Box::new(DumpFile::new(&head, &reader.results.encode(), Box::new(body.clone())));
+                let data =
+                    Box::new(SnapshotFile::new(&head, &reader.results.encode(), Box::new(body.clone())));
                 let results = std::mem::take(&mut reader.results);
                 self.save_received(slot, data, (head, results, body), None);
             }
@@ -177,43 +178,48 @@ impl MultiRaft {
         else {
             return;
         };
-        let Ok(head) = reader.finish().cloned() else { return self.drop_bad_dump(slot) };
+        let Ok(head) = reader.finish().cloned() else { return self.drop_bad_snapshot(slot) };
         let bytes = Bytes::from(std::mem::take(buffer));
         let (body, len) = (reader.body_of(&bytes), NonZeroU64::new(incoming.offer.len));
         let results = std::mem::take(&mut reader.results);
         self.save_received(slot, Box::new(bytes), (head, results, body), len);
     }
 
-    /// The dump is whole and right: it is saved under a number of this replica's own.
+    /// The snapshot is whole and right: it is saved under a number of this replica's own.
     fn save_received(
         &mut self,
         slot: usize,
         data: Box<dyn Dump>,
         (head, results, body): (DumpHead, Results, Bytes),
-        dump_len: Option<NonZeroU64>,
+        snapshot_len: Option<NonZeroU64>,
     ) {
         let replica = &mut self.replicas[slot];
         let generation = replica.take_generation();
         let (shard, id) = (replica.shard, replica.id);
         let incoming = replica.incoming.as_mut().expect("it has just arrived");
-        incoming.state =
-            IncomingState::Saving(ReceivedDump { generation, head: Box::new(head), results, body, dump_len });
+        incoming.state = IncomingState::Saving(ReceivedSnapshot {
+            generation,
+            head: Box::new(head),
+            results,
+            body,
+            snapshot_len,
+        });
         self.next_output.dump_saves.push(DumpSave { shard, replica: id, generation, data, is_long: false });
     }
 
     /// What came is not what was offered; the leader will offer again.
-    fn drop_bad_dump(&mut self, slot: usize) {
+    fn drop_bad_snapshot(&mut self, slot: usize) {
         self.stats.bad_dumps += 1;
         self.drop_incoming(slot);
     }
 
-    /// A leader's dump was saved, or couldn't be: Raft is told, or the transfer given up.
+    /// A leader's snapshot was saved, or couldn't be: Raft is told, or the transfer given up.
     pub(super) fn on_transfer_saved(&mut self, slot: usize, generation: u64, ok: Result<u64, String>) {
         let replica = &mut self.replicas[slot];
         match replica.incoming.take() {
             Some(mut incoming) if incoming.is_saving(generation) => {
                 if ok.is_err() {
-                    self.dumps.incoming -= 1;
+                    self.snapshots.incoming -= 1;
                     replica.machine.unstage();
                     return self.push_remove(slot, generation);
                 }
@@ -236,9 +242,9 @@ impl MultiRaft {
         }
     }
 
-    /// Raft was told of a saved dump and doesn't want it any more: the log has got there by itself, or
+    /// Raft was told of a saved snapshot and doesn't want it any more: the log has got there by itself, or
     /// another leader rules. The old leader is told that nothing more is needed.
-    pub(crate) fn drop_unwanted_dump(&mut self, slot: usize, is_wanted: bool) {
+    pub(crate) fn drop_unwanted_snapshot(&mut self, slot: usize, is_wanted: bool) {
         let Some(incoming) = &self.replicas[slot].incoming else { return };
         if is_wanted || !matches!(incoming.state, IncomingState::Saved(_)) {
             return;
@@ -251,9 +257,9 @@ impl MultiRaft {
     /// Gives the transfer up on this side.
     pub(crate) fn drop_incoming(&mut self, slot: usize) {
         if let Some(incoming) = self.replicas[slot].incoming.take() {
-            self.dumps.incoming -= 1;
+            self.snapshots.incoming -= 1;
             self.replicas[slot].machine.unstage();
-            // A dump that is being saved is removed when that is reported.
+            // A snapshot that is being saved is removed when that is reported.
             if let IncomingState::Saved(received) = incoming.state {
                 self.push_remove(slot, received.generation);
             }
@@ -261,7 +267,7 @@ impl MultiRaft {
     }
 
     /// Swaps the state and writes the record that makes it count.
-    pub(crate) fn install_dump(
+    pub(crate) fn install_snapshot(
         &mut self,
         slot: usize,
         write: WriteId,
@@ -271,20 +277,22 @@ impl MultiRaft {
         let SnapshotInstall { mark, keep_suffix, .. } = install;
         let replica = &mut self.replicas[slot];
         let incoming = replica.incoming.take().expect("Raft installs only what was saved");
-        self.dumps.incoming -= 1;
+        self.snapshots.incoming -= 1;
         let Incoming { offer, state } = *incoming;
         assert!(
             offer.mark == mark,
-            "{}: the dump at {} was saved, but {mark} is installed",
+            "{}: the snapshot at {} was saved, but {mark} is installed",
             replica.shard,
             offer.mark
         );
-        let IncomingState::Saved(ReceivedDump { generation, head, results, body, dump_len }) = state else {
+        let IncomingState::Saved(ReceivedSnapshot { generation, head, results, body, snapshot_len }) = state
+        else {
             panic!("{}: {mark} is installed before it is saved", replica.shard)
         };
         if let Err(why) = replica.machine.restore(&body) {
-            let why =
-                format!("the dump at {mark} can't be restored: {why}; has its node another kind of store?");
+            let why = format!(
+                "the snapshot at {mark} can't be restored: {why}; has its node another kind of store?"
+            );
             replica.break_down(why);
             return;
         }
@@ -297,13 +305,13 @@ impl MultiRaft {
         replica.work.fetching = None;
         replica.applied = mark;
         *replica.results = results;
-        // A leader sends a dump from after a split only once that is finished.
+        // A leader sends a snapshot from after a split only once that is finished.
         replica.work.splitting = None;
         self.splits.on_descriptor(&head.descriptor);
         replica.change_descriptor(head.descriptor);
         replica.dumping.on_replaced();
         replica.refresh_routes(self.leadership.peers(), &mut self.interner);
-        let install = Install { write, offer, generation, dump_len, descriptor: descriptor.clone() };
+        let install = Install { write, offer, generation, snapshot_len, descriptor: descriptor.clone() };
         replica.install = Some(Box::new(install));
         let (shard, id) = (replica.shard, replica.id);
         out.writes.push(LogWrite::SnapshotInstall {
@@ -333,21 +341,21 @@ impl MultiRaft {
     pub(crate) fn finish_install(&mut self, slot: usize) {
         let replica = &mut self.replicas[slot];
         let Some(install) = replica.install.take() else { return };
-        let Install { offer, generation, dump_len, descriptor, .. } = *install;
+        let Install { offer, generation, snapshot_len, descriptor, .. } = *install;
         replica.raft.snapshot_installed(offer.mark);
         let before = std::mem::replace(&mut replica.base.generation, generation);
         replica.base.flushed = offer.mark;
         replica.set_base_descriptor(descriptor);
-        replica.base.dump_len = dump_len;
+        replica.base.snapshot_len = snapshot_len;
         replica.machine.installed();
         if std::mem::take(&mut replica.dumping.reset_after) {
             replica.write_reset();
         }
         if before > 0 {
-            self.remove_dump(slot, before);
+            self.remove_snapshot(slot, before);
         }
         if self.leadership.may_lead(slot) {
-            // A replica that was created empty may campaign from now on, even if the dump is from before a split.
+            // A replica that was created empty may campaign from now on, even if the snapshot is from before a split.
             self.lend(|_, table| table.set_wedged(slot, false));
         }
         self.stats.installs += 1;
@@ -356,7 +364,7 @@ impl MultiRaft {
 }
 
 impl Replica {
-    /// Where the chunks of a dump of `len` bytes are going to go; `None` = there is no room.
+    /// Where the chunks of a snapshot of `len` bytes are going to go; `None` = there is no room.
     fn make_room(&mut self, len: u64) -> Option<ChunkTarget> {
         if self.machine.has_files() {
             let (stage, waiting) = (self.machine.stage(), VecDeque::new());
@@ -369,7 +377,7 @@ impl Replica {
 }
 
 impl Incoming {
-    /// Whether this dump was asked for and nothing of it has come: the leader had not heard that when it offered it
+    /// Whether this snapshot was asked for and nothing of it has come: the leader had not heard that when it offered it
     /// again.
     fn waits_for(&self, again: Offer) -> bool {
         let has_nothing = matches!(&self.state, IncomingState::Pulling { reader, .. } if reader.read() == 0);
@@ -397,7 +405,7 @@ impl Incoming {
         reader.head().is_none_or(is_offered).then_some(())
     }
 
-    /// Whether the dump has a number among this replica's: it is being saved, or was.
+    /// Whether the snapshot has a number among this replica's: it is being saved, or was.
     pub(super) fn has_generation(&self) -> bool {
         matches!(self.state, IncomingState::Saving(_) | IncomingState::Saved(_))
     }
@@ -416,7 +424,7 @@ impl Incoming {
     /// What the replica's own Raft is told. The leader didn't send it now: it says nothing about when the
     /// leader was last alive.
     fn install_message(&self, to: ReplicaId) -> Message {
-        let IncomingState::Saving(ReceivedDump { head, .. }) = &self.state else {
+        let IncomingState::Saving(ReceivedSnapshot { head, .. }) = &self.state else {
             panic!("{}: told to Raft before it is saved", self.offer.mark)
         };
         let Offer { from, term, mark, .. } = self.offer;

@@ -1,7 +1,8 @@
-//! What the threads of one node share about their cluster. Cores look at the board regularly, so nobody is woken.
+//! What the threads of one node share about their cluster. Cores look at the cluster state regularly, so nobody is
+//! woken.
 
-use super::question::{Card, ShardReport};
-use super::registry::{NodeRecord, Policy, Registry, Standing};
+use super::meta_request::{NodeInfo, ShardReport};
+use super::registry::{MemberState, NodeRecord, Policy, Registry};
 use super::status::ClusterStatus;
 use crate::seam::boot_record::{BootRecord, Founding, Stage};
 use bytes::Bytes;
@@ -13,20 +14,20 @@ use std::sync::Arc;
 
 /// What a node's configuration says.
 #[derive(Clone, Debug)]
-pub struct BoardSetup {
+pub struct ClusterStateSetup {
     /// The cluster's number.
     pub cluster: u128,
     /// The settings that the first shards were made from.
     pub founding: Founding,
     /// This node. Its store and its boot epoch follow when it has booted.
-    pub card: Card,
+    pub node_info: NodeInfo,
     /// The nodes in `members`, with their addresses.
     pub listed: BTreeMap<NodeId, String>,
     /// The kind of the shards' state machine.
     pub machine: String,
     /// Whether that machine can split.
     pub can_split: bool,
-    /// The settings of the cluster, if this node becomes its first steward.
+    /// The settings of the cluster, if this node becomes its first placement driver.
     pub policy: Policy,
     /// Time between two reports. While something moves it is a tenth of this.
     pub interval_ns: Nanos,
@@ -34,24 +35,24 @@ pub struct BoardSetup {
 
 /// See the head of this file.
 #[derive(Debug)]
-pub struct Board {
-    pub(crate) setup: BoardSetup,
+pub struct ClusterState {
+    pub(crate) setup: ClusterStateSetup,
     pins: Mutex<Pins>,
 }
 
-/// What is pinned to the board.
+/// What is pinned to the cluster state.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    pub card: Card,
+    pub node_info: NodeInfo,
     pub registry: Option<Arc<Registry>>,
-    /// What the steward said last, and when.
+    /// What the placement driver said last, and when.
     pub status: Option<(Nanos, ClusterStatus)>,
-    pub steward_term: u64,
-    /// Somebody waits for the next reply of the steward.
+    pub placement_term: u64,
+    /// Somebody waits for the next reply of the placement driver.
     pub wants_news: bool,
     /// From the first shard's core to the meta shard's: the descriptor to found that with.
     pub founders: Option<Descriptor>,
-    /// From the cores: what the steward is yet to be told.
+    /// From the cores: what the placement driver is yet to be told.
     pub untold: BTreeMap<ShardId, ShardReport>,
     /// From each core: when it last looked at its replicas, and how many it had.
     pub cores: BTreeMap<u16, (Nanos, u64)>,
@@ -69,13 +70,13 @@ pub(crate) struct Pins {
     may_be_taken_over: bool,
     /// Shards whose voters here don't exist.
     pub missed: BTreeMap<ShardId, Missed>,
-    /// Cards that nodes have shown this one themselves. They count until the registry knows of the same start.
-    shown: BTreeMap<u64, Card>,
-    /// Where others say that nodes are. Such a node is asked there for its card.
+    /// Node infos that nodes have shown this one themselves. They count until the registry knows of the same start.
+    shown: BTreeMap<u64, NodeInfo>,
+    /// Where others say that nodes are. Such a node is asked there for its node info.
     pub hearsay: BTreeSet<(NodeId, String)>,
     /// The boot epoch with which each peer has connected last.
     starts: BTreeMap<u64, u64>,
-    /// This node runs on an older copy of its directory, so it doesn't show its card.
+    /// This node runs on an older copy of its directory, so it doesn't show its node info.
     pub is_older_copy: bool,
     /// The nodes whose last connection was with a protocol before version 6.
     pub outdated: BTreeSet<NodeId>,
@@ -88,14 +89,15 @@ pub(crate) struct Missed {
     pub start: Bytes,
     /// Since when no replica here is known to have that key.
     pub since: Nanos,
-    /// The shard's replica on this node, as the directory listed it when the steward heard this store.
+    /// The shard's replica on this node, as the directory listed it when the placement driver heard this store.
     pub listed: Option<ReplicaId>,
 }
 
-impl Board {
-    /// A board with the copy of the registry that the node has kept.
-    pub fn new(setup: BoardSetup, copy: Option<Registry>) -> Arc<Self> {
-        let pins = Pins { card: setup.card.clone(), registry: copy.map(Arc::new), ..Pins::default() };
+impl ClusterState {
+    /// A cluster state with the copy of the registry that the node has kept.
+    pub fn new(setup: ClusterStateSetup, copy: Option<Registry>) -> Arc<Self> {
+        let pins =
+            Pins { node_info: setup.node_info.clone(), registry: copy.map(Arc::new), ..Pins::default() };
         Arc::new(Self { setup, pins: Mutex::new(pins) })
     }
 
@@ -103,12 +105,12 @@ impl Board {
         self.pins.lock()
     }
 
-    /// Completes the node's card.
+    /// Completes the node's info.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
         self.pins().may_be_taken_over =
             record.settled && !record.knew_splits || record.stage == Stage::Joined;
-        let card = &mut self.pins().card;
-        (card.store, card.boot_epoch) = (record.store_uuid, record.boot_epoch);
+        let node_info = &mut self.pins().node_info;
+        (node_info.store, node_info.boot_epoch) = (record.store_uuid, record.boot_epoch);
     }
 
     /// A peer has connected.
@@ -131,18 +133,18 @@ impl Board {
         let records = pins.registry.as_ref().map_or(&[][..], |registry| &registry.nodes);
         let is_out = |node: NodeId| {
             let record = pins.registry.as_ref().and_then(|registry| registry.node(node.0));
-            record.is_some_and(|record| matches!(record.standing, Standing::Evicted | Standing::Gone))
+            record.is_some_and(|record| matches!(record.standing, MemberState::Evicted | MemberState::Gone))
         };
-        let registered = records.iter().map(|record| NodeId(record.card.node));
+        let registered = records.iter().map(|record| NodeId(record.node_info.node));
         let mut nodes = self.setup.listed.keys().chain(&pins.connected).copied().chain(registered);
-        nodes.all(|node| node.0 == pins.card.node || pins.know_expiry.contains(&node) || is_out(node))
+        nodes.all(|node| node.0 == pins.node_info.node || pins.know_expiry.contains(&node) || is_out(node))
     }
 
-    /// A peer has passed all checks with this boot epoch. A card of another start may be that of a copy.
+    /// A peer has passed all checks with this boot epoch. A node info of another start may be that of a copy.
     pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
         let mut pins = self.pins();
         pins.starts.insert(node.0, boot_epoch);
-        pins.shown.retain(|_, card| card.node != node.0 || card.boot_epoch == boot_epoch);
+        pins.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
     }
 
     /// Notes whether a peer that has connected speaks protocol version 6.
@@ -151,13 +153,13 @@ impl Board {
         _ = if is_current { nodes.remove(&node) } else { nodes.insert(node) };
     }
 
-    /// The random identity of the cluster: the store of its first steward. A lone founder is that steward. Founders
-    /// from a list of members learn it with the first registry, and have 0 until then.
+    /// The random identity of the cluster: the store of its first placement driver. A lone founder is that placement
+    /// driver. Founders from a list of members learn it with the first registry, and have 0 until then.
     pub fn origin(&self) -> u128 {
         let pins = self.pins();
         match &pins.registry {
             Some(registry) => registry.origin,
-            None if self.setup.founding.members == [NodeId(pins.card.node)] => pins.card.store,
+            None if self.setup.founding.members == [NodeId(pins.node_info.node)] => pins.node_info.store,
             None => 0,
         }
     }
@@ -167,11 +169,11 @@ impl Board {
         let (members, pins) = (self.members(), self.pins());
         let noted = |is_so: &dyn Fn(&Registry) -> bool| pins.registry.as_deref().is_some_and(is_so);
         let is_out = |node: &NodeId| {
-            noted(&|it| it.node(node.0).is_some_and(|record| record.standing == Standing::Evicted))
+            noted(&|it| it.node(node.0).is_some_and(|record| record.standing == MemberState::Evicted))
         };
         let is_current =
             |node: &NodeId| pins.current.contains(node) || noted(&|it| it.can_split.contains_key(&node.0));
-        let others = members.into_keys().filter(|node| node.0 != pins.card.node && !is_out(node));
+        let others = members.into_keys().filter(|node| node.0 != pins.node_info.node && !is_out(node));
         others
             .map(|node| (node, pins.older.contains(&node)))
             .filter(|(node, is_older)| *is_older || !is_current(node))
@@ -183,7 +185,7 @@ impl Board {
         self.pins().registry.clone()
     }
 
-    /// What the steward has said of the cluster, unless it hasn't been heard for five intervals.
+    /// What the placement driver has said of the cluster, unless it hasn't been heard for five intervals.
     pub fn status(&self, now: Nanos) -> Option<ClusterStatus> {
         let (at, status) = self.pins().status.clone()?;
         (now < at + 5 * self.setup.interval_ns).then_some(status)
@@ -191,8 +193,8 @@ impl Board {
 
     /// Why this node is cut off from its cluster: it was drained, or it hears neither a peer nor the meta shard.
     pub(crate) fn isolation(&self, now: Nanos) -> Option<String> {
-        let Card { node, address, .. } = self.pins().card.clone();
-        if self.record_of(NodeId(node)).is_some_and(|record| record.standing == Standing::Gone) {
+        let NodeInfo { node, address, .. } = self.pins().node_info.clone();
+        if self.record_of(NodeId(node)).is_some_and(|record| record.standing == MemberState::Gone) {
             return Some(format!("node {node} was drained and is no member any more: stop it for good"));
         }
         let has_peer = self.pins().connected.iter().any(|other| other.0 != node);
@@ -221,9 +223,9 @@ impl Board {
                     && offered.version > known.version
             }
             None => {
-                let has_room = |record: &NodeRecord| !record.has_other_store(pins.card.store);
-                let is_member = offered.owner_of(pins.card.store).is_some()
-                    || self.setup.listed.len() > 1 && offered.node(pins.card.node).is_some_and(has_room);
+                let has_room = |record: &NodeRecord| !record.has_other_store(pins.node_info.store);
+                let is_member = offered.owner_of(pins.node_info.store).is_some()
+                    || self.setup.listed.len() > 1 && offered.node(pins.node_info.node).is_some_and(has_room);
                 is_member
                     && offered.cluster == self.setup.cluster
                     && offered.founding().as_ref() == Some(&self.setup.founding)
@@ -234,38 +236,40 @@ impl Board {
         }
     }
 
-    /// What this node shows others, so that all find together without the meta shard. Its own card comes last.
-    pub fn show(&self) -> (Vec<Card>, Option<Registry>) {
+    /// What this node shows others, so that all find together without the meta shard. Its own node info comes last.
+    pub fn show(&self) -> (Vec<NodeInfo>, Option<Registry>) {
         let pins = self.pins();
-        let cards = pins.shown.values().chain([&pins.card]).filter(|_| !pins.is_older_copy);
-        (cards.cloned().collect(), pins.registry.as_deref().cloned())
+        let node_infos = pins.shown.values().chain([&pins.node_info]).filter(|_| !pins.is_older_copy);
+        (node_infos.cloned().collect(), pins.registry.as_deref().cloned())
     }
 
     /// Takes what another node shows.
     ///
-    /// A card may be that of a copy of a directory, whose boot epoch can be any. So only a node's own word counts, the
-    /// last one wins, and none counts against a start that is connected.
-    pub fn see(&self, mut cards: Vec<Card>, copy: Option<Registry>) {
+    /// A node info may be that of a copy of a directory, whose boot epoch can be any. So only a node's own word counts,
+    /// the last one wins, and none counts against a start that is connected.
+    pub fn see(&self, mut node_infos: Vec<NodeInfo>, copy: Option<Registry>) {
         copy.into_iter().for_each(|copy| self.offer(copy));
         let Some(registry) = self.registry() else { return };
-        let is_member = |card: &Card| registry.node(card.node).is_some_and(|it| it.card.store == card.store);
-        let Some(card) = cards.pop().filter(is_member) else { return };
+        let is_member = |node_info: &NodeInfo| {
+            registry.node(node_info.node).is_some_and(|it| it.node_info.store == node_info.store)
+        };
+        let Some(node_info) = node_infos.pop().filter(is_member) else { return };
         let mut pins = self.pins();
-        pins.hearsay.extend(cards.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
-        let has_rival = pins.connected.contains(&NodeId(card.node))
-            && pins.starts.get(&card.node).is_some_and(|connected| *connected != card.boot_epoch);
+        pins.hearsay.extend(node_infos.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
+        let has_rival = pins.connected.contains(&NodeId(node_info.node))
+            && pins.starts.get(&node_info.node).is_some_and(|connected| *connected != node_info.boot_epoch);
         if !has_rival {
-            pins.shown.insert(card.node, card);
+            pins.shown.insert(node_info.node, node_info);
         }
     }
 
-    /// The addresses at which this node swaps cards in this round. `seeds` finds those to join at, if it has any.
+    /// The addresses at which this node swaps node infos in this round. `seeds` finds those to join at, if it has any.
     pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
         let (setup, connected) = (&self.setup, self.pins().connected.clone());
         let hearsay = std::mem::take(&mut self.pins().hearsay);
         // Nodes in `members` know each other.
         let is_apart = |node| {
-            !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.card.node
+            !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.node_info.node
         };
         let members = self.members();
         let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
@@ -281,15 +285,17 @@ impl Board {
     /// All nodes that aren't gone, with their addresses. An address in `members` counts more than any other.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
         let (pins, mut members) = (self.pins(), self.setup.listed.clone());
-        members.entry(NodeId(pins.card.node)).or_insert_with(|| pins.card.address.clone());
-        for NodeRecord { card, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
+        members.entry(NodeId(pins.node_info.node)).or_insert_with(|| pins.node_info.address.clone());
+        for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
             let newest = pins
                 .shown
-                .get(&card.node)
-                .filter(|shown| shown.store == card.store && shown.boot_epoch > card.boot_epoch);
-            members.entry(NodeId(card.node)).or_insert_with(|| newest.unwrap_or(card).address.clone());
-            if *standing == Standing::Gone {
-                members.remove(&NodeId(card.node));
+                .get(&node_info.node)
+                .filter(|shown| shown.store == node_info.store && shown.boot_epoch > node_info.boot_epoch);
+            members
+                .entry(NodeId(node_info.node))
+                .or_insert_with(|| newest.unwrap_or(node_info).address.clone());
+            if *standing == MemberState::Gone {
+                members.remove(&NodeId(node_info.node));
             }
         }
         members
@@ -306,22 +312,22 @@ impl Board {
         if let Some(registry) = &mut self.pins().registry
             && let Ok(record) = Arc::make_mut(registry).node_mut(node.0)
         {
-            (record.card.store, record.card.boot_epoch) = (0, 0);
+            (record.node_info.store, record.node_info.boot_epoch) = (0, 0);
         }
     }
 
-    /// The registry that a cluster begins with, if this node is its first steward.
+    /// The registry that a cluster begins with, if this node is its first placement driver.
     pub fn first_registry(&self) -> Registry {
-        let BoardSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
-        let own = self.pins().card.clone();
+        let ClusterStateSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
+        let own = self.pins().node_info.clone();
         let record = |node: &NodeId| {
             let address = listed.get(node).cloned().unwrap_or_default();
-            let card = if node.0 == own.node {
+            let node_info = if node.0 == own.node {
                 own.clone()
             } else {
-                Card { node: node.0, address, ..Card::default() }
+                NodeInfo { node: node.0, address, ..NodeInfo::default() }
             };
-            NodeRecord { card, standing: Standing::Active }
+            NodeRecord { node_info, standing: MemberState::Active }
         };
         let policy = if self.pins().may_be_taken_over { policy.taken_over() } else { policy };
         Registry {

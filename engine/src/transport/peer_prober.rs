@@ -15,11 +15,11 @@ const FIRST_AFTER: Duration = Duration::from_secs(3);
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 /// Its thread ends soon after this is dropped.
-pub struct Inquirer {
+pub struct PeerProber {
     _stop: Sender<()>,
 }
 
-impl Inquirer {
+impl PeerProber {
     /// Starts the thread; `peers` are all other nodes.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //!
 //! A segment can go once no shard needs a record in it. A shard that nobody writes to would keep its last records in an
 //! old segment for ever. So its few entries are *copied forward*: one `Reset` record states all of the shard anew. That
-//! is done once between two dumps; if the shard pins the log again, it is dumped.
+//! is done once between two snapshots; if the shard pins the log again, it is saved.
 //!
 //! A busy shard is never copied forward if its machine has files, because a flush writes only what is new. So it drops
 //! an entry from memory as soon as the entry is applied and every replica holds it. The next entries then take the same
@@ -19,9 +19,9 @@ use crate::output::LogWrite;
 use floe_raft::{Entry, Index};
 use std::ops::Range;
 
-/// A shard with at most this much log since its last dump is copied forward once, before it is dumped.
+/// A shard with at most this much log since its last snapshot is copied forward once, before it is saved.
 const RESET_BYTES_MAX: usize = 1 << 20;
-/// A shard is busy once this part of `flush_log_bytes` was applied since its last dump.
+/// A shard is busy once this part of `flush_log_bytes` was applied since its last snapshot.
 const BUSY_PART: usize = 32;
 /// Beyond so many bytes of logs in memory, every shard that is written counts as busy.
 const CROWDED_BYTES: usize = 4 << 20;
@@ -34,8 +34,8 @@ const RESET_BYTES_PER_PASS: usize = 4 << 20;
 
 impl MultiRaft {
     /// The WAL wants its oldest segment free, and these shards pin it. Each is written anew with the log since its last
-    /// dump, if that is little and wasn't copied before; else it is dumped first. What would be too much for one call
-    /// is left for the next: many cold shards must not be rewritten in a storm. O(shards given).
+    /// snapshot, if that is little and wasn't copied before; else it is saved first. What would be too much for one
+    /// call is left for the next: many cold shards must not be rewritten in a storm. O(shards given).
     pub fn free_bases(&mut self, pinning: &[ShardId]) {
         let (mut resets, mut bytes) = (0, 0);
         for &shard in pinning {
@@ -65,7 +65,7 @@ impl MultiRaft {
         }
     }
 
-    /// Whether the shard has applied much since its last dump, or anything while the logs of all shards take much.
+    /// Whether the shard has applied much since its last snapshot, or anything while the logs of all shards take much.
     fn is_busy(&self, slot: usize) -> bool {
         let replica = &self.replicas[slot];
         let is_crowded = self.log_bytes() > CROWDED_BYTES.min(self.config.core_log_bytes_max / CROWDED_PART);
@@ -86,7 +86,7 @@ impl MultiRaft {
         }
         replica.dumping.reset_after = true;
         if replica.install.is_none() && replica.dumping.not_before <= self.now {
-            self.queue_dump(slot, Reason::PinsLog);
+            self.queue_snapshot(slot, Reason::PinsLog);
         }
         None
     }
@@ -99,8 +99,8 @@ impl Replica {
         self.write_own(record, None);
     }
 
-    /// Bytes of the log since the last dump, if that is to be copied forward: because it is little and wasn't before,
-    /// or because another dump would stand where the last one does.
+    /// Bytes of the log since the last snapshot, if that is to be copied forward: because it is little and wasn't
+    /// before, or because another snapshot would stand where the last one does.
     fn copyable_bytes(&self) -> Option<usize> {
         let bytes_max = match &self.dumping {
             Dumping { undumped_bytes: 0, .. } => usize::MAX,
@@ -118,16 +118,16 @@ impl Replica {
         if self.work.splitting.is_some() || self.install.is_some() || !self.work.outgoing.is_empty() {
             return;
         }
-        // A `Reset` may follow the dump that is being saved, with all entries after the dump's mark.
+        // A `Reset` may follow the snapshot that is being saved, with all entries after the snapshot's mark.
         let unneeded = self.dumping.saving.as_ref().map_or(self.applied, |saving| saving.mark);
         self.raft.compact(unneeded.index.min(self.raft.held_by_all()));
     }
 
-    /// Drops the log in memory that is dumped and that nobody is going to be sent: up to what every follower has and
+    /// Drops the log in memory that is saved and that nobody is going to be sent: up to what every follower has and
     /// every running transfer ends at.
     ///
-    /// If the log is beyond `log_bytes_max` and beyond half of the state, followers that lag behind the dump don't
-    /// count: the dump costs them less. `None` = they never count. Followers drop as leaders do, since one of them
+    /// If the log is beyond `log_bytes_max` and beyond half of the state, followers that lag behind the snapshot don't
+    /// count: the snapshot costs them less. `None` = they never count. Followers drop as leaders do, since one of them
     /// leads next.
     pub(crate) fn maybe_compact(&mut self, log_bytes_max: Option<usize>) {
         let flushed = self.base.flushed.index;

@@ -1,7 +1,7 @@
-//! Saves, reads and removes the dumps of state machines: `dump/s<shard>-r<replica>-g<generation>`. Also runs the jobs
-//! in which state machines use files of their own.
+//! Saves, reads and removes the snapshots of state machines: `dump/s<shard>-r<replica>-g<generation>`. Also runs the
+//! jobs in which state machines use files of their own.
 //!
-//! A dump is saved under a temporary name, renamed, and its directory synced; only then may a WAL
+//! A snapshot is saved under a temporary name, renamed, and its directory synced; only then may a WAL
 //! record name it. A file that no record names is a stray and is removed at start.
 
 use crate::seam::disk::{DiskCall, DiskCalls, DiskDone, DiskPath, DiskResult, OpId, OpOwner};
@@ -13,20 +13,20 @@ use floe_shard::{MultiRaft, ShardId};
 use std::collections::BTreeMap;
 
 /// The directory, below the node's.
-pub const DUMP_DIR: &str = "dump";
+pub const SNAPSHOT_DIR: &str = "dump";
 
-/// A dump's file.
-pub fn dump_path(shard: ShardId, replica: ReplicaId, generation: u64) -> DiskPath {
-    format!("{DUMP_DIR}/{}", dump_name(shard, replica, generation)).into()
+/// A snapshot's file.
+pub fn snapshot_path(shard: ShardId, replica: ReplicaId, generation: u64) -> DiskPath {
+    format!("{SNAPSHOT_DIR}/{}", snapshot_name(shard, replica, generation)).into()
 }
 
-/// A dump's file name without the directory.
-pub fn dump_name(shard: ShardId, replica: ReplicaId, generation: u64) -> String {
+/// A snapshot's file name without the directory.
+pub fn snapshot_name(shard: ShardId, replica: ReplicaId, generation: u64) -> String {
     format!("s{:016x}-r{:x}-g{generation:x}", shard.0, replica.get())
 }
 
 /// Which shard a file in the directory belongs to; also for temporary names.
-pub fn dump_shard(name: &str) -> Option<ShardId> {
+pub fn snapshot_shard(name: &str) -> Option<ShardId> {
     let id = name.strip_prefix('s')?.get(..16)?;
     u64::from_str_radix(id, 16).ok().map(ShardId)
 }
@@ -34,7 +34,7 @@ pub fn dump_shard(name: &str) -> Option<ShardId> {
 #[derive(Clone, Copy)]
 enum Step {
     Save,
-    /// The dump was saved with this many bytes, and is being renamed.
+    /// The snapshot was saved with this many bytes, and is being renamed.
     Rename(u64),
     Sync(u64),
 }
@@ -46,15 +46,15 @@ enum Op {
     Job { token: u64 },
 }
 
-/// Carries the dumps of one core to and from the disk.
+/// Carries the snapshots of one core to and from the disk.
 #[derive(Default)]
-pub struct Dumps {
+pub struct Snapshots {
     ops: BTreeMap<u64, Op>,
     next: u64,
 }
 
-impl Dumps {
-    /// Begins to save a dump.
+impl Snapshots {
+    /// Begins to save a snapshot.
     pub fn save(&mut self, save: DumpSave, calls: &mut DiskCalls) {
         let DumpSave { shard, replica, generation, data, is_long } = save;
         let path = temporary(shard, replica, generation);
@@ -62,16 +62,16 @@ impl Dumps {
         self.issue(op, DiskCall::Save { path, data, is_long }, calls);
     }
 
-    /// Begins to read a part of a dump.
+    /// Begins to read a part of a snapshot.
     pub fn read(&mut self, read: DumpRead, calls: &mut DiskCalls) {
         let DumpRead { token, shard, replica, generation, offset, len } = read;
-        let (path, len) = (dump_path(shard, replica, generation), len as usize);
+        let (path, len) = (snapshot_path(shard, replica, generation), len as usize);
         self.issue(Op::Read { token, len }, DiskCall::Read { path, offset, len }, calls);
     }
 
-    /// Removes a dump; nobody waits for it.
+    /// Removes a snapshot; nobody waits for it.
     pub fn remove(&mut self, remove: DumpRemove, calls: &mut DiskCalls) {
-        let path = dump_path(remove.shard, remove.replica, remove.generation);
+        let path = snapshot_path(remove.shard, remove.replica, remove.generation);
         self.issue(Op::Remove, DiskCall::Remove { path }, calls);
     }
 
@@ -86,7 +86,7 @@ impl Dumps {
             Op::Save { shard, replica, generation, step } => match result {
                 Ok(done) => self.advance(shard, replica, generation, (step, done), multi, calls),
                 Err(error) => {
-                    tracing::warn!(%shard, generation, %error, "a dump could not be saved; it will be tried again");
+                    tracing::warn!(%shard, generation, %error, "a snapshot could not be saved; it will be tried again");
                     // The file is removed, since the disk may be full, and the next attempt uses another name.
                     let path = temporary(shard, replica, generation);
                     self.issue(Op::Remove, DiskCall::Remove { path }, calls);
@@ -107,7 +107,7 @@ impl Dumps {
             }
             Op::Remove => {
                 if let Err(error) = result {
-                    tracing::warn!(%error, "an old dump could not be removed; the next start tries again");
+                    tracing::warn!(%error, "an old snapshot could not be removed; the next start tries again");
                 }
             }
         }
@@ -130,15 +130,15 @@ impl Dumps {
         let (step, call) = match done {
             (Step::Save, DiskDone::Saved(len)) => {
                 let (from, to) =
-                    (temporary(shard, replica, generation), dump_path(shard, replica, generation));
+                    (temporary(shard, replica, generation), snapshot_path(shard, replica, generation));
                 (Step::Rename(len), DiskCall::Rename { from, to })
             }
-            (Step::Rename(len), _) if is_planted(Planted::DumpNameNotSynced) => {
+            (Step::Rename(len), _) if is_planted(Planted::SnapshotNameNotSynced) => {
                 return multi.dump_saved(shard, replica, generation, Ok(len));
             }
-            (Step::Rename(len), _) => (Step::Sync(len), DiskCall::SyncDir { dir: DUMP_DIR.into() }),
+            (Step::Rename(len), _) => (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() }),
             (Step::Sync(len), _) => return multi.dump_saved(shard, replica, generation, Ok(len)),
-            (Step::Save, other) => panic!("saving a dump was answered by {other:?}"),
+            (Step::Save, other) => panic!("saving a snapshot was answered by {other:?}"),
         };
         self.issue(Op::Save { shard, replica, generation, step }, call, calls);
     }
@@ -151,7 +151,7 @@ impl Dumps {
 }
 
 fn temporary(shard: ShardId, replica: ReplicaId, generation: u64) -> DiskPath {
-    format!("{DUMP_DIR}/{}.new", dump_name(shard, replica, generation)).into()
+    format!("{SNAPSHOT_DIR}/{}.new", snapshot_name(shard, replica, generation)).into()
 }
 
 fn read_bytes(result: DiskResult, len: usize) -> Result<Bytes, String> {

@@ -2,8 +2,9 @@
 //!
 //! A core takes any burst up to its bounds. Callers that wait for their answers never exceed them. But if more is
 //! offered than the core can do, a queue of that length only makes every write late. So once a bound is reached, the
-//! [`Gatekeeper`] lets in only as many requests as the core finishes in a few milliseconds. Further writes are refused
-//! at the [`Gate`], on their callers' threads. The gate opens again when hardly anybody was refused for a second.
+//! [`AdmissionController`] lets in only as many requests as the core finishes in a few milliseconds. Further writes are
+//! refused at the [`LoadShedder`], on their callers' threads. The load shedder opens again when hardly anybody was
+//! refused for a second.
 //!
 //! A write that a later one has overtaken doesn't count as queued. It waits for something else, a leader say, and must
 //! not keep the writes of other shards out.
@@ -13,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 const MS: Nanos = 1_000_000;
-/// The room of a gate that refuses nobody.
+/// The room of a load shedder that refuses nobody.
 const OPEN: i64 = i64::MAX;
 /// How long a write is to take under overload, unless disk or network are slow.
 const DELAY_NS: Nanos = 10 * MS;
@@ -29,18 +30,18 @@ const WORKER_TIMES_LIMIT: u64 = 5;
 const WINDOW_NS: Nanos = 100 * MS;
 /// The overload lasts while at least one write is refused for this many answers.
 const ANSWERS_PER_REFUSAL: u64 = 16;
-/// The gate opens this long after the overload.
+/// The load shedder opens this long after the overload.
 const CALM_NS: Nanos = 1_000 * MS;
 
 /// The callers' side.
-pub struct Gate {
+pub struct LoadShedder {
     /// Writes that may come in before the core's next turn.
     room: AtomicI64,
     /// Writes that were refused since the core's last turn.
     refused: AtomicU64,
 }
 
-impl Gate {
+impl LoadShedder {
     pub(super) fn new() -> Self {
         Self { room: AtomicI64::new(OPEN), refused: AtomicU64::new(0) }
     }
@@ -71,13 +72,13 @@ pub struct Arrival {
 
 /// The core's side.
 #[derive(Default)]
-pub struct Gatekeeper {
+pub struct AdmissionController {
     /// Writes that came in.
     arrived: u64,
     /// The first so many of them are done or overtaken.
     passed: u64,
     fastest_write_ns: Option<Nanos>,
-    /// The gate is open from this time on.
+    /// The load shedder is open from this time on.
     open_at: Nanos,
     window_began: Nanos,
     written: u64,
@@ -86,7 +87,7 @@ pub struct Gatekeeper {
     limit: u64,
 }
 
-impl Gatekeeper {
+impl AdmissionController {
     /// The core takes a request in.
     pub fn on_request(&mut self, now: Nanos, is_write: bool) -> Arrival {
         self.arrived += u64::from(is_write);
@@ -115,9 +116,10 @@ impl Gatekeeper {
         ((WORKER_TIMES_LIMIT * self.limit.max(LIMIT_MIN)) as usize).saturating_sub(in_worker)
     }
 
-    /// Sets the gate after a turn. Returns how many writes it has refused since the last call.
-    pub fn adjust(&mut self, gate: &Gate, now: Nanos, in_mailbox: usize, held: usize) -> u64 {
-        let refused = if gate.refused.load(Relaxed) > 0 { gate.refused.swap(0, Relaxed) } else { 0 };
+    /// Sets the load shedder after a turn. Returns how many writes it has refused since the last call.
+    pub fn adjust(&mut self, load_shedder: &LoadShedder, now: Nanos, in_mailbox: usize, held: usize) -> u64 {
+        let refused =
+            if load_shedder.refused.load(Relaxed) > 0 { load_shedder.refused.swap(0, Relaxed) } else { 0 };
         self.refused += refused;
         let window = now - self.window_began;
         if window >= WINDOW_NS {
@@ -135,8 +137,8 @@ impl Gatekeeper {
         }
         let queued = self.arrived - self.passed + in_mailbox as u64;
         let room = if now < self.open_at { self.limit.max(LIMIT_MIN) as i64 - queued as i64 } else { OPEN };
-        if gate.room.load(Relaxed) != room {
-            gate.room.store(room, Relaxed);
+        if load_shedder.room.load(Relaxed) != room {
+            load_shedder.room.store(room, Relaxed);
         }
         refused
     }
@@ -152,8 +154,8 @@ mod tests {
     const BOUND: usize = 65_536;
 
     struct Core {
-        gate: Gate,
-        keeper: Gatekeeper,
+        load_shedder: LoadShedder,
+        keeper: AdmissionController,
         queue: VecDeque<Arrival>,
         /// No write is faster than this.
         floor_ns: Nanos,
@@ -163,8 +165,8 @@ mod tests {
     impl Core {
         fn new(floor_ns: Nanos) -> Self {
             Self {
-                gate: Gate::new(),
-                keeper: Gatekeeper::default(),
+                load_shedder: LoadShedder::new(),
+                keeper: AdmissionController::default(),
                 queue: VecDeque::new(),
                 floor_ns,
                 now: 0,
@@ -175,7 +177,7 @@ mod tests {
         fn run(&mut self, ms: usize, offered_per_ms: usize) -> (usize, u64, Nanos) {
             let (mut done, mut refused, mut slowest) = (0, 0, 0);
             for _ in 0..ms {
-                for _ in (0..offered_per_ms).filter(|_| self.gate.enter()) {
+                for _ in (0..offered_per_ms).filter(|_| self.load_shedder.enter()) {
                     match self.queue.len() < BOUND {
                         true => self.queue.push_back(self.keeper.on_request(self.now, true)),
                         false => self.keeper.on_bound_reached(self.now),
@@ -187,7 +189,7 @@ mod tests {
                     self.keeper.on_written(self.now, since);
                     (done, slowest) = (done + 1, slowest.max(self.now - since.at));
                 }
-                refused += self.keeper.adjust(&self.gate, self.now, 0, 0);
+                refused += self.keeper.adjust(&self.load_shedder, self.now, 0, 0);
             }
             (done, refused, slowest)
         }
@@ -209,7 +211,7 @@ mod tests {
         let mut core = Core::new(MS);
         core.run(2_000, 10 * CAPACITY);
         core.queue.clear();
-        while core.gate.enter() {
+        while core.load_shedder.enter() {
             core.keeper.on_request(core.now, true);
         }
         core.run(300, CAPACITY);

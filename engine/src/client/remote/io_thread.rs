@@ -60,7 +60,7 @@ struct Wire {
     moved_at: Nanos,
 }
 
-/// The carrier's part of a link.
+/// The I/O thread's part of a link.
 #[derive(Default)]
 struct Line {
     wire: Option<Wire>,
@@ -70,7 +70,7 @@ struct Line {
 }
 
 /// See the head of this file.
-pub(super) struct Carrier {
+pub(super) struct IoThread {
     inner: Arc<Inner>,
     /// In the order of the table's links.
     lines: Vec<Line>,
@@ -85,30 +85,30 @@ pub(super) struct Carrier {
     buffer: Vec<u8>,
 }
 
-impl Carrier {
+impl IoThread {
     /// Runs until the client is dropped.
     pub(super) fn run(inner: Arc<Inner>) {
         let buffer = vec![0; BUFFER_BYTES];
         let (candidates, identify_at) = (inner.connector.origin().is_none().then(Vec::new), Nanos::MAX);
         let (lines, dialed) = (Vec::new(), channel());
-        let mut carrier =
+        let mut io_thread =
             Self { inner, lines, dialed, candidates, identify_at, send_at: 0, refresh_at: 0, buffer };
-        while !carrier.inner.table.lock().closed {
+        while !io_thread.inner.table.lock().closed {
             let now = clock::now();
-            carrier.watch_clock(now);
-            for at in 0..carrier.lines.len() {
-                carrier.look_after(at, now);
+            io_thread.watch_clock(now);
+            for at in 0..io_thread.lines.len() {
+                io_thread.look_after(at, now);
             }
-            while let Ok((at, dialed)) = carrier.dialed.1.try_recv() {
-                carrier.on_dialed(at, dialed, now);
+            while let Ok((at, dialed)) = io_thread.dialed.1.try_recv() {
+                io_thread.on_dialed(at, dialed, now);
             }
-            carrier.maybe_choose_cluster(now);
-            carrier.maybe_identify(now);
-            carrier.send(now);
-            let readable = carrier.wait();
-            carrier.maybe_refresh();
+            io_thread.maybe_choose_cluster(now);
+            io_thread.maybe_identify(now);
+            io_thread.send(now);
+            let readable = io_thread.wait();
+            io_thread.maybe_refresh();
             for at in readable {
-                carrier.receive(at).unwrap_or_else(|reason| carrier.on_down(at, reason));
+                io_thread.receive(at).unwrap_or_else(|reason| io_thread.on_down(at, reason));
             }
         }
     }
@@ -272,7 +272,7 @@ impl Carrier {
             if is_due && wire.writer.is_empty() {
                 let mut table = self.inner.table.lock();
                 let requests = table.take_requests(at, now);
-                let questions = table.take_questions(at, &self.inner.atlas.map());
+                let questions = table.take_questions(at, &self.inner.routing_table.map());
                 if !requests.is_empty() && table.requests.len() >= GATHER_FROM {
                     self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }

@@ -13,7 +13,7 @@
 //!
 //! A node that has learned that it runs on an older copy notes that too, and stays away from all peers. Builds before
 //! protocol version 6 also noted that of a sound node which had got another node's address. So an operator may have
-//! their verdict dropped ([`Roster::recheck`]), and the peers judge anew.
+//! their verdict dropped ([`PeerIncarnations::recheck`]), and the peers judge anew.
 //!
 //! Two things aren't noticed. One is a copy that was taken while the node ran, and put back before it was started
 //! again. The other concerns a peer that hasn't been connected since the copy was taken: it accepts the copy until
@@ -34,7 +34,7 @@
 
 use super::{Hello, RefusalCode};
 use crate::codec::checksum;
-use crate::meta::{NodeRecord, Standing};
+use crate::meta::{MemberState, NodeRecord};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use floe_raft::{Planted, is_planted};
 use floe_shard::NodeId;
@@ -61,7 +61,7 @@ struct Peer {
 
 /// See the head of this file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct PeerIncarnations {
     peers: BTreeMap<NodeId, Peer>,
     /// Numbers of this node's own starts that peers may have been told, oldest first.
     starts: Vec<u32>,
@@ -73,7 +73,7 @@ pub struct Roster {
 /// Why there is no connection, in words of at most 160 bytes, which is what a reply has room for.
 pub type Objection = (RefusalCode, String);
 
-impl Roster {
+impl PeerIncarnations {
     /// Takes in the number of this node's start under way. **Must:** be durable before a hello has it.
     pub fn begin(&mut self, start: u32) {
         if self.starts.last() != Some(&start) {
@@ -239,7 +239,7 @@ impl Roster {
 pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Objection> {
     let Hello { node, store_uuid, boot_epoch, .. } = *peer;
     match () {
-        () if record.standing == Standing::Gone => Err((
+        () if record.standing == MemberState::Gone => Err((
             RefusalCode::UnknownNode,
             format!("{node} was drained. To join anew it needs an empty directory"),
         )),
@@ -276,22 +276,22 @@ mod tests {
     use super::super::HelloIdentity;
     use super::*;
 
-    /// A node: its directory's roster, and how often it was started.
+    /// A node: its directory's incarnation table, and how often it was started.
     #[derive(Clone)]
     struct Node {
         id: u64,
         boots: u64,
-        roster: Roster,
+        incarnations: PeerIncarnations,
     }
 
     impl Node {
         fn new(id: u64) -> Self {
-            Self { id, boots: 0, roster: Roster::default() }
+            Self { id, boots: 0, incarnations: PeerIncarnations::default() }
         }
 
         fn start(&mut self, number: u32) {
             self.boots += 1;
-            self.roster.begin(number);
+            self.incarnations.begin(number);
         }
 
         fn hello(&self, to: &Self) -> Hello {
@@ -302,14 +302,17 @@ mod tests {
                 boot_epoch: self.boots,
                 cores: 1,
             };
-            self.roster.introduce(own.hello(0, 0), NodeId(to.id))
+            self.incarnations.introduce(own.hello(0, 0), NodeId(to.id))
         }
     }
 
     /// Both ends judge, and note each other if neither objects; else who is said to run on an older copy.
     fn connect(one: &mut Node, other: &mut Node) -> Option<u64> {
         let (from_one, from_other) = (one.hello(other), other.hello(one));
-        let verdicts = [one.roster.judge(&from_one, &from_other), other.roster.judge(&from_other, &from_one)];
+        let verdicts = [
+            one.incarnations.judge(&from_one, &from_other),
+            other.incarnations.judge(&from_other, &from_one),
+        ];
         for (verdict, (judge, judged)) in verdicts.into_iter().zip([(one.id, other.id), (other.id, one.id)]) {
             match verdict {
                 Ok(()) => {}
@@ -318,8 +321,8 @@ mod tests {
                 Err(other) => panic!("{other:?}"),
             }
         }
-        one.roster.note(&from_other);
-        other.roster.note(&from_one);
+        one.incarnations.note(&from_other);
+        other.incarnations.note(&from_one);
         None
     }
 
@@ -350,8 +353,8 @@ mod tests {
     fn who_knows_that_it_is_an_older_copy_stays_away_from_all() {
         let (mut first, mut second, mut third) = (Node::new(1), Node::new(2), Node::new(3));
         [&mut first, &mut second, &mut third].into_iter().for_each(|node| node.start(node.id as u32));
-        second.roster.give_up();
-        second.roster = Roster::decode(&second.roster.encode()).unwrap();
+        second.incarnations.give_up();
+        second.incarnations = PeerIncarnations::decode(&second.incarnations.encode()).unwrap();
         second.start(22);
         assert_eq!([connect(&mut first, &mut second), connect(&mut second, &mut third)], [Some(2); 2]);
     }
@@ -362,13 +365,13 @@ mod tests {
         first.start(11);
         second.start(21);
         assert_eq!(connect(&mut first, &mut second), None);
-        second.roster = Roster::default();
+        second.incarnations = PeerIncarnations::default();
         for number in [22, 23] {
             second.start(number);
             // Its peer is told, and the connection breaks before that notes it.
             let hello = first.hello(&second);
-            assert_eq!(second.roster.judge(&second.hello(&first), &hello), Ok(()));
-            second.roster.note(&hello);
+            assert_eq!(second.incarnations.judge(&second.hello(&first), &hello), Ok(()));
+            second.incarnations.note(&hello);
         }
         assert_eq!(connect(&mut first, &mut second), None);
     }
@@ -378,7 +381,7 @@ mod tests {
         let (mut first, mut second) = (Node::new(1), Node::new(2));
         first.start(11);
         let connect = |first: &mut Node, second: &mut Node| {
-            second.roster = Roster::default();
+            second.incarnations = PeerIncarnations::default();
             connect(first, second)
         };
         second.boots = 5;
@@ -389,20 +392,21 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_noticed() {
-        let mut roster = Roster::default();
-        [3, 5, 7].into_iter().for_each(|start| roster.begin(start));
+        let mut incarnations = PeerIncarnations::default();
+        [3, 5, 7].into_iter().for_each(|start| incarnations.begin(start));
         let (mut one, mut other) = (Node::new(1), Node::new(7));
         one.start(9);
         other.boots = u64::MAX;
-        roster.note(&one.hello(&other));
-        roster.note(&other.hello(&one));
-        let bytes = roster.encode();
-        assert_eq!(Roster::decode(&bytes), Ok(roster));
+        incarnations.note(&one.hello(&other));
+        incarnations.note(&other.hello(&one));
+        let bytes = incarnations.encode();
+        assert_eq!(PeerIncarnations::decode(&bytes), Ok(incarnations));
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(Roster::decode(&bad).is_err(), "bit {bit}");
+            assert!(PeerIncarnations::decode(&bad).is_err(), "bit {bit}");
         }
-        (0..bytes.len()).for_each(|len| assert!(Roster::decode(&bytes[..len]).is_err(), "cut at {len}"));
+        (0..bytes.len())
+            .for_each(|len| assert!(PeerIncarnations::decode(&bytes[..len]).is_err(), "cut at {len}"));
     }
 }

@@ -1,18 +1,20 @@
-//! Questions to the steward, on the core that owns the meta shard.
+//! Meta requests to the placement driver, on the core that owns the meta shard.
 //!
-//! An operator's question waits for a linearizable read, so a deposed steward doesn't answer it. If the question
-//! changes the registry, the change is proposed and the question is parked. It is answered when it finds nothing left
-//! to change.
+//! An operator's meta request waits for a linearizable read, so a deposed placement driver doesn't answer it. If the
+//! meta request changes the registry, the change is proposed and the meta request is parked. It is answered when it
+//! finds nothing left to change.
 //!
-//! A report is answered without such a read, so that the meta shard can stay quiet. A deposed steward can only tell a
-//! node what was committed once, and nothing that it proposes is committed.
+//! A report is answered without such a read, so that the meta shard can stay quiet. A deposed placement driver can only
+//! tell a node what was committed once, and nothing that it proposes is committed.
 
 use crate::control::legacy;
-use crate::meta::{self, Change, DIRECTORY_END, DIRECTORY_START, Question, Registry, Reply, Steward};
+use crate::meta::{
+    self, Change, DIRECTORY_END, DIRECTORY_START, MetaRequest, PlacementDriver, Registry, Reply,
+};
 use crate::seam::Effects;
 use crate::worker::agent::OWN_REQUEST;
+use crate::worker::core::Core;
 use crate::worker::requests::Place;
-use crate::worker::running::Running;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, Query, Refusal, Request, RequestId, Row};
@@ -20,24 +22,24 @@ use floe_shard::{Descriptor, MultiRaft, ShardId, StateView, WriteBatch};
 
 const REGISTRY_KEY: &[u8] = b"registry";
 
-impl Running {
-    /// Hands a question to the steward, or has the meta shard's replica say where that is.
+impl Core {
+    /// Hands a meta request to the placement driver, or has the meta shard's replica say where that is.
     pub(crate) fn try_question(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
         let leads = self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader());
         let Some(pending) = self.requests.get_mut(id) else { return };
         pending.place = Place::Submitted;
-        if leads && matches!(Question::of(&pending.request), Some(Question::Report(_))) {
-            self.ask_steward(now, id, effects);
+        if leads && matches!(MetaRequest::of(&pending.request), Some(MetaRequest::Report(_))) {
+            self.ask_placement_driver(now, id, effects);
         } else if let Err(answer) = self.multi.submit(now, id, legacy::read_of(REGISTRY_KEY.into())) {
             self.on_answer(now, id, answer, None, effects);
         }
     }
 
-    /// Has the steward on this core answer a question, or parks the question.
-    pub(crate) fn ask_steward(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
+    /// Has the placement driver on this core answer a meta request, or parks the meta request.
+    pub(crate) fn ask_placement_driver(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
         let Some(pending) = self.requests.get_mut(id) else { return };
-        let reply = match Question::of(&pending.request) {
-            Some(question) => self.steward_reply(now, &question),
+        let reply = match MetaRequest::of(&pending.request) {
+            Some(meta_request) => self.placement_reply(now, &meta_request),
             None => Some(Err(legacy::UNKNOWN_QUESTION.into())),
         };
         match reply {
@@ -47,8 +49,8 @@ impl Running {
     }
 
     /// `None` = ask again in a moment.
-    fn steward_reply(&mut self, now: Nanos, question: &Question) -> Option<Result<Reply, String>> {
-        let (board, multi) = (self.config.board.as_ref()?, &mut self.multi);
+    fn placement_reply(&mut self, now: Nanos, meta_request: &MetaRequest) -> Option<Result<Reply, String>> {
+        let (cluster_state, multi) = (self.config.cluster_state.as_ref()?, &mut self.multi);
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
         let stored = match state.view.get(REGISTRY_KEY) {
@@ -59,54 +61,58 @@ impl Running {
         let may_write = status.applied == status.last;
         let Some(stored) = stored else {
             if may_write {
-                write_registry(now, multi, board.first_registry(), WriteBatch::new().if_absent(REGISTRY_KEY))
-                    .unwrap_or_else(|why| {
-                        tracing::warn!("the meta shard's first registry isn't written: {why}")
-                    });
+                write_registry(
+                    now,
+                    multi,
+                    cluster_state.first_registry(),
+                    WriteBatch::new().if_absent(REGISTRY_KEY),
+                )
+                .unwrap_or_else(|why| tracing::warn!("the meta shard's first registry isn't written: {why}"));
             }
             return None;
         };
         let Some(registry) = Registry::decode(&stored.value) else {
             return Some(Err("a later release wrote the registry: upgrade the meta shard's leader".into()));
         };
-        board.offer(registry.clone());
-        self.steward.take_if(|steward| steward.term != status.term);
-        let (me, interval_ns) = (self.config.me.node.0, board.setup.interval_ns);
-        if self.steward.is_none() {
+        cluster_state.offer(registry.clone());
+        self.placement_driver.take_if(|placement_driver| placement_driver.term != status.term);
+        let (me, interval_ns) = (self.config.me.node.0, cluster_state.setup.interval_ns);
+        if self.placement_driver.is_none() {
             let stored = match directory(&state) {
                 Ok(stored) => stored,
                 Err(why) => return Some(Err(format!("the meta shard's directory can't be read: {why}"))),
             };
             // Nobody else knows the ranges of shards whose nodes are all down.
-            self.config.cells.atlas.learn(&stored);
-            self.steward = Some(Steward::new(now, me, status.term, interval_ns, stored.into_iter()));
+            self.config.cells.routing_table.learn(&stored);
+            self.placement_driver =
+                Some(PlacementDriver::new(now, me, status.term, interval_ns, stored.into_iter()));
         }
-        let steward = self.steward.as_mut()?;
-        steward.outdated.clone_from(&board.pins().outdated);
+        let placement_driver = self.placement_driver.as_mut()?;
+        placement_driver.outdated.clone_from(&cluster_state.pins().outdated);
         let needs_reports = matches!(
-            question,
-            Question::Status
-                | Question::Explain(_)
-                | Question::Plan
-                | Question::Split(_)
-                | Question::SplitAt(..)
-                | Question::Change(Change::Move { .. } | Change::Pin(_))
-                | Question::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
+            meta_request,
+            MetaRequest::Status
+                | MetaRequest::Explain(_)
+                | MetaRequest::Plan
+                | MetaRequest::Split(_)
+                | MetaRequest::SplitAt(..)
+                | MetaRequest::Change(Change::Move { .. } | Change::Pin(_))
+                | MetaRequest::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
         );
-        if needs_reports && !steward.is_informed(now, &registry) {
+        if needs_reports && !placement_driver.is_informed(now, &registry) {
             return None;
         }
         let mut draft = registry.clone();
-        let reply = steward.answer(now, question, &mut draft);
+        let reply = placement_driver.answer(now, meta_request, &mut draft);
         let has_changed = reply.is_ok() && draft != registry;
         if has_changed && may_write {
             write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, stored.version))
-                .unwrap_or_else(|why| steward.on_write_error(why));
+                .unwrap_or_else(|why| placement_driver.on_write_error(why));
         }
         if may_write {
-            steward.store_directory(|rows| write(now, multi, rows));
+            placement_driver.store_directory(|rows| write(now, multi, rows));
         }
-        (!has_changed || matches!(question, Question::Report(_)))
+        (!has_changed || matches!(meta_request, MetaRequest::Report(_)))
             .then_some(reply)
             .filter(|reply| *reply != Ok(Reply::NotYet))
     }

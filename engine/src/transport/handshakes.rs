@@ -1,5 +1,5 @@
-//! [`Lobby`]: the connections that have come in and are yet to be taken or refused. Each has a thread, so they are
-//! bounded.
+//! [`PendingHandshakes`]: the connections that have come in and are yet to be taken or refused. Each has a thread, so
+//! they are bounded.
 //!
 //! Strangers who say half a hello must not keep out those who say a whole one. So in a full lobby a newcomer gets the
 //! seat of a stranger: of the one that has waited longest, among those from the address that has the most seats.
@@ -18,7 +18,7 @@ const GRACE: Duration = Duration::from_millis(50);
 
 /// See the head of this file.
 #[derive(Default)]
-pub(super) struct Lobby {
+pub(super) struct PendingHandshakes {
     /// By the number of their arrival.
     guests: Mutex<BTreeMap<u64, Guest>>,
     left: Condvar,
@@ -33,11 +33,11 @@ struct Guest {
 
 /// A seat. Dropping it frees it.
 pub(super) struct Seat {
-    lobby: Arc<Lobby>,
+    handshakes: Arc<PendingHandshakes>,
     number: u64,
 }
 
-impl Lobby {
+impl PendingHandshakes {
     /// Seats a newcomer; `None` if no seat gets free within a moment.
     pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<Seat> {
         let mut guests = self.guests.lock();
@@ -59,7 +59,7 @@ impl Lobby {
         }
         let number = guests.last_key_value().map_or(0, |(last, _)| last + 1);
         guests.insert(number, Guest { from, since: Instant::now(), stranger: Some(Arc::clone(socket)) });
-        Some(Seat { lobby: Arc::clone(self), number })
+        Some(Seat { handshakes: Arc::clone(self), number })
     }
 }
 
@@ -74,14 +74,14 @@ fn least_welcome(guests: &BTreeMap<u64, Guest>) -> Option<u64> {
 impl Seat {
     /// The guest has said its hello, and keeps its seat from now on.
     pub(super) fn keep(&self) {
-        self.lobby.guests.lock().entry(self.number).and_modify(|guest| guest.stranger = None);
+        self.handshakes.guests.lock().entry(self.number).and_modify(|guest| guest.stranger = None);
     }
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.lobby.guests.lock().remove(&self.number);
-        self.lobby.left.notify_one();
+        self.handshakes.guests.lock().remove(&self.number);
+        self.handshakes.left.notify_one();
     }
 }
 
@@ -94,12 +94,12 @@ mod tests {
     fn the_oldest_stranger_of_the_address_with_the_most_seats_goes_first() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = Arc::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
-        let lobby = Arc::<Lobby>::default();
-        let seats = [1, 2, 2, 2].map(|host| lobby.enter(&socket, [127, 0, 0, host].into()).unwrap());
+        let handshakes = Arc::<PendingHandshakes>::default();
+        let seats = [1, 2, 2, 2].map(|host| handshakes.enter(&socket, [127, 0, 0, host].into()).unwrap());
         for next in [1, 2, 0, 3] {
-            assert_eq!(least_welcome(&lobby.guests.lock()), Some(seats[next].number));
+            assert_eq!(least_welcome(&handshakes.guests.lock()), Some(seats[next].number));
             seats[next].keep();
         }
-        assert_eq!(least_welcome(&lobby.guests.lock()), None);
+        assert_eq!(least_welcome(&handshakes.guests.lock()), None);
     }
 }

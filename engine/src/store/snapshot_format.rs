@@ -1,5 +1,5 @@
-//! What the durable store's dumps hold: either all rows, for a follower, or the name of a tree on this node. A third
-//! kind is in `checkpoint`.
+//! What the durable store's snapshots hold: either all rows, for a follower, or the name of a tree on this node. A
+//! third kind is in `checkpoint`.
 //!
 //! ```text
 //!  0  magic "FLOELSM2"
@@ -8,28 +8,28 @@
 //! 24  rows: 0 u64  | a tree: its number u64
 //! 32  rows x { key_len u32, value_len u32, version u64, key, value }, keys ascending, to the end
 //! ```
-//! These bytes have no checksum of their own: the dump's file has one.
+//! These bytes have no checksum of their own: the snapshot's file has one.
 
 use super::view::LsmView;
 use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX};
 use std::io::{self, Write};
 
-/// The first bytes of a dump.
-pub(crate) const LSM_DUMP_MAGIC: &[u8; 8] = b"FLOELSM2";
+/// The first bytes of a snapshot.
+pub(crate) const LSM_SNAPSHOT_MAGIC: &[u8; 8] = b"FLOELSM2";
 const HEAD_BYTES: usize = 32;
 /// A row's bytes besides key and value.
 const ROW_HEAD_BYTES: usize = 16;
 const ROWS: u32 = 1;
 const TREE: u32 = 2;
 
-/// A dump's bytes that name a tree.
+/// A snapshot's bytes that name a tree.
 pub(super) fn of_tree(hash: u64, tree: u64) -> [u8; HEAD_BYTES] {
     head(TREE, hash, tree)
 }
 
 fn head(kind: u32, hash: u64, number: u64) -> [u8; HEAD_BYTES] {
     let mut bytes = [0; HEAD_BYTES];
-    bytes[..8].copy_from_slice(LSM_DUMP_MAGIC);
+    bytes[..8].copy_from_slice(LSM_SNAPSHOT_MAGIC);
     bytes[8..12].copy_from_slice(&kind.to_le_bytes());
     bytes[16..24].copy_from_slice(&hash.to_le_bytes());
     bytes[24..].copy_from_slice(&number.to_le_bytes());
@@ -43,12 +43,12 @@ fn open(kind: u32, bytes: &[u8; HEAD_BYTES]) -> Option<(u64, u64)> {
     (head(kind, hash, number) == *bytes).then_some((hash, number))
 }
 
-/// State hash and number of the tree that a dump's bytes name; `None` = they name no tree.
+/// State hash and number of the tree that a snapshot's bytes name; `None` = they name no tree.
 pub(super) fn tree_of(bytes: &[u8]) -> Option<(u64, u64)> {
     open(TREE, bytes.try_into().ok()?)
 }
 
-/// The rows of a whole dump as they come in, in parts that are cut anywhere.
+/// The rows of a whole snapshot as they come in, in parts that are cut anywhere.
 #[derive(Default)]
 pub(super) struct RowReader {
     hash: Option<u64>,
@@ -71,14 +71,14 @@ impl RowReader {
     /// Takes in the next part.
     ///
     /// # Errors
-    /// The first bytes aren't the head of a whole dump.
+    /// The first bytes aren't the head of a whole snapshot.
     pub(super) fn add(&mut self, part: &[u8]) -> Result<(), String> {
         self.bytes.extend_from_slice(part);
         if self.hash.is_none()
             && let Some(head) = self.bytes.first_chunk()
         {
             let (hash, _) = open(ROWS, head).ok_or(
-                "the leader's dump holds no rows of the durable store: all nodes must have the same `store.kind`",
+                "the leader's snapshot holds no rows of the durable store: all nodes must have the same `store.kind`",
             )?;
             self.hash = Some(hash);
             self.bytes.drain(..HEAD_BYTES);
@@ -103,7 +103,7 @@ impl RowReader {
             let is_first = self.last_key.is_none();
             let last_key = self.last_key.get_or_insert_default();
             if !is_first && key <= &last_key[..] {
-                return Err("the rows of a dump are not in order".into());
+                return Err("the rows of a snapshot are not in order".into());
             }
             last_key.clear();
             last_key.extend_from_slice(key);
@@ -117,18 +117,19 @@ impl RowReader {
     /// The state's hash.
     ///
     /// # Errors
-    /// The dump's head hasn't come.
+    /// The snapshot's head hasn't come.
     pub(super) fn hash(&self) -> Result<u64, String> {
-        self.hash.ok_or_else(|| format!("the dump ends after {} bytes, within its head", self.bytes.len()))
+        self.hash
+            .ok_or_else(|| format!("the snapshot ends after {} bytes, within its head", self.bytes.len()))
     }
 
     /// Checks the end, once all parts have come and all rows were read.
     ///
     /// # Errors
-    /// The dump ends within a row.
+    /// The snapshot ends within a row.
     pub(super) fn finish(&self) -> Result<(), String> {
         let left = self.bytes.len();
-        if left == 0 { Ok(()) } else { Err(format!("the dump ends {left} bytes into a row")) }
+        if left == 0 { Ok(()) } else { Err(format!("the snapshot ends {left} bytes into a row")) }
     }
 }
 
@@ -142,7 +143,7 @@ pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, S
     let (key_len, value_len) = (len_at(0), len_at(4));
     if key_len > KEY_BYTES_MAX || value_len > VALUE_BYTES_MAX {
         return Err(format!(
-            "the dump is damaged: a row has a key of {key_len} bytes and a value of {value_len}"
+            "the snapshot is damaged: a row has a key of {key_len} bytes and a value of {value_len}"
         ));
     }
     let Some((row, after)) = after.split_at_checked(key_len + value_len) else { return Ok(None) };
@@ -152,19 +153,19 @@ pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, S
 }
 
 /// All rows of a view within a range.
-pub(super) struct WholeDump {
+pub(super) struct WholeSnapshot {
     view: LsmView,
     range: KeyRange,
     hash: u64,
 }
 
-impl WholeDump {
+impl WholeSnapshot {
     pub(super) fn new(view: LsmView, range: KeyRange, hash: u64) -> Self {
         Self { view, range, hash }
     }
 }
 
-impl Dump for WholeDump {
+impl Dump for WholeSnapshot {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&head(ROWS, self.hash, 0))?;
         let mut written = Ok(());
@@ -193,10 +194,10 @@ mod tests {
     use super::*;
     use floe_shard::StoredKey;
 
-    fn whole(rows: Vec<(StoredKey, super::super::memtable::Entry)>) -> Box<WholeDump> {
+    fn whole(rows: Vec<(StoredKey, super::super::memtable::Entry)>) -> Box<WholeSnapshot> {
         let mut active = Memtable::default();
         active.set_all(rows);
-        Box::new(WholeDump::new(LsmView { active, ..LsmView::default() }, KeyRange::all(), 77))
+        Box::new(WholeSnapshot::new(LsmView { active, ..LsmView::default() }, KeyRange::all(), 77))
     }
 
     fn sample() -> Vec<u8> {

@@ -1,4 +1,5 @@
-//! [`Errand`]: one call of a caller, from its first copy to its outcome. It decides whether an answer ends the call.
+//! [`RoutedRequest`]: one call of a caller, from its first copy to its outcome. It decides whether an answer ends the
+//! call.
 //!
 //! - A request that went by an old route surely had no effect, and goes again by the new one.
 //! - A remote client's request that is aimed at a gap of the map waits until its range is looked up.
@@ -7,8 +8,8 @@
 //!
 //! Time is an argument, so the simulator runs this as it is. `dispatch.rs` runs it for real callers.
 
-use super::atlas::{Atlas, Position};
 use super::once::OpenWrite;
+use super::routing_table::{Position, RoutingTable};
 use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::{
@@ -23,7 +24,7 @@ const PATIENCE_NS: Nanos = 1_000_000_000;
 
 /// What a request's shard is found by.
 #[derive(Clone, Debug)]
-pub enum Aim {
+pub enum RoutingKey {
     /// The keys in the request. A scan's page has none, and goes back to its scan.
     Inside,
     /// As `Inside`, for a batch that may delete up to its shard's end: the end that its caller knew.
@@ -34,9 +35,9 @@ pub enum Aim {
 
 /// See the head of this file.
 #[derive(Debug)]
-pub struct Errand {
+pub struct RoutedRequest {
     request: Request,
-    aim: Aim,
+    routing_key: RoutingKey,
     deadline: Nanos,
     once: Option<Box<Once>>,
     /// The refusal that has shown the route to be wrong.
@@ -54,14 +55,22 @@ struct Once {
     doubt: Option<UnknownReason>,
 }
 
-impl Errand {
-    /// An errand that ends by `deadline`.
-    pub fn new(request: Request, aim: Aim, deadline: Nanos) -> Self {
+impl RoutedRequest {
+    /// A routed request that ends by `deadline`.
+    pub fn new(request: Request, routing_key: RoutingKey, deadline: Nanos) -> Self {
         let is_unrouted = range_epoch_of(&request) == Some(0);
-        Self { request, aim, deadline, once: None, misrouted: None, pause_ns: PAUSE_MIN_NS, is_unrouted }
+        Self {
+            request,
+            routing_key,
+            deadline,
+            once: None,
+            misrouted: None,
+            pause_ns: PAUSE_MIN_NS,
+            is_unrouted,
+        }
     }
 
-    /// Makes the errand's write count once.
+    /// Makes the routed request's write count once.
     pub fn count_once(&mut self, write: OpenWrite) {
         change_head(&mut self.request, |head| head.stamp = Some(write.stamp));
         self.once = Some(Box::new(Once { write, patience_ns: PATIENCE_NS, doubt: None }));
@@ -74,20 +83,25 @@ impl Errand {
         (self.request.clone(), self.deadline.min(patient_until))
     }
 
-    /// Takes the answer to a copy. Returns the pause after which [`Errand::reroute`] and the next copy are due.
+    /// Takes the answer to a copy. Returns the pause after which [`RoutedRequest::reroute`] and the next copy are due.
     ///
     /// # Errors
     /// The call is over, and this is its caller's answer.
-    pub fn on_answer(&mut self, now: Nanos, answer: Answer, atlas: &Atlas) -> Result<Nanos, Answer> {
+    pub fn on_answer(
+        &mut self,
+        now: Nanos,
+        answer: Answer,
+        routing_table: &RoutingTable,
+    ) -> Result<Nanos, Answer> {
         let mut last_word = Refusal::DeadlinePassed;
         match (answer, &mut self.once) {
             (Answer::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })), _) => {
                 if let Refusal::WrongEpoch { descriptor } = &refusal {
-                    atlas.learn([&**descriptor]);
+                    routing_table.learn([&**descriptor]);
                 }
                 self.misrouted = Some(Box::new(refusal));
                 if self
-                    .owner(&atlas.map())
+                    .owner(&routing_table.map())
                     .is_some_and(|owner| owner.map_or(true, |owner| self.is_better(owner)))
                 {
                     return Ok(0);
@@ -114,8 +128,8 @@ impl Errand {
     ///
     /// # Errors
     /// No shard can take the request as it is, and this is its caller's answer.
-    pub fn reroute(&mut self, atlas: &Atlas) -> Result<(), Answer> {
-        let (Some(refusal), map) = (self.misrouted.take(), atlas.map()) else { return Ok(()) };
+    pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Answer> {
+        let (Some(refusal), map) = (self.misrouted.take(), routing_table.map()) else { return Ok(()) };
         let owner = self
             .owner(&map)
             .unwrap_or(Err(*refusal))
@@ -137,8 +151,8 @@ impl Errand {
         if range_epoch_of(&self.request)? > 0 {
             return None;
         }
-        Some(match (&self.aim, &self.request) {
-            (Aim::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
+        Some(match (&self.routing_key, &self.request) {
+            (RoutingKey::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
                 Position::At(key.clone())
             }
             (_, Request::Read { query: Query::Scan { end, reverse: true, .. }, .. }) => {
@@ -149,16 +163,21 @@ impl Errand {
         })
     }
 
-    /// Goes on after the ranges at [`Errand::position_in_gap`] were looked up. Returns what [`Errand::on_answer`] does.
-    pub(crate) fn on_lookup(&mut self, now: Nanos, atlas: &Atlas) -> Result<Nanos, Answer> {
+    /// Goes on after the ranges at [`RoutedRequest::position_in_gap`] were looked up. Returns what
+    /// [`RoutedRequest::on_answer`] does.
+    pub(crate) fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Answer> {
         // A caller that has found a gap has known no shard's end.
         if self.is_unrouted
-            && let (Some(position), Aim::UpTo(end)) = (self.position_in_gap(), &mut self.aim)
-            && let Some(entry) = position.entry_in(&atlas.map())
+            && let (Some(position), RoutingKey::UpTo(end)) = (self.position_in_gap(), &mut self.routing_key)
+            && let Some(entry) = position.entry_in(&routing_table.map())
         {
             *end = entry.range.end.clone();
         }
-        self.on_answer(now, Answer::Refused(Refusal::NoSuchShard { shard: self.request.shard() }), atlas)
+        self.on_answer(
+            now,
+            Answer::Refused(Refusal::NoSuchShard { shard: self.request.shard() }),
+            routing_table,
+        )
     }
 
     /// When the call ends at the latest.
@@ -181,14 +200,14 @@ impl Errand {
 
     /// The shard that has the request's keys, or the boundary between them. `None` = that can't be told here.
     fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Refusal>> {
-        if let (Aim::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) =
-            (&self.aim, &self.request)
+        if let (RoutingKey::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) =
+            (&self.routing_key, &self.request)
         {
             return map.locate(key).map(Ok);
         }
         let mut span = self.span()?;
         if span.end.is_empty() {
-            let Aim::UpTo(end) = &self.aim else { return None };
+            let RoutingKey::UpTo(end) = &self.routing_key else { return None };
             span.end = end.clone();
         }
         let owner = map.locate(&span.start)?;

@@ -1,7 +1,7 @@
-//! Questions to the steward, and their replies. Their archived layouts are part of the protocol.
+//! Meta requests to the placement driver, and their replies. Their archived layouts are part of the protocol.
 //!
-//! A question may be sent again when its answer is late, so copies of it can arrive at any time. A copy of a
-//! [`Question::ChangeAt`] or a [`Question::SplitAt`] has no effect once the registry has changed.
+//! A meta request may be sent again when its answer is late, so copies of it can arrive at any time. A copy of a
+//! [`MetaRequest::ChangeAt`] or a [`MetaRequest::SplitAt`] has no effect once the registry has changed.
 
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
@@ -18,7 +18,7 @@ const MAGIC: &[u8] = b"floemet2";
 
 /// What a node says of itself.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Card {
+pub struct NodeInfo {
     /// Its number. While it joins, that is the one which its certificate names, or 0.
     pub node: u64,
     /// Its data directory.
@@ -31,10 +31,10 @@ pub struct Card {
     pub labels: Vec<String>,
 }
 
-/// What a node tells the steward regularly.
+/// What a node tells the placement driver regularly.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    pub(crate) card: Card,
+    pub(crate) node_info: NodeInfo,
     /// The version of the node's copy of the registry.
     pub(crate) known: u64,
     /// Bytes that moves may take of its disk.
@@ -63,7 +63,7 @@ pub struct ShardReport {
 
 /// What nodes and operators ask.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum MetaRequest {
     /// A node reports.
     Report(Report),
     /// The registry is to change, whatever has happened since this was sent. The reply is a committed registry that has
@@ -75,8 +75,8 @@ pub enum Question {
     Explain(u64),
     /// Which moves would begin now under [`Balance::Full`](super::Balance)?
     Plan,
-    /// A node shows the cards that it has and its copy of the registry to another one, which answers with its own.
-    Swap(Vec<Card>, Option<Registry>),
+    /// A node shows the node infos that it has and its copy of the registry to another one, which answers with its own.
+    Swap(Vec<NodeInfo>, Option<Registry>),
     /// Shards are to begin at these keys, whatever has happened since this was sent. The reply comes when they do.
     /// Operators use it only with older releases.
     Split(Vec<Vec<u8>>),
@@ -86,8 +86,8 @@ pub enum Question {
     ChangeAt(Option<u64>, Change),
     /// Which orders make no progress?
     Stuck,
-    /// [`Question::Split`], but new boundaries are noted only if the registry still has this version. `None` only asks
-    /// for the version.
+    /// [`MetaRequest::Split`], but new boundaries are noted only if the registry still has this version. `None` only
+    /// asks for the version.
     SplitAt(Option<u64>, Vec<Vec<u8>>),
 }
 
@@ -95,7 +95,7 @@ pub enum Question {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A store asks for a number. It names its kind of state machine.
-    Join(Card, String),
+    Join(NodeInfo, String),
     /// This node's replicas are to move away.
     Drain(u64),
     /// This node is being taken out of its shards.
@@ -120,16 +120,16 @@ pub enum Change {
     /// The range that begins at this key has no rules any more.
     Unpin(Vec<u8>),
     /// This shard's move or split is to end, and the boundaries that wait within it are dropped. Only a
-    /// [`Question::ChangeAt`] may ask for this.
+    /// [`MetaRequest::ChangeAt`] may ask for this.
     Cancel(u64),
 }
 
-/// The reply to a [`Question`] that isn't refused.
+/// The reply to a [`MetaRequest`] that isn't refused.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// To a report.
     Heard {
-        /// The steward's term. A new steward has to be told everything.
+        /// The placement driver's term. A new placement driver has to be told everything.
         term: u64,
         /// The registry, if it is newer than the node's copy.
         registry: Option<Registry>,
@@ -140,22 +140,23 @@ pub enum Reply {
     },
     /// To a change.
     Changed(Registry),
-    /// To [`Question::Status`].
+    /// To [`MetaRequest::Status`].
     Status(ClusterStatus),
-    /// To [`Question::Explain`].
+    /// To [`MetaRequest::Explain`].
     Explanation(Explanation),
-    /// To [`Question::Plan`].
+    /// To [`MetaRequest::Plan`].
     Plan(Vec<MoveStatus>),
-    /// To a split and to [`Question::Ranges`]: where to go on asking, and encoded descriptors. A split's reply has a
+    /// To a split and to [`MetaRequest::Ranges`]: where to go on asking, and encoded descriptors. A split's reply has a
     /// page of them. It counts the keys that the page is for, in their order and without duplicates; 0 = all.
     Ranges(u64, Vec<Vec<u8>>),
-    /// The steward is to be asked again in a moment. This never leaves its core.
+    /// The placement driver is to be asked again in a moment. This never leaves its core.
     NotYet,
-    /// To [`Question::Swap`].
-    Swap(Vec<Card>, Option<Registry>),
-    /// To [`Question::ChangeAt`] and [`Question::SplitAt`]: nothing was changed, since the registry has this version.
+    /// To [`MetaRequest::Swap`].
+    Swap(Vec<NodeInfo>, Option<Registry>),
+    /// To [`MetaRequest::ChangeAt`] and [`MetaRequest::SplitAt`]: nothing was changed, since the registry has this
+    /// version.
     Version(u64),
-    /// To [`Question::Stuck`].
+    /// To [`MetaRequest::Stuck`].
     Stuck(Vec<StuckOrder>),
 }
 
