@@ -3,17 +3,24 @@
 //! Open the cluster, wait for leaders; per phase: run it, then read every key back; at the end close
 //! the cluster, open it again and read every key back once more. A sweep does all that for each number of shards.
 
+mod options;
+mod report;
+mod sweep;
+
+pub use self::options::ClusterOptions;
+use self::options::{Mode, Workload};
+use self::report::{PhaseReport, Report};
+use self::sweep::Sweep;
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::phase::{Job, Plan};
 use crate::load::testbed::Testbed;
-use crate::load::ycsb::{Action, Mix};
+use crate::load::ycsb::{Action, Distribution, Mix};
 use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
-use crate::options::{ClusterOptions, Distribution, Mode, Workload};
 use crate::report::page::Page;
-use crate::report::sweep::Sweep;
-use crate::report::{Head, PhaseReport, Report, micros, whole, write_json};
+use crate::report::{Head, write_json};
+use crate::text::{micros, whole};
 use std::path::Path;
 use std::time::Duration;
 

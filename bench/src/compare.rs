@@ -6,11 +6,26 @@
 //! Reports are read as plain JSON, so those of other releases work as far as they have a figure.
 
 use crate::error::BenchError;
-use crate::options::CompareOptions;
+use crate::options::not_negative;
 use crate::report::change::{Change, RUNS_MIN};
-use crate::report::{micros, table_row, whole};
+use crate::text::{micros, table_row, whole};
+use clap::Args;
 use serde_json::Value;
 use std::collections::BTreeSet;
+
+/// What `compare` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct CompareOptions {
+    /// The JSON file of a run before the change, or those of several runs with commas between them
+    #[arg(value_name = "A.json")]
+    before: String,
+    /// The same after the change
+    #[arg(value_name = "B.json")]
+    after: String,
+    /// The noise that is assumed with fewer than four runs in all; p99 and p99.9 get three times as much
+    #[arg(long, default_value = "15", value_name = "PERCENT", value_parser = not_negative)]
+    noise: f64,
+}
 
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {

@@ -4,10 +4,9 @@
 //! Three replicas need three nodes. So a new node joins when one of the last three is killed, and the repair goes
 //! there.
 
-pub mod traffic;
 mod transfer;
 
-use self::traffic::{Second, Traffic};
+use crate::traffic::{self, Second, Traffic};
 use self::transfer::Transfer;
 use crate::error::BenchError;
 use crate::home::Home;
@@ -16,7 +15,8 @@ use crate::options::{Output, not_negative};
 use crate::processes::{Floe, Nodes};
 use crate::progress::Progress;
 use crate::report::page::Page;
-use crate::report::{Head, micros, plot, table_row, whole, write_json};
+use crate::report::{Head, plot, write_json};
+use crate::text::{micros, table_row, whole};
 use clap::{Args, value_parser};
 use floe::{Client, ClusterStatus, NodeState};
 use serde::Serialize;

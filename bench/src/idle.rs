@@ -7,11 +7,14 @@
 
 use crate::error::BenchError;
 use crate::home::Home;
-use crate::load::members::{Members, Places, Stir};
+use crate::load::members::{Members, Places, Activity};
 use crate::load::testbed::open_members;
 use crate::measure::usage;
-use crate::options::{ClusterOptions, IdleOptions, Setup};
-use crate::report::{Head, whole, write_json};
+use crate::options::{Output, positive, shard_count};
+use crate::setup::Setup;
+use crate::report::{Head, write_json};
+use crate::text::whole;
+use clap::Args;
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -24,6 +27,19 @@ const STEADY: f64 = 0.02;
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Leaders may stay as they are if the nodes' numbers of them differ by at most this.
 const EVEN: usize = 1;
+
+/// What `idle` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct IdleOptions {
+    /// Numbers of shards to measure, in ascending order; memory per replica is the growth since the first number
+    #[arg(long, value_delimiter = ',', default_value = "1,1000", value_parser = shard_count())]
+    shards: Vec<u32>,
+    /// Seconds measured for each number of shards
+    #[arg(long, default_value = "10", value_parser = positive)]
+    seconds: f64,
+    #[command(flatten)]
+    output: Output,
+}
 
 /// One number of shards.
 #[derive(Clone, Debug, Serialize)]
@@ -55,7 +71,7 @@ struct Report {
 pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
     let mut shards = options.shards.clone();
     shards.sort_unstable();
-    let mut cluster = ClusterOptions::default().setup;
+    let mut cluster = Setup::default();
     let mut figures: Vec<Figures> = Vec::new();
     for shards in shards {
         cluster.shards = vec![shards];
@@ -82,9 +98,9 @@ fn await_quiet(members: &Members) {
     let begun = Instant::now();
     std::thread::sleep(QUIET_AFTER);
     let second = || {
-        let before = members.stir().bytes;
+        let before = members.activity().bytes;
         std::thread::sleep(Duration::from_secs(1));
-        members.stir().bytes - before
+        members.activity().bytes - before
     };
     let mut before = second();
     while begun.elapsed() < PATIENCE {
@@ -105,10 +121,10 @@ fn is_steady(before: u64, now: u64) -> bool {
 }
 
 fn measure(members: &Members, options: &Setup, time: Duration) -> Figures {
-    let (begun, cpu, before) = (Instant::now(), usage::cpu_time(), members.stir());
+    let (begun, cpu, before) = (Instant::now(), usage::cpu_time(), members.activity());
     std::thread::sleep(time);
-    let (seconds, cpu, after) = (begun.elapsed().as_secs_f64(), usage::cpu_time() - cpu, members.stir());
-    let Stir { frames, bytes, turns, elections } = after;
+    let (seconds, cpu, after) = (begun.elapsed().as_secs_f64(), usage::cpu_time() - cpu, members.activity());
+    let Activity { frames, bytes, turns, elections } = after;
     let (frames, bytes, turns) = (frames - before.frames, bytes - before.bytes, turns - before.turns);
     Figures {
         shards: options.shards(),

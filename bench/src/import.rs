@@ -10,14 +10,17 @@ use crate::error::BenchError;
 use crate::home::Home;
 use crate::import::rows::{Comparison, Rows};
 use crate::measure::usage;
-use crate::options::{ImportOptions, Store};
+use crate::options::{Output, not_negative};
+use crate::setup::Store;
 use crate::processes::{Floe, Nodes};
 use crate::progress::Progress;
-use crate::report::{Head, whole, write_json};
+use crate::report::{Head, write_json};
+use crate::text::whole;
+use clap::{Args, value_parser};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,6 +31,37 @@ const AWAY: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(10);
 /// How often it is looked what the nodes take.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// What `import` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct ImportOptions {
+    /// Number of rows; they have 109 bytes on average
+    #[arg(long, default_value_t = 700_000, value_parser = value_parser!(u32).range(1..=1 << 28))]
+    rows: u32,
+    /// Bytes that each row has in addition
+    #[arg(long, default_value_t = 0)]
+    padding: u16,
+    /// Give the shards equal parts of the rows, by `boundaries`. Evenly by their first bytes, a third have all rows
+    #[arg(long)]
+    fit_shards: bool,
+    /// Seed of the rows; another seed makes other rows
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Shards that the key space is split into
+    #[arg(long, default_value_t = 48, value_parser = value_parser!(u32).range(1..=60_000))]
+    shards: u32,
+    /// State machine of the shards
+    #[arg(long, value_enum, default_value_t = Store::Lsm)]
+    store: Store,
+    /// Seconds between the restart of one node and the kill of the next; 0 kills none during the import
+    #[arg(long, default_value = "1", value_name = "SECONDS", value_parser = not_negative)]
+    kill_every: f64,
+    /// Path of the command `floe` [default: the one beside this program]
+    #[arg(long)]
+    floe: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
 
 /// A run.
 #[derive(Serialize)]

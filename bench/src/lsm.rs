@@ -13,8 +13,11 @@
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::measure::usage;
-use crate::options::LsmOptions;
-use crate::report::{Head, Latency, latency, micros, write_json};
+use crate::options::{Output, positive};
+use crate::report::{Head, write_json};
+use crate::measure::latency::{Latency, histogram, latency, record};
+use crate::text::micros;
+use clap::{Args, value_parser};
 use arc_swap::ArcSwap;
 use floe::store::{LsmStore, Stores};
 use floe::{LsmSettings, NodeId};
@@ -39,6 +42,25 @@ const FILES_MAX: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// As many as take two microseconds or so.
 const ARITHMETIC_STEPS: u32 = 800;
+
+/// What `lsm` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct LsmOptions {
+    /// Number of keys; all exist from the start
+    #[arg(long, default_value_t = 200_000, value_parser = value_parser!(u32).range(1..=1 << 24))]
+    keys: u32,
+    /// Bytes of a value; keys have 16 bytes
+    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=1 << 16))]
+    payload: u32,
+    /// Rows of one flush
+    #[arg(long, default_value_t = 20_000, value_parser = value_parser!(u32).range(1..=1 << 24))]
+    flush_rows: u32,
+    /// Seconds for each of the two parts
+    #[arg(long, default_value = "10", value_parser = positive)]
+    seconds: f64,
+    #[command(flatten)]
+    output: Output,
+}
 
 /// A run.
 #[derive(Serialize)]
@@ -311,14 +333,6 @@ fn key_bytes(key: u32) -> [u8; 16] {
     let mut bytes = [b'k'; 16];
     bytes[12..].copy_from_slice(&key.to_be_bytes());
     bytes
-}
-
-fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(10, 100_000_000_000, 3).expect("the bounds are constants in order")
-}
-
-fn record(histogram: &mut Histogram<u64>, begun: Instant) {
-    histogram.saturating_record(u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX));
 }
 
 /// A small generator, so that two runs read the same keys.

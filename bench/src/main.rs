@@ -1,17 +1,17 @@
 //! `floe-bench`: measures Floe, and verifies every value that it wrote while measuring.
 //!
-//! Each subcommand is a module of its name with a `run`; [`cluster`] is the one that runs without arguments. They
-//! share these parts:
+//! Each subcommand is a module of its name, with its options, its report and a `run`. [`cluster`] runs if no subcommand
+//! is given. No benchmark imports another one. They share these modules, each of which imports only later ones:
 //!
-//! - [`options`]: the command line;
+//! - [`report`]: the head of every report, JSON files, HTML pages and plots;
+//! - [`traffic`], [`processes`]: a steady load on nodes that run as processes, for the benchmarks that kill nodes;
 //! - [`load`]: a cluster in this process, its callers, and the verification of what they read;
-//! - [`processes`]: nodes as processes, for the benchmarks that kill them;
+//! - [`setup`], [`options`]: options that several benchmarks take;
 //! - [`measure`]: readings of machine, disk, processor time and memory;
-//! - [`report`]: the forms in which figures are written;
-//! - [`allocator`]: the allocator and its options.
+//! - [`text`], [`progress`]: numbers, tables and progress for a terminal.
 //!
-//! Exit status: 0 = measured and everything was there; 1 = something acknowledged was lost or a
-//! value was wrong, or memory or log space grew without end; 2 = it couldn't be measured.
+//! Exit status: 0 = measured, and all data was there; 1 = an acknowledged write was lost, a value was wrong, or memory
+//! or log space kept growing; 2 = the benchmark couldn't run.
 
 mod allocator;
 mod cluster;
@@ -32,17 +32,91 @@ mod processes;
 mod progress;
 mod raft;
 mod report;
+mod setup;
 mod split;
+mod text;
+mod traffic;
 mod tune;
 
-use clap::Parser;
-use options::{Benchmark, Cli};
+use clap::{Parser, Subcommand};
 use std::process::ExitCode;
 
 /// Something acknowledged was lost, a value was wrong, or something grew without end.
 const EXIT_UNSOUND: u8 = 1;
 /// The measurement couldn't be made.
 const EXIT_FAILED: u8 = 2;
+
+const EXAMPLES: &str = "\
+Examples:
+  floe-bench                                    three nodes, 48 shards, put, get and 9:1 mixed
+  floe-bench cluster --payload 1024 --shards 8  bigger values, fewer shards
+  floe-bench cluster --shards 48,1000,10000     a sweep: what more shards cost, as a table and a plot
+  floe-bench cluster --concurrency 1            latency of one caller at a time
+  floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
+  floe-bench cluster --route any                two of three requests are forwarded to the leader
+  floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
+  floe-bench overload                           what ten times the peak load does to the cluster
+  floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
+  floe-bench compare old.json new.json          what changed between two runs
+  floe-bench cluster --set wal.spares=4         the nodes run with another setting
+  floe-bench tune --goal latency                good settings for this machine, as floe-tuned.toml
+  floe-bench raft                               the consensus core alone, in memory
+  floe-bench idle                               what 1,000 idle shards cost: processor, frames, memory
+  floe-bench lsm                                reads of one hot shard's tables while it flushes
+  floe-bench import                             rows into processes that are killed meanwhile, and out again
+  floe-bench cluster --soak --phases put --seconds 600  memory and log space over ten minutes of puts
+  floe-bench cluster --json run.json            the figures as JSON, with machine, commit and command
+
+Logs of the nodes: RUST_LOG=floe=debug floe-bench ...
+Exit status: 0 all values were there, 1 something was lost, wrong or not bounded, 2 the benchmark couldn't run.";
+
+/// Benchmarks of Floe. Without a subcommand: `cluster` with its defaults.
+#[derive(Parser)]
+#[command(name = "floe-bench", version, after_help = EXAMPLES)]
+struct Cli {
+    #[command(subcommand)]
+    benchmark: Option<Benchmark>,
+}
+
+/// The benchmarks.
+#[derive(Subcommand)]
+enum Benchmark {
+    /// A whole cluster in this process: real logs with syncs, real TCP on loopback, verified data
+    #[command(after_help = EXAMPLES)]
+    Cluster(Box<cluster::ClusterOptions>),
+    /// `cluster` with YCSB's workloads A to F as its phases, and values of 1,000 bytes
+    #[command(mut_arg("phases", |phases| phases.default_value("a,b,c,f,d,e").visible_alias("workloads")))]
+    #[command(mut_arg("payload", |payload| payload.default_value("1000")))]
+    Ycsb(Box<cluster::ClusterOptions>),
+    /// Finds the peak of puts, then offers 90 % of it and ten times as much, without waiting for answers
+    Overload(Box<overload::OverloadOptions>),
+    /// Sweeps batching and timeouts for one workload, and writes the best settings as a file for `floe node`
+    Tune(Box<tune::TuneOptions>),
+    /// Says what changed beyond the noise between runs of `cluster`, `ycsb` or `overload`
+    Compare(compare::CompareOptions),
+    /// The consensus core alone: three replicas in memory, entries per CPU-second
+    Raft(raft::RaftOptions),
+    /// The library below the durable store: how long reads wait while one hot shard flushes
+    Lsm(lsm::LsmOptions),
+    /// Three processes that are killed one after another while rows are imported; needs the command `floe`
+    Import(import::ImportOptions),
+    /// A cluster of processes grows, shrinks and is repaired under load; needs the command `floe`
+    Elastic(elastic::ElasticOptions),
+    /// How long callers wait while their shard splits
+    Split(split::SplitOptions),
+    /// Counters that are added to exactly once while nodes are killed
+    Counters(counters::CounterOptions),
+    /// Inserts of new keys into one shard, with and without `if_absent`
+    Inserts(inserts::InsertOptions),
+    /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
+    Idle(idle::IdleOptions),
+}
+
+impl Cli {
+    fn benchmark(self) -> Benchmark {
+        self.benchmark.unwrap_or_else(|| Benchmark::Cluster(Box::new(Parser::parse_from(["cluster"]))))
+    }
+}
 
 fn main() -> ExitCode {
     allocator::configure();
@@ -75,5 +149,30 @@ fn main() -> ExitCode {
             eprintln!("floe-bench: {error}");
             ExitCode::from(EXIT_FAILED)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn no_arguments_mean_the_cluster_benchmark_with_its_defaults() {
+        Cli::command().debug_assert();
+        let Benchmark::Cluster(options) = Cli::parse_from(["floe-bench"]).benchmark() else { panic!() };
+        assert_eq!((options.setup.nodes, options.setup.cores, options.setup.shards()), (3, 1, 48));
+        assert_eq!((options.setup.payload, options.concurrency), (128, 1024));
+        assert_eq!(options.setup.settings().unwrap().get("driver"), floe::Settings::default().get("driver"));
+        assert_eq!(options.setup.store.of_engine(), floe::Store::default());
+        assert_eq!(Vec::from_iter(options.phases.iter().map(ToString::to_string)), ["put", "get", "mixed"]);
+    }
+
+    #[test]
+    fn an_open_loop_needs_a_rate() {
+        let parse = |line: &str| Cli::try_parse_from(line.split(' '));
+        assert!(parse("floe-bench cluster --mode open").is_err());
+        assert!(parse("floe-bench cluster --mode open --rate 0").is_err());
+        assert!(parse("floe-bench cluster --mode open --rate 1000").is_ok());
     }
 }

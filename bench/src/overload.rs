@@ -7,11 +7,15 @@ use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::phase::{Job, Plan, Point};
 use crate::load::tally::ErrorKind;
-use crate::load::testbed::Testbed;
+use crate::load::testbed::{Check, Testbed};
 use crate::measure::parts::{self, Parts};
-use crate::options::OverloadOptions;
+use crate::options::{not_negative, positive};
+use crate::setup::Setup;
 use crate::report::page::Page;
-use crate::report::{Check, Head, Latency, latency, micros, table_row, whole, write_json};
+use crate::report::{Head, write_json};
+use crate::measure::latency::{Latency, latency};
+use crate::text::{micros, table_row, whole};
+use clap::{Args, value_parser};
 use floe::{Config, Store};
 use serde::Serialize;
 
@@ -19,6 +23,25 @@ use serde::Serialize;
 const HIGH_LOAD: f64 = 0.9;
 /// A flood that made less than this part of its requests gets a note.
 const OFFERED_ENOUGH: f64 = 0.95;
+
+/// What `overload` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct OverloadOptions {
+    /// Numbers of callers that are tried in the search for the peak, each for a third of --seconds
+    #[arg(long, value_delimiter = ',', default_value = "256,1024,4096,16384", value_parser = value_parser!(u32).range(1..=1 << 20))]
+    concurrency: Vec<u32>,
+    /// The overload, as a multiple of the peak
+    #[arg(long, default_value = "10", value_parser = positive)]
+    times: f64,
+    /// Seconds measured in each step: at the peak, at 90 % of it, and in overload
+    #[arg(long, default_value = "10", value_parser = positive)]
+    seconds: f64,
+    /// Seconds at the start of each step that count for neither rates nor latencies
+    #[arg(long, default_value = "1", value_parser = not_negative)]
+    warmup: f64,
+    #[command(flatten)]
+    setup: Setup,
+}
 
 #[derive(Serialize)]
 struct Report {
@@ -124,7 +147,7 @@ fn memory_settings(config: &Config) -> u64 {
 
 impl Step {
     fn measure(testbed: &mut Testbed<'_>, page: &mut Page, name: &str, plan: &Plan) -> Self {
-        let elections = testbed.members.stir().elections;
+        let elections = testbed.members.activity().elections;
         let outcome = testbed.measure(name, plan);
         page.add_phase(name, &outcome);
         let tally = &outcome.tally;
@@ -142,7 +165,7 @@ impl Step {
             latency_us: latency(&tally.puts),
             cpu_seconds: outcome.cpu.as_secs_f64(),
             cpu_seconds_by_part: outcome.parts,
-            elections: testbed.members.stir().elections - elections,
+            elections: testbed.members.activity().elections - elections,
             unknown: errors(ErrorKind::Unknown),
             refused: errors(ErrorKind::Refused),
             rss_bytes_max: outcome.rss_bytes_max,

@@ -3,9 +3,9 @@
 use floe::Client;
 
 use crate::error::BenchError;
-use crate::load::members::free_ports;
+use crate::load::members::{fix_shards, free_ports};
 use crate::measure::usage;
-use crate::options::Store;
+use crate::setup::Store;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -186,14 +186,6 @@ impl Drop for Nodes<'_> {
             }
         }
     }
-}
-
-/// Has a cluster split no shard by itself.
-pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
-    let client = client.with_timeout(Duration::from_secs(60));
-    let mut policy = client.cluster().wait()?.policy;
-    (policy.split_bytes, policy.split_load) = (0, 0);
-    Ok(client.set_policy(policy).wait()?)
 }
 
 /// Of all files below a directory; those that go meanwhile count as nothing.

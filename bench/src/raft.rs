@@ -5,11 +5,12 @@
 
 use crate::error::BenchError;
 use crate::measure::usage;
-use crate::options::RaftOptions;
+use crate::options::positive;
 use crate::report::{Head, write_json};
+use clap::{Args, value_parser};
 use bytes::Bytes;
 use serde::Serialize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trio::Trio;
 
@@ -18,6 +19,26 @@ mod trio;
 
 /// Batches between two looks at the clock.
 const BATCHES: u64 = 500;
+
+/// What `raft` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct RaftOptions {
+    /// Entries proposed at a time
+    #[arg(long, default_value_t = 64, value_parser = value_parser!(u32).range(1..=4096))]
+    batch: u32,
+    /// Bytes of an entry
+    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=1 << 12))]
+    payload: u32,
+    /// Seconds of processor time for each run
+    #[arg(long, default_value = "2", value_parser = positive)]
+    seconds: f64,
+    /// Number of runs
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Write the figures to this file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
 
 /// A run.
 #[derive(Serialize)]

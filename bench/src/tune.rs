@@ -8,21 +8,47 @@ mod findings;
 mod knobs;
 mod search;
 
-use self::search::{Figures, Found};
+use self::search::{Figures, Found, Goal};
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::phase::{Job, Plan};
 use crate::load::tally::ErrorKind;
-use crate::load::testbed::Testbed;
-use crate::options::TuneOptions;
+use crate::load::testbed::{Check, Testbed};
+use crate::options::{new_file, positive};
+use crate::setup::Setup;
 use crate::report::page::Page;
-use crate::report::{Check, Head, latency, write_json};
+use crate::report::{Head, write_json};
+use crate::measure::latency::latency;
+use clap::{Args, value_parser};
 use floe::Settings;
 use serde::Serialize;
+use std::path::PathBuf;
 use std::time::Instant;
 
 /// The part of a trial in which the cluster gets used to its settings.
 const WARMUP_PART: f64 = 0.2;
+
+/// What `tune` runs with.
+#[derive(Args, Clone, Debug)]
+pub struct TuneOptions {
+    /// What the settings are to be good for
+    #[arg(long, value_enum, default_value_t = Goal::Balanced)]
+    goal: Goal,
+    /// Seconds for all trials together; longer trials show smaller gains
+    #[arg(long, default_value = "180", value_parser = positive)]
+    seconds: f64,
+    /// Callers; each has one operation under way at a time
+    #[arg(long, visible_alias = "callers", default_value_t = 1024, value_parser = value_parser!(u32).range(1..=1 << 20))]
+    concurrency: u32,
+    /// The share of reads among the operations
+    #[arg(long, default_value_t = 0, value_name = "PERCENT", value_parser = value_parser!(u32).range(0..=100))]
+    reads: u32,
+    /// Write the settings to this file
+    #[arg(long, default_value = "floe-tuned.toml", value_name = "FILE", value_parser = new_file)]
+    toml: PathBuf,
+    #[command(flatten)]
+    setup: Setup,
+}
 
 #[derive(Serialize)]
 struct Report {

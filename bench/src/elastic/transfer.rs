@@ -2,7 +2,7 @@
 //! over loopback, into a file on the same disk, with one sync at the end.
 
 use super::await_rest;
-use super::traffic::Traffic;
+use crate::traffic::Traffic;
 use crate::error::BenchError;
 use crate::load::tally::Tally;
 use crate::load::workload::fill_value;

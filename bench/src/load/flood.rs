@@ -128,7 +128,7 @@ mod tests {
     use super::*;
     use crate::load::caller::Book;
     use crate::load::shift::{Site, Window};
-    use crate::options::Route;
+    use crate::setup::Route;
     use floe::{BusyReason, UnknownReason};
 
     #[test]

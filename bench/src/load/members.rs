@@ -2,7 +2,7 @@
 
 use crate::error::BenchError;
 use crate::load::shift::Site;
-use crate::options::{Route, Setup};
+use crate::setup::{Route, Setup};
 use crate::progress::Progress;
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
@@ -134,6 +134,14 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, BenchError> {
     Ok(held.into_iter().map(|(port, _)| port).collect())
 }
 
+/// Turns automatic splits off.
+pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
+    let client = client.with_timeout(Duration::from_secs(60));
+    let mut policy = client.cluster().wait()?.policy;
+    (policy.split_bytes, policy.split_load) = (0, 0);
+    Ok(client.set_policy(policy).wait()?)
+}
+
 /// What the logs of all nodes did.
 pub struct WalCounters {
     /// Synced writes.
@@ -173,7 +181,7 @@ impl WalCounters {
 
 /// What all nodes have sent so far, and how often they woke up.
 #[derive(Clone, Copy)]
-pub struct Stir {
+pub struct Activity {
     /// Frames to other nodes.
     pub frames: u64,
     /// Bytes of them.
@@ -360,8 +368,8 @@ impl Members {
     }
 
     /// What the nodes have sent and done so far.
-    pub fn stir(&self) -> Stir {
-        let mut sum = Stir { frames: 0, bytes: 0, turns: 0, elections: 0 };
+    pub fn activity(&self) -> Activity {
+        let mut sum = Activity { frames: 0, bytes: 0, turns: 0, elections: 0 };
         for metrics in self.engines.iter().map(Engine::metrics) {
             sum.frames += metrics.frames_sent;
             sum.bytes += metrics.bytes_sent;

@@ -3,7 +3,7 @@
 use crate::load::executor::Timers;
 use crate::load::tally::{ErrorKind, Operation, Tally};
 use crate::load::workload::{KeyState, fill_value, key};
-use crate::options::Route;
+use crate::setup::Route;
 use floe::{Call, Client, ReadError, WriteError};
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};

@@ -2,14 +2,14 @@
 
 use crate::error::BenchError;
 use crate::load::caller::Book;
-use crate::load::members::{Members, Places};
+use crate::load::members::{Members, Places, fix_shards};
 use crate::load::phase::{Job, Outcome, Phase, Plan};
 use crate::load::shift::Site;
 use crate::load::tally::Tally;
-use crate::options::Setup;
-use crate::processes::fix_shards;
+use crate::setup::Setup;
 use crate::progress::Progress;
-use crate::report::{Check, whole};
+use crate::text::whole;
+use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,19 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Callers for loading and verification, where nothing is measured.
 const HELPERS: usize = 1024;
+
+/// The result of reading all keys back from a reopened cluster.
+#[derive(Clone, Copy, Serialize)]
+pub struct Check {
+    /// From the opening of the cluster to its last leader elected.
+    pub open_seconds: f64,
+    /// Keys that held what they had to.
+    pub verified: u64,
+    /// Keys that held less than what was acknowledged.
+    pub lost: u64,
+    /// Keys that held what they could not.
+    pub wrong: u64,
+}
 
 /// A running cluster and what is known of its keys.
 pub struct Testbed<'a> {
@@ -132,7 +145,7 @@ impl<'a> Testbed<'a> {
         let tally = again.verify("verify again");
         tally.say_samples();
         again.close();
-        Ok(Check::new(open_seconds, &tally))
+        Ok(Check { open_seconds, verified: tally.verified, lost: tally.lost, wrong: tally.wrong })
     }
 }
 
@@ -162,11 +175,10 @@ fn per_second(steps: u64, elapsed: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::ClusterOptions;
 
     #[test]
     fn a_load_that_makes_progress_outlasts_its_patience() {
-        let setup = Setup { nodes: 1, shards: vec![2], keys: 300, ..ClusterOptions::default().setup };
+        let setup = Setup { nodes: 1, shards: vec![2], keys: 300, ..Setup::default() };
         let dir = tempfile::tempdir().unwrap();
         let mut testbed = Testbed::open(&setup, dir.path()).unwrap();
         assert!(testbed.members.leader_changes() > 0, "the shards have got leaders");

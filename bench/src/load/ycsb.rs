@@ -8,7 +8,8 @@ use crate::load::members::Members;
 use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
 use crate::load::workload::{KEY_LEN, Random, Verdict, key, mix};
-use crate::options::Distribution;
+use serde::Serialize;
+use clap::ValueEnum;
 use floe::ScanOptions;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,18 @@ const SKEW: f64 = 0.99;
 const RANKS: f64 = 1e10;
 /// A scan asks for 1 to so many rows.
 const SCAN_ROWS_MAX: u32 = 100;
+
+/// How YCSB's workloads choose keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Distribution {
+    /// A few keys are popular; they are spread over the key space.
+    Zipfian,
+    /// The keys that were inserted last are popular.
+    Latest,
+    /// All keys are equally popular.
+    Uniform,
+}
 
 /// An operation of YCSB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

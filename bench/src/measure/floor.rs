@@ -5,7 +5,7 @@
 
 use crate::error::BenchError;
 use crate::measure::usage;
-use crate::report::{Latency, latency};
+use crate::measure::latency::{Latency, histogram, latency, record};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::fs::{File, OpenOptions};
@@ -37,14 +37,6 @@ pub fn measure(dir: &Path, writers: usize) -> Result<Floor, BenchError> {
     let disk = disk_writes(dir, writers)?;
     let loopback = round_trips().map_err(BenchError::Loopback)?;
     Ok(Floor { writers, disk_write_us: latency(&disk), loopback_round_trip_us: latency(&loopback) })
-}
-
-fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(100, 100_000_000_000, 3).expect("the bounds are constants in order")
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn disk_writes(dir: &Path, writers: usize) -> Result<Histogram<u64>, BenchError> {
@@ -79,7 +71,7 @@ fn write_synced(path: &Path) -> std::io::Result<Histogram<u64>> {
     while start.elapsed() < DISK_TIME {
         let begun = Instant::now();
         file.write_all_at(&[1; BLOCK], (block % FILE_BLOCKS) * BLOCK as u64)?;
-        latencies.saturating_record(nanos(begun.elapsed()));
+        record(&mut latencies, begun);
         block += 1;
     }
     Ok(latencies)
@@ -107,7 +99,7 @@ fn round_trips() -> std::io::Result<Histogram<u64>> {
         let begun = Instant::now();
         stream.write_all(&message)?;
         stream.read_exact(&mut message)?;
-        latencies.saturating_record(nanos(begun.elapsed()));
+        record(&mut latencies, begun);
     }
     echo.join().expect("the echo doesn't panic")?;
     Ok(latencies)

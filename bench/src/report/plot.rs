@@ -1,6 +1,6 @@
 //! The plots of a page, as SVG.
 
-use super::{micros, whole};
+use crate::text::{micros, whole};
 use crate::load::phase::Point;
 use crate::measure::parts::Parts;
 use hdrhistogram::Histogram;

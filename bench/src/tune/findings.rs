@@ -4,7 +4,8 @@
 
 use super::knobs::describe;
 use super::search::{Found, Trial, effect, effect_nearby, merit, with};
-use crate::report::{micros, plot, table_row, whole};
+use crate::text::{micros, table_row, whole};
+use crate::report::plot;
 
 /// Characters in a line of the plot.
 const COLUMNS: usize = 64;
@@ -121,9 +122,8 @@ fn duel(found: &Found) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::search::Figures;
+    use super::super::search::{Figures, Goal};
     use super::*;
-    use crate::options::Goal;
 
     #[test]
     fn the_front_has_the_unbeaten_trials_and_only_clear_effects_matter() {

@@ -7,8 +7,8 @@
 
 use super::knobs::Assignment;
 use crate::error::BenchError;
-use crate::options::Goal;
 use crate::report::change::Change;
+use clap::ValueEnum;
 use serde::Serialize;
 
 /// The defaults are measured before every so many changes.
@@ -24,6 +24,18 @@ const SECONDS_MIN: f64 = 0.2;
 
 /// Measures the defaults with these changes for so many seconds.
 pub type Measure<'a> = dyn FnMut(&[Assignment], f64) -> Result<Figures, BenchError> + 'a;
+
+/// What `tune` looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Goal {
+    /// The most operations per second.
+    Throughput,
+    /// The lowest p99.
+    Latency,
+    /// The highest ratio of throughput to p99.
+    Balanced,
+}
 
 /// What a trial showed.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -1,7 +1,10 @@
 //! The figures of a sweep: the same phases on clusters with different numbers of shards.
 
-use super::page::Page;
-use super::{Check, Head, PhaseReport, Report, figures, micros, plot, table_row, whole};
+use super::report::{PhaseReport, Report, figures};
+use crate::load::testbed::Check;
+use crate::report::page::Page;
+use crate::report::{Head, plot};
+use crate::text::{micros, table_row, whole};
 use crate::measure::floor::Floor;
 use serde::Serialize;
 

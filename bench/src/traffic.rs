@@ -5,7 +5,7 @@ use crate::load::caller::{Book, Caller};
 use crate::load::executor;
 use crate::load::shift::{Pacer, Shift, Site, Window};
 use crate::load::tally::Tally;
-use crate::options::Route;
+use crate::setup::Route;
 use crate::processes::Nodes;
 use crate::progress::Progress;
 use floe::Client;

@@ -1,8 +1,8 @@
 //! The options of every benchmark that puts load on a cluster.
 
-use super::{Output, new_file, positive, shard_count};
+use crate::options::{Output, new_file, positive, shard_count};
 use crate::error::BenchError;
-use clap::{ArgAction, Args, ValueEnum};
+use clap::{ArgAction, Parser, ValueEnum};
 use floe::Settings;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use std::time::Duration;
 const CLIENTS_SPARE: usize = 64;
 
 /// The cluster, its data, and the way in which callers reach it.
-#[derive(Args, Clone, Debug)]
+#[derive(Parser, Clone, Debug)]
 pub struct Setup {
     /// Nodes of the cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
@@ -74,6 +74,12 @@ pub struct Setup {
     /// Keep the data; it is always kept if something was lost or wrong
     #[arg(long)]
     pub keep: bool,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self::parse_from(["floe-bench"])
+    }
 }
 
 /// Reads `NAME=VALUE`. Settings that the benchmark must know of are left to their own options.

@@ -1,0 +1,285 @@
+//! The report of `cluster` and `ycsb`: one JSON object, and a table with a column per phase.
+
+use super::options::{ClusterOptions, Mode, Workload};
+use crate::load::members::WalCounters;
+use crate::load::phase::{Job, Outcome, Point};
+use crate::load::tally::{ErrorKind, Tally};
+use crate::load::testbed::Check;
+use crate::load::workload::KEY_LEN;
+use crate::load::ycsb::Distribution;
+use crate::measure::floor::Floor;
+use crate::measure::latency::{Latency, latency};
+use crate::measure::parts::Parts;
+use crate::measure::soak::Soak;
+use crate::report::Head;
+use crate::setup::{Route, Store};
+use crate::text::{micros, table_row, whole};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// A run of the cluster benchmark.
+#[derive(Serialize)]
+pub struct Report {
+    /// Of what the figures are.
+    #[serde(flatten)]
+    pub head: Head,
+    /// What disk and loopback cost by themselves, in the same run.
+    pub floor: Floor,
+    /// How many shards each node led at the start.
+    pub leaders_per_node: Vec<usize>,
+    /// In the order they ran.
+    pub phases: Vec<PhaseReport>,
+    /// Reading everything back from the cluster closed and opened again.
+    pub after_reopen: Option<Check>,
+}
+
+/// One phase and its circumstances.
+#[derive(Serialize)]
+pub struct PhaseReport {
+    /// What callers did.
+    pub workload: Workload,
+    /// How a workload of YCSB chose its keys.
+    pub distribution: Option<Distribution>,
+    /// What an acknowledgement means: `synced` = on the disks of a majority, synced.
+    pub durability: &'static str,
+    /// What did the nodes' input and output.
+    pub driver: String,
+    /// State machine.
+    pub store: Store,
+    /// Nodes, all in this process.
+    pub nodes: u8,
+    /// Replicas of each shard.
+    pub replicas: u8,
+    /// Cores per node.
+    pub cores: u16,
+    /// Shards.
+    pub shards: u32,
+    /// Bytes of a key.
+    pub key_bytes: usize,
+    /// Bytes of a value.
+    pub payload_bytes: u32,
+    /// Different keys.
+    pub keys: u32,
+    /// Callers.
+    pub concurrency: u32,
+    /// Threads that drive them.
+    pub client_threads: usize,
+    /// Closed or open loop.
+    pub mode: Mode,
+    /// Operations per second that fell due, in an open loop.
+    pub offered_per_second: Option<f64>,
+    /// Where requests entered.
+    pub route: Route,
+    /// Clients that connected over TCP, with `--remote`.
+    pub remote_clients: Option<u16>,
+    /// Whether all connections had TLS. Reports of older builds have no such field, so `false` is left out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
+    /// Length of the measured part.
+    pub seconds: f64,
+    /// Operations done in it.
+    pub ops: u64,
+    /// Per second.
+    pub ops_per_second: f64,
+    /// Per second of processor time of this whole process: nodes, callers and verification.
+    pub ops_per_cpu_second: f64,
+    /// That processor time.
+    pub cpu_seconds: f64,
+    /// The same time by kind of thread.
+    pub cpu_seconds_by_part: Parts,
+    /// From the call (closed) or the due time (open) to the answer.
+    pub latency_us: Latency,
+    /// Of puts alone.
+    pub put_latency_us: Option<Latency>,
+    /// Of gets alone.
+    pub get_latency_us: Option<Latency>,
+    /// Operations that fell due and never got a caller.
+    pub unserved: u64,
+    /// Synced writes of all logs.
+    pub wal_writes_per_second: f64,
+    /// Log entries per synced write; each put is an entry of every replica.
+    pub entries_per_wal_write: Option<f64>,
+    /// Bytes of all logs per byte of key and value put.
+    pub wal_bytes_per_user_byte: Option<f64>,
+    /// Of a synced write.
+    pub wal_write_us: Latency,
+    /// Of a command on a core, with the durable store: how long it kept the core. Of every eighth command.
+    pub apply_us: Latency,
+    /// Elections that no leader asked for; 0 unless something was too slow.
+    pub elections: u64,
+    /// Elections that a leader asked for, to spread the leaders.
+    pub hand_overs: u64,
+    /// Resident memory of this process at the phase's end.
+    pub rss_bytes: u64,
+    /// Failed operations, warm-up included.
+    pub errors: u64,
+    /// By kind.
+    pub errors_by_kind: BTreeMap<&'static str, u64>,
+    /// Reads that were right: of the phase, and of all keys after it.
+    pub verified: u64,
+    /// Reads that showed less than what was acknowledged.
+    pub lost: u64,
+    /// Reads that showed what they could not.
+    pub wrong: u64,
+    /// Memory and log space over the phase, with `--soak`.
+    pub soak: Option<Soak>,
+    /// Throughput over the measured part.
+    pub timeline: Vec<Point>,
+}
+
+impl PhaseReport {
+    /// Puts a phase's figures and circumstances together.
+    pub fn new(
+        workload: Workload,
+        job: Job,
+        driver: floe::DriverKind,
+        options: &ClusterOptions,
+        outcome: &Outcome,
+        soak: Option<Soak>,
+    ) -> Self {
+        let Outcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
+        let (seconds, cpu_seconds) = (elapsed.as_secs_f64(), cpu.as_secs_f64());
+        let ops = tally.ops();
+        Self {
+            workload,
+            distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
+            durability: "synced",
+            driver: driver.to_string(),
+            store: options.setup.store,
+            nodes: options.setup.nodes,
+            replicas: options.setup.replicas(),
+            cores: options.setup.cores,
+            shards: options.setup.shards(),
+            key_bytes: KEY_LEN,
+            payload_bytes: options.setup.payload,
+            keys: options.setup.keys,
+            concurrency: options.concurrency,
+            client_threads: options.setup.client_threads(options.concurrency as usize),
+            mode: options.mode,
+            offered_per_second: options.rate.filter(|_| options.mode == Mode::Open),
+            route: options.setup.route,
+            remote_clients: options.setup.remote_clients(),
+            tls: options.setup.tls,
+            seconds,
+            ops,
+            ops_per_second: ratio(ops, seconds).unwrap_or(0.0),
+            ops_per_cpu_second: ratio(ops, cpu_seconds).unwrap_or(0.0),
+            cpu_seconds,
+            cpu_seconds_by_part: outcome.parts.clone(),
+            latency_us: latency(&tally.latencies()),
+            put_latency_us: (!tally.puts.is_empty()).then(|| latency(&tally.puts)),
+            get_latency_us: (!tally.gets.is_empty()).then(|| latency(&tally.gets)),
+            unserved: tally.unserved.len(),
+            wal_writes_per_second: ratio(wal.writes, seconds).unwrap_or(0.0),
+            entries_per_wal_write: ratio(wal.entries, wal.writes as f64),
+            wal_bytes_per_user_byte: bytes_per_user_byte(wal, tally, options),
+            wal_write_us: latency(&wal.latency),
+            apply_us: latency(&wal.apply),
+            elections: wal.elections(),
+            hand_overs: wal.hand_overs,
+            rss_bytes: *rss_bytes,
+            errors: tally.errors.values().sum(),
+            errors_by_kind: tally
+                .errors
+                .iter()
+                .map(|(kind, count)| (ErrorKind::name(*kind), *count))
+                .collect(),
+            verified: tally.verified,
+            lost: tally.lost,
+            wrong: tally.wrong,
+            soak,
+            timeline: outcome.timeline.clone(),
+        }
+    }
+
+    /// Whether the phase did something, everything was there, and nothing grew without end.
+    pub fn is_sound(&self) -> bool {
+        let is_bounded = self.soak.as_ref().is_none_or(|soak| soak.bounded);
+        self.ops > 0 && self.lost == 0 && self.wrong == 0 && is_bounded
+    }
+}
+
+fn ratio(count: u64, per: f64) -> Option<f64> {
+    (per > 0.0).then(|| count as f64 / per)
+}
+
+fn bytes_per_user_byte(wal: &WalCounters, tally: &Tally, options: &ClusterOptions) -> Option<f64> {
+    ratio(wal.bytes, tally.puts_done as f64 * (KEY_LEN as f64 + f64::from(options.setup.payload)))
+}
+
+impl Report {
+    /// Whether everything was there, now and after reopening.
+    pub fn is_sound(&self) -> bool {
+        self.phases.iter().all(PhaseReport::is_sound)
+            && self.after_reopen.is_none_or(|check| check.lost == 0 && check.wrong == 0)
+    }
+
+    /// The table: a column per phase.
+    pub fn table(&self) -> String {
+        let phases: Vec<_> = self.phases.iter().collect();
+        table_row("", phases.iter().map(|phase| phase.workload.to_string())) + &figures(&phases)
+    }
+}
+
+/// The rows of a table with a column per phase.
+pub fn figures(phases: &[&PhaseReport]) -> String {
+    let mut table = String::new();
+    let mut row = |name: &str, cell: &dyn Fn(&PhaseReport) -> String| {
+        table += &table_row(name, phases.iter().copied().map(cell))
+    };
+    row("ops/s", &|phase| whole(phase.ops_per_second));
+    row("ops per CPU second", &|phase| whole(phase.ops_per_cpu_second));
+    row("CPU seconds", &|phase| format!("{:.1}", phase.cpu_seconds));
+    row("latency p50", &|phase| micros(phase.latency_us.p50));
+    row("latency p99", &|phase| micros(phase.latency_us.p99));
+    row("latency p99.9", &|phase| micros(phase.latency_us.p999));
+    row("latency max", &|phase| micros(phase.latency_us.max));
+    row("synced WAL writes/s", &|phase| whole(phase.wal_writes_per_second));
+    row("WAL write p50", &|phase| optional_micros(phase.wal_write_us.p50));
+    row("entries per WAL write", &|phase| optional(phase.entries_per_wal_write));
+    row("WAL bytes per user byte", &|phase| optional(phase.wal_bytes_per_user_byte));
+    row("apply p99.9", &|phase| optional_micros(phase.apply_us.p999));
+    row("apply max", &|phase| optional_micros(phase.apply_us.max));
+    row("resident memory", &|phase| format!("{} MiB", phase.rss_bytes >> 20));
+    row("elections", &|phase| phase.elections.to_string());
+    row("hand-overs", &|phase| phase.hand_overs.to_string());
+    row("errors", &|phase| errors(phase));
+    row("unserved", &|phase| whole(phase.unserved as f64));
+    row("reads verified", &|phase| whole(phase.verified as f64));
+    row("lost", &|phase| phase.lost.to_string());
+    row("wrong", &|phase| phase.wrong.to_string());
+    table
+}
+
+fn errors(phase: &PhaseReport) -> String {
+    match phase.errors_by_kind.iter().max_by_key(|(_, count)| **count) {
+        None => "0".into(),
+        Some((kind, _)) if phase.errors_by_kind.len() == 1 => format!("{} {kind}", phase.errors),
+        Some((kind, _)) => format!("{} {kind}, ..", phase.errors),
+    }
+}
+
+fn optional(number: Option<f64>) -> String {
+    number.map_or_else(|| "-".into(), |number| format!("{number:.2}"))
+}
+
+/// Of what may not have happened at all.
+fn optional_micros(time: f64) -> String {
+    if time > 0.0 { micros(time) } else { "-".into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn operations_nobody_was_free_for_raise_the_percentiles() {
+        let mut tally = Tally::default();
+        tally.latency(crate::load::tally::Operation::Get, Duration::from_millis(1));
+        (0..9).for_each(|_| tally.unserved(Duration::from_secs(1)));
+        let shown = latency(&tally.latencies());
+        assert!(shown.p50 > 990_000.0, "{shown:?}");
+        assert!(latency(&tally.gets).max < 1010.0);
+    }
+}

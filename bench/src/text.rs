@@ -1,0 +1,40 @@
+//! Numbers and tables as text.
+
+/// One line of a table: a name, and cells that are aligned to the right.
+pub fn table_row(name: &str, cells: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    cells.into_iter().fold(format!("{name:<26}"), |line, cell| format!("{line} {cell:>13}")) + "\n"
+}
+
+/// "1,234,567".
+pub fn whole(number: f64) -> String {
+    let digits = format!("{number:.0}");
+    let mut text = String::new();
+    for (place, digit) in digits.chars().enumerate() {
+        if place > 0 && (digits.len() - place) % 3 == 0 {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// "12.3 us", "1.23 ms", "4.56 s".
+pub fn micros(micros: f64) -> String {
+    match micros {
+        small if small < 1e3 => format!("{small:.1} us"),
+        middle if middle < 1e6 => format!("{:.2} ms", middle / 1e3),
+        big => format!("{:.2} s", big / 1e6),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_readable() {
+        assert_eq!(["0", "999", "1,000", "1,234,567"], [0.0, 999.0, 1e3, 1_234_567.0].map(whole));
+        assert_eq!(["12.3 us", "1.50 ms", "2.00 s"], [12.34, 1500.0, 2e6].map(micros));
+    }
+
+}
