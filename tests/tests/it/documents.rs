@@ -133,7 +133,7 @@ fn the_summary_names_every_page_of_the_guide() {
 fn run(example: &str) -> String {
     let test = std::env::current_exe().unwrap();
     let built = test.parent().and_then(Path::parent).unwrap().join("examples").join(example);
-    assert!(built.exists(), "{} isn't there: cargo build -p floe --examples", built.display());
+    assert!(built.exists(), "{} isn't there: cargo build --workspace --examples", built.display());
     let dir = temp_dir();
     let output = Command::new(built).current_dir(dir.path()).output().unwrap();
     assert!(output.status.success(), "{example}: {output:?}");
@@ -142,6 +142,12 @@ fn run(example: &str) -> String {
 
 #[test]
 fn examples_do_what_they_say_and_are_shown_as_they_are() {
+    // tests/examples/released_*.rs are the examples of 9cf9372 and 64bff7d, byte for byte. Only `custom` differed.
+    assert_eq!(run("released_embed"), "ice/berg towers\nice/floe drifts\n");
+    assert_eq!(run("released_cluster"), "read on node 3: Some(\"world\")\n");
+    for example in ["released_custom_9cf9372", "released_custom_64bff7d"] {
+        assert_eq!(run(example), "visits: 3\nweight: 60\n");
+    }
     assert_eq!(run("embed"), "ice/berg towers\nice/floe drifts\n");
     assert_eq!(run("cluster"), "read on node 3: Some(\"world\")\n");
     assert_eq!(run("custom"), "visits: 3\nweight: 60\n");
