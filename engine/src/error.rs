@@ -96,7 +96,7 @@ pub enum WriteError {
     #[error("invalid write: {0}")]
     Invalid(#[from] CommandError),
     /// Surely not done: the keys belong to several shards; split the batch at the boundary.
-    #[error("the batch spans shards: split it at key {}", escape(boundary))]
+    #[error("the batch spans shards: split it at key \"{}\"", crate::key_text::escape(boundary))]
     SpansShards {
         /// First key of the second shard.
         boundary: bytes::Bytes,
@@ -273,8 +273,4 @@ fn describe_age(age: &Option<Duration>) -> String {
         Some(age) => format!("up to {} ms old", age.as_millis()),
         None => "of unknown age".into(),
     }
-}
-
-fn escape(key: &[u8]) -> String {
-    format!("\"{}\"", key.escape_ascii())
 }

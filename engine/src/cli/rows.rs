@@ -1,5 +1,6 @@
 //! Lines of files and the keys and values in them: what `import` takes and `export` writes.
 
+pub use crate::key_text::{escape, unescape};
 use clap::ValueEnum;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -190,61 +191,6 @@ pub fn hex(bytes: &[u8]) -> String {
         let _ = write!(out, "{byte:02x}");
     }
     out
-}
-
-/// Text as it is; tabs, line ends, backslashes, control characters and bytes that are no text as escapes.
-pub fn escape(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\t' => out.push_str("\\t"),
-                '\n' => out.push_str("\\n"),
-                '\r' => out.push_str("\\r"),
-                '\\' => out.push_str("\\\\"),
-                c if c.is_control() => {
-                    c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| escape_byte(&mut out, byte));
-                }
-                c => out.push(c),
-            }
-        }
-        chunk.invalid().iter().for_each(|&byte| escape_byte(&mut out, byte));
-    }
-    out
-}
-
-fn escape_byte(out: &mut String, byte: u8) {
-    // Writing to a String can't fail.
-    let _ = write!(out, "\\x{byte:02x}");
-}
-
-/// The bytes that [`escape`] has written so.
-///
-/// # Errors
-/// It has a backslash that begins no escape.
-pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.iter();
-    while let Some(&byte) = rest.next() {
-        if byte != b'\\' {
-            out.push(byte);
-            continue;
-        }
-        out.push(match rest.next() {
-            Some(b't') => b'\t',
-            Some(b'n') => b'\n',
-            Some(b'r') => b'\r',
-            Some(b'\\') => b'\\',
-            Some(b'x') => {
-                let digits = rest.as_slice().get(..2).and_then(|two| std::str::from_utf8(two).ok());
-                let value = digits.and_then(from_hex);
-                rest.nth(1);
-                value.ok_or("it has a \\x without two hexadecimal digits")?[0]
-            }
-            _ => return Err("it has a backslash that begins no escape (\\t, \\n, \\r, \\\\, \\xNN)".into()),
-        });
-    }
-    Ok(out)
 }
 
 #[cfg(test)]

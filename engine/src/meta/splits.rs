@@ -12,6 +12,7 @@ use super::directory::{Directory, Listing};
 use super::meta_request::Reply;
 use super::range_pin::RangePin;
 use super::registry::{Balance, MemberState, Registry, SplitRecord};
+use crate::key_text::escape;
 use floe_shard::{Descriptor, KEY_BYTES_MAX, KeyRange};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -67,10 +68,7 @@ impl Registry {
         for &key in &lacking {
             self.check_abilities()?;
             if let Some(pin) = self.pin_against(key) {
-                return Err(format!(
-                    "\"{}\" lies within the pin {pin}: remove that first",
-                    key.escape_ascii()
-                ));
+                return Err(format!("\"{}\" lies within the pin {pin}: remove that first", escape(key)));
             }
             self.cuts.insert(key.to_vec());
         }
@@ -103,7 +101,7 @@ impl Registry {
                 return Err(format!(
                     "shard {shard} is being split at \"{}\", within the range: pin the range when the split is \
                      done, or after `floe cancel {shard}`",
-                    key.escape_ascii()
+                    escape(key)
                 ));
             }
         }

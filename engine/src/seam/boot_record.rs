@@ -20,6 +20,7 @@
 //! never a new node. Bits 1 and 2 are the [`Stage`]. Older builds write 0 there, and found the cluster at their first
 //! start; so 0 is `Founded`. Bit 3 says that a release with splits made the directory; older builds ignore it.
 
+use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc_fast::{CrcAlgorithm, checksum};
 use floe_shard::{Descriptor, NodeId, pre_split};
@@ -102,7 +103,7 @@ impl fmt::Display for Founding {
         let Self { members, shards, replication, boundaries } = self;
         let members: Vec<String> = members.iter().map(NodeId::to_string).collect();
         write!(f, "members {}, {shards} shards, {replication} replicas of each", members.join(" "))?;
-        let keys = Vec::from_iter(boundaries.iter().map(|key| key.escape_ascii().to_string()));
+        let keys = Vec::from_iter(boundaries.iter().map(|key| escape(key)));
         if keys.is_empty() { Ok(()) } else { write!(f, ", boundaries \"{}\"", keys.join(",")) }
     }
 }

@@ -8,6 +8,7 @@
 //! tell a node what was committed once, and nothing that it proposes is committed.
 
 use crate::control::legacy;
+use crate::key_text::escape;
 use crate::meta::{
     self, Change, DIRECTORY_END, DIRECTORY_START, MetaRequest, PlacementDriver, Registry, Reply,
 };
@@ -124,7 +125,7 @@ fn directory(state: &StateView) -> Result<Vec<Descriptor>, String> {
     let query = Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view: None };
     let Answer::Rows { rows, .. } = state.read(&query)? else { return Err("a scan brought no rows".into()) };
     let decode = |row: &Row| {
-        let key = row.key.escape_ascii();
+        let key = escape(&row.key);
         Descriptor::decode(&row.value.value)
             .inspect_err(|error| tracing::warn!("the row \"{key}\" of the meta shard is left out: {error}"))
             .ok()

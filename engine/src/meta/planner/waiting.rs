@@ -1,6 +1,7 @@
 //! What each order waits for. An order that only waits for its turn, or for another order, is left out.
 
 use super::{Concern, Host, Planner};
+use crate::key_text::escape;
 use crate::meta::directory::Listing;
 use crate::meta::registry::{MemberState, MoveRecord, SplitRecord};
 use crate::meta::stalls::Waiting;
@@ -89,7 +90,7 @@ impl Planner<'_> {
             _ if !left.is_empty() => {
                 left.iter().take(SLICE).filter(|shard| !self.ordered.contains(shard)).find_map(hindrance)?
             }
-            Some(key) => format!("no node has reported the shard that begins at \"{}\"", key.escape_ascii()),
+            Some(key) => format!("no node has reported the shard that begins at \"{}\"", escape(key)),
             None if !self.directory.is_complete() => self.obstacle(0)?,
             None => self.is_up(node).then(|| "it still has replicas that were removed".into())?,
         };

@@ -12,6 +12,7 @@
 
 use crate::access::routing_table::RoutingTable;
 use crate::control::ControlRequest;
+use crate::key_text::escape;
 use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
@@ -169,5 +170,5 @@ fn range_of(shard: ShardId, routing_table: &RoutingTable) -> KeyRange {
 
 fn quoted(key: &[u8]) -> String {
     let more = if key.len() > QUOTED_BYTES_MAX { "..." } else { "" };
-    format!("\"{}{more}\"", key[..key.len().min(QUOTED_BYTES_MAX)].escape_ascii())
+    format!("\"{}{more}\"", escape(&key[..key.len().min(QUOTED_BYTES_MAX)]))
 }
