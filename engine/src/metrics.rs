@@ -1,4 +1,4 @@
-//! The figures that a core counts. Only the core writes them, anybody may read them, and none of them steers anything.
+//! The figures that a core counts. Only the core writes them, and any thread may read them. No decision uses them.
 
 use crate::control::Notice;
 use floe_shard::{NodeId, ShardId};
@@ -62,9 +62,10 @@ macro_rules! numbers {
                 vec![$((stringify!($name), concat!($($doc),*).trim_ascii(), self.$name),)*]
             }
 
-            /// Whether the number that [`Self::counters`] gives this meaning can fall again.
-            pub fn is_gauge(meaning: &str) -> bool {
-                [$((concat!($($doc),*).trim_ascii(), is_gauge!($kind)),)*].contains(&(meaning, true))
+            /// Whether the number with this name in [`Self::counters`] can fall again. The number's meaning is accepted
+            /// in place of its name, but its wording may change between releases.
+            pub fn is_gauge(name: &str) -> bool {
+                $(is_gauge!($kind) && [stringify!($name), concat!($($doc),*).trim_ascii()].contains(&name))||*
             }
 
             /// Adds the cores up.
@@ -273,6 +274,14 @@ pub(crate) fn notice(cores: &[Arc<CoreMetrics>]) -> Option<Notice> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_gauge_is_known_by_its_name_and_by_its_meaning() {
+        for (name, meaning, _) in Metrics::sum([]).counters() {
+            assert_eq!(Metrics::is_gauge(name), Metrics::is_gauge(meaning), "{name}");
+        }
+        assert!(Metrics::is_gauge("requests_pending") && !Metrics::is_gauge("requests"));
+    }
 
     #[test]
     fn a_turn_as_long_as_a_bound_is_counted_below_it_and_a_longer_one_above() {

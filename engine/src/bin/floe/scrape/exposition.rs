@@ -21,7 +21,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let (counted, leaders) = (engine.metrics(), engine.leaders());
     let mut out = String::new();
     for (name, about, value) in counted.counters() {
-        if Metrics::is_gauge(about) {
+        if Metrics::is_gauge(name) {
             single(&mut out, name, about, "gauge", value);
         } else {
             single(&mut out, &format!("{name}_total"), about, "counter", value);
