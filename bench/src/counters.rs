@@ -4,10 +4,10 @@
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::options::{Output, not_negative};
-use crate::setup::Store;
 use crate::processes::{Floe, Nodes};
 use crate::progress::Progress;
 use crate::report::{Head, write_json};
+use crate::setup::Store;
 use crate::text::{micros, whole};
 use clap::{Args, value_parser};
 use floe::{Client, WriteError};

@@ -6,7 +6,6 @@
 
 mod transfer;
 
-use crate::traffic::{self, Second, Traffic};
 use self::transfer::Transfer;
 use crate::error::BenchError;
 use crate::home::Home;
@@ -17,6 +16,7 @@ use crate::progress::Progress;
 use crate::report::page::Page;
 use crate::report::{Head, plot, write_json};
 use crate::text::{micros, table_row, whole};
+use crate::traffic::{self, Second, Traffic};
 use clap::{Args, value_parser};
 use floe::{Client, ClusterStatus, NodeState};
 use serde::Serialize;

@@ -7,12 +7,12 @@
 
 use crate::error::BenchError;
 use crate::home::Home;
-use crate::load::members::{Members, Places, Activity};
+use crate::load::members::{Activity, Members, Places};
 use crate::load::testbed::open_members;
 use crate::measure::usage;
 use crate::options::{Output, positive, shard_count};
-use crate::setup::Setup;
 use crate::report::{Head, write_json};
+use crate::setup::Setup;
 use crate::text::whole;
 use clap::Args;
 use serde::Serialize;

@@ -4,9 +4,9 @@
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::options::Output;
-use crate::setup::Store;
 use crate::processes::{Floe, Nodes};
 use crate::report::{Head, write_json};
+use crate::setup::Store;
 use crate::text::whole;
 use clap::{Args, value_parser};
 use floe::{Client, WriteBatch, WriteOutcome};

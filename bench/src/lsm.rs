@@ -12,13 +12,13 @@
 
 use crate::error::BenchError;
 use crate::home::Home;
+use crate::measure::latency::{Latency, histogram, latency, record};
 use crate::measure::usage;
 use crate::options::{Output, positive};
 use crate::report::{Head, write_json};
-use crate::measure::latency::{Latency, histogram, latency, record};
 use crate::text::micros;
-use clap::{Args, value_parser};
 use arc_swap::ArcSwap;
+use clap::{Args, value_parser};
 use floe::store::{LsmStore, Stores};
 use floe::{LsmSettings, NodeId};
 use floe_raft::Mark;

@@ -1,7 +1,7 @@
 //! The options of every benchmark that puts load on a cluster.
 
-use crate::options::{Output, new_file, positive, shard_count};
 use crate::error::BenchError;
+use crate::options::{Output, new_file, positive, shard_count};
 use clap::{ArgAction, Parser, ValueEnum};
 use floe::Settings;
 use serde::Serialize;

@@ -3,15 +3,15 @@
 //!
 //! Disks stall now and then by themselves. So after each split the probes go on for as long again.
 
-use crate::traffic::Traffic;
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::options::Output;
-use crate::setup::Store;
 use crate::processes::{Floe, Nodes};
 use crate::progress::Progress;
 use crate::report::{Head, write_json};
+use crate::setup::Store;
 use crate::text::{micros, table_row};
+use crate::traffic::Traffic;
 use clap::{Args, value_parser};
 use floe::Client;
 use serde::Serialize;

@@ -170,7 +170,7 @@ fn a_setting_reaches_the_nodes_or_is_refused_with_a_reason() {
 #[test]
 fn a_short_run_loses_nothing_and_reports_every_phase() {
     short_run("epoll");
-    if !floe::probe::is_skipped() {
+    if floe::probe::check(floe::probe::FOR_RING).is_ok() {
         ["ring", "glommio"].into_iter().for_each(short_run);
     }
 }

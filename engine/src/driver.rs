@@ -29,6 +29,7 @@ mod zeros;
 
 use self::background::Background;
 pub(crate) use self::choice::choose;
+pub use self::proactor::LogDisk;
 use crate::access::mailbox::Mailbox;
 pub use crate::config::{Driver, DriverKind};
 use crate::metrics::CoreMetrics;

@@ -84,11 +84,6 @@ pub(crate) fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
 }
 
-/// A counter that wakes its reader once it isn't 0. Reading sets it back to 0.
-pub(crate) fn event_counter() -> io::Result<OwnedFd> {
-    Ok(rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC)?)
-}
-
 /// Binds the calling thread to a processor.
 pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     if cpu >= CpuSet::MAX_CPU {

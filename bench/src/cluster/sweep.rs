@@ -2,10 +2,10 @@
 
 use super::report::{PhaseReport, Report, figures};
 use crate::load::testbed::Check;
+use crate::measure::floor::Floor;
 use crate::report::page::Page;
 use crate::report::{Head, plot};
 use crate::text::{micros, table_row, whole};
-use crate::measure::floor::Floor;
 use serde::Serialize;
 
 /// Characters of the longest bar.

@@ -2,11 +2,11 @@
 //! over loopback, into a file on the same disk, with one sync at the end.
 
 use super::await_rest;
-use crate::traffic::Traffic;
 use crate::error::BenchError;
 use crate::load::tally::Tally;
 use crate::load::workload::fill_value;
 use crate::processes::{Floe, Nodes};
+use crate::traffic::Traffic;
 use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Write};

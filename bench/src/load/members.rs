@@ -2,8 +2,8 @@
 
 use crate::error::BenchError;
 use crate::load::shift::Site;
-use crate::setup::{Route, Setup};
 use crate::progress::Progress;
+use crate::setup::{Route, Setup};
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
 use floe::tls::Holder;

@@ -8,10 +8,10 @@ use crate::load::members::Members;
 use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
 use crate::load::workload::{KEY_LEN, Random, Verdict, key, mix};
-use serde::Serialize;
 use clap::ValueEnum;
 use floe::ScanOptions;
 use parking_lot::{Mutex, RwLock};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -4,8 +4,8 @@
 //! this disk.
 
 use crate::error::BenchError;
-use crate::measure::usage;
 use crate::measure::latency::{Latency, histogram, latency, record};
+use crate::measure::usage;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::fs::{File, OpenOptions};

@@ -1,8 +1,8 @@
 //! The plots of a page, as SVG.
 
-use crate::text::{micros, whole};
 use crate::load::phase::Point;
 use crate::measure::parts::Parts;
+use crate::text::{micros, whole};
 use hdrhistogram::Histogram;
 use plotters::prelude::*;
 

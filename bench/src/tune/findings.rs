@@ -4,8 +4,8 @@
 
 use super::knobs::describe;
 use super::search::{Found, Trial, effect, effect_nearby, merit, with};
-use crate::text::{micros, table_row, whole};
 use crate::report::plot;
+use crate::text::{micros, table_row, whole};
 
 /// Characters in a line of the plot.
 const COLUMNS: usize = 64;

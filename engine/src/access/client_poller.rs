@@ -9,7 +9,7 @@
 
 use super::session::Session;
 use crate::codec::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
-use crate::sys::poll::{Doorbell, Epoll};
+use crate::sys::poll::{Bell, Epoll};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +35,7 @@ struct Guest {
 /// The way to a client poller from any thread. Its descriptor can be read while the client poller has something to do.
 pub struct PollerHandle {
     pub(super) sockets: Epoll,
-    bell: Doorbell,
+    bell: Bell,
     news: Mutex<News>,
 }
 
@@ -53,7 +53,7 @@ impl PollerHandle {
     /// Makes a client poller.
     pub(crate) fn open() -> io::Result<(Arc<Self>, PollerLoan)> {
         let poller_handle =
-            Arc::new(Self { sockets: Epoll::new()?, bell: Doorbell::new()?, news: Mutex::default() });
+            Arc::new(Self { sockets: Epoll::new()?, bell: Bell::new()?, news: Mutex::default() });
         poller_handle.sockets.add(poller_handle.bell.as_fd(), BELL)?;
         let client_poller = ClientPoller {
             poller_handle: Arc::clone(&poller_handle),

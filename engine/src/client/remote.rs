@@ -50,7 +50,7 @@ use crate::access::routing_table::{Position, RoutingTable};
 use crate::clock;
 use crate::codec::MapInfo;
 use crate::control::listing::{Listing, Page, span_of};
-use crate::sys::poll::Doorbell;
+use crate::sys::poll::Bell;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
@@ -74,7 +74,7 @@ pub(crate) struct Remote(Arc<Inner>);
 struct Inner {
     table: Mutex<Table>,
     /// Wakes the I/O thread.
-    bell: Doorbell,
+    bell: Bell,
     /// Wakes the thread that waits for the first ranges.
     changed: Condvar,
     routing_table: RoutingTable,
@@ -100,7 +100,7 @@ impl Remote {
         endpoints.iter().for_each(|endpoint| table.links.add_endpoint(endpoint.as_ref().into()));
         let inner = Arc::new(Inner {
             table: Mutex::new(table),
-            bell: Doorbell::new().map_err(ConnectError::Thread)?,
+            bell: Bell::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
             routing_table: RoutingTable::blank(),
             for_rows,

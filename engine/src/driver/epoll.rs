@@ -9,11 +9,11 @@ use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
 use crate::pool::{Pool, Priority};
 use crate::seam::tuning::FRAMES_IN_FLIGHT_MAX;
 use crate::sys;
-use crate::sys::poll::{self, Doorbell, Epoll, Interest};
+use crate::sys::poll::{self, Bell, Epoll, Interest};
 use crossbeam_queue::SegQueue;
 use rustix::net::{RecvFlags, recv};
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
@@ -60,12 +60,12 @@ struct Watched {
 /// Writes of the log that have come back.
 struct Written {
     writes: SegQueue<(DiskWrite, io::Result<usize>)>,
-    bell: Doorbell,
+    bell: Bell,
 }
 
 impl Poller {
     fn new(writers: Arc<Pool>) -> io::Result<Self> {
-        let (set, written) = (Epoll::new()?, Written { writes: SegQueue::new(), bell: Doorbell::new()? });
+        let (set, written) = (Epoll::new()?, Written { writes: SegQueue::new(), bell: Bell::new()? });
         set.add(written.bell.as_fd(), WRITTEN)?;
         let (watched, changed, completed) = (BTreeMap::new(), Vec::new(), Vec::new());
         Ok(Self { set, watched, changed, completed, in_flight: 0, writers, written: Arc::new(written) })
@@ -131,7 +131,7 @@ impl Proactor for Poller {
         self.in_flight += 1;
         let (descriptor, is_send): (Box<dyn AsFd>, _) = match work {
             Work::Write(write) => return self.write(write),
-            Work::Wake { ref event, .. } => (Box::new(Arc::clone(event)), false),
+            Work::Wake { ref bell, .. } => (Box::new(Arc::clone(bell)), false),
             Work::Clients(ref poller_handle) => (Box::new(Arc::clone(poller_handle)), false),
             Work::Receive { ref socket, .. } => (Box::new(Rc::clone(socket)), false),
             Work::Send { ref socket, .. } => (Box::new(Rc::clone(socket)), true),
@@ -173,7 +173,7 @@ impl Drop for Poller {
 /// Completes an operation whose descriptor should be ready. Returns the operation if it has to wait.
 fn attempt(mut work: Work, completed: &mut Vec<Completion>) -> Option<Work> {
     let result = match &mut work {
-        Work::Wake { event, count } => (&**event).read(count),
+        Work::Wake { bell, count } => rustix::io::read(bell, &mut count[..]).map_err(io::Error::from),
         Work::Clients(_) => Ok(0),
         Work::Receive { socket, landing, .. } => {
             let received = recv(&**socket, &mut landing.buffer[landing.from..], RecvFlags::DONTWAIT);

@@ -10,9 +10,11 @@
 mod connection;
 mod core_loop;
 mod files;
+mod log_disk;
 
 use self::core_loop::CoreLoop;
 pub(super) use self::files::DiskWrite;
+pub use self::log_disk::LogDisk;
 use super::assembler::Landing;
 use super::background::Background;
 use super::links::ConnectionId;
@@ -20,9 +22,9 @@ use super::{CloseMailbox, CoreSetup, launch};
 use crate::access::client_poller::PollerHandle;
 use crate::seam::{Event, Failure};
 use crate::sys;
+use crate::sys::poll::Bell;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -50,8 +52,8 @@ pub(super) trait Proactor {
 
 /// One operation with all that it needs. Sockets are in blocking mode.
 pub(super) enum Work {
-    /// Takes the count out of an eventfd once it isn't 0.
-    Wake { event: Arc<File>, count: AlignedVec<8> },
+    /// Waits until the bell rings, and silences it by reading its count.
+    Wake { bell: Arc<Bell>, count: AlignedVec<8> },
     /// Waits until a client poller has something to do.
     Clients(Arc<PollerHandle>),
     /// Receives at least one byte. `wait` says that the socket is empty, as far as is known.
@@ -60,6 +62,14 @@ pub(super) enum Work {
     Send { of: ConnectionId, socket: Rc<OwnedFd>, parts: Vec<Bytes> },
     /// Writes what is left of a write of the log.
     Write(DiskWrite),
+}
+
+impl Work {
+    pub(super) fn wake(bell: &Arc<Bell>) -> Self {
+        let mut count = AlignedVec::new();
+        count.resize(size_of::<u64>(), 0);
+        Self::Wake { bell: Arc::clone(bell), count }
+    }
 }
 
 /// An operation that is over.

@@ -2,7 +2,7 @@
 
 use crate::config::Driver;
 use io_uring::{IoUring, Probe, opcode};
-use std::io::{self, Write};
+use std::io;
 
 const DISABLED: &str = "/proc/sys/kernel/io_uring_disabled";
 
@@ -104,8 +104,9 @@ fn explain(error: &io::Error, disabled: Option<u8>) -> ProbeError {
 }
 
 /// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
-#[doc(hidden)]
-pub fn is_skipped() -> bool {
+#[cfg(test)]
+pub(crate) fn is_skipped() -> bool {
+    use std::io::Write;
     let Err(refusal) = check(FOR_RING) else { return false };
     let test = std::thread::current();
     // `eprintln!` of a test that passes would be hidden.

@@ -51,7 +51,7 @@ impl Default for Message {
 }
 
 /// See the head of this file.
-struct Uring {
+pub(super) struct Uring {
     ring: IoUring,
     /// The operations in flight; an operation's place is its number for the kernel.
     places: Vec<Place>,
@@ -91,7 +91,7 @@ impl Level {
 
 impl Uring {
     /// Makes a ring for the calling thread alone, at the first [`Level`] that the kernel offers.
-    fn new() -> io::Result<Self> {
+    pub(super) fn new() -> io::Result<Self> {
         let mut refused = None;
         for level in [Level::Deferred, Level::Cooperative, Level::Plain] {
             match level.builder().build(ENTRIES) {
@@ -188,8 +188,8 @@ impl Drop for Uring {
 /// The kernel's form of an operation.
 fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue::Entry {
     match work {
-        Work::Wake { event, count } => {
-            opcode::Read::new(Fd(event.as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
+        Work::Wake { bell, count } => {
+            opcode::Read::new(Fd(bell.as_fd().as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
         }
         Work::Clients(poller_handle) => {
             opcode::PollAdd::new(Fd(poller_handle.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
@@ -236,10 +236,7 @@ fn len(bytes: usize) -> u32 {
 mod tests {
     use super::*;
     use crate::driver::probe;
-    use crate::sys;
-    use rkyv::util::AlignedVec;
-    use std::fs::File;
-    use std::io::Write;
+    use crate::sys::poll::Bell;
     use std::sync::Arc;
 
     /// A core with work never waits in the ring; what has completed must reach it all the same.
@@ -249,12 +246,10 @@ mod tests {
             return;
         }
         let mut ring = Uring::new().unwrap();
-        let event = Arc::new(File::from(sys::event_counter().unwrap()));
-        let mut count = AlignedVec::with_capacity(8);
-        count.resize(8, 0);
-        ring.start(Work::Wake { event: Arc::clone(&event), count });
+        let bell = Arc::new(Bell::new().unwrap());
+        ring.start(Work::wake(&bell));
         ring.enter(None).unwrap();
-        (&*event).write_all(&1_u64.to_ne_bytes()).unwrap();
+        bell.ring();
         let mut completed = Vec::new();
         for _ in 0..100_000 {
             ring.enter(None).unwrap();

@@ -2,11 +2,13 @@
 
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
-use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::task::Wake;
 use std::time::Duration;
 
 /// Events that one look at an [`Epoll`] brings. The others come first at the next look.
@@ -35,12 +37,12 @@ impl Interest {
     }
 }
 
-/// A descriptor that can be read once somebody has rung.
-pub(crate) struct Doorbell(File);
+/// An eventfd that wakes a waiting thread: it is readable from [`Bell::ring`] until [`Bell::silence`].
+pub(crate) struct Bell(File);
 
-impl Doorbell {
+impl Bell {
     pub(crate) fn new() -> io::Result<Self> {
-        super::event_counter().map(|counter| Self(counter.into()))
+        Ok(Self(eventfd(0, EventfdFlags::CLOEXEC)?.into()))
     }
 
     pub(crate) fn ring(&self) {
@@ -55,7 +57,17 @@ impl Doorbell {
     }
 }
 
-impl AsFd for Doorbell {
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.ring();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.ring();
+    }
+}
+
+impl AsFd for Bell {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }

@@ -234,7 +234,7 @@ fn a_local_cluster_restarts_nothing_and_ends_as_a_whole() {
 
 /// The names of the drivers that can run here.
 pub fn drivers() -> &'static [&'static str] {
-    if floe::probe::is_skipped() { &["epoll"] } else { &["epoll", "ring", "glommio"] }
+    if lacks_io_uring() { &["epoll"] } else { &["epoll", "ring", "glommio"] }
 }
 
 /// Settings that ask for a driver by name.
@@ -242,4 +242,15 @@ pub fn on_driver(config: floe::Config, driver: &str) -> floe::Settings {
     let mut settings = floe::Settings::from(config);
     settings.set("driver", driver).unwrap();
     settings
+}
+
+/// Whether a test has to skip what needs io_uring. If so, the reason is printed.
+pub fn lacks_io_uring() -> bool {
+    let Err(refusal) = floe::probe::check(floe::probe::FOR_RING) else { return false };
+    // `eprintln!` of a test that passes would be hidden.
+    let _ = std::io::Write::write_fmt(
+        &mut std::io::stderr(),
+        format_args!("skipped what needs io_uring: {refusal}\n"),
+    );
+    true
 }

@@ -180,7 +180,7 @@ fn a_file_of_settings_of_the_first_release_starts_a_node_with_its_metrics() {
     let ports = free_ports(2);
     let (address, metrics) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let mut text = std::fs::read_to_string(released("node.toml")).unwrap();
-    if floe::probe::is_skipped() {
+    if crate::processes::lacks_io_uring() {
         text = text.replace("driver = \"ring\"", "driver = \"auto\"");
     }
     let file = dir.path().join("node.toml");

@@ -10,37 +10,19 @@ use super::{Completion, CoreSetup, Proactor, Work};
 use crate::access::client_poller::{ClientPoller, PollerLoan};
 use crate::clock;
 use crate::seam::Input;
-use crate::seam::disk::{DiskCall, DiskError, DiskErrorKind};
-use crate::sys;
+use crate::seam::disk::{DiskError, DiskErrorKind};
+use crate::sys::poll::Bell;
 use floe_raft::Nanos;
-use rkyv::util::AlignedVec;
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
-use std::task::{Wake, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
-/// Bytes of an eventfd's count.
-const COUNT_LEN: usize = 8;
 /// For how long a stopping core waits for its last frames to be sent and writes to end.
 const FLUSH_LIMIT: Duration = Duration::from_millis(200);
 /// For how long it then waits for operations in flight to come back. All of them have been told to end.
 const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(2);
-
-/// Wakes the core out of its proactor.
-struct Bell(Arc<File>);
-
-impl Wake for Bell {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        // It can't fail: the count would have to reach 2^64.
-        let _ = (&*self.0).write(&1_u64.to_ne_bytes());
-    }
-}
 
 pub(super) struct CoreLoop<P> {
     // The first field is dropped first: callers that wait are answered.
@@ -49,7 +31,6 @@ pub(super) struct CoreLoop<P> {
     links: Links<Connection>,
     spin: Duration,
     files: Files,
-    bell: Arc<File>,
     waker: Waker,
     proactor: P,
     /// Empty between turns.
@@ -58,30 +39,23 @@ pub(super) struct CoreLoop<P> {
 
 impl<P: Proactor> CoreLoop<P> {
     /// Prepares the disk, then makes the worker.
-    pub(super) fn new(proactor: P, setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
+    pub(super) fn new(mut proactor: P, setup: CoreSetup, background: Background) -> Result<Self, DiskError> {
         let files = Files::new(setup.data_dir.clone(), setup.me.core)?;
-        let bell = sys::event_counter().map(|counter| Arc::new(File::from(counter))).map_err(|error| {
-            DiskError { kind: DiskErrorKind::Io, message: format!("making an eventfd: {error}") }
+        let bell = Bell::new().map(Arc::new).map_err(|error| DiskError {
+            kind: DiskErrorKind::Io,
+            message: format!("making an eventfd: {error}"),
         })?;
-        let mut core = Self {
+        proactor.start(Work::wake(&bell));
+        Ok(Self {
             clients: None,
             links: Links::new(setup.send_queue_bytes_max),
             spin: setup.spin_before_park.unwrap_or_default(),
             files,
-            waker: Arc::new(Bell(Arc::clone(&bell))).into(),
-            bell,
+            waker: bell.into(),
             proactor,
             completed: Vec::new(),
             host: CoreHost::new(setup, background),
-        };
-        core.listen_to_bell();
-        Ok(core)
-    }
-
-    fn listen_to_bell(&mut self) {
-        let mut count = AlignedVec::with_capacity(COUNT_LEN);
-        count.resize(COUNT_LEN, 0);
-        self.proactor.start(Work::Wake { event: Arc::clone(&self.bell), count });
+        })
     }
 
     /// Runs until the worker reports that it has stopped.
@@ -123,23 +97,8 @@ impl<P: Proactor> CoreLoop<P> {
         self.links.queue_frames(&mut self.host);
         self.links.all().for_each(|connection| connection.send(&mut self.proactor));
         for (op, call) in self.host.effects.disk.drain(..) {
-            match call {
-                DiskCall::Write { path, offset, data } if self.files.direct => {
-                    match self.files.write(&mut self.proactor, op, path.clone(), offset, &*data) {
-                        Ok(true) => {}
-                        // No file descriptor is left: a background thread can wait for one.
-                        Ok(false) => {
-                            self.host.background.start_call(op, DiskCall::Write { path, offset, data })
-                        }
-                        Err(error) => self.host.inputs.push(Input::Disk { op, result: Err(error) }),
-                    }
-                }
-                other => {
-                    if let DiskCall::Remove { path } = &other {
-                        self.files.close(path);
-                    }
-                    self.host.background.start_call(op, other);
-                }
+            if let Err(error) = self.files.start_call(&mut self.proactor, &self.host.background, op, call) {
+                self.host.inputs.push(Input::Disk { op, result: Err(error) });
             }
         }
         self.links.close_unwanted(&mut self.host);
@@ -190,8 +149,8 @@ impl<P: Proactor> CoreLoop<P> {
         self.proactor.take_completed(&mut completed);
         for Completion { work, result, more } in completed.drain(..) {
             match work {
-                Work::Wake { event, count } if !self.host.stopped => {
-                    self.proactor.start(Work::Wake { event, count });
+                Work::Wake { bell, count } if !self.host.stopped => {
+                    self.proactor.start(Work::Wake { bell, count });
                 }
                 Work::Clients(poller_handle) if !self.host.stopped => {
                     self.at_poller(|client_poller| client_poller.receive(false));

@@ -3,12 +3,14 @@
 //! A file system that copies on write needs room for an overwrite, too. A write that finds none is tried again until it
 //! does. To the core that is a write that takes long.
 
-use super::super::background::{FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
+use super::super::background::{Background, FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
 use super::super::direct;
 use super::{Proactor, Work};
 use crate::clock;
 use crate::open_files;
-use crate::seam::disk::{BLOCK, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, Recipe};
+use crate::seam::disk::{
+    BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, Recipe,
+};
 use floe_raft::Nanos;
 use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
@@ -63,7 +65,7 @@ pub(super) struct Files {
     /// The log was told of a full disk since the last write that found room.
     said_full: bool,
     /// Whether the file system takes O_DIRECT; otherwise the background writes.
-    pub(super) direct: bool,
+    direct: bool,
 }
 
 impl Files {
@@ -85,12 +87,35 @@ impl Files {
         })
     }
 
-    /// Starts to write aligned blocks into an existing file. Returns false, and begins nothing, if no file descriptor
-    /// is left.
+    /// Starts a disk call: a direct write at the proactor, and any other call on a background thread.
     ///
     /// # Errors
-    /// If the file can't be opened; the write is over then.
-    pub(super) fn write(
+    /// If the file of a write can't be opened; the call is over then.
+    pub(super) fn start_call(
+        &mut self,
+        proactor: &mut impl Proactor,
+        background: &Background,
+        op: OpId,
+        call: DiskCall,
+    ) -> Result<(), DiskError> {
+        match &call {
+            // If no file descriptor is left, a background thread waits for one.
+            DiskCall::Write { path, offset, data }
+                if self.direct && self.write(proactor, op, path.clone(), *offset, &**data)? =>
+            {
+                return Ok(());
+            }
+            // Closing a removed file would block this thread until the file's space is freed.
+            DiskCall::Remove { path } => drop(self.open.remove(path)),
+            _ => {}
+        }
+        background.start_call(op, call);
+        Ok(())
+    }
+
+    /// Starts to write aligned blocks into an existing file. Returns false, and begins nothing, if no file descriptor
+    /// is left.
+    fn write(
         &mut self,
         proactor: &mut impl Proactor,
         op: OpId,
@@ -183,12 +208,6 @@ impl Files {
         }
         self.open.insert(path.clone(), Arc::clone(&file));
         Ok(file)
-    }
-
-    /// Closes a file that will be removed. Closed after its removal, it would hold this thread up until its space is
-    /// given back.
-    pub(super) fn close(&mut self, path: &DiskPath) {
-        self.open.remove(path);
     }
 
     /// Follows a rename that has been done.

@@ -1,7 +1,7 @@
 //! The work on Floe's log with its default settings, on one thread.
 
-use crate::driver::ring::disk::Disk;
 use crate::work::{BATCH, GROUPS, LOG_BYTES_MAX, Latencies, Outcome, Work};
+use floe::driver::LogDisk;
 use floe::seam::disk::DiskCalls;
 use floe::wal::{FrameSeq, Record, Recovered, Recovery, ShardState, Wal, WalConfig};
 use floe::{Bytes, ShardId, clock};
@@ -36,7 +36,7 @@ pub fn run(dir: &Path, work: &Work) -> Outcome<Latencies> {
 
 /// `last` holds each group's last index.
 fn write(dir: &Path, work: &Work, last: &mut [u64]) -> Outcome<Latencies> {
-    let (mut disk, mut calls, mut latencies) = (Disk::open(dir)?, DiskCalls::new(), Latencies::new(3)?);
+    let (mut disk, mut calls, mut latencies) = (LogDisk::open(dir)?, DiskCalls::new(), Latencies::new(3)?);
     let mut wal = Wal::new(config(), None, clock::now(), &mut calls);
     (0..GROUPS).for_each(|group| wal.append(base(ShardId(group), 0)));
     let mut idle = Vec::from_iter(0..last.len());
@@ -103,7 +103,7 @@ fn base(shard: ShardId, last: u64) -> Record {
 }
 
 fn recover(dir: &Path) -> Outcome<Recovered> {
-    let (mut disk, mut calls, config) = (Disk::open(dir)?, DiskCalls::new(), config());
+    let (mut disk, mut calls, config) = (LogDisk::open(dir)?, DiskCalls::new(), config());
     let mut recovery = Recovery::new(config.dir, config.stream, config.store_uuid, &mut calls);
     loop {
         for (op, result) in disk.turn(&mut calls)? {

@@ -4,33 +4,7 @@ mod floe_log;
 mod raft_engine_log;
 mod work;
 
-// Floe's driver is private. Its files for the disk are compiled into this program, so that the real code is measured.
-#[allow(unused, reason = "the network's part isn't used")]
-#[path = "../../../../../engine/src/driver"]
-mod driver {
-    mod background;
-    mod direct;
-    mod zeros;
-    pub mod ring {
-        #[path = "../../../../bench/peers/src/bin/log/disk.rs"]
-        pub mod disk;
-        mod files;
-        mod uring;
-        mod connection {
-            pub type ConnectionId = ();
-        }
-    }
-}
-#[allow(unused, reason = "the network's part isn't used")]
-#[path = "../../../../../engine/src"]
-mod engine {
-    pub mod sys;
-}
-
 use clap::Parser;
-// The driver's files look for these modules here.
-use engine::sys;
-use floe::{access, clock, open_files, seam};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -1,0 +1,74 @@
+//! The ring driver's way to the disk without a core, for benchmarks of the log alone.
+
+use super::super::background::Background;
+use super::super::ring::Uring;
+use super::files::Files;
+use super::{Completion, Proactor, Work};
+use crate::access::mailbox::Mailbox;
+use crate::seam::disk::{DiskCalls, DiskResult, OpId};
+use crate::sys::poll::Bell;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+/// The longest wait of a turn, so that the log's timers fire.
+const TICK: Duration = Duration::from_millis(5);
+
+/// Carries out a log's disk calls as a core does: writes go through the ring, other calls to background threads.
+pub struct LogDisk {
+    background: Background,
+    files: Files,
+    ring: Uring,
+    mailbox: Arc<Mailbox>,
+    waker: Waker,
+}
+
+impl LogDisk {
+    /// Opens the data directory `dir`.
+    ///
+    /// # Errors
+    /// If the directory can't be written to, or io_uring can't be used.
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        let files = Files::new(dir.into(), 0).map_err(|error| io::Error::other(error.message))?;
+        let (mailbox, bell, mut ring) = (Arc::new(Mailbox::new(1)), Arc::new(Bell::new()?), Uring::new()?);
+        ring.start(Work::wake(&bell));
+        Ok(Self {
+            background: Background::new("log", dir, &mailbox),
+            files,
+            ring,
+            mailbox,
+            waker: bell.into(),
+        })
+    }
+
+    /// Starts all `calls`, waits briefly for any call to end, and returns the results so far.
+    ///
+    /// # Errors
+    /// If the ring can't be used any more.
+    pub fn turn(&mut self, calls: &mut DiskCalls) -> io::Result<Vec<(OpId, DiskResult)>> {
+        let (mut completed, mut results) = (Vec::new(), Vec::new());
+        self.background.note_writes(calls);
+        for (op, call) in calls.drain(..) {
+            let started = self.files.start_call(&mut self.ring, &self.background, op, call);
+            results.extend(started.err().map(|error| (op, Err(error))));
+        }
+        self.files.try_again(&mut self.ring);
+        let may_sleep = self.mailbox.sleep(&self.waker) && !self.background.has_done();
+        self.ring.enter(may_sleep.then_some(TICK))?;
+        self.mailbox.awake();
+        self.ring.take_completed(&mut completed);
+        for Completion { work, result, .. } in completed {
+            match work {
+                Work::Write(write) => results.extend(self.files.on_written(&mut self.ring, write, result)),
+                wake => self.ring.start(wake),
+            }
+        }
+        while let Some(done) = self.background.take_done() {
+            self.files.on_name_change(done.change);
+            results.push((done.op, done.result));
+        }
+        Ok(results)
+    }
+}
