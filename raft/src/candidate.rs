@@ -1,4 +1,4 @@
-//! Elections as seen from the one that stands: PreVote, Vote, counting.
+//! The candidate's side of an election: PreVote, Vote, and counting the replies.
 //!
 //! A pre-candidate counts itself at once; a candidate counts itself only when its vote is durable,
 //! like any other vote.
@@ -29,12 +29,11 @@ impl Votes {
 }
 
 impl Raft {
-    /// The replica's log can't be made durable for the time being (its disk doesn't answer), or can again.
+    /// Tells the replica that its disk has stopped responding, or that it responds again.
     ///
-    /// While wedged, a replica doesn't campaign, and one that leads steps down: it could append, but never
-    /// apply, so its callers would wait for as long as it leads, while another voter could serve them. It goes
-    /// on following, and its acks and votes wait for the disk as always. A sole voter keeps leading: there is
-    /// nobody else to take over.
+    /// A wedged replica doesn't campaign, and a wedged leader steps down. Such a leader could append but never apply,
+    /// so its callers would wait while another voter could serve them. The replica goes on following, and its acks and
+    /// votes wait for the disk as usual. A sole voter keeps leading, because no other replica can take over.
     pub fn set_wedged(&mut self, now: Nanos, wedged: bool) {
         self.advance_clock(now);
         self.wedged = wedged;

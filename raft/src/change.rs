@@ -1,7 +1,7 @@
-//! Membership changes on a leader: what may be proposed, what comes into force, what follows a commit.
+//! Membership changes on a leader: which ones it accepts, and what it does when one commits.
 //!
-//! The shape of a step is `membership.rs`'s; which membership is in force where, `membership_log.rs`'s.
-//! Here are the rules that depend on the log and on who is alive:
+//! `membership.rs` computes the next configuration, and `membership_log.rs` tracks which one is in force. This file has
+//! the rules that depend on the log and on which replicas are alive:
 //!
 //! - a change is in force as soon as it is in the log (paper §6), on the leader as on its followers;
 //! - at most one change is uncommitted at a time (thesis §4.1);
@@ -9,7 +9,8 @@
 //!   leaders can each have a change in force that the other doesn't know, and two majorities that share
 //!   nobody (Ongaro's note to raft-dev, 2015);
 //! - a change after which too few voters are known to be alive and caught up is refused, unless forced;
-//! - so is a promotion after which fewer voters are alive and caught up than before;
+//! - so is a promotion after which fewer voters are alive and caught up than before, so a voter that is ready is never
+//!   replaced by one that isn't, whatever the layer above orders;
 //! - a committed joint configuration that asks for it is left by the leader itself (thesis §4.3);
 //! - a leader that doesn't vote any more goes on until the change is committed, without counting itself,
 //!   then hands over to the best of the voters, or steps down (paper §6, thesis §4.2.2).
@@ -36,7 +37,7 @@ pub enum MembershipChange {
     Simple(Change),
     /// Any number of changes at once, through a joint configuration: [`Membership::enter_joint`].
     EnterJoint {
-        /// About different replicas.
+        /// The changes, each for a different replica.
         changes: Vec<Change>,
         /// The leader leaves the joint configuration by itself once it is committed.
         auto_leave: bool,
@@ -55,9 +56,9 @@ impl Raft {
     /// caught up: the group may then be unable to commit it, or anything else, until they are.
     ///
     /// # Errors
-    /// Nothing was done: not the leader; a transfer in progress; an earlier change or the leader's first entry
-    /// is uncommitted; the step isn't one from the membership in force; or (without `force`) it would
-    /// lose the quorum, or it isn't known yet whether it would.
+    /// Nothing was done. The replica doesn't lead, a transfer is in progress, an earlier change or the leader's first
+    /// entry is uncommitted, or the change is invalid for the current membership. Without `force`, a change is also
+    /// refused if it would lose the quorum, or if the leader can't tell yet.
     pub fn propose_membership(
         &mut self,
         now: Nanos,
@@ -98,7 +99,7 @@ impl Raft {
         leader.admit(&entry, &self.config)?;
         self.append(entry);
         self.with_leader(|leader, view, _| leader.follow_membership(view));
-        // Fewer may have to agree now than before.
+        // The new quorum may be smaller than the old one.
         self.maybe_commit();
         self.with_leader(|leader, view, outbox| leader.confirm_reads(view, outbox));
         Ok(mark)
@@ -110,7 +111,8 @@ impl Raft {
         self.log.push(entry);
     }
 
-    /// What a leader does by itself once a membership is committed: leaves a joint one, or its office.
+    /// Once a membership is committed, leaves a joint configuration, or gives up leadership if this replica is no voter
+    /// any more.
     pub(crate) fn after_membership_commit(&mut self) {
         let is_committed = self.members.since <= self.commit;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -143,7 +145,7 @@ impl Raft {
         }
     }
 
-    /// The membership that was in force at `index`: what belongs to the state there.
+    /// The membership that was in force at `index`. A snapshot at that index stores it.
     ///
     /// # Panics
     /// If `index` is below the log's base.
@@ -156,10 +158,11 @@ impl Raft {
         &self.members.current
     }
 
-    /// Holds `same` in place of its own copy of the membership in force. Of many groups most have the same.
+    /// Replaces the replica's copy of the current membership with `same`. This saves memory, since most groups have
+    /// equal memberships.
     ///
     /// # Panics
-    /// If they aren't equal.
+    /// If `same` differs from the current membership.
     pub fn share_membership(&mut self, same: Arc<Membership>) {
         self.members.share(same);
     }
@@ -182,15 +185,15 @@ impl Raft {
         self.members.indices_after(after).flat_map(|index| self.log.slice(index, index, usize::MAX))
     }
 
-    /// Index of the entry that brought the membership in force; that of the stored state, if none did. The
-    /// change is committed once [`Raft::commit`] gets there.
+    /// Index of the entry that holds the current membership, or of the snapshot if no entry does. The change is
+    /// committed once [`Raft::commit`] reaches this index.
     pub fn membership_index(&self) -> Index {
         self.members.since
     }
 }
 
 impl Leader {
-    /// Another membership is in force: feeds who came, forgets who left.
+    /// Starts to track the followers that the new membership adds, and drops those that it removes.
     fn follow_membership(&mut self, view: &View<'_>) {
         let next = view.log.last_index() + 1;
         self.peers.retain(|peer| view.membership.contains(peer.id));
@@ -204,7 +207,7 @@ impl Leader {
     }
 
     /// The voters of `next` that are alive and have caught up must be a quorum, in both halves. This replica counts as
-    /// such a voter, if it is one. Who hasn't answered since the group woke may have died while it was quiet.
+    /// such a voter, if it is one. A voter that hasn't answered since the group woke may have died while it was quiet.
     fn check_live_quorum(&self, view: &View<'_>, next: &Membership) -> Result<(), Refused> {
         let is_quorum = |is_ready: &dyn Fn(&Progress) -> bool| {
             let vote = |id| match self.peers.iter().find(|peer| peer.id == id) {

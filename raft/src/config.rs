@@ -1,17 +1,19 @@
-//! What can be set of one group, with bounds that are checked when a replica gets them.
+//! The settings of a replica, and the check of their bounds.
 
 use crate::types::Nanos;
 use std::fmt;
 use std::time::Duration;
 
-/// Settings of one replica. All replicas of a group may differ: safety never depends on equality.
+/// Settings of one replica. They may differ between the replicas of a group: safety doesn't depend on their being
+/// equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Lower bound of the randomized election timeout. Default 150 ms.
     pub election_timeout_min_ns: Nanos,
-    /// Upper bound, exclusive. Default 300 ms. "Election timeout" in any figure means this one.
+    /// Upper bound of the election timeout, exclusive. Default 300 ms. Where the docs count in election timeouts, they
+    /// mean this value.
     pub election_timeout_max_ns: Nanos,
-    /// How often a leader is heard at the least. Default 30 ms. Must be below half of the election
+    /// Longest time between two messages from a leader to a follower. Default 30 ms. Must be below half of the election
     /// timeout's lower bound (`broadcast time << election timeout`, paper §5.6).
     pub heartbeat_interval_ns: Nanos,
     /// Payload and overhead bytes of one append message; one entry is always admitted. Default 1 MiB.
@@ -30,14 +32,13 @@ pub struct Config {
     /// Higher priority tends to campaign earlier: the election timeout is the least of
     /// `priority + 1` draws between the same two bounds. Default 0: all alike.
     pub priority: u8,
-    /// Whether this replica gives promises, and as a leader reads under a lease. Default on. Turn it off
-    /// where the monotonic clock may stand still while others go on, as on a machine that is suspended:
-    /// reads then take a ReadIndex round each. See `lease.rs`.
+    /// Whether this replica gives lease promises, and serves reads under a lease while it leads. Default on. Turn it
+    /// off where the monotonic clock can stop, as on a machine that is suspended. Reads then take a ReadIndex round.
     pub leases: bool,
-    /// By how much the rates of two replicas' clocks may differ, in millionths; a lease is shorter than the
-    /// promise by so much. Default, and least: 10,000 (1 %); at most 500,000.
+    /// Largest difference between the rates of two replicas' clocks, in parts per million. A lease is shorter than its
+    /// promise by this fraction. 10,000 (1 %) to 500,000; default 10,000.
     pub lease_drift_ppm: u32,
-    /// What a lease is shorter still, for clocks that are coarse or read a little late. Default 1 ms.
+    /// A further margin that is taken off each lease, for clocks that are coarse or read late. Default 1 ms.
     pub lease_slack_ns: Nanos,
 }
 
@@ -67,7 +68,7 @@ impl Default for Config {
 pub struct ConfigError {
     /// The field's name.
     pub field: &'static str,
-    /// What is wrong and what would be right.
+    /// What is wrong with the value, and which values are allowed.
     pub reason: String,
 }
 

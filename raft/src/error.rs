@@ -1,14 +1,13 @@
-//! Why a call on [`crate::Raft`] or a change of a [`crate::Membership`] was refused. Every refusal
-//! means: nothing was done.
+//! The errors of [`crate::Raft`] and [`crate::Membership`]. A call that returns one has had no effect.
 
 use crate::types::{Index, ReplicaId};
 use std::fmt;
 
-/// Why a proposal or read was not taken.
+/// Why a proposal, a read, a transfer or a membership change was refused. The call had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refused {
-    /// This replica doesn't lead; the one that does, if known.
+    /// This replica isn't the leader.
     NotLeader {
         /// The leader of the current term, if known.
         leader: Option<ReplicaId>,
@@ -32,13 +31,13 @@ pub enum Refused {
     /// The leader has committed nothing in its term yet, so it can't tell which membership is committed
     /// (Ongaro's note to raft-dev, 2015); try again in a moment.
     NothingCommittedYet,
-    /// The step isn't one from the membership in force.
+    /// The change is invalid for the current membership.
     Change(ChangeError),
-    /// Of the voters that there would be, too few are known to be alive and to have caught up.
+    /// Too few voters of the new membership are known to be alive and caught up.
     LosesQuorum,
-    /// Too few of them have answered since this replica was woken, so it can't tell yet; try again in a moment.
+    /// Too few voters of the new membership have replied since this leader was elected or woken. Try again in a moment.
     VotersUnheard,
-    /// A replica that isn't alive and caught up would vote in place of one that is.
+    /// The change would replace a voter that is alive and caught up with one that isn't.
     PromotesTooEarly,
 }
 
@@ -65,17 +64,16 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Why entries can't be read from the log ([`crate::Raft::slice`]). It stays as it is.
+/// Why [`crate::Raft::slice`] can't return a range of entries. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NotHeld {
-    /// The first of them are gone, because the log was compacted or a snapshot has come into their place: the state
-    /// holds what they did.
+    /// The range starts before the log does. The log was compacted, or a snapshot has replaced these entries.
     Compacted {
-        /// The first index that the log holds, or will.
+        /// The log's first index; the next one if the log is empty.
         first: Index,
     },
-    /// The last of them aren't there, or not any more.
+    /// The range ends after the log does.
     Beyond {
         /// The last index of the log; the one before its first if it holds none.
         last: Index,
@@ -106,27 +104,27 @@ pub enum ChangeError {
     NotJoint,
     /// A joint change without changes.
     NoChange,
-    /// Several changes of one joint change are about the same replica: which is meant isn't clear.
+    /// A joint change names the same replica more than once.
     Repeated {
-        /// The replica that comes up again.
+        /// The replica that is named again.
         replica: ReplicaId,
     },
-    /// The replica that is to vote does already.
+    /// The replica is a voter already.
     AlreadyVoter {
         /// The voter.
         replica: ReplicaId,
     },
-    /// The replica that is to be a learner is one already.
+    /// The replica is a learner already.
     AlreadyLearner {
         /// The learner.
         replica: ReplicaId,
     },
-    /// The replica that is to be removed doesn't take part.
+    /// The replica to remove isn't a member.
     NotAMember {
-        /// The stranger.
+        /// The replica that was named.
         replica: ReplicaId,
     },
-    /// Nobody would be left to vote, so the group could never decide anything again.
+    /// No voter would be left, so the group could never commit again.
     NoVoters {
         /// The voter that would be the last to go.
         replica: ReplicaId,

@@ -71,8 +71,8 @@ fn is_worth_a_snapshot(peer: &Progress, view: &View<'_>) -> bool {
     view.now >= peer.snapshot_not_before && view.now < silent_at
 }
 
-/// Sends all there is, within the window; else news of the commit index, if the follower awaits it. While memory runs
-/// short, who holds less than what is committed without it gets one append at a time.
+/// Sends as many entries as the window allows, or else the new commit index if the follower waits for it. Under memory
+/// pressure, a follower that is behind the commit index gets one append at a time.
 pub(crate) fn feed_replicate(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
     let is_paced = view.pressed && peer.matched < view.commit;
     let mut sent = false;

@@ -22,7 +22,7 @@ pub(crate) struct Follower {
     acked: Index,
     /// An acknowledgement is due with the next `ready`.
     pub(crate) ack_owed: bool,
-    /// It was quiet, has told its leader that it isn't any more, and waits for a word of it.
+    /// It has woken its quiet leader, and waits for a reply.
     pub(crate) has_called: bool,
     /// The newest stamp of the leader; echoed with the next answer.
     leader_sent_at_ns: Nanos,
@@ -38,9 +38,10 @@ pub(crate) struct Installing {
     pub(crate) handed: bool,
 }
 
-/// Whether a follower without room leaves the entry for later, of a leader of `term` that says that `commit` is
-/// committed. What that leader found uncommitted in its log can't wait: its own first entry comes after it, and before
-/// that is committed nothing is, so nothing could make room. It is as much as the bound on uncommitted bytes lets in.
+/// Whether a follower with a full disk may refuse the entry. `term` and `commit` are the leader's.
+///
+/// Uncommitted entries that the leader inherited must be accepted. The leader's first entry follows them, and until
+/// that commits nothing can free space. The bound on uncommitted bytes limits their size.
 pub(crate) fn can_wait_for_room(entry: &Entry, term: Term, commit: Index) -> bool {
     let is_inherited = entry.mark.term < term && entry.mark.index > commit;
     entry.kind == EntryKind::Command && !is_inherited
@@ -146,8 +147,8 @@ impl Raft {
         Some(follower)
     }
 
-    /// The stamp of an answer to the leader's message that was sent at `echo_ns`; since its receipt the
-    /// promise binds.
+    /// The stamp for a reply to the leader's message that was sent at `echo_ns`. The promise runs from that message's
+    /// receipt.
     fn follower_stamp(&self, echo_ns: Nanos) -> FollowerStamp {
         FollowerStamp { echo_ns, promise_ns: self.promise_ns(), stamp: self.freshness.stamp(self.now) }
     }
@@ -184,16 +185,16 @@ impl Raft {
         self.commit_to(commit.min(known));
     }
 
-    /// There is no room for further commands (the disk is full), or there is again.
+    /// Tells the replica that its disk is full, or that it has free space again.
     ///
-    /// While full, a follower takes no command that it doesn't hold yet, nor what comes after it, and says so in its
-    /// acknowledgements. Leader's entries with what they can't be committed without, membership changes and everything
-    /// else go on: they are what makes room. A leader's own proposals are its caller's to refuse.
+    /// A full follower refuses each new command and the entries after it, and reports that in its acknowledgements. It
+    /// still accepts other kinds of entries, and the uncommitted entries that a leader inherited, because freeing space
+    /// may depend on them. On a leader, the caller has to refuse proposals itself.
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
     }
 
-    /// The entries that there is room for: while full, those before the first one that isn't here yet and can wait.
+    /// The entries to accept. While the disk is full, they end before the first new one that may be refused.
     fn within_room(&self, mut entries: Vec<Entry>, commit: Index) -> Vec<Entry> {
         let is_new = |entry: &Entry| {
             let Mark { term, index } = entry.mark;
@@ -314,7 +315,7 @@ impl Raft {
         }
     }
 
-    /// The leader has no room for a forwarded read.
+    /// The leader has refused a forwarded read, because too many are waiting.
     pub(crate) fn on_read_index_refused(&mut self, from: ReplicaId, context: u64) {
         let Role::Follower(follower) = &mut self.role else { return };
         let asked = follower.forwarded.iter().position(|read| read.context == context);
@@ -351,7 +352,7 @@ impl Raft {
         self.installing = Some(Box::new(Installing { install, handed: false }));
     }
 
-    /// The snapshot that was handed out is in place and durable.
+    /// Reports that the snapshot from [`crate::Ready::snapshot`] is installed and durable.
     ///
     /// # Panics
     /// If no snapshot at `mark` was handed out.

@@ -1,4 +1,4 @@
-//! How old the applied state is at most: the base of reads that may be stale, within a bound.
+//! A bound on the age of the applied state, for reads with bounded staleness.
 //!
 //! A follower stamps what it answers with its own clock, and its leader echoes the stamp together with the commit index
 //! that followers may know: what the leader was handed to apply. Whatever had been acknowledged when the stamp was made
@@ -6,18 +6,18 @@
 //! compared with another's. The rules:
 //!
 //! 1. A stamp is echoed only when a quorum has answered something that was sent after the stamp came in
-//!    ([`Leader::led_at`]): then nobody else led when it was made. A leader that was replaced and doesn't know
-//!    would otherwise vouch for what it hasn't heard of.
+//!    ([`Leader::led_at`]): then nobody else led when it was made. Otherwise a leader that was deposed without noticing
+//!    could certify a stale state.
 //! 2. No stamp is echoed before that index has reached the leader's own term: until then it may
 //!    be behind what earlier leaders have acknowledged (paper §8).
-//! 3. The index beside it is the whole of what may be told. A heartbeat to a follower that lags tells less, and
-//!    echoes nothing.
+//! 3. A stamp is echoed only together with that whole index. A heartbeat to a lagging follower carries a lower index,
+//!    and no echo.
 //! 4. A stamp counts only for the incarnation that made it: the clock of the next one may begin anew. Each
 //!    shifts its stamps by a number of its own, so that an earlier one's don't look like times.
 //! 5. It counts once the index is applied.
 //!
-//! An answered read index is worth as much, counted from when it was asked for. And a leader knows the same of its own
-//! state from when a quorum last confirmed it, lease or not.
+//! A confirmed read index gives the same bound, counted from when it was requested. A leader's own state is as fresh as
+//! the last time that a quorum confirmed it, with or without a lease.
 
 use crate::leader::{Leader, View};
 use crate::planted::{self, Planted};
@@ -45,7 +45,7 @@ impl Freshness {
         Self { since: now, shift, at: 0, next: (0, 0) }
     }
 
-    /// What stands for `now` on the wire.
+    /// Encodes `now` as a stamp for the wire.
     pub(crate) fn stamp(&self, now: Nanos) -> u64 {
         let shift = if planted::is(Planted::StampOfFormerLife) { 0 } else { self.shift };
         now.wrapping_add(shift)
@@ -83,8 +83,8 @@ impl Stamp {
     const NONE: Self = Self { value: 0, came_at: Nanos::MAX };
 }
 
-/// One follower's stamps on their way back to it: one waits for the proof that its leader led, and doesn't give
-/// way to newer ones meanwhile, of which the newest is next.
+/// One follower's stamps that the leader has yet to echo. `waiting` stays until a quorum confirms the leadership, and
+/// newer stamps don't replace it. `next` is the newest of those.
 #[derive(Debug)]
 pub(crate) struct Stamps {
     /// May be echoed; 0 = none.
@@ -124,8 +124,8 @@ impl Leader {
         }
     }
 
-    /// Lets stamps go back that may. Answers until when surely nobody else led, if the commit index is worth
-    /// something; else 0.
+    /// Makes the stamps ready for their echo that rules 1 and 2 allow. Returns the time until which no other replica
+    /// has led, or 0 if no entry of this term is applied yet.
     pub(crate) fn prove_stamps(&mut self, view: &View<'_>) -> Nanos {
         if view.tellable < self.term_start && !planted::is(Planted::StampBeforeOwnCommit) {
             return 0;
@@ -137,8 +137,8 @@ impl Leader {
 }
 
 impl Raft {
-    /// The applied state holds everything that had been acknowledged, by whichever leader, at this time of this
-    /// replica's clock; 0 = nothing is known. It goes forward with what is heard from the leader.
+    /// A time, on this replica's clock, such that the applied state has every write that any leader had acknowledged by
+    /// then; 0 = unknown. It advances with the leader's messages.
     pub fn fresh_at(&self) -> Nanos {
         self.freshness.known(self.applied)
     }

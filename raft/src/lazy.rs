@@ -1,18 +1,18 @@
-//! [`Lazy`]: a part of a replica that is there only while it holds something. Of many thousand replicas most are
-//! idle; their empty buffers would be most of what they cost.
+//! [`Lazy`]: a field that is allocated only while it holds something. Most of a node's thousands of replicas are idle,
+//! and empty buffers would be most of their memory.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
 /// What a [`Lazy`] can hold.
 pub trait Part: Default + 'static {
-    /// One without content, for all to look at.
+    /// A shared empty value, which an unallocated [`Lazy`] dereferences to.
     fn empty() -> &'static Self;
-    /// Whether this one holds nothing that would be missed.
+    /// Whether the value is empty, so that dropping it loses nothing.
     fn is_empty(&self) -> bool;
 }
 
-/// A part that comes to be when it is first changed, and goes with [`Lazy::give_back`].
+/// A boxed value that is allocated on the first mutable access, and freed by [`Lazy::give_back`].
 #[derive(Debug)]
 pub struct Lazy<T: Part>(Option<Box<T>>);
 
@@ -40,7 +40,7 @@ impl<T: Part> DerefMut for Lazy<T> {
 }
 
 impl<T: Part> Lazy<T> {
-    /// Gives back its memory, if it holds nothing.
+    /// Frees the allocation if the value is empty.
     pub fn give_back(&mut self) {
         self.0.take_if(|part| part.is_empty());
     }
@@ -50,7 +50,7 @@ impl<T: Part> Lazy<T> {
         self.0.take().map_or_else(T::default, |part| *part)
     }
 
-    /// Whether it has memory of its own.
+    /// Whether the value is allocated.
     pub fn is_there(&self) -> bool {
         self.0.is_some()
     }

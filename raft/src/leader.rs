@@ -27,8 +27,8 @@ pub(crate) struct View<'a> {
     pub(crate) term: Term,
     pub(crate) now: Nanos,
     pub(crate) commit: Index,
-    /// What followers may be told is committed: what this leader was itself handed to apply. Else they could
-    /// show what a read under its lease doesn't yet.
+    /// The commit index that followers are sent: what this leader has handed out to apply. With a higher one, a
+    /// follower could show a write that a read under the leader's lease doesn't see yet.
     pub(crate) tellable: Index,
     pub(crate) log: &'a Log,
     pub(crate) config: &'a Config,
@@ -67,7 +67,7 @@ pub(crate) struct Leader {
     pub(crate) reads: Reads,
     /// Index of the first entry of this term. Committed = this leader knows what is committed.
     pub(crate) term_start: Index,
-    /// What followers were told at most is committed; 0 = nothing.
+    /// The highest commit index sent to any follower; 0 = none.
     pub(crate) told: Index,
     /// TimeoutNow has left in this term: to whomever, and whatever came of it.
     pub(crate) has_told_successor: bool,
@@ -252,7 +252,7 @@ impl Leader {
             self.check_quorum_at = heard_at.saturating_add(view.config.election_timeout_max_ns);
         }
         let gave_up = self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
-        // Who doesn't vote any more led on only to hand over.
+        // A leader that is no voter any more was leading only to hand over.
         let is_out = gave_up && !view.membership.is_voter(view.id);
         let misses_lease = gave_up && self.has_told_successor && view.config.leases;
         match () {
@@ -310,9 +310,8 @@ impl Raft {
         }
     }
 
-    /// Emits a heartbeat to every follower to which nothing was sent for a heartbeat interval, or of
-    /// which a read round waits. The layer above calls it once per interval for all groups; does
-    /// nothing unless this replica leads.
+    /// Sends a heartbeat to each follower that got no message for a heartbeat interval, or that has yet to confirm a
+    /// read round. Call it once per interval. Does nothing unless this replica leads.
     pub fn beat(&mut self, now: Nanos) {
         self.advance_clock(now);
         if self.quiet {
@@ -333,8 +332,8 @@ impl Raft {
         });
     }
 
-    /// Hands leadership to `to`: proposals stop, `to` catches up, TimeoutNow, and it campaigns at once
-    /// (thesis §3.10). Given up after an election timeout.
+    /// Transfers leadership to `to` (thesis §3.10). The leader refuses proposals until `to` has caught up, and then
+    /// tells it to campaign. The transfer is abandoned after an election timeout.
     ///
     /// # Errors
     /// Nothing was done: not the leader, another transfer runs, or `to` isn't another voter.
@@ -358,14 +357,15 @@ impl Raft {
         Ok(())
     }
 
-    /// Memory for logs runs short on this node, or doesn't any more. Meanwhile a leader feeds followers less that hold
-    /// less than what is committed: a quorum goes on without them. Those that make up the quorum are fed as ever.
+    /// Tells the replica that the node is short of memory for logs, or no longer is. Under pressure, a leader sends one
+    /// append at a time to followers that are behind the commit index. The followers that make up the quorum aren't
+    /// slowed.
     pub fn set_pressed(&mut self, pressed: bool) {
         self.pressed = pressed;
         self.with_leader(|leader, _, _| leader.needs_flush = true);
     }
 
-    /// Messages to `peer` may have got lost: goes back to one append at a time.
+    /// Reports that messages to `peer` may have been lost. The leader goes back to one append at a time.
     pub fn report_unreachable(&mut self, peer: ReplicaId) {
         self.with_leader(|leader, _, _| {
             if let Some(peer) = leader.peer(peer)
@@ -394,13 +394,13 @@ impl Raft {
         });
     }
 
-    /// Up to here every other replica that is fed from the log (not by a snapshot) is known to hold everything durably:
-    /// compacting up to here costs nobody a snapshot. Its own durable index if there is nobody else. O(members).
+    /// The index up to which all other replicas are known to hold the log durably, except those that wait for a
+    /// snapshot. Compacting up to it forces no snapshot transfer. On a leader without such followers, it is its own
+    /// durable index. O(members).
     ///
-    /// A leader knows it. The others know what they were last told in an append, or when they led last: an election
-    /// changes nothing, so that whoever wins it has the log that laggards need. 0 = nobody has said anything yet; who
-    /// keeps what follows is on the safe side. A quiet follower keeps nothing for others. What it says may come from a
-    /// faulty peer: how much log is kept is all that may depend on it.
+    /// A follower returns the value from the last append, or from when it last led; 0 if it has none. So followers keep
+    /// the entries that lagging replicas need, and a new leader can send them. A quiet follower keeps nothing for
+    /// others. The value may come from a faulty peer: use it only to decide how much log to keep.
     pub fn held_by_all(&self) -> Index {
         match &self.role {
             Role::Leader(leader) => leader.held_by_all().unwrap_or(self.writes.durable()),
@@ -482,8 +482,7 @@ impl Raft {
         }
     }
 
-    /// A follower has no room for commands. It gets none until it says otherwise, so that neither it nor
-    /// the network is flooded with what would be refused.
+    /// A follower's disk is full. It gets no more commands until it accepts again, since it would only refuse them.
     pub(crate) fn on_append_refused(&mut self, from: ReplicaId, matched: Index, stamp: FollowerStamp) {
         let (now, pause) = (self.now, self.config.election_timeout_min_ns);
         let Some(peer) = self.heard(from, stamp) else { return };

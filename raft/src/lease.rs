@@ -1,13 +1,13 @@
 //! Leader leases (thesis §6.4.1): reads without a round, as long as nobody else can have been elected.
 //!
-//! Every answer to a leader carries the voter's *promise*: for so long from the receipt of what it answers
-//! it helps to elect nobody else. Once a quorum has promised, no other leader can be elected before the
-//! first of these promises ends, and until then this leader's applied state is the newest. Nothing here
-//! compares clocks of two machines; that they run at nearly the same *rate* is assumed, within
-//! [`Config::lease_drift_ppm`]. The rules, each of which closes a hole:
+//! Every answer to a leader carries the voter's *promise*: for so long from the receipt of what it answers it helps to
+//! elect nobody else. Once a quorum has promised, no other leader can be elected before the first of these promises
+//! ends, and until then this leader's applied state is the newest. Nothing here compares clocks of two machines; that
+//! they run at nearly the same *rate* is assumed, within [`Config::lease_drift_ppm`]. The engine passes in the
+//! hardware's raw counter, because time services slew the other clocks. The rules:
 //!
-//! 1. A lease ends at the quorum, in both halves of a joint membership, of (time sent + promise) - drift -
-//!    slack ([`Leader::lease_end`]). Each voter promises by its own settings; learners' words don't count.
+//! 1. A lease ends at the quorum, in both halves of a joint membership, of (time sent + promise) - drift - slack
+//!    ([`Leader::lease_end`]). Each voter promises by its own settings; learners don't count.
 //! 2. While its promise runs a voter votes for nobody, not for itself either, and doesn't campaign, forced
 //!    or not ([`Raft::is_bound`]). Only TimeoutNow bypasses that, for the one term that it starts.
 //! 3. Once TimeoutNow has left, the leader has no lease for the rest of the term, whatever becomes of the
@@ -18,15 +18,15 @@
 //! 5. Elapsed time comes from the clock. A reader looks at the clock after it has taken the state that it
 //!    reads; a system that is suspended with its monotonic clock stopped needs leases off
 //!    ([`Config::leases`]).
-//! 6. From its proposal until it is applied a membership change leaves no lease; and a leader that doesn't vote
-//!    itself any more has none, because whoever is left may be an only voter. Splits and merges, to which the
-//!    same will apply, aren't there yet.
+//! 6. From its proposal until it is applied a membership change leaves no lease; and a leader that doesn't vote itself
+//!    any more has none, because whoever is left may be an only voter. The layer above handles splits: it grants reads
+//!    for one range epoch only.
 //! 7. A lease begins when the first entry of the leader's own term is applied: before that the state may
 //!    lack what was acknowledged in earlier terms.
 //!
-//! And one more, for reads elsewhere: a quorum without this disk can commit. Were followers told at once, they
-//! would apply, and show, what a read under the lease doesn't see yet. So they are told only what this leader
-//! was handed to apply, and until it *is* applied there is no lease.
+//! One more rule concerns reads on followers. A quorum can commit an entry before the leader's own disk has it. If
+//! followers learned of that commit at once, they could show a write that a read under the lease doesn't see yet. So
+//! they are told only what the leader has handed out to apply, and the leader has no lease until it has applied that.
 
 use crate::config::Config;
 use crate::leader::{Leader, View};
@@ -34,17 +34,17 @@ use crate::planted::{self, Planted};
 use crate::raft::{Raft, Role};
 use crate::types::{Nanos, Term};
 
-/// The right to read the applied state without asking anybody.
+/// A leader's right to serve linearizable reads from its applied state, without a ReadIndex round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The term in which this replica leads.
     pub term: Term,
-    /// While its own clock reads less, nobody else leads. [`Nanos::MAX`] for an only voter: until it says
-    /// otherwise.
+    /// No other replica can lead before this time, on the leader's clock. [`Nanos::MAX`] for a sole voter, until a
+    /// later call returns another value.
     pub until: Nanos,
 }
 
-/// A voter's word.
+/// A voter's promise not to help elect another leader.
 #[derive(Debug, Default)]
 pub(crate) struct Promise {
     /// Durable, so that it may be given; 0 = none may.
@@ -56,14 +56,14 @@ pub(crate) struct Promise {
 }
 
 impl Raft {
-    /// Promises of up to so long are durable: a restarted replica will be told of them by
-    /// [`Raft::owe_promise`]. Before this is called none is given.
+    /// Allows lease promises of up to `ns`. The caller must have stored that length durably, and must pass it to
+    /// [`Raft::owe_promise`] after a restart. Until this is called, the replica gives no promise.
     pub fn allow_promises(&mut self, ns: Nanos) {
         self.promise.allowed_ns = ns;
     }
 
-    /// An earlier incarnation may have promised, up to its end, not to help elect anyone for so long: until
-    /// then this one neither votes nor campaigns.
+    /// Honours a promise that the replica may have given before its restart: for `ns` from now it neither votes nor
+    /// campaigns. A sole voter is exempt.
     pub fn owe_promise(&mut self, now: Nanos, ns: Nanos) {
         self.advance_clock(now);
         if !self.is_only_voter() && !planted::is(Planted::PromiseForgotten) {
@@ -71,9 +71,8 @@ impl Raft {
         }
     }
 
-    /// The lease in force; `None` unless this replica leads and may read its applied state. A quiet leader has none,
-    /// unless it is the only voter: it has forgotten what it was promised. Ask again after
-    /// every input: it may end early at any of them.
+    /// The current lease; `None` unless this replica leads and may read its applied state. A quiet leader has none,
+    /// unless it is the only voter. Any input may end the lease early, so call this again after each.
     pub fn lease(&self) -> Option<Lease> {
         let until = self.leased_leader()?.lease_end(&self.view());
         (until > self.now).then_some(Lease { term: self.term, until })
@@ -89,7 +88,7 @@ impl Raft {
         (self.config.leases && !members_change && !handed_over && !is_behind).then_some(leader)
     }
 
-    /// Whether a promise runs: no vote, no campaign.
+    /// Whether a lease promise is in force, so that the replica neither votes nor campaigns.
     pub fn is_bound(&self) -> bool {
         self.now < self.bound_until()
     }

@@ -1,4 +1,4 @@
-//! Who takes part in a group, and the algebra of changing that: configuration in, configuration out.
+//! A group's membership, and the pure functions that compute the next one.
 //!
 //! Two configurations may be in force at once on different replicas, since each takes a change as
 //! soon as it is in its log (paper §6). What keeps two leaders from being elected by two disjoint
@@ -13,9 +13,9 @@
 //! *Learners* get the log but count nowhere (thesis §4.2.1). A voter that is demoted in a joint change
 //! still votes in the outgoing half; it waits in `learners_next` and becomes a learner on leaving.
 //!
-//! Shape alone isn't enough. That at most one change is uncommitted at a time, and that a leader starts
-//! none before it has committed an entry of its own term (Ongaro's note to raft-dev, 2015), depends on
-//! the log and is up to who appends the change.
+//! Shape alone isn't enough. That at most one change is uncommitted at a time, and that a leader starts none before it
+//! has committed an entry of its own term (Ongaro's note to raft-dev, 2015), depends on the log and is checked in
+//! `change.rs`.
 //!
 //! All functions are pure and deterministic. A refusal returns nothing, so nothing has changed; the
 //! configuration that comes out satisfies [`Membership::broken_rule`], or the function panics.
@@ -23,8 +23,8 @@
 use crate::error::ChangeError;
 use crate::types::ReplicaId;
 
-/// Who takes part. `voters_outgoing` is empty except during a joint configuration (paper §6).
-/// All lists are sorted and free of duplicates; the other rules are [`Membership::broken_rule`]'s.
+/// The voters and learners of a group. `voters_outgoing` is empty except during a joint configuration (paper §6). All
+/// lists are sorted and free of duplicates. [`Membership::broken_rule`] lists the other rules.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Membership {
     /// Voters; in a joint configuration the incoming half.
@@ -39,19 +39,19 @@ pub struct Membership {
     pub auto_leave: bool,
 }
 
-/// What is to become of one replica.
+/// A change to one replica's role in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Change {
-    /// It is to vote: a newcomer, or a learner that is promoted (thesis §4.2.1).
+    /// Adds a voter, or promotes a learner (thesis §4.2.1).
     AddVoter(ReplicaId),
-    /// It is to receive the log without voting: a newcomer, or a voter that is demoted.
+    /// Adds a learner, or demotes a voter.
     AddLearner(ReplicaId),
-    /// It is to leave the group, voter or learner.
+    /// Removes a voter or a learner.
     Remove(ReplicaId),
 }
 
 impl Change {
-    /// The replica that it is about.
+    /// The replica that the change applies to.
     pub const fn replica(self) -> ReplicaId {
         match self {
             Self::AddVoter(id) | Self::AddLearner(id) | Self::Remove(id) => id,
@@ -73,12 +73,12 @@ impl Membership {
         self.voters.contains(&id) || self.voters_outgoing.contains(&id)
     }
 
-    /// Whether `id` takes part at all.
+    /// Whether `id` is a voter or a learner.
     pub fn contains(&self, id: ReplicaId) -> bool {
         self.is_voter(id) || self.learners.contains(&id)
     }
 
-    /// Everybody who takes part, each once, in order of id.
+    /// All voters and learners, each once, in order of id.
     pub fn members(&self) -> Vec<ReplicaId> {
         let mut all: Vec<_> =
             self.voters.iter().chain(&self.voters_outgoing).chain(&self.learners).copied().collect();
@@ -96,8 +96,7 @@ impl Membership {
     /// majorities, one of the old voters and one of the new, share a member. Linear in the members.
     ///
     /// # Errors
-    /// While joint; if the change is none (the replica is there already, or isn't a member); if no
-    /// voter would be left.
+    /// The configuration is joint, the change would have no effect, or no voter would be left.
     ///
     /// # Panics
     /// If `self` breaks a rule of [`Membership::broken_rule`].
@@ -122,8 +121,8 @@ impl Membership {
     /// leave it by itself, once it is committed. Quadratic in the number of changes.
     ///
     /// # Errors
-    /// While joint; without changes; if two of them are about one replica; if one of them is none (the
-    /// replica is there already, or isn't a member); if no voter would be left.
+    /// The configuration is joint, `changes` is empty or names a replica twice, one change would have no effect, or no
+    /// voter would be left.
     ///
     /// # Panics
     /// If `self` breaks a rule of [`Membership::broken_rule`].
@@ -149,9 +148,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// The configuration after a joint one: the incoming half alone decides, and who was demoted becomes
-    /// a learner (paper §6, thesis §4.3). Only once the joint configuration is committed. Linear in the
-    /// members.
+    /// The configuration after a joint one: the incoming half alone decides, and demoted voters become learners (paper
+    /// §6, thesis §4.3). Propose it only once the joint configuration is committed. Linear in the members.
     ///
     /// # Errors
     /// If there is no joint configuration to leave.
@@ -177,10 +175,10 @@ impl Membership {
     /// a logarithm. The rules:
     ///
     /// - every list is sorted and free of duplicates;
-    /// - somebody votes;
-    /// - nobody is a learner and a voter, in either half;
-    /// - who is to become a learner votes in the outgoing half and not in the incoming one;
-    /// - outside of a joint configuration nobody is to become a learner, and there is nothing to leave.
+    /// - there is at least one voter;
+    /// - no replica is both a learner and a voter, in either half;
+    /// - each of `learners_next` votes in the outgoing half and not in the incoming one;
+    /// - outside of a joint configuration, `learners_next` is empty and `auto_leave` is false.
     pub fn broken_rule(&self) -> Option<&'static str> {
         let lists = [&self.voters, &self.voters_outgoing, &self.learners, &self.learners_next];
         let is_sorted = |list: &Vec<ReplicaId>| list.is_sorted_by(|a, b| a < b);

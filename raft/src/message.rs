@@ -1,4 +1,4 @@
-//! What replicas of one group say to each other. One variant per meaning; no field has two.
+//! The messages between the replicas of one group. Each variant and each field has a single meaning.
 //!
 //! Every message carries the sender's term; the receiver steps up to a higher one, except for
 //! [`Body::PreVote`] and its granted reply, whose term is the one the sender *would* campaign in.
@@ -13,24 +13,25 @@ pub struct Message {
     pub from: ReplicaId,
     /// The incarnation it is meant for; any other drops it.
     pub to: ReplicaId,
-    /// The sender's term (but see the module's head on PreVote).
+    /// The sender's term. In [`Body::PreVote`] and a reply that grants it, the term in which the candidate would
+    /// campaign.
     pub term: Term,
-    /// What is said.
+    /// The kind of message, with its fields.
     pub body: Body,
 }
 
-/// Stamps on everything a leader says in order to be heard: the base of leases and of bounded stale
-/// reads. Times are each side's own; they are only ever echoed, never compared across nodes.
+/// Timestamps on a leader's appends, heartbeats and snapshots, for leases and bounded stale reads. Each side uses its
+/// own clock. The other side only echoes a time, and never compares it with its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeaderStamp {
     /// Leader's `now` when the message was made; the follower echoes it.
     pub sent_at_ns: Nanos,
-    /// A [`FollowerStamp::stamp`] of the receiver's own; 0 = none. All that had been acknowledged when it was made
-    /// lies at or below the commit index beside it (`freshness.rs`).
+    /// One of the receiver's own [`FollowerStamp::stamp`]s; 0 = none. Every write that was acknowledged before that
+    /// stamp was made lies at or below this message's commit index.
     pub echo: u64,
 }
 
-/// Stamps on everything a follower answers to a leader.
+/// Timestamps and the lease promise on a follower's replies to its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct FollowerStamp {
     /// `sent_at_ns` of the message that this answers.
@@ -38,7 +39,7 @@ pub struct FollowerStamp {
     /// The follower's promise: for how long from its receipt of that message it helps elect nobody
     /// else. 0 = no promise (learners, and voters before their promise is durable).
     pub promise_ns: Nanos,
-    /// Follower's `now` when it answered, shifted by a number of its incarnation's own; the leader echoes it.
+    /// The follower's `now` when it replied, plus an offset that differs for each incarnation. The leader echoes it.
     pub stamp: u64,
 }
 
@@ -73,8 +74,8 @@ pub enum Body {
         prev: Mark,
         /// The leader's commit index.
         commit: Index,
-        /// Up to here every replica that the leader feeds from its log is known to hold everything: whoever may have to
-        /// feed them next needs no more of it. How much log is kept is all that depends on it.
+        /// The leader's [`crate::Raft::held_by_all`]. A follower keeps the entries after it, in case it becomes leader.
+        /// Nothing else depends on it.
         held_by_all: Index,
         /// Contiguous, from `prev.index + 1`; may be empty (a probe, or news of the commit index).
         entries: Vec<Entry>,
@@ -88,7 +89,7 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: FollowerStamp,
     },
-    /// As `AppendAccepted`, but there is no room for more: the disk is full, and no commands are taken
+    /// As `AppendAccepted`, but the follower's disk is full, and it accepts no more commands
     /// ([`crate::Raft::set_full`]).
     AppendRefused {
         /// Last index that is both durable here and known to be the leader's.
@@ -116,8 +117,8 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: LeaderStamp,
     },
-    /// The leader has nothing more to say: its log ends at `last`, all of it is committed, and whoever holds
-    /// it goes quiet until something is said. Who watches the leader meanwhile: `quiescence.rs`.
+    /// The group is idle: the leader's log ends at `last`, and all of it is committed. A follower that holds it stops
+    /// its timer until it is woken ([`crate::Raft::wake`]).
     Quiesce {
         /// The leader's last mark.
         last: Mark,
@@ -152,7 +153,7 @@ pub enum Body {
     /// The state up to `mark` has been transferred and staged on the receiver (the layer above moves
     /// the data); the receiver installs it unless it is behind its own commit index.
     InstallSnapshot {
-        /// Where the state stands.
+        /// The last entry that the snapshot includes.
         mark: Mark,
         /// The membership in force there.
         membership: Membership,
@@ -162,7 +163,7 @@ pub enum Body {
 }
 
 impl Body {
-    /// Whether it is a word of an election, which is short and mustn't come late.
+    /// Whether the message belongs to an election. Such messages are short, and should be sent ahead of others.
     pub fn is_of_election(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! What goes out: [`Raft::ready`] and the looks at a replica's state.
+//! A replica's output, [`Raft::ready`], and the accessors of its state.
 
 use crate::error::NotHeld;
 use crate::lazy::Part;
@@ -54,7 +54,7 @@ impl Part for Outbox {
 }
 
 impl Raft {
-    /// Whether [`Raft::ready`] may have something. O(1).
+    /// Whether [`Raft::ready`] may have work to hand out. O(1).
     pub fn has_ready(&self) -> bool {
         let role_wants = match &self.role {
             Role::Leader(leader) => leader.needs_flush,
@@ -72,7 +72,8 @@ impl Raft {
             && self.writes.durable_ballot() == self.ballot()
     }
 
-    /// Takes the place of [`Raft::ready`] if [`Raft::owes_only_ack`]; else it does nothing.
+    /// Returns the acknowledgement if [`Raft::owes_only_ack`], which saves a call of [`Raft::ready`]. Otherwise it does
+    /// nothing.
     #[doc(hidden)]
     pub fn take_only_ack(&mut self) -> Option<Message> {
         self.owes_only_ack().then(|| self.take_ack())?
@@ -174,13 +175,14 @@ impl Raft {
         Ballot { term: self.term, vote: self.vote }
     }
 
-    /// Gives these entries of the log memory of their own, so that they keep no larger buffer alive.
+    /// Copies the payloads of these entries, so that they don't keep a larger shared buffer alive. Payloads above 64
+    /// KiB stay where they are.
     #[doc(hidden)]
     pub fn detach(&mut self, indexes: Range<Index>) {
         self.log.detach(indexes);
     }
 
-    // --- looks
+    // --- accessors
 
     /// Which replica this is.
     pub fn id(&self) -> ReplicaId {
@@ -227,7 +229,7 @@ impl Raft {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// Whether it campaigns, or asks whether it may.
+    /// Whether it is a candidate or a pre-candidate.
     pub fn is_candidate(&self) -> bool {
         matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_))
     }
@@ -281,8 +283,8 @@ impl Raft {
     /// The entries at `range`, as they lie in the log: all of them, or none. Nothing is copied.
     ///
     /// # Errors
-    /// One of them isn't in the log. What [`crate::Ready::committed`] names is, until it was applied and
-    /// [`Raft::compact`] has dropped it, or a snapshot has come into its place ([`Raft::snapshot_installed`]).
+    /// An entry of the range isn't in the log. The entries of [`crate::Ready::committed`] stay there until
+    /// [`Raft::compact`] drops them or a snapshot replaces them ([`Raft::snapshot_installed`]).
     pub fn slice(&self, range: Range<Index>) -> Result<impl ExactSizeIterator<Item = &Entry>, NotHeld> {
         let (first, last) = (self.log.first_index(), self.log.last_index());
         if !range.is_empty() && range.start < first {
@@ -299,7 +301,7 @@ impl Raft {
         self.log.bytes()
     }
 
-    /// Of these, the bytes of entries that aren't known to be committed. Linear in their number.
+    /// The part of [`Raft::log_bytes`] that isn't known to be committed. Linear in the number of those entries.
     pub fn uncommitted_log_bytes(&self) -> usize {
         self.log.slice(self.commit + 1, self.log.last_index(), usize::MAX).map(Entry::size).sum()
     }

@@ -1,6 +1,6 @@
-//! Bugs planted on purpose, to prove that the checkers find them: in all layers, since what they share is
-//! this crate. Only with the feature `planted`, which nothing enables by default; without it [`is`] is
-//! constantly false and compiled away.
+//! Bugs that tests plant on purpose, to prove that the checkers find them. The bugs of all layers are listed here,
+//! because every layer depends on this crate. They need the feature `planted`, which is never a default. Without it,
+//! [`is`] is always false and is compiled away.
 //!
 //! Add new bugs to [`Bug`]. [`Planted`] and the length of [`Planted::ALL`] are released, so neither may grow.
 
@@ -159,7 +159,7 @@ pub enum Planted {
     MetaBornTwice,
     /// A founder of the meta shard makes its replica anew after that was destroyed.
     MetaTombstoneIgnored,
-    /// A store that asks to join once more gets another number.
+    /// A data directory that asks to join once more gets another number.
     JoinedTwice,
     /// A replica names a snapshot from after a split before the new shard has committed anything.
     SnapshotBeforeSplitEnds,
@@ -177,18 +177,18 @@ pub enum Planted {
     CommitToldEarly,
     /// The log of a shard that was split off begins as that of a founded one.
     VersionsBeginAnew,
-    /// A shard that was split off doesn't get the results of writes that count once.
+    /// A shard that was split off doesn't get the results of exactly-once writes.
     ResultsNotInherited,
-    /// Snapshots lack the results of writes that count once.
+    /// Snapshots lack the results of exactly-once writes.
     ResultsNotSaved,
-    /// The horizon doesn't rise when a handle's results are dropped.
+    /// The horizon doesn't rise when a client session's results are dropped.
     HorizonStays,
-    /// A write that counts once and has the wrong range epoch is noted as if it had a result.
+    /// An exactly-once write with the wrong range epoch is noted as if it had a result.
     RefusalNoted,
     /// A write's second copy is refused, and that is taken for the outcome of both.
     DoubtForgotten,
-    /// Both halves of a durable store take a memtable for flushed when one of them has written it. A test of the store
-    /// plants this one.
+    /// After a split, parent and child both take a memtable for flushed when one of them has written it. A test of the
+    /// store plants this one.
     HalvesShareFlush,
 }
 
@@ -293,7 +293,7 @@ pub enum Bug {
     SumNotRepeated,
     /// A replica that applies a second split forgets that the first one's child is unfinished.
     FirstChildForgotten,
-    /// A missed voter is created on a node that has lost a store, where it may have voted.
+    /// A missed voter is created on a node that has lost a data directory, where it may have voted.
     LostVoterCreated,
     /// A move's learner stays for ever if another change of members came in between.
     LearnerLeftBehind,
@@ -307,7 +307,7 @@ pub enum Bug {
     // --- support: the tests `support.rs` of this crate and of the shard layer plant these, too
     /// A tied replica votes in the same epoch, so the leader that was replaced reads again when its support resumes.
     VoteKeepsEpoch,
-    /// A tied replica stands in the same epoch.
+    /// A tied replica becomes a candidate in the same epoch.
     StandKeepsEpoch,
     /// A pre-vote ends a tie, so the replica later votes while its leader counts on it.
     PreVoteUnties,

@@ -25,7 +25,7 @@ pub fn prefetch<T: ?Sized>(value: &T) {
 }
 
 impl Raft {
-    /// Prefetches what any input needs of the memory that lies `depth` pointers behind the replica: 1 or 2.
+    /// Prefetches the memory that stepping the replica will touch, `depth` pointers away from it: 1 or 2.
     #[doc(hidden)]
     #[inline]
     pub fn prefetch(&self, depth: u8) {

@@ -50,7 +50,7 @@ pub(crate) struct Progress {
     pub(crate) promised_until: Nanos,
     /// No snapshot transfer starts before this time (back-off after a failed one).
     pub(crate) snapshot_not_before: Nanos,
-    /// It has no room for commands; it is asked again from this time on, without any.
+    /// Its disk is full. From this time on it is probed again, without commands.
     pub(crate) full_until: Option<Nanos>,
 }
 
@@ -77,10 +77,10 @@ pub(crate) enum Feed {
     Snapshot,
 }
 
-/// How a follower is fed; see [`crate::PeerStatus`].
+/// How the leader replicates to a follower; see [`crate::PeerStatus`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FeedState {
-    /// Where the logs agree is not known: one append at a time.
+    /// The leader is searching for where the logs agree, one append at a time.
     Probe,
     /// Appends are pipelined.
     Replicate,
@@ -203,8 +203,8 @@ impl Progress {
         advanced
     }
 
-    /// The follower acknowledged `matched`, and has no room for commands: what was sent since is lost, and it is
-    /// asked again after `pause`, or at once if it gets on. Returns whether `matched` is news.
+    /// The follower acknowledged `matched`, but its disk is full, so what was sent after that is lost. It is probed
+    /// again after `pause`, or at once if it has advanced. Returns whether it has.
     pub(crate) fn refused(&mut self, matched: Index, now: Nanos, pause: Nanos) -> bool {
         let advanced = matched > self.matched;
         self.matched = self.matched.max(matched);

@@ -1,10 +1,12 @@
-//! Quiescence: a group in which nothing happens costs nothing.
+//! Quiescence: an idle group stops its heartbeats and timers.
 //!
-//! A quiet replica has no timer ([`Raft::deadline`] is never). A quiet leader sends nothing and checks no
-//! quorum; a quiet follower takes its leader for alive. So somebody else has to watch whether it is: the layer
-//! above, which hears from the leader's *core*, once for all groups, and calls [`Raft::wake`] when it doesn't
-//! any more. Whatever is said to a replica or asked of it wakes it as well, and a follower that is woken by
-//! anybody but its leader wakes the leader.
+//! A quiet replica has no timer ([`Raft::deadline`] is never). A quiet leader sends nothing and checks no quorum, and a
+//! quiet follower assumes that its leader is alive. The layer above watches the leader's *core* instead, once for all
+//! groups, and calls [`Raft::wake`] when that core falls silent. Any message or request also wakes a replica. A
+//! follower that is woken by anything but its leader wakes the leader, too.
+//!
+//! Groups with support (`support.rs`) don't need this. It serves groups with a member on an older release, and programs
+//! whose transport can't carry support.
 //!
 //! Only liveness depends on it. A quiet leader that was replaced is like one that was cut off: it learns of
 //! the new term from the first message, and serves no read before a quorum has confirmed it.
@@ -17,7 +19,7 @@ use crate::quorum::{self, VoteResult};
 use crate::raft::{Raft, Role};
 use crate::types::{Index, Mark, Nanos, ReplicaId};
 
-/// Election timeouts for which a replica waits for a word that is late: see [`Raft::vouch`].
+/// For how many election timeouts [`Raft::vouch`] excuses a silent replica whose core is alive.
 pub const LATE_MAX: Nanos = 4;
 
 /// What a quiet leader remembers of a follower. It has no lease, and owes nobody anything.
@@ -43,14 +45,16 @@ impl Asleep {
 }
 
 impl Raft {
-    /// Whether it is quiet.
+    /// Whether the replica is quiescent: it has no timers and sends no heartbeats.
     pub fn is_quiet(&self) -> bool {
         self.quiet
     }
 
-    /// Goes quiet, and tells the live followers to, if it leads and nothing is outstanding: all of its log is
-    /// committed, applied, durable here and on every replica of which `is_live` holds; no read and no transfer
-    /// waits; the membership isn't joint; the live voters are a quorum. Returns whether it did.
+    /// Quiesces the group if this replica leads and the group is idle. Returns whether it did.
+    ///
+    /// The group is idle if its whole log is committed, applied, and durable here and on each replica for which
+    /// `is_live` is true. Also, no read or transfer may be waiting, the membership must not be joint, and the live
+    /// voters must be a quorum.
     pub fn maybe_quiesce(&mut self, now: Nanos, is_live: impl Fn(ReplicaId) -> bool) -> bool {
         self.advance_clock(now);
         if self.quiet || self.has_ready() || !self.may_quiesce(&is_live) {
@@ -84,14 +88,14 @@ impl Raft {
         let is_level = self.log.last_mark() == last && self.writes.durable() == last.index;
         if is_level && !reads_wait && self.installing.is_none() {
             self.commit_to(last.index);
-            // All that live hold it. What a dead one lacks its leader keeps; a second copy would cost memory as long as
-            // nothing happens.
+            // All live replicas hold the log. The leader keeps what a dead one lacks; a second copy here would take
+            // memory for as long as the group is idle.
             self.held_by_all = last.index;
             self.fall_quiet();
         }
     }
 
-    /// Keeps no memory for what may come.
+    /// Goes quiet, and frees the buffers that only a busy replica needs.
     fn fall_quiet(&mut self) {
         self.quiet = true;
         self.log.shrink();
@@ -126,10 +130,12 @@ impl Raft {
         }
     }
 
-    /// A timer of this replica may have run out; the layer above knows when it last heard from the core of another
-    /// replica (`heard_at`; 0 = that doesn't count). Where the core lives, what it says in this group is late, not
-    /// lost, as when thousands of groups have something to say at once: nobody is deposed and nobody campaigns for it.
-    /// Whoever has really gone, though its core lives, is missed after [`LATE_MAX`] election timeouts.
+    /// Extends the replica's timers by the heartbeats of other cores. Call it before a [`Raft::tick`]. `heard_at`
+    /// returns when the layer above last heard from a replica's core; 0 = don't count that core.
+    ///
+    /// A late reply from a core that still sends heartbeats doesn't count as lost, so a burst in thousands of groups
+    /// deposes no leader and starts no election. A replica that is gone from a live core is missed after [`LATE_MAX`]
+    /// election timeouts.
     pub fn vouch(&mut self, now: Nanos, heard_at: impl Fn(ReplicaId) -> Nanos) {
         self.advance_clock(now);
         let patience = self.config.election_timeout_max_ns;
@@ -152,12 +158,13 @@ impl Raft {
         }
     }
 
-    /// Whether it was woken by somebody else than its leader, has called that, and has heard nothing of it since.
+    /// Whether this follower has woken its quiet leader, and has had no message from it since.
     pub fn has_called_leader(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.has_called)
     }
 
-    /// When the leader was last heard, by itself or, while this replica was quiet, by its core.
+    /// When the leader was last heard. For the time that this replica was quiet, a message from the leader's core
+    /// counts.
     pub fn leader_heard_at(&self) -> Option<Nanos> {
         self.leader_heard_at
     }
@@ -180,7 +187,7 @@ impl Leader {
         self.reads.shrink();
     }
 
-    /// Nobody has heard or said anything meanwhile: patience begins anew. The log ends at `last`.
+    /// Restores the followers' progress, and restarts the CheckQuorum timer. The log ends at `last`.
     fn wake(&mut self, last: Index, now: Nanos, patience: Nanos) {
         self.check_quorum_at = now.saturating_add(patience);
         let asleep = std::mem::take(&mut self.asleep);

@@ -8,7 +8,7 @@ use crate::membership::Membership;
 use crate::planted::{self, Planted};
 use crate::types::{Index, ReplicaId};
 
-/// How a vote stands.
+/// The outcome of a vote so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteResult {
     /// Neither side has a quorum yet.
@@ -19,7 +19,7 @@ pub enum VoteResult {
     Lost,
 }
 
-/// The smallest number of voters of `n` that any two majorities share one of.
+/// The size of a majority of `n` voters.
 pub const fn majority(n: usize) -> usize {
     n / 2 + 1
 }
@@ -51,7 +51,7 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
     acks[count - majority(count)]
 }
 
-/// How the vote of `voters` stands; `vote` gives `None` for one that hasn't voted.
+/// The outcome of the vote among `voters`; `vote` gives `None` for one that hasn't voted.
 pub fn vote_result(voters: &[ReplicaId], vote: impl Fn(ReplicaId) -> Option<bool>) -> VoteResult {
     if voters.is_empty() {
         return VoteResult::Won;

@@ -53,7 +53,7 @@ impl Role {
     }
 }
 
-/// One replica of one group. See the crate's head for how it is driven.
+/// One replica of one Raft group. The crate's documentation shows how to drive it.
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) id: ReplicaId,
@@ -91,7 +91,7 @@ pub struct Raft {
     pub(crate) released: Option<(Term, ReplicaId)>,
     /// How old its applied state is.
     pub(crate) freshness: Freshness,
-    /// There is no room for commands: see [`Raft::set_full`].
+    /// The disk is full: see [`Raft::set_full`].
     pub(crate) full: bool,
     /// Memory for logs runs short: see [`Raft::set_pressed`].
     pub(crate) pressed: bool,
@@ -103,7 +103,7 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Starts a replica as a follower of nobody. The only voter of a group is due at once.
+    /// Starts a replica as a follower without a leader. The only voter of a group campaigns at its first tick.
     ///
     /// `seed` feeds the randomized election timeout; it is mixed with `id`, so all replicas may get
     /// the same. Replicas may share one `config`.
@@ -189,7 +189,7 @@ impl Raft {
             }
             Role::PreCandidate(_) | Role::Candidate(_) => self.maybe_campaign(),
         }
-        // Whoever calls this until nothing is due would never come to an end.
+        // Otherwise a caller that ticks until nothing is due would loop for ever.
         let (now, due_at, role) = (self.now, self.deadline(), self.role.kind());
         assert!(due_at > now, "{}: a tick at {now} leaves what was due at {due_at}: {role:?}", self.id);
     }
@@ -211,12 +211,12 @@ impl Raft {
         }
     }
 
-    /// Takes one message from another replica. One that isn't for this incarnation, or is the answer of
-    /// a stranger, is dropped: it may just be late. Leaders and candidates are heard even if they are
-    /// strangers: the membership that makes them members may not have arrived here yet (thesis §4.1).
+    /// Handles one message from another replica. A message for another incarnation, or a reply from a non-member, may
+    /// just be late and is dropped. Leaders and candidates are heard even if they aren't members: the entry that adds
+    /// them may not have arrived here yet (thesis §4.1).
     ///
     /// # Errors
-    /// No working member says this. It changed nothing; its sender is worth a look.
+    /// No correct replica sends this message. It changed nothing, and its sender may be faulty.
     pub fn step(&mut self, now: Nanos, message: Message) -> Result<(), Nonsense> {
         self.advance_clock(now);
         let Message { from, to, term, .. } = message;
@@ -316,9 +316,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Campaigns now, without waiting for the election timeout. Others still ask themselves whether
-    /// they hear a live leader. Does nothing on a leader, a learner, while a snapshot is installed, or while
-    /// a promise to a leader runs ([`Raft::is_bound`]).
+    /// Campaigns now, without waiting for the election timeout. Voters that hear a live leader still refuse their
+    /// votes. Does nothing on a leader or a learner, while a snapshot is being installed, or while a lease promise is
+    /// in force ([`Raft::is_bound`]).
     pub fn campaign(&mut self, now: Nanos) {
         self.wake(now, now);
         if self.may_campaign() && !self.is_leader() && !self.is_bound() {
@@ -332,7 +332,7 @@ impl Raft {
         self.timer.set_length(ns);
     }
 
-    /// All writes up to and with `write` are durable.
+    /// Reports that all writes up to and including `write` are durable.
     pub fn persisted(&mut self, write: WriteId) {
         self.writes.complete(write);
         let durable = self.writes.durable();
@@ -350,7 +350,7 @@ impl Raft {
         }
     }
 
-    /// The caller has applied everything up to and with `index`.
+    /// Reports that all entries up to and including `index` are applied.
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.applying.max(self.applied), "{}: applied {index} > {}", self.id, self.applying);
         self.applied = self.applied.max(index);
@@ -363,7 +363,7 @@ impl Raft {
         );
     }
 
-    /// Drops the entries up to and with `to`, which must be applied. O(entries dropped).
+    /// Drops the entries up to and including `to`, which must be applied. O(entries dropped).
     pub fn compact(&mut self, to: Index) {
         assert!(to <= self.applied, "{}: compacting to {to} above applied {}", self.id, self.applied);
         if to > self.log.base().index && self.installing.is_none() {
@@ -431,8 +431,8 @@ impl Raft {
         membership.is_voter(self.id) && membership.voters.iter().chain(&membership.voters_outgoing).all(is_me)
     }
 
-    /// A voter may; so may one that a change takes the vote from that it doesn't know to be committed: its log may be
-    /// the only one that the others can follow. It doesn't count itself then (thesis §4.2.2).
+    /// Whether this replica may campaign. A voter may. So may one whose removal isn't known to be committed, since its
+    /// log may be the only one that can win. It doesn't count its own vote then (thesis §4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
         self.members.is_voter_from(self.commit, self.id) && self.installing.is_none() && !self.wedged
     }

@@ -1,21 +1,24 @@
-//! What one replica wants done, as plain data in buffers that the caller reuses.
+//! [`Ready`]: the work that a replica hands to its caller, as plain data in reusable buffers.
 
 use crate::membership::Membership;
 use crate::message::Message;
 use crate::types::{Entry, HardState, Index, Mark, ReplicaId, Term, WriteId};
 use std::ops::Range;
 
-/// One batch of work. The caller clears and reuses it; on the steady path nothing is allocated per
-/// entry. Fill it with [`crate::Raft::ready`], then, in any order and as late as it likes:
-/// send `messages`; persist `hard_state` and `entries` (in the order of the write ids) and report
-/// [`crate::Raft::persisted`]; send `messages_after_persist` once *everything handed out so far,
-/// this write included,* is durable; apply `committed` in order and report [`crate::Raft::applied`].
+/// One batch of work, filled by [`crate::Raft::ready`]. Reuse it: then nothing is allocated per entry.
+///
+/// The caller does the following, in any order and as late as it likes:
+///
+/// - Send `messages`.
+/// - Persist `hard_state` and `entries`, in the order of the write ids, and report [`crate::Raft::persisted`].
+/// - Send `messages_after_persist` once *this write and all earlier ones* are durable.
+/// - Apply `committed` in order, and report [`crate::Raft::applied`].
 #[derive(Debug, Default)]
 pub struct Ready {
     /// To send now. A leader's appends are here: local write and replication run side by side.
     pub messages: Vec<Message>,
-    /// To send once everything handed out up to and with this batch is durable (votes, refusals
-    /// that carry a new term).
+    /// To send once everything handed out up to and including this batch is durable (votes, refusals that carry a new
+    /// term).
     pub messages_after_persist: Vec<Message>,
     /// Present if `hard_state`, `entries` or `snapshot` is there to persist.
     pub write: Option<WriteId>,
@@ -27,9 +30,9 @@ pub struct Ready {
     /// A staged snapshot to install: persist the install record, swap the state, then report
     /// [`crate::Raft::snapshot_installed`]. Never together with `committed`.
     pub snapshot: Option<SnapshotInstall>,
-    /// Committed entries to apply, at most up to min(commit, own durable index): read them in the log with
-    /// [`crate::Raft::slice`]. There they stay until they have been applied; a snapshot that comes into their place
-    /// holds what they do, and nothing more is to be done about them.
+    /// The entries to apply, which are both committed and durable here. Read them with [`crate::Raft::slice`]. They
+    /// stay in the log until they are applied. If a snapshot replaces them first, it includes their effects, and they
+    /// must be skipped.
     pub committed: Range<Index>,
     /// Reads that may be served once `index` is applied here.
     pub reads: Vec<ReadState>,
@@ -65,7 +68,7 @@ pub struct Leadership {
 /// A snapshot that takes the place of the log up to its mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInstall {
-    /// Where the state stands.
+    /// The last entry that the snapshot includes.
     pub mark: Mark,
     /// The membership in force there.
     pub membership: Membership,

@@ -8,7 +8,7 @@ use crate::types::{Entry, EntryKind, HardState, Index, Mark};
 pub struct Restored {
     /// Term, vote, and a hint of the commit index.
     pub hard_state: HardState,
-    /// The log starts after it; the state machine holds it.
+    /// The last entry that the state machine's snapshot includes. The log starts after it.
     pub snapshot: Mark,
     /// The membership at `snapshot`; the newest in `entries`, if there is one, is in force.
     pub membership: Membership,
@@ -19,9 +19,8 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// What is wrong with the memberships in it, if anything is: one that can't be a group's, or an entry
-    /// that holds none. [`Raft::new`](crate::Raft::new) panics on it, so bytes from outside are to be checked
-    /// first. Linear in the entries.
+    /// Describes an invalid membership in the snapshot or in an entry; `None` if all are valid.
+    /// [`Raft::new`](crate::Raft::new) panics on an invalid one, so check untrusted data first. Linear in the entries.
     pub fn membership_flaw(&self) -> Option<String> {
         if let Some(rule) = self.membership.broken_rule() {
             return Some(format!("{rule}: {:?}", self.membership));

@@ -1,11 +1,11 @@
-//! A snapshot of one replica's state, for operators, tests and the layer above.
+//! A copy of one replica's state, for operators, tests and the layer above.
 
 use crate::membership::Membership;
 use crate::progress::FeedState;
 use crate::raft::{Raft, Role};
 use crate::types::{Index, Mark, ReplicaId, Term};
 
-/// What a replica is at the moment.
+/// A replica's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleKind {
     /// Follows, or waits for, a leader.
@@ -18,7 +18,7 @@ pub enum RoleKind {
     Leader,
 }
 
-/// Everything there is to see of one replica.
+/// A copy of one replica's state: see [`Raft::status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// Which replica this is.
@@ -41,14 +41,14 @@ pub struct Status {
     pub first: Index,
     /// The last mark of the log.
     pub last: Mark,
-    /// The membership in force: both halves of a joint one, learners, and who is to become one.
+    /// The current membership.
     pub membership: Membership,
-    /// Index of the entry that brought it; it is uncommitted while that is above `commit`.
+    /// Index of the membership's entry. The change is uncommitted while this is above `commit`.
     pub membership_index: Index,
-    /// Where leadership is being moved to.
+    /// The target of the leadership transfer that is in progress, if any.
     pub transfer_to: Option<ReplicaId>,
-    /// What a leader knows of the others (a quiet one: what it begins with when it is woken), in order of id;
-    /// empty on other roles.
+    /// A leader's view of the other replicas, in order of id; empty in other roles. A quiet leader shows the progress
+    /// with which it would wake.
     pub peers: Vec<PeerStatus>,
 }
 
@@ -57,7 +57,7 @@ pub struct Status {
 pub struct PeerStatus {
     /// Which replica it is.
     pub id: ReplicaId,
-    /// How it is fed.
+    /// How the leader replicates to it.
     pub state: FeedState,
     /// Highest index known to be durable there and equal to the leader's.
     pub matched: Index,

@@ -7,13 +7,13 @@
 //! - Every message of its leader *ties* a replica to the [`Given`] for the leader's core. While that runs, the replica
 //!   is bound: it has no timer, gives no vote and doesn't campaign.
 //! - A follower's answer *confirms* it: the leader then counts on the [`Support`] of the follower's core.
-//! - The *epoch* of a support changes only when a tied replica votes or stands. So after a lapse in which nobody voted,
-//!   one heartbeat restores all leases.
+//! - The *epoch* of a support changes only when a tied replica votes or becomes a candidate. So after a lapse in which
+//!   nobody voted, one heartbeat restores all leases.
 //!
 //! The rules of `lease.rs` hold, and these:
 //!
-//! 1. A new epoch begins before a tied replica votes or stands ([`Raft::break_tie`]). Only a transfer needs none: its
-//!    leader has given the lease up.
+//! 1. A new epoch begins before a tied replica votes or becomes a candidate ([`Raft::break_tie`]). Only a transfer
+//!    needs none: its leader has given the lease up.
 //! 2. A tie outlasts pre-votes and higher terms, since the support may resume in the same epoch.
 //! 3. Learners are tied, too: the leader may know of a promotion first.
 //! 4. Only the answer to a message that was sent after the epoch was first seen confirms ([`Raft::confirm`]). An older
@@ -21,8 +21,10 @@
 //! 5. Support counts from when the heartbeat was sent, less the drift and the slack ([`Support::extend`]).
 //! 6. A release ends only ties of its term or older, and no late message of that term ties again ([`Raft::release`]).
 //! 7. A bound replica that is asked for a pre-vote *calls* its leader, which must then hear a quorum or step down.
+//! 8. A tied replica that hears no majority campaigns once, and then waits until the layer above plans the next
+//!    campaign. That one pre-vote makes it forget its leader, and lets a removed replica learn that it was removed.
 //!
-//! A replica that is never given these handles behaves as if this module weren't there.
+//! A replica that is never given a [`Given`] or a [`Support`] behaves as if this module weren't there.
 
 use crate::config::Config;
 use crate::feed::send_heartbeat;
@@ -42,7 +44,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 /// The pause after a refused pre-vote doubles so many times: to about 5 s with the default timeouts.
 const PAUSE_DOUBLINGS_MAX: u8 = 4;
 
-/// The support that this core gives to one boot of another core. It begins lapsed.
+/// The support that this core gives to one boot of another core: a promise not to vote against that core's leaders.
+///
+/// One heartbeat between the cores renews it for all groups, as in CockroachDB's leader fortification. A follower is
+/// *tied* to it by each message from its leader. It starts out lapsed.
 #[derive(Debug, Default)]
 pub struct Given {
     is_running: AtomicBool,
@@ -50,23 +55,25 @@ pub struct Given {
 }
 
 impl Given {
-    /// The support runs or has lapsed. It must not lapse before the last promise to that core has ended.
+    /// Marks the support as running or lapsed. It must not lapse before the last promise to that core has ended.
     pub fn set_running(&self, is_running: bool) {
         self.is_running.store(is_running, Relaxed);
     }
 
-    /// Whether the support binds its replicas.
+    /// Whether the support is running, so that tied replicas neither vote nor campaign.
     pub fn is_running(&self) -> bool {
         self.is_running.load(Relaxed)
     }
 
-    /// How many tied replicas have voted or stood.
+    /// The support's epoch. It rises whenever a tied replica votes or becomes a candidate, except in a leadership
+    /// transfer.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Relaxed)
     }
 }
 
-/// The support that this core gets from another core, in one epoch. Readers on other threads look at it.
+/// The support that this core gets from another core in one epoch: the other side of a [`Given`]. Leaders base their
+/// leases on it, and readers on other threads check it.
 #[derive(Debug)]
 pub struct Support {
     /// When the first answer of this epoch came in.
@@ -77,12 +84,12 @@ pub struct Support {
 }
 
 impl Support {
-    /// An answer of a new epoch has come in.
+    /// Starts an epoch, when its first heartbeat reply has arrived.
     pub fn new(now: Nanos) -> Self {
         Self { since: now, until: AtomicU64::new(0), heard_at: AtomicU64::new(now), is_over: false.into() }
     }
 
-    /// The heartbeat that left at `sent_at` was answered in this epoch, with this promise.
+    /// Extends the support by a reply, in this epoch, to the heartbeat that was sent at `sent_at`.
     pub fn extend(&self, now: Nanos, sent_at: Nanos, promise_ns: Nanos, config: &Config) {
         let from = if Bug::SupportFromReceipt.is_planted() { now } else { sent_at.min(now) };
         if promise_ns > 0 {
@@ -92,7 +99,7 @@ impl Support {
         self.heard_at.store(now, Relaxed);
     }
 
-    /// Another epoch has begun. What was promised in this one still holds.
+    /// Marks the epoch as over, because a newer one has begun. Its promises still hold.
     pub fn end(&self) {
         self.is_over.store(true, Relaxed);
     }
@@ -175,8 +182,8 @@ impl Raft {
         self.released.is_some_and(|released| term < released.0 || (term, leader) == released)
     }
 
-    /// `leader` has closed its lease of `term` for good, or doesn't count on this replica any more. The election timer
-    /// then runs.
+    /// Ends the tie to `leader`, which has given up its lease of `term` or no longer counts on this replica. The
+    /// election timer runs again.
     #[doc(hidden)]
     pub fn release(&mut self, now: Nanos, leader: ReplicaId, term: Term) {
         self.advance_clock(now);
@@ -198,14 +205,14 @@ impl Raft {
         self.tie.take_if(|tie| tie.term < self.term);
     }
 
-    /// The replica is about to vote or to stand.
+    /// The replica is about to vote or to become a candidate.
     pub(crate) fn break_tie(&mut self, keeps_epoch: bool) {
         if let Some(tie) = self.tie.take() {
             tie.given.epoch.fetch_add(u64::from(!keeps_epoch), Relaxed);
         }
     }
 
-    /// Whether it is tied, and the support runs.
+    /// Whether the replica is tied to a support that is running.
     #[doc(hidden)]
     pub fn is_supporting(&self) -> bool {
         self.tie.as_ref().is_some_and(|tie| tie.given.is_running())
@@ -217,7 +224,8 @@ impl Raft {
         self.tie.as_ref().map(|tie| (tie.leader, &tie.given))
     }
 
-    /// A tied replica's next campaign is due at this time instead of by its timer, unless the support runs then.
+    /// Schedules a tied replica's next campaign for `at`, in place of its election timer. It doesn't campaign if the
+    /// support is running then.
     #[doc(hidden)]
     pub fn plan_campaign(&mut self, at: Nanos) {
         if let Some(tie) = &mut self.tie {
@@ -238,8 +246,8 @@ impl Raft {
         tie.refusals = PAUSE_DOUBLINGS_MAX.min(tie.refusals + 1);
     }
 
-    /// A replica that has forgotten its leader during a lapse follows it again, if the support has resumed. From a
-    /// later term it can't, and calls the leader, which then steps down.
+    /// Makes a replica that forgot its leader during a lapse follow it again, if the support has resumed. A replica
+    /// that is in a later term by now tells the leader, which then steps down.
     #[doc(hidden)]
     pub fn rejoin(&mut self, now: Nanos) {
         if self.leader().is_some() {
@@ -302,8 +310,8 @@ impl Raft {
         peers.iter().filter_map(|peer| Some((peer.id, peer.support.as_ref()?)))
     }
 
-    /// What the lease rests on, if it needs nothing but time: it holds whenever so many of these supports run. Ask
-    /// again after every input, as for [`Raft::lease`].
+    /// The supports that the lease depends on, and how many of them must be running. `None` if the lease needs more
+    /// than that. Call it again after every input, as for [`Raft::lease`].
     #[doc(hidden)]
     pub fn lease_supports(&self) -> Option<(usize, impl Iterator<Item = &Arc<Support>> + Clone)> {
         let membership = &self.members.current;
@@ -331,7 +339,8 @@ impl Raft {
             || !membership.is_voter(self.id)
     }
 
-    /// A leader that had no ticks gets them again. It has a whole election timeout to hear a quorum.
+    /// Restarts a leader's CheckQuorum timer. Call it before ticks resume, so that the leader has a whole election
+    /// timeout to hear a quorum.
     #[doc(hidden)]
     pub fn begin_waiting(&mut self, now: Nanos) {
         self.advance_clock(now);

@@ -9,8 +9,8 @@ use crate::types::Nanos;
 use std::sync::Arc;
 
 impl Raft {
-    /// Replaces the settings. New election timeouts count from now: the others' silence so far was measured by the old
-    /// ones. Longer promises also need [`Raft::allow_promises`].
+    /// Replaces the settings. If the election timeouts change, the timers restart. Longer promises also need
+    /// [`Raft::allow_promises`].
     ///
     /// # Panics
     /// If `config` isn't valid.

@@ -1,4 +1,4 @@
-//! The nouns of one Raft group: ids, marks, entries, hard state.
+//! The basic types of a Raft group: ids, marks, entries, hard state.
 //!
 //! Everything here is plain data. A [`Mark`] names one position in one leader's log; two logs that
 //! hold the same mark are identical up to it (the Log Matching Property, paper §5.3).
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::fmt;
 use std::num::NonZeroU64;
 
-/// A leader's reign (paper §5.1). 0 = before any election.
+/// An election term, which has at most one leader (paper §5.1). 0 = before any election.
 pub type Term = u64;
 /// A position in the log, counted from 1. 0 = before the first entry.
 pub type Index = u64;
@@ -114,7 +114,7 @@ pub struct Entry {
     pub kind: EntryKind,
     /// Version of the payload's encoding; opaque here.
     pub version: u8,
-    /// The payload, opaque here; encoded once in its life.
+    /// The payload, opaque here. It is encoded once, and shared by the log and all messages.
     pub data: Bytes,
 }
 
@@ -138,8 +138,7 @@ pub struct HardState {
     pub term: Term,
     /// Whom it voted for in that term.
     pub vote: Option<ReplicaId>,
-    /// A commit index known at some time. A hint that spares work after a restart; never the reason
-    /// for a write of its own.
+    /// A commit index that was known at some time. It saves work after a restart. A change of it alone causes no write.
     pub commit: Index,
 }
 

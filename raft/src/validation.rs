@@ -1,11 +1,12 @@
-//! What no working replica says. A peer may be faulty, or no peer at all; what it sends must not bring this
-//! process down, nor change what is committed here.
+//! Refuses messages that no correct replica sends. A faulty peer must not crash this process, or change what is
+//! committed here.
 //!
-//! Every message passes [`Raft::nonsense`] before anything else looks at it, and one that fails changes
-//! nothing, not even the term. So the assertions behind it are about this code's own mistakes, and may
-//! abort. What is checked is what Raft's properties (paper, Figure 3) rule out between working replicas,
-//! and what the arithmetic and the formats can't hold. A lie that is possible, such as a commit index
-//! that no quorum holds, can't be told from the truth here: Raft does not tolerate Byzantine faults.
+//! Every message passes [`Raft::nonsense`] before anything else looks at it, and one that fails changes nothing, not
+//! even the term. The layer above counts these, and checks that a node speaks only for replicas that the descriptor
+//! places there. So the assertions behind it are about this code's own mistakes, and may abort. What is checked is what
+//! Raft's properties (paper, Figure 3) rule out between working replicas, and what the arithmetic and the formats can't
+//! hold. A lie that is possible, such as a commit index that no quorum holds, can't be told from the truth here: Raft
+//! does not tolerate Byzantine faults.
 
 use crate::membership::Membership;
 use crate::message::{Body, Message};
@@ -13,13 +14,13 @@ use crate::raft::{Raft, Role};
 use crate::types::{Entry, EntryKind, Index, Mark, Term};
 use std::fmt;
 
-/// Terms and indices end here: what is counted on from them can't overflow, nor leave the formats.
+/// The largest term or index that is accepted. Counting on from it can't overflow the formats.
 const NUMBER_MAX: u64 = u64::MAX / 4;
 
 /// Bytes of one entry's payload that a peer may send. The log of the layer above must take it.
 pub const ENTRY_BYTES_MAX: usize = (16 << 20) + (512 << 10);
 
-/// Why a message can't have come from a replica that works.
+/// Why a message can't have come from a correct replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Nonsense {
@@ -29,9 +30,9 @@ pub enum Nonsense {
     EntriesOutOfOrder,
     /// An entry's payload is over [`ENTRY_BYTES_MAX`].
     EntryTooLong,
-    /// An append or a snapshot has this mark where something else is committed here.
+    /// An append or a snapshot has this mark at an index where another entry is committed here.
     ContradictsCommitted(Mark),
-    /// An entry says that it is a membership, and isn't a sound one.
+    /// A membership entry doesn't hold a valid membership.
     BadMembership(Mark),
     /// A snapshot is of a later term than its sender, or its members can't be a group.
     BadSnapshot,
@@ -67,7 +68,7 @@ impl Raft {
             return Some(Nonsense::NumberTooLarge);
         }
         match &message.body {
-            // One of an old term is only told of ours.
+            // A message from an old term only gets our term as its reply.
             _ if term < self.term => None,
             Body::Append { prev, entries, .. } => {
                 bad_entries(*prev, entries, term).or_else(|| self.contradiction(*prev, entries))

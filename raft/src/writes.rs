@@ -1,10 +1,11 @@
 //! What has been handed out to be persisted, and what of it is known to be durable.
 //!
-//! Writes complete in order, but many may be in flight, and the same index may be overwritten, even
-//! by an entry of the same term again, while an older write of it is still in flight (the ABA case):
-//! then the older write's completion says nothing about the entry that is in the log now. So when the
-//! log is cut at `i`, every write in flight is *cut back too*: it can only vouch for what lies below
-//! `i`, and only the write that carries the replacement vouches for the rest.
+//! Writes complete in order, but many may be in flight, and the same index may be overwritten, even by an entry of the
+//! same term again, while an older write of it is still in flight (the ABA case): then the older write's completion
+//! says nothing about the entry that is in the log now. So when the log is cut at `i`, every write in flight is *cut
+//! back too*: it can only vouch for what lies below `i`, and only the write that carries the replacement vouches for
+//! the rest. That is why the caller acknowledges a write by its [`WriteId`], and not by a mark: the older write would
+//! confirm an equal mark, although a restart would replay the newer, shorter log.
 //!
 //! Invariants: `durable <= handed`; every write in flight vouches for at most `handed`.
 
