@@ -29,7 +29,7 @@ const START_SECONDS: f64 = 4.0;
 /// Keys that are loaded once and read back after each phase, roughly, on two processors.
 const KEYS_PER_SECOND: f64 = 25_000.0;
 
-/// Runs it. False if anything was lost or wrong, or a phase got nothing done.
+/// Runs the benchmark. Returns false if anything was lost or wrong, or a phase got nothing done.
 pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     options.setup.check_callers(options.concurrency)?;
     if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {

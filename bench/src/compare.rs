@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// What `compare` runs with.
+/// The options of `compare`.
 #[derive(Args, Clone, Debug)]
 pub struct CompareOptions {
     /// The JSON file of a run before the change, or those of several runs with commas between them

@@ -18,11 +18,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-/// How long a killed node stays away.
+/// The time until a killed node is started again.
 const AWAY: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What `counters` runs with.
+/// The options of `counters`.
 #[derive(Args, Clone, Debug)]
 pub struct CounterOptions {
     /// Threads that add, one addition at a time each
@@ -62,7 +62,7 @@ struct Report {
 /// One addition: its counter, the sum, and how long it took.
 type Addition = (u16, i64, Duration);
 
-/// Runs it. False if a counter isn't exact.
+/// Runs the benchmark. Returns false if a counter isn't exact.
 pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);

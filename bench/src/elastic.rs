@@ -31,7 +31,7 @@ const TELL_EVERY: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(120);
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 
-/// What `elastic` runs with.
+/// The options of `elastic`.
 #[derive(Args, Clone, Debug)]
 pub struct ElasticOptions {
     /// Megabytes that the first node holds, in values of 1,000 bytes
@@ -83,11 +83,11 @@ struct Step {
     ops_per_second: f64,
     p99_us: f64,
     errors: BTreeMap<&'static str, u64>,
-    /// Of the nodes that are up at the step's end.
+    /// The size of each node that is up at the step's end.
     bytes_per_node: Vec<u64>,
 }
 
-/// Runs it. False if a value is lost or wrong.
+/// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &ElasticOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);

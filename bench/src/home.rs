@@ -1,14 +1,14 @@
-//! Where a run's data lies.
+//! The temporary directory of a run.
 
 use crate::error::BenchError;
 use std::path::Path;
 use tempfile::TempDir;
 
-/// A directory of its own; removed at the end, unless it is to be kept or is evidence.
+/// A new directory. It is removed at the end, unless `--keep` was given or data was lost.
 pub struct Home(TempDir);
 
 impl Home {
-    /// Below `dir`, or ./target, or . if there is none; kept also after a failure, if so wanted.
+    /// Makes it below `dir`, or else ./target, or else the working directory. With `keep` it also outlives an error.
     pub fn new(dir: Option<&Path>, keep: bool) -> Result<Self, BenchError> {
         let base = match dir {
             Some(dir) => dir,
@@ -29,13 +29,13 @@ impl Home {
         self.0.path()
     }
 
-    /// The end of the run.
+    /// Removes the directory, or prints its path if it is kept.
     pub fn close(self, keep: bool) {
         if keep {
             eprintln!("{:>14}  {}", "data kept", self.0.keep().display());
             return;
         }
-        // A failure to remove is worth a line, not the figures.
+        // A failure to remove the directory doesn't fail the run.
         if let Err(error) = self.0.close() {
             eprintln!("floe-bench: the data stays behind: {error}");
         }

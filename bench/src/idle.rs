@@ -1,4 +1,4 @@
-//! `floe-bench idle`: what shards cost in which nothing happens. Three nodes in this process, once per number of
+//! `floe-bench idle`: the cost of idle shards. Three nodes in this process, once per number of
 //! shards: open them, wait until the groups have gone quiet, and look at the clock, the counters and the memory.
 //!
 //! The nodes' fixed costs are those of the first, smallest number; memory per replica is what comes on top of it.
@@ -23,12 +23,12 @@ use std::time::{Duration, Instant};
 const QUIET_AFTER: Duration = Duration::from_secs(2);
 /// Groups are quiet when two seconds, one after the other, differ by at most this part in bytes sent.
 const STEADY: f64 = 0.02;
-/// For how long that is waited for.
+/// The longest wait for the groups to go quiet.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Leaders may stay as they are if the nodes' numbers of them differ by at most this.
 const EVEN: usize = 1;
 
-/// What `idle` runs with.
+/// The options of `idle`.
 #[derive(Args, Clone, Debug)]
 pub struct IdleOptions {
     /// Numbers of shards to measure, in ascending order; memory per replica is the growth since the first number
@@ -47,15 +47,15 @@ struct Figures {
     shards: u32,
     replicas: u64,
     seconds: f64,
-    /// Of one processor, all nodes together.
+    /// Percent of one processor, for all nodes together.
     cpu_percent: f64,
     frames_per_second: f64,
     bytes_per_frame: f64,
     turns_per_second: f64,
-    /// Elections while nothing happened: there is no reason for any.
+    /// Elections during the measurement. An idle cluster should have none.
     elections: u64,
     rss_bytes: u64,
-    /// On top of the first number of shards; `None` for that itself.
+    /// Growth since the first number of shards, per added replica; `None` for the first.
     rss_bytes_per_replica: Option<f64>,
 }
 
@@ -67,7 +67,7 @@ struct Report {
     figures: Vec<Figures>,
 }
 
-/// Runs it. False if a shard lost its leader.
+/// Runs the benchmark. Returns false if a shard lost its leader.
 pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
     let mut shards = options.shards.clone();
     shards.sort_unstable();

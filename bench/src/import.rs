@@ -25,14 +25,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-/// How long a killed node stays away.
+/// The time until a killed node is started again.
 const AWAY: Duration = Duration::from_millis(500);
-/// How often it is looked whether the import is over.
+/// How often to check whether the import has ended.
 const POLL: Duration = Duration::from_millis(10);
-/// How often it is looked what the nodes take.
+/// How often the nodes' memory and log space are sampled.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// What `import` runs with.
+/// The options of `import`.
 #[derive(Args, Clone, Debug)]
 pub struct ImportOptions {
     /// Number of rows; they have 109 bytes on average
@@ -63,7 +63,7 @@ pub struct ImportOptions {
     output: Output,
 }
 
-/// A run.
+/// The figures of a run.
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
@@ -75,7 +75,7 @@ struct Report {
     leads: Vec<u64>,
     store: Store,
     rows: u32,
-    /// Of the file.
+    /// The size of the file.
     bytes: u64,
     /// From the end of one restart to the next kill.
     kill_every_seconds: f64,
@@ -97,7 +97,7 @@ struct Report {
     found: Comparison,
 }
 
-/// Runs it. False if a row is lost or wrong.
+/// Runs the benchmark. Returns false if a row is lost or wrong.
 pub fn run(options: &ImportOptions) -> Result<bool, BenchError> {
     let floe = Floe::find(options.floe.as_deref())?;
     let home = Home::new(options.output.dir.as_deref(), false)?;
@@ -131,7 +131,7 @@ fn measure(
     if options.kill_every > 0.0 && kills < NODES {
         return Err(BenchError::TooFewKills { kills, nodes: NODES });
     }
-    // An earlier build can't tell.
+    // An older `floe` doesn't report this.
     let leads =
         nodes.client()?.cluster().wait().iter().flat_map(|it| &it.nodes).map(|node| node.leads).collect();
     (1..=NODES).try_for_each(|node| nodes.kill(node))?;
@@ -144,7 +144,7 @@ fn measure(
     let output = exported.to_string_lossy();
     floe.run(&["export", "--values", "--endpoints", &endpoints, "--output", &output])?;
     let export_seconds = begun.elapsed().as_secs_f64();
-    // Processor time is known of processes that have ended.
+    // A process's processor time can be read only after it has ended.
     drop(nodes);
     let file = File::open(&exported).map_err(BenchError::file(&exported))?;
     let found = rows.compare(&mut BufReader::new(file)).map_err(BenchError::file(&exported))?;
@@ -209,7 +209,7 @@ fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Re
                 next = Instant::now() + Duration::from_secs_f64(kill_every);
             }
         }
-        let (said, took) = importing.join().expect("a panic of it is a bug here")?;
+        let (said, took) = importing.join().expect("the flush doesn't panic")?;
         progress.finish(&said);
         Ok(Imported { kills, took, memory_peak, log_peak })
     })

@@ -19,7 +19,7 @@ use std::time::Instant;
 const ROUNDS: u64 = 3;
 const UNDER_WAY: usize = 64;
 
-/// What `inserts` runs with.
+/// The options of `inserts`.
 #[derive(Args, Clone, Debug)]
 pub struct InsertOptions {
     /// Rows of 128 bytes in each round; four times as many are written before the first one
@@ -42,7 +42,7 @@ struct Report {
     wrong: u64,
 }
 
-/// Runs it. False if a condition was judged wrongly.
+/// Runs the benchmark. Returns false if a condition was judged wrongly.
 pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);

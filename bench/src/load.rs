@@ -1,9 +1,9 @@
 //! Puts load on a cluster in this process, and verifies every value.
 //!
-//! A benchmark opens a [`testbed`]: the nodes ([`members`]) and a book of what each key may hold ([`workload`]). It
-//! runs one [`phase`] after another on it. In a phase, each thread works a [`shift`]: its [`executor`] drives many a
-//! [`caller`], or one [`flood`], and its [`tally`] counts the outcomes. The callers of [`ycsb`] share their keys,
-//! so a [`ledger`] judges what they read.
+//! A benchmark opens a [`testbed`]: the nodes ([`members`]) and the values that each key may hold ([`workload`]). It
+//! runs one [`phase`] after another there. [`shift`] is one thread's part of a phase. The thread's [`executor`] drives
+//! many closed-loop callers ([`caller`]) or one open loop ([`flood`]), and its [`tally`] counts the outcomes. The
+//! callers of [`ycsb`] share their keys, so a [`ledger`] checks what they read.
 
 pub mod caller;
 pub mod executor;

@@ -34,16 +34,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Above every sequence number that a tree gives.
+/// Higher than every sequence number that a tree assigns.
 const NEWEST: SeqNo = SeqNo::MAX >> 1;
 const CACHE_BYTES: u64 = 64 << 20;
 const FILES_MAX: usize = 256;
-/// As long as the shard layer waits with a flush that was put off.
+/// The delay of a flush that was postponed, as in `floe-shard`.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// As many as take two microseconds or so.
+/// These take about two microseconds, as a read does.
 const ARITHMETIC_STEPS: u32 = 800;
 
-/// What `lsm` runs with.
+/// The options of `lsm`.
 #[derive(Args, Clone, Debug)]
 pub struct LsmOptions {
     /// Number of keys; all exist from the start
@@ -62,7 +62,7 @@ pub struct LsmOptions {
     output: Output,
 }
 
-/// A run.
+/// The figures of a run.
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
@@ -70,11 +70,11 @@ struct Report {
     keys: u32,
     payload: u32,
     flush_rows: u32,
-    /// Nobody writes.
+    /// Reads while nothing is written.
     quiet: Gets,
-    /// One ingestion after another, and compaction.
+    /// Reads during continuous ingestion and compaction.
     flushing: Gets,
-    /// Of sealed rows into the tree, syncs included.
+    /// The time to ingest one memtable into the tree, syncs included.
     ingest_us: Latency,
     ingestions: u64,
     compact_us: Latency,
@@ -83,7 +83,7 @@ struct Report {
     /// The durable store's `apply` of one put, while it flushes and compacts all the time.
     apply_us: Latency,
     applied: u64,
-    /// Of this process, applying, flushing and compacting together.
+    /// Puts per second of this process's processor time, which includes flushes and compactions.
     applied_per_cpu_second: f64,
     flushes: u64,
     /// Flushes that were put off because compaction lagged.
@@ -97,7 +97,7 @@ struct Gets {
     tree_us: Latency,
     /// The tables of a published version.
     tables_us: Latency,
-    /// Arithmetic alone: the machine.
+    /// Arithmetic alone, which shows the machine's own noise.
     arithmetic_us: Latency,
 }
 
@@ -125,7 +125,7 @@ impl Tables {
     }
 }
 
-/// Runs it. False if a key that was written isn't found.
+/// Runs the benchmark. Returns false if a key that was written isn't found.
 pub fn run(options: &LsmOptions) -> Result<bool, BenchError> {
     let home = Home::new(options.output.dir.as_deref(), false)?;
     let tree = Config::new(home.path(), SequenceNumberCounter::default(), SequenceNumberCounter::default())
@@ -142,7 +142,7 @@ pub fn run(options: &LsmOptions) -> Result<bool, BenchError> {
         let flusher = scope.spawn(|| flush_until(&stop, &tree, &tables, options));
         let gets = read_for(time, &tree, &tables, options.keys, &mut found_all);
         stop.store(true, Ordering::Relaxed);
-        (flusher.join().expect("a panic of it is a bug here"), gets)
+        (flusher.join().expect("the flush doesn't panic"), gets)
     });
     let (flushes, flushing) = (flushes?, flushing?);
     let store = apply_for(time, &home.path().join("node"), options)?;
@@ -226,7 +226,7 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
         let enough = store.unflushed_bytes() > u64::from(options.flush_rows) * u64::from(options.payload);
         if enough && flush.as_ref().is_none_or(JoinHandle::is_finished) {
             if let Some(flush) = flush.take() {
-                flush.join().expect("a panic of it is a bug here").map_err(BenchError::file(dir))?;
+                flush.join().expect("the flush doesn't panic").map_err(BenchError::file(dir))?;
                 flushes += 1;
             }
             if Instant::now() < not_before {
@@ -250,7 +250,7 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
         }
     }
     if let Some(flush) = flush {
-        flush.join().expect("a panic of it is a bug here").map_err(BenchError::file(dir))?;
+        flush.join().expect("the flush doesn't panic").map_err(BenchError::file(dir))?;
         flushes += 1;
     }
     Ok(Applied { apply, cpu: usage::cpu_time() - cpu, flushes, put_off })

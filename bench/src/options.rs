@@ -14,8 +14,8 @@ pub struct Output {
     pub dir: Option<PathBuf>,
 }
 
-/// A thousandth of the largest number that is accepted: as seconds, every accepted number fits a `Duration`.
-const NUMBER_MAX: f64 = 1e6;
+/// The largest number that is accepted. As seconds, it fits a `Duration`.
+const NUMBER_MAX: f64 = 1e9;
 
 pub fn shard_count() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=1_000_000)
@@ -32,7 +32,7 @@ pub fn new_file(text: &str) -> Result<PathBuf, String> {
 
 pub fn not_negative(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
-        Ok(number) if (0.0..=NUMBER_MAX * 1e3).contains(&number) => Ok(number),
+        Ok(number) if (0.0..=NUMBER_MAX).contains(&number) => Ok(number),
         _ => Err("must be a number from 0".into()),
     }
 }

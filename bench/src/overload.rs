@@ -24,7 +24,7 @@ const HIGH_LOAD: f64 = 0.9;
 /// A flood that made less than this part of its requests gets a note.
 const OFFERED_ENOUGH: f64 = 0.95;
 
-/// What `overload` runs with.
+/// The options of `overload`.
 #[derive(Args, Clone, Debug)]
 pub struct OverloadOptions {
     /// Numbers of callers that are tried in the search for the peak, each for a third of --seconds
@@ -90,7 +90,7 @@ struct Flood {
     stall_us: f64,
 }
 
-/// Runs it. False if anything was lost or wrong.
+/// Runs the benchmark. Returns false if anything was lost or wrong.
 pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     let &OverloadOptions { ref setup, warmup, seconds, times, .. } = options;
     options.concurrency.iter().try_for_each(|&callers| setup.check_callers(callers))?;

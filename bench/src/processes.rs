@@ -12,14 +12,14 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// What a node says once it can be asked.
+/// The text that a node prints once it serves requests.
 const READY: &str = "serves on";
 
 /// The command `floe`.
 pub struct Floe(PathBuf);
 
 impl Floe {
-    /// This one, or the one beside this program.
+    /// The command at the given path, or else the one beside this program.
     pub fn find(path: Option<&Path>) -> Result<Self, BenchError> {
         let path = match path {
             Some(path) => path.into(),
@@ -28,7 +28,7 @@ impl Floe {
         if path.exists() { Ok(Self(path)) } else { Err(BenchError::NoCommand { path }) }
     }
 
-    /// Runs it to its end; what it says on standard error.
+    /// Runs the command to its end, and returns its standard error.
     pub fn run<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Result<String, BenchError> {
         let output = Command::new(&self.0).args(arguments).output().map_err(BenchError::file(&self.0))?;
         let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
@@ -45,7 +45,7 @@ pub struct Nodes<'a> {
 }
 
 impl<'a> Nodes<'a> {
-    /// Writes their settings and starts them. `shards` is the line that says what the first shards are.
+    /// Writes the nodes' settings and starts the nodes. `shards` is the line that says what the first shards are.
     pub fn start(
         floe: &'a Floe,
         dir: &'a Path,
@@ -132,18 +132,18 @@ impl<'a> Nodes<'a> {
         fix_shards(&client).map(|()| client)
     }
 
-    /// Where they listen.
+    /// The nodes' addresses.
     pub fn endpoints(&self) -> String {
         self.addresses.join(",")
     }
 
-    /// `kill -9`; it is gone when this returns.
+    /// Kills a node with `kill -9`, and waits until it has ended.
     pub fn kill(&mut self, node: usize) -> Result<(), BenchError> {
         let Some(mut child) = self.children[node - 1].take() else { return Ok(()) };
         child.kill().and_then(|()| child.wait()).map(drop).map_err(BenchError::file(&self.floe.0))
     }
 
-    /// Starts these, side by side, and waits until all serve.
+    /// Starts these nodes in parallel, and waits until all serve.
     pub fn restart(&mut self, nodes: impl Iterator<Item = usize> + Clone) -> Result<(), BenchError> {
         for node in nodes.clone() {
             self.children[node - 1] = Some(self.spawn(node, &[])?);
@@ -154,7 +154,7 @@ impl<'a> Nodes<'a> {
         Ok(())
     }
 
-    /// The most memory that any of those which run has had, and the most that any node's log takes on disk now.
+    /// The highest peak memory of a running node, and the largest size of a node's log on disk now.
     pub fn peaks(&self) -> (u64, u64) {
         let memory = self.children.iter().flatten().map(|child| usage::peak_rss_bytes(child.id())).max();
         let logs = (1..=self.children.len()).map(|node| files_bytes(&self.data(node).join("wal"))).max();
@@ -187,7 +187,7 @@ impl Drop for Nodes<'_> {
     }
 }
 
-/// Of all files below a directory; those that go meanwhile count as nothing.
+/// The size of all files below a directory. Files that are removed meanwhile don't count.
 fn files_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = |entry: fs::DirEntry| match entry.metadata() {

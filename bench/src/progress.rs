@@ -6,14 +6,14 @@ use std::cell::Cell;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// How often a step that lasts says so where there is no bar.
+/// The time between two lines of progress if there is no terminal.
 const LINE_EVERY: Duration = Duration::from_secs(10);
 
 /// The progress of one step.
 pub struct Progress {
     bar: ProgressBar,
     label: String,
-    /// Whether a person watches.
+    /// Whether standard error is a terminal.
     live: bool,
     total: u64,
     last_line: Cell<Instant>,
@@ -44,13 +44,13 @@ impl Progress {
         }
     }
 
-    /// Something to keep, said while the step goes on.
+    /// Prints a line that stays on the screen, while the step goes on.
     pub fn say(&self, message: &str) {
         self.last_line.set(Instant::now());
         self.bar.suspend(|| eprintln!("{:>14}  {message}", self.label));
     }
 
-    /// The step is over.
+    /// Ends the step with a last line.
     pub fn finish(self, message: &str) {
         self.bar.finish_and_clear();
         eprintln!("{:>14}  {message}", self.label);

@@ -20,7 +20,7 @@ mod trio;
 /// Batches between two looks at the clock.
 const BATCHES: u64 = 500;
 
-/// What `raft` runs with.
+/// The options of `raft`.
 #[derive(Args, Clone, Debug)]
 pub struct RaftOptions {
     /// Entries proposed at a time
@@ -40,7 +40,7 @@ pub struct RaftOptions {
     json: Option<PathBuf>,
 }
 
-/// A run.
+/// The figures of a run.
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
@@ -51,7 +51,7 @@ struct Report {
     entries_per_cpu_second: Vec<f64>,
 }
 
-/// Runs it. False if the replicas disagree.
+/// Runs the benchmark. Returns false if the replicas disagree.
 pub fn run(options: &RaftOptions) -> Result<bool, BenchError> {
     let payload = Bytes::from(vec![7; options.payload as usize]);
     let mut rates = Vec::new();

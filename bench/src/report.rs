@@ -12,16 +12,16 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Of what the figures are: the head of every report.
+/// The head of every report: what was measured, where and how.
 #[derive(Serialize)]
 pub struct Head {
-    /// Which benchmark.
+    /// The name of the subcommand.
     benchmark: &'static str,
-    /// On which machine.
+    /// The machine that ran it.
     pub machine: Machine,
-    /// Of which source.
+    /// The commit of the source.
     commit: String,
-    /// Called how.
+    /// The command line.
     command: String,
     /// The settings that `--set` has changed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -29,7 +29,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Of this process, whose data lies in `dir`.
+    /// The head for this process, whose data is in `dir`.
     pub fn new(benchmark: &'static str, dir: &Path) -> Self {
         let command = std::env::args().collect::<Vec<_>>().join(" ");
         Self {

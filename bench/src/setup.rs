@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Room for clients that connect again before the node has seen their old connection end.
+/// Spare connections for clients that connect again before the node has seen their old connection end.
 const CLIENTS_SPARE: usize = 64;
 
 /// The cluster, its data, and the way in which callers reach it.

@@ -24,7 +24,7 @@ const PROBES: [&str; 4] = ["write, key moves", "read, key moves", "write, key st
 /// Between two calls of a probe. A wait may be longer by this much than a probe finds.
 const PAUSE: Duration = Duration::from_millis(3);
 
-/// What `split` runs with.
+/// The options of `split`.
 #[derive(Args, Clone, Debug)]
 pub struct SplitOptions {
     /// Splits; each halves one of the largest shards
@@ -68,7 +68,7 @@ struct Waits {
 /// Each probe's longest wait.
 type Longest = [Duration; PROBES.len()];
 
-/// Runs it. False if a value is lost or wrong.
+/// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
     let (floe, home) =
         (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);

@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 
 const PAYLOAD: usize = 1000;
 const CALLERS: usize = 256;
-/// The time that filling and verifying get: a minute, and this for each key.
+/// The time limit of filling and of verifying is a minute, plus this for each key.
 const PER_KEY: Duration = Duration::from_millis(1);
 
 /// One second of load.
 #[derive(Serialize)]
 pub struct Second {
-    /// Its end, counted from the first one's start.
+    /// The end of this second, counted from the start of the load.
     pub seconds: f64,
     pub ops_per_second: f64,
     pub p99_us: f64,
@@ -105,7 +105,7 @@ impl Traffic {
         (result, sum)
     }
 
-    /// Lasts longer than a second if its last operations do.
+    /// Runs one second of load. It takes longer if its last operations are slow.
     fn second(&mut self, rate: u32) -> Tally {
         let (began, steps) = (Instant::now(), AtomicU64::new(0));
         let work = async |caller: &mut Caller, shift: &Shift<'_>| caller.work(90, shift).await;

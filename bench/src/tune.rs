@@ -28,7 +28,7 @@ use std::time::Instant;
 /// The part of a trial in which the cluster gets used to its settings.
 const WARMUP_PART: f64 = 0.2;
 
-/// What `tune` runs with.
+/// The options of `tune`.
 #[derive(Args, Clone, Debug)]
 pub struct TuneOptions {
     /// What the settings are to be good for
@@ -59,7 +59,7 @@ struct Report {
     after_reopen: Check,
 }
 
-/// Runs it. False if anything was lost or wrong; no settings are written then.
+/// Runs the benchmark. Returns false if anything was lost or wrong; no settings are written then.
 pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let setup = &options.setup;
     setup.check_callers(options.concurrency)?;

@@ -7,7 +7,7 @@ use clap::{Parser, ValueEnum};
 use serde::Serialize;
 use std::fmt;
 
-/// What `cluster` runs with.
+/// The options of `cluster`.
 #[derive(Parser, Clone, Debug)]
 pub struct ClusterOptions {
     /// Callers; each has one operation under way at a time

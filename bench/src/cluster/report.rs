@@ -20,16 +20,16 @@ use std::collections::BTreeMap;
 /// A run of the cluster benchmark.
 #[derive(Serialize)]
 pub struct Report {
-    /// Of what the figures are.
+    /// What was measured, where and how.
     #[serde(flatten)]
     pub head: Head,
     /// What disk and loopback cost by themselves, in the same run.
     pub floor: Floor,
     /// How many shards each node led at the start.
     pub leaders_per_node: Vec<usize>,
-    /// In the order they ran.
+    /// The phases, in the order in which they ran.
     pub phases: Vec<PhaseReport>,
-    /// Reading everything back from the cluster closed and opened again.
+    /// The verification after the cluster was closed and opened again.
     pub after_reopen: Option<Check>,
 }
 
@@ -42,7 +42,7 @@ pub struct PhaseReport {
     pub distribution: Option<Distribution>,
     /// What an acknowledgement means: `synced` = on the disks of a majority, synced.
     pub durability: &'static str,
-    /// What did the nodes' input and output.
+    /// The nodes' I/O driver.
     pub driver: String,
     /// State machine.
     pub store: Store,
@@ -62,7 +62,7 @@ pub struct PhaseReport {
     pub keys: u32,
     /// Callers.
     pub concurrency: u32,
-    /// Threads that drive them.
+    /// Threads that drive the callers.
     pub client_threads: usize,
     /// Closed or open loop.
     pub mode: Mode,
@@ -77,21 +77,21 @@ pub struct PhaseReport {
     pub tls: bool,
     /// Length of the measured part.
     pub seconds: f64,
-    /// Operations done in it.
+    /// Operations done in the measured part.
     pub ops: u64,
-    /// Per second.
+    /// Operations per second.
     pub ops_per_second: f64,
-    /// Per second of processor time of this whole process: nodes, callers and verification.
+    /// Operations per second of processor time of this whole process: nodes, callers and verification.
     pub ops_per_cpu_second: f64,
-    /// That processor time.
+    /// Processor time of this whole process.
     pub cpu_seconds: f64,
     /// The same time by kind of thread.
     pub cpu_seconds_by_part: Parts,
     /// From the call (closed) or the due time (open) to the answer.
     pub latency_us: Latency,
-    /// Of puts alone.
+    /// Latency of puts alone.
     pub put_latency_us: Option<Latency>,
-    /// Of gets alone.
+    /// Latency of gets alone.
     pub get_latency_us: Option<Latency>,
     /// Operations that fell due and never got a caller.
     pub unserved: u64,
@@ -101,9 +101,9 @@ pub struct PhaseReport {
     pub entries_per_wal_write: Option<f64>,
     /// Bytes of all logs per byte of key and value put.
     pub wal_bytes_per_user_byte: Option<f64>,
-    /// Of a synced write.
+    /// Latency of a synced write.
     pub wal_write_us: Latency,
-    /// Of a command on a core, with the durable store: how long it kept the core. Of every eighth command.
+    /// How long the durable store took to apply a command. Every eighth command is measured.
     pub apply_us: Latency,
     /// Elections that no leader asked for; 0 unless something was too slow.
     pub elections: u64,
@@ -113,13 +113,13 @@ pub struct PhaseReport {
     pub rss_bytes: u64,
     /// Failed operations, warm-up included.
     pub errors: u64,
-    /// By kind.
+    /// Failed operations by kind.
     pub errors_by_kind: BTreeMap<&'static str, u64>,
     /// Reads that were right: of the phase, and of all keys after it.
     pub verified: u64,
     /// Reads that showed less than what was acknowledged.
     pub lost: u64,
-    /// Reads that showed what they could not.
+    /// Reads that returned a value that was never written, or whose write was refused.
     pub wrong: u64,
     /// Memory and log space over the phase, with `--soak`.
     pub soak: Option<Soak>,
@@ -263,7 +263,7 @@ fn optional(number: Option<f64>) -> String {
     number.map_or_else(|| "-".into(), |number| format!("{number:.2}"))
 }
 
-/// Of what may not have happened at all.
+/// A time, or "-" if nothing was measured.
 fn optional_micros(time: f64) -> String {
     if time > 0.0 { micros(time) } else { "-".into() }
 }

@@ -16,10 +16,10 @@ const BAR_WIDTH: f64 = 40.0;
 pub struct Sweep<'a> {
     #[serde(flatten)]
     head: &'a Head,
-    /// Of the first cluster.
+    /// Measured before the first cluster started.
     floor: &'a Floor,
     clusters: Vec<Cluster<'a>>,
-    /// Of one cluster after the other.
+    /// The phases of one cluster after the other.
     phases: Vec<&'a PhaseReport>,
 }
 

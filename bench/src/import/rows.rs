@@ -27,7 +27,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// So many rows, others for each seed.
+    /// A data set of this many rows. Each seed gives other rows.
     pub fn new(seed: u64, count: u32) -> Self {
         Self { seed: mix(seed), count, padding: 0 }
     }
@@ -62,7 +62,7 @@ impl Rows {
         line.push(b'\n');
     }
 
-    /// Writes all rows; their bytes.
+    /// Writes all rows, and returns the number of bytes.
     pub fn write(&self, out: &mut impl Write) -> io::Result<u64> {
         let (mut line, mut bytes) = (Vec::new(), 0);
         for number in 0..self.count {
@@ -88,7 +88,7 @@ impl Rows {
     /// Compares an export, whole lines in order of their keys, byte for byte.
     ///
     /// # Errors
-    /// Those of reading it.
+    /// If the export can't be read.
     pub fn compare(&self, exported: &mut impl BufRead) -> io::Result<Comparison> {
         let mut expected = self.in_order_of_keys().peekable();
         let (mut found, mut line) = (Comparison::default(), Vec::new());

@@ -13,7 +13,7 @@ use std::time::Instant;
 pub struct Caller {
     /// The keys that only this caller touches.
     pub keys: Vec<KeyState>,
-    /// Writes to them whose outcome isn't known.
+    /// Writes of these keys whose outcome isn't known.
     pub unknown: UnknownWrites,
     random: Random,
     turn: usize,
@@ -65,7 +65,7 @@ impl Caller {
         }
     }
 
-    /// Writes every key that was never written, and tries again while the shift has patience.
+    /// Writes every key that was never written, with retries until the thread gives up.
     pub async fn load(&mut self, shift: &Shift<'_>) {
         for place in 0..self.keys.len() {
             while self.keys[place].current == 0 && self.put(place, shift).await.is_err() {
@@ -79,7 +79,7 @@ impl Caller {
         }
     }
 
-    /// Reads every key once, and tries again while the shift has patience.
+    /// Reads every key once, with retries until the thread gives up.
     pub async fn verify(&mut self, shift: &Shift<'_>) {
         for place in 0..self.keys.len() {
             while self.get(place, shift).await.is_err() {
@@ -119,12 +119,12 @@ impl Book {
         Self { keys, unknown: UnknownWrites::new() }
     }
 
-    /// How many keys.
+    /// The number of keys.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// How many of them aren't known to have a value.
+    /// The number of keys that aren't known to have a value.
     pub fn unwritten(&self) -> usize {
         self.keys.iter().filter(|key| key.current == 0).count()
     }
@@ -159,7 +159,7 @@ impl Book {
         callers
     }
 
-    /// Takes them back.
+    /// Takes the keys back from the callers.
     fn collect(&mut self, callers: Vec<Caller>) {
         for mut caller in callers {
             self.keys.append(&mut caller.keys);

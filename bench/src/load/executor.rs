@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Instant;
 
-/// Whose turn it is.
+/// The callers that were woken and are to be polled.
 struct Ready {
     list: Mutex<Vec<u32>>,
     asleep: AtomicBool,
@@ -31,7 +31,7 @@ impl Ready {
 
     fn push(&self, index: u32) {
         self.list().push(index);
-        // The sleeper says so before it looks at the list: either it sees the entry, or we see it.
+        // The thread sets its flag before it checks the list. So it sees the new entry, or the waker sees the flag.
         if self.asleep.load(Ordering::SeqCst) && self.asleep.swap(false, Ordering::SeqCst) {
             self.thread.unpark();
         }
@@ -82,12 +82,12 @@ impl Timers {
 
     fn add(&self, at: Instant, waker: Waker) {
         let mut waiting = self.waiting.borrow_mut();
-        // Behind the others of the same instant.
+        // Timers of the same instant fire in the order in which they were set.
         let last = waiting.range((at, 0)..=(at, u64::MAX)).next_back().map(|((_, order), _)| *order);
         waiting.insert((at, last.map_or(0, |order| order + 1)), waker);
     }
 
-    /// Wakes who is due; the next one's time.
+    /// Wakes the callers that are due, and returns the time of the next one.
     fn wake_due(&self) -> Option<Instant> {
         let mut waiting = self.waiting.borrow_mut();
         let now = if waiting.is_empty() { return None } else { Instant::now() };

@@ -47,7 +47,7 @@ struct Sent {
     at: Instant,
 }
 
-/// Books the outcomes of one thread's requests.
+/// Records the outcomes of one thread's requests.
 struct Flood<'a> {
     owner: &'a mut Caller,
     shift: &'a Shift<'a>,

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 pub struct Known {
     /// The newest version that was acknowledged or read; 0 = none.
     version: u32,
-    /// Its order; 0 = not seen yet.
+    /// The order of that version; 0 = not seen yet.
     order: u64,
     /// The oldest version that could still take effect.
     open_from: u32,

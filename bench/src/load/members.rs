@@ -25,7 +25,7 @@ const PORTS: std::ops::Range<u16> = 17_000..32_000;
 /// Open files that a node needs besides those of its clients, roughly.
 const FILES_OF_NODE: u64 = 300;
 
-/// Where the nodes live, for as long as the data does.
+/// The nodes' directories, addresses and settings. They stay the same when the cluster is opened again.
 pub struct Places {
     /// One directory per node.
     dirs: Vec<PathBuf>,
@@ -104,7 +104,7 @@ fn certify(dir: &Path, nodes: u8) -> Result<Vec<Tls>, String> {
     holders.map(|holder| authority.issue(&holder, &[], LASTS_S)).collect()
 }
 
-/// Makes room for both ends of a connection between each client and each node.
+/// Raises the limit of open files, for both ends of a connection between each client and each node.
 fn raise_open_files(options: &Setup) -> Result<(), BenchError> {
     let needed = u64::from(options.nodes) * (FILES_OF_NODE + 2 * u64::from(options.clients));
     match floe::open_files::raise_limit() {
@@ -146,7 +146,7 @@ pub fn fix_shards(client: &Client) -> Result<(), BenchError> {
 pub struct WalCounters {
     /// Synced writes.
     pub writes: u64,
-    /// Bytes of them.
+    /// Their size in bytes.
     pub bytes: u64,
     /// Log entries in them.
     pub entries: u64,
@@ -184,7 +184,7 @@ impl WalCounters {
 pub struct Activity {
     /// Frames to other nodes.
     pub frames: u64,
-    /// Bytes of them.
+    /// Their size in bytes.
     pub bytes: u64,
     /// Turns of all cores.
     pub turns: u64,
@@ -248,7 +248,7 @@ impl Members {
                 let missing = shards.saturating_sub(led).max(1);
                 return Err(BenchError::NoLeaders { seconds: LEADERS_WAIT.as_secs(), missing, shards });
             }
-            // A look at very many shards takes long, and the nodes need the processors.
+            // Listing very many shards takes long, and the nodes need the processors.
             std::thread::sleep(LEADERS_POLL.max(10 * looked_at.elapsed()));
         }
     }
@@ -274,7 +274,7 @@ impl Members {
         leaders
     }
 
-    /// What callers need.
+    /// Makes the clients and the table of leaders that callers use.
     pub fn site(&self, places: &Places, options: &Setup) -> Result<Site, BenchError> {
         let (clients, route) = match options.remote_clients() {
             // A remote client finds the leader by itself.

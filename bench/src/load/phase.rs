@@ -33,11 +33,11 @@ pub enum Job {
     Flood { rate: f64 },
 }
 
-/// What a phase is.
+/// The parameters of a phase.
 pub struct Plan {
     /// What callers do.
     pub job: Job,
-    /// How many there are.
+    /// The number of callers.
     pub callers: usize,
     /// Time before the measured part.
     pub warmup: Duration,
@@ -64,15 +64,15 @@ pub struct Point {
     pub ops_per_second: f64,
 }
 
-/// What came of a phase.
+/// The results of a phase.
 pub struct Outcome {
     /// What callers counted.
     pub tally: Tally,
     /// Real length of the measured part.
     pub elapsed: Duration,
-    /// Processor time in it, of the whole process.
+    /// Processor time of the whole process in the measured part.
     pub cpu: Duration,
-    /// What the logs did in it.
+    /// The logs' counters for the measured part.
     pub wal: WalCounters,
     /// Resident memory at its end.
     pub rss_bytes: u64,
@@ -153,7 +153,7 @@ impl Phase<'_> {
         })
     }
 
-    /// Gives each thread a crew of callers to `work` with, and watches until all are done.
+    /// Divides the callers among the threads, runs `work` on each thread, and measures until all are done.
     fn measure<C: Send>(self, callers: &mut [C], work: impl Fn(&mut [C], &Shift<'_>) + Sync) -> Outcome {
         let Self { plan, site, .. } = self;
         let start = Instant::now();
@@ -259,7 +259,7 @@ impl Watch<'_, '_> {
     }
 }
 
-/// Operations that nobody was free for: their latency is at least their age at the end.
+/// Counts the operations that no caller was free for. Their latency is at least their age at the end.
 fn count_unserved(shift: &Shift<'_>) {
     let Some(pacer) = &shift.pacer else { return };
     let mut tally = shift.tally.borrow_mut();

@@ -45,7 +45,7 @@ pub struct Window {
     pub start: Instant,
     /// The end of the warm-up.
     pub begin: Instant,
-    /// The end; nothing new begins.
+    /// The end. No operation begins after it.
     pub end: Instant,
 }
 
@@ -104,19 +104,19 @@ impl Patience {
 pub struct Shift<'a> {
     /// The cluster.
     pub site: &'a Site,
-    /// Of this thread.
+    /// This thread's timers.
     pub timers: Timers,
-    /// Of this thread.
+    /// This thread's counts.
     pub tally: RefCell<Tally>,
     /// Steps done, for the progress bar; only this thread writes it.
     pub steps: &'a AtomicU64,
-    /// Of the phase.
+    /// The times of the phase.
     pub window: Window,
     /// In an open loop, when operations are due.
     pub pacer: Option<Pacer>,
-    /// Of callers that go through all keys. They give up after as long without progress as the window lasts.
+    /// When loading and verifying give up: after as long without progress as the window lasts.
     pub patience: Patience,
-    /// Room for one value. All callers share it, so it stays in the processor's cache.
+    /// A buffer for one value. All callers share it, so it stays in the processor's cache.
     value: RefCell<Vec<u8>>,
 }
 

@@ -11,7 +11,7 @@ const SAMPLES_MAX: usize = 5;
 /// Bounds of a latency, in nanoseconds.
 const LATENCY_NS: (u64, u64) = (1_000, 1_000_000_000_000);
 
-/// Which operation.
+/// The kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// A write of one key.
@@ -70,7 +70,7 @@ pub struct Tally {
     pub verified: u64,
     /// Reads that showed less than what was acknowledged, and keys that couldn't be read at all.
     pub lost: u64,
-    /// Reads that showed what was never written, or surely not.
+    /// Reads that returned a value that was never written, or whose write was refused.
     pub wrong: u64,
     /// Some of the errors, and of what was lost or wrong, as text.
     pub samples: Vec<String>,
@@ -131,7 +131,7 @@ impl Tally {
         }
     }
 
-    /// Counts what a read showed; `describe` says of what, if it wasn't right.
+    /// Counts the verdict on a read. `describe` is called for a read that wasn't right.
     pub fn verdict(&mut self, verdict: Verdict, describe: impl FnOnce() -> String) {
         match verdict {
             Verdict::Right => self.verified += 1,
@@ -168,7 +168,7 @@ impl Tally {
         self.puts_done + self.gets_done
     }
 
-    /// Adds another thread's.
+    /// Adds another thread's counts.
     pub fn add(&mut self, other: &Self) {
         self.puts.add(&other.puts).expect("all have the same bounds");
         self.gets.add(&other.gets).expect("all have the same bounds");
@@ -184,7 +184,7 @@ impl Tally {
         self.add_checks(other);
     }
 
-    /// Adds another's verification only.
+    /// Adds only the results of verification from another tally.
     pub fn add_checks(&mut self, other: &Self) {
         self.verified += other.verified;
         self.lost += other.lost;

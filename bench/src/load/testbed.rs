@@ -23,18 +23,18 @@ const HELPERS: usize = 1024;
 pub struct Check {
     /// From the opening of the cluster to its last leader elected.
     pub open_seconds: f64,
-    /// Keys that held what they had to.
+    /// Keys that held the expected value.
     pub verified: u64,
     /// Keys that held less than what was acknowledged.
     pub lost: u64,
-    /// Keys that held what they could not.
+    /// Keys that held a value that was never written, or whose write was refused.
     pub wrong: u64,
 }
 
 /// A running cluster and what is known of its keys.
 pub struct Testbed<'a> {
     options: &'a Setup,
-    /// Where the nodes live.
+    /// The nodes' directories, addresses and settings.
     pub places: Places,
     /// The nodes.
     pub members: Members,

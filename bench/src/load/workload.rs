@@ -29,7 +29,7 @@ pub const fn mix(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A caller's choices: splitmix64.
+/// A caller's random numbers: splitmix64.
 pub struct Random(u64);
 
 impl Random {
@@ -99,7 +99,7 @@ pub fn version_of(id: u32, value: &[u8], payload: usize) -> Option<u32> {
     same.then_some(version)
 }
 
-/// Word by word: compared as slices these were a third of what a get costs.
+/// Compares word by word. A comparison of slices would take a third of a get's time.
 fn is_filler(bytes: &[u8], mut words: impl Iterator<Item = u64>) -> bool {
     let (chunks, rest) = bytes.as_chunks::<8>();
     let whole = chunks.iter().zip(&mut words).all(|(chunk, word)| u64::from_le_bytes(*chunk) == word);
@@ -109,20 +109,20 @@ fn is_filler(bytes: &[u8], mut words: impl Iterator<Item = u64>) -> bool {
 /// What a read showed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// What had to be there.
+    /// The expected value.
     Right,
     /// Less than what was acknowledged: an older version, or nothing.
     Lost,
-    /// What nobody wrote, or what surely wasn't to be written.
+    /// A value that was never written, or whose write was refused.
     Wrong,
 }
 
 /// What is known of a key.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyState {
-    /// Its number.
+    /// The key's number.
     pub id: u32,
-    /// Its shard's place in the cluster's table of shards.
+    /// The index of the key's shard in the cluster's table of shards.
     pub shard: u32,
     /// The version it holds, unless a write of unknown outcome took effect since; 0 = none.
     pub current: u32,
@@ -154,7 +154,7 @@ impl KeyState {
         }
     }
 
-    /// If `version` was of unknown outcome: it took effect.
+    /// Notes that `version` took effect, if its outcome was unknown.
     fn settle(&mut self, version: u32, unknown: &mut UnknownWrites) -> bool {
         let Some(versions) = unknown.get_mut(&self.id) else { return false };
         let Some(place) = versions.iter().position(|&other| other == version) else { return false };

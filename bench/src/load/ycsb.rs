@@ -138,7 +138,7 @@ pub struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    /// Each `number` makes choices of its own.
+    /// `number` seeds the caller's random choices.
     pub fn new(number: usize, table: &'a Table<'a>) -> Self {
         Self { table, random: Random::new(number as u64), turn: number }
     }

@@ -21,7 +21,7 @@ const DISK_TIME: Duration = Duration::from_millis(700);
 const ROUND_TRIPS: usize = 5000;
 const MESSAGE: usize = 64;
 
-/// What nothing above can be faster than.
+/// The latencies of disk and loopback, which bound those of Floe from below.
 #[derive(Clone, Debug, Serialize)]
 pub struct Floor {
     /// Concurrent writers.
@@ -32,7 +32,7 @@ pub struct Floor {
     pub loopback_round_trip_us: Latency,
 }
 
-/// Measures it; the files are in `dir` and are removed.
+/// Measures the floor. The files are in `dir` and are removed.
 pub fn measure(dir: &Path, writers: usize) -> Result<Floor, BenchError> {
     let disk = disk_writes(dir, writers)?;
     let loopback = round_trips().map_err(BenchError::Loopback)?;
@@ -43,7 +43,7 @@ fn disk_writes(dir: &Path, writers: usize) -> Result<Histogram<u64>, BenchError>
     let one = |number: usize| {
         let path = dir.join(format!("floor-{number}"));
         let result = write_synced(&path);
-        // Nothing depends on it: the directory is ours, or the user's to clean.
+        // A file that stays behind does no harm.
         let _ = std::fs::remove_file(&path);
         result.map_err(BenchError::file(path))
     };

@@ -1,4 +1,4 @@
-//! Which machine and which source the figures are of.
+//! The machine and the commit that a report names.
 
 use serde::Serialize;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub struct Machine {
 pub struct Disk {
     /// Type of the file system.
     pub file_system: String,
-    /// What is mounted.
+    /// The mounted device.
     pub device: String,
 }
 
@@ -36,7 +36,7 @@ impl Disk {
 }
 
 impl Machine {
-    /// This one, with the disk that holds `dir`.
+    /// Describes this machine, with the disk that holds `dir`.
     pub fn this(dir: &Path) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let cpu =

@@ -10,9 +10,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Growth that is put up with, as a part of the first half's highest sample.
+/// Tolerated growth, as a fraction of the first half's highest sample.
 const GROWTH_MAX: f64 = 0.10;
-/// And in bytes: an allocator's or a log's step.
+/// Tolerated growth in bytes, because allocators and logs grow in steps.
 const SLACK_BYTES: u64 = 32 << 20;
 /// Fewer samples show no trend.
 pub const SAMPLES_MIN: usize = 6;
@@ -56,7 +56,7 @@ impl Sampler {
         Some(sample)
     }
 
-    /// The verdict.
+    /// Compares the two halves of the samples.
     pub fn finish(self) -> Soak {
         Soak::judge(self.samples)
     }
@@ -65,15 +65,15 @@ impl Sampler {
 /// What the samples of a phase showed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Soak {
-    /// In order.
+    /// The samples, oldest first.
     pub samples: Vec<Sample>,
-    /// Growth that is put up with: this part of the first half's highest sample,
+    /// Tolerated growth, as a fraction of the first half's highest sample.
     pub growth_max: f64,
-    /// and these bytes.
+    /// Bytes of growth that are tolerated in addition.
     pub slack_bytes: u64,
-    /// Highest of the second half over highest of the first.
+    /// Growth of memory from the first half's highest sample to the second half's.
     pub rss_growth: f64,
-    /// The same of the logs.
+    /// The same for log space.
     pub wal_growth: f64,
     /// Whether both stayed within their bounds, and there were samples enough to tell.
     pub bounded: bool,
@@ -102,7 +102,7 @@ impl Soak {
     }
 }
 
-/// Bytes of the files in a directory and those below it. A file that goes meanwhile counts for nothing.
+/// Bytes of the files in a directory and those below it. Files that are removed meanwhile don't count.
 fn bytes_below(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {

@@ -1,6 +1,6 @@
 //! Shows a search: the front, each knob's effect, and the duel.
 //!
-//! The front is made of the trials that no other trial heartbeats in both throughput and p99.
+//! The front is made of the trials that no other trial beats in both throughput and p99.
 
 use super::knobs::describe;
 use super::search::{Found, Trial, effect, effect_nearby, merit, with};

@@ -66,7 +66,7 @@ impl Figures {
 pub struct Trial {
     /// How the settings differed from the defaults.
     pub changes: Vec<Assignment>,
-    /// What came of it.
+    /// The trial's figures.
     #[serde(flatten)]
     pub figures: Figures,
 }
@@ -74,7 +74,7 @@ pub struct Trial {
 /// The result of a search.
 #[derive(Serialize)]
 pub struct Found {
-    /// What was looked for.
+    /// The goal of the search.
     pub goal: Goal,
     /// The trials before the duel.
     pub sweep: Vec<Trial>,

@@ -122,3 +122,25 @@ pub fn disk_steps() -> Vec<Step> {
         lists("", &[("dumps", 0), ("wal", 0)]),
     ]
 }
+
+/// The log's peer benchmark writes through it.
+#[test]
+fn a_log_disk_carries_out_calls_without_a_core() {
+    if crate::driver::probe::is_skipped() {
+        return;
+    }
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut disk = crate::driver::LogDisk::open(dir.path()).unwrap();
+    for (calls, is_right) in disk_steps() {
+        let mut missing = calls.len();
+        let mut calls = Vec::from_iter((0..).map(op).zip(calls));
+        let until = std::time::Instant::now() + super::GUARD;
+        while missing > 0 {
+            assert!(std::time::Instant::now() < until, "{missing} calls have no result");
+            for (_, result) in disk.turn(&mut calls).unwrap() {
+                assert!(is_right(&result), "{result:?}");
+                missing -= 1;
+            }
+        }
+    }
+}
