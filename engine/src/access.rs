@@ -1,7 +1,7 @@
 //! Where callers' threads and the cores of a node meet. Requests go in through mailboxes, and answers come back through
-//! slots. What a core has published is read without asking the core. Remote clients are served at client pollers. A
-//! routed request sends a request again when the routing table has a newer route for it, or when it counts once and its
-//! outcome is in doubt.
+//! slots. Views that a core has published are read without asking the core. Client pollers serve remote clients. A
+//! routed request is retried when the routing table has a newer route for it, or when it is an exactly-once write whose
+//! outcome is unknown.
 //!
 //! Neither side knows the other: [`client`](crate::client) and the gateway are on the callers' side, a driver on the
 //! cores'.
@@ -75,7 +75,8 @@ impl NodeAccess {
         &self.mailboxes[usize::from(shard.core(self.cores))]
     }
 
-    /// Refuses to seat a node that the cluster doesn't have, or that is draining. Such a node may still be taken out.
+    /// Refuses to place a replica on a node that the cluster doesn't have, or that is draining. Such a node's replicas
+    /// may still be removed.
     fn check_nodes(&self, request: &Request) -> Result<(), Refusal> {
         let Request::ChangeMembers { changes, .. } = request else { return Ok(()) };
         let cluster_state = self.cluster_state.as_ref();

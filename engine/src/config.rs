@@ -1,7 +1,8 @@
 //! The settings of a node, with their defaults and bounds.
 //!
-//! [`Config`] has those that programs set as fields. Programs may build it by a literal, so it gets no further fields.
-//! [`Settings`] wraps it and reaches all settings by name, through the one `table`.
+//! [`Config`] has the settings that programs set as fields. It is released, and programs may build it by a literal, so
+//! it gets no further fields. [`Settings`] wraps it and reaches all settings by name, through the one `table`. That is
+//! also why [`Config::tls`] returns [`Settings`].
 
 mod boundaries;
 mod driver;
@@ -50,10 +51,10 @@ impl Default for Store {
 /// Bounds of the durable store, for all shards of a node together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LsmSettings {
-    /// Bytes of memory for what isn't in tables yet. From half of it on, the shards with the most are flushed. At all
-    /// of it, writers get `Busy` until there is room. Default 256 MiB.
+    /// Bytes of memory for memtables. At half of it, the shards with the largest ones are flushed. When it is used up,
+    /// writes are refused as `Busy` until a flush frees some. Default 256 MiB.
     pub write_buffer_bytes: u64,
-    /// Bytes of memory for blocks of tables that were read. Default 64 MiB.
+    /// Bytes of the block cache. Default 64 MiB.
     pub cache_bytes: u64,
     /// Table files that are kept open. Default 256.
     pub open_files_max: usize,
@@ -78,9 +79,9 @@ impl Default for LsmSettings {
 /// settings, of batching and compaction.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Names the cluster; nodes of different clusters refuse each other. Any number.
+    /// The cluster's id: any number. Nodes of different clusters refuse each other.
     pub cluster: u128,
-    /// This node; above 0.
+    /// This node's id, above 0.
     pub node: NodeId,
     /// The data directory; created if it is missing. Only one process at a time can use it.
     pub dir: PathBuf,
@@ -93,7 +94,7 @@ pub struct Config {
     pub listen: Option<String>,
     /// Where the shards' state is kept; the same at each start of a node. Default [`Store::Lsm`].
     pub store: Store,
-    /// The driver of a core's input and output. Default [`Driver::Ring`], which falls back to epoll.
+    /// The I/O backend of the cores. Default [`Driver::Ring`], which falls back to epoll.
     pub driver: Driver,
     /// Threads that own shards. May change between starts. Default 1. [`Settings::set`] also takes `auto`: one for
     /// each processor that the process may use.
@@ -116,13 +117,14 @@ pub struct Config {
     /// Time between two heartbeats of a core. Default 30 ms; below half of `election_timeout_min`.
     pub heartbeat_interval: Duration,
     /// Within this time, and 1 s at most, followers learn of the last commit of a shard that has become idle. A shard
-    /// with a member on an older release goes quiet after this long without use. Default 1 s; `Duration::MAX` = never.
+    /// with a member on an older release stops its heartbeats after this long without use. Default 1 s; `Duration::MAX`
+    /// = never.
     pub quiet_after: Duration,
-    /// Whether to read under leader leases: on the caller's own thread, without a round over the network. Without
-    /// leases, each turn's reads take one round (ReadIndex). Turn leases off where machines may be suspended, because
-    /// their clocks stand still meanwhile, or where their hardware's clocks run more than 1 % apart. Default on.
+    /// Whether to read under leader leases: on the caller's own thread, without a network round trip. Without leases,
+    /// each batch of reads takes one ReadIndex round. Turn leases off where machines may be suspended, because their
+    /// clocks stop meanwhile, or where hardware clocks run more than 1 % apart. Default on.
     pub leases: bool,
-    /// Deadline of calls that name none. Default 10 s.
+    /// Timeout of calls that don't set their own. Default 10 s.
     pub timeout: Duration,
     /// Requests under way per core; further ones are refused as `Busy`. Default 65,536.
     pub requests_max: usize,
@@ -133,13 +135,14 @@ pub struct Config {
     pub send_queue_bytes_max: usize,
     /// Size of a shard's in-memory log at which the shard flushes its state. Default 4 MiB.
     pub flush_log_bytes: usize,
-    /// Size of a shard's in-memory log from which on slow followers must catch up by a snapshot. A log that is smaller
-    /// than half of the shard's state is kept for them all the same. A large shard flushes when its log has reached
-    /// half of its state, or this size. Default 128 MiB.
+    /// Size of a shard's in-memory log above which slow followers must catch up by a snapshot. A log that is smaller
+    /// than half of the shard's state is still kept for them. A large shard flushes when its log has reached half of
+    /// its state, or this size. Default 128 MiB.
     pub log_bytes_max: usize,
-    /// Memory for the logs of all shards of this node; each core has an equal part. From half of it on, slow followers
-    /// are fed less, and what only they need is dropped: they catch up by a snapshot. At all of it, writes are refused
-    /// as [`BusyReason::LogMemory`](crate::BusyReason). At least twice `flush_log_bytes` per core. Default 512 MiB.
+    /// Memory for the logs of all shards of this node; each core has an equal part. At half of it, replication to slow
+    /// followers is throttled, and the entries that only they need are dropped: they catch up by a snapshot. When it is
+    /// used up, writes are refused as [`BusyReason::LogMemory`](crate::BusyReason). At least twice `flush_log_bytes`
+    /// per core. Default 512 MiB.
     pub log_memory_bytes: usize,
     /// Settings of the write-ahead log.
     pub wal: WalSettings,

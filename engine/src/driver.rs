@@ -1,7 +1,13 @@
 //! Drivers carry inputs to a core and its effects into the world.
 //!
-//! Three drivers are for real nodes. [`ring`] and `epoll` share the loop of `proactor`, and `glommio` runs on an
-//! executor. `choice` says which one a node gets. The simulator has its own, in the tests' crate.
+//! | driver | sockets | the log's writes |
+//! |---|---|---|
+//! | [`ring`] | one system call submits a turn's work and waits for what comes next | the same call |
+//! | `epoll` | a send at once, a receive when the socket is ready | a thread for each write in flight |
+//! | `glommio` | two tasks per connection | a task per write |
+//!
+//! The first two share the loop of `proactor`. `choice` says which driver a node gets. The simulator has its own, in
+//! the tests' crate.
 //!
 //! All three share a core's worker and its ways in and out (`core_host`), its connections (`links`) with their two
 //! directions (`send_queue`, `assembler`), blocking file calls (`background`), the table of callers that wait
@@ -69,7 +75,7 @@ pub struct CoreSetup {
     pub peers: Vec<(NodeId, String)>,
     /// Who this node is, for hellos; set before [`crate::access::mailbox::Control::Connect`] is posted.
     pub identity: Arc<OnceLock<HelloIdentity>>,
-    /// Which stores the peers have.
+    /// The directory ids of the peers.
     pub stores: Arc<PeerStores>,
     /// The node's TLS, if it has any.
     pub keyring: Option<Arc<Keyring>>,

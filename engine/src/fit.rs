@@ -21,7 +21,7 @@ pub(crate) fn resolve_cores(settings: &mut Settings) {
     }
 }
 
-/// One core for each processor, as far as `log_memory_bytes` has room for them.
+/// One core for each processor, as far as `log_memory_bytes` allows.
 fn cores_for(config: &Config, processors: usize) -> u16 {
     let with_room = config.log_memory_bytes / 2 / config.flush_log_bytes.max(1);
     processors.min(with_room).clamp(1, CORES_MAX as usize) as u16
@@ -40,7 +40,7 @@ pub(crate) fn pins(config: &Config) -> io::Result<Vec<Option<usize>>> {
     Ok((0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).cycle().take(cores).map(Some).collect())
 }
 
-/// Logs what a node with so many peers may take, and warns if its place doesn't suit it.
+/// Logs what a node with so many peers may take, and warns if the machine doesn't suit it.
 pub(crate) fn report(settings: &Settings, peers: usize) {
     let config = &settings.config;
     let bounds_mib = memory_bounds(settings, peers) >> 20;

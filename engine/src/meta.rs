@@ -4,8 +4,8 @@
 //! ```text
 //!  every node                                        the node that leads the meta shard
 //!
-//!  cores -- what they lead -->  Board  -- Report -->  Steward: knows who is heard, and all descriptors
-//!        <-- moves ------------        <- Registry -    | planner: which moves come next
+//!  cores -- what they lead --> cluster -- Report -->  placement driver: knows live nodes, all descriptors
+//!        <-- moves ------------ state  <- Registry -    | planner: which moves come next
 //!                                 |                     v
 //!  transport, clients <-- nodes --+                   rows of the meta shard: registry, directory
 //! ```
@@ -22,6 +22,20 @@
 //!
 //! `worker/agent.rs` and `worker/placement.rs` drive it. No data depends on any of it: a move is made for one
 //! membership epoch of its shard, and the shard's leader decides each step by what it knows itself.
+//!
+//! - Each node reports to the placement driver every second, and ten times as often while something moves. The reply
+//!   brings a newer registry. Reports aren't logged, so the logs of an idle cluster come to rest.
+//! - The registry decides who may connect and what should move, never who votes. So an old copy of it harms no data.
+//! - A move is an order in the registry, and not a part of the shard's descriptor, because that is a released format.
+//!   The price is that a leader which has just started needs the meta shard to go on with a move.
+//! - An order acts within two membership epochs of its own. If its learner outlasts them, the placement driver gives
+//!   the move up under the current epoch. An order that only removes a voter can be withdrawn, because it is one step
+//!   under one epoch. The registry holds a bounded number of orders.
+//! - A node's number belongs to one data directory until the node is in no shard.
+//! - A replica that all others have left knows no leader, and reports that. The placement driver replies with the
+//!   applied descriptor that has removed it.
+//! - The meta shard, shard 0, is left out of `Engine::status`, `Engine::leaders` and the map, because released programs
+//!   count their shards there.
 
 mod cluster_state;
 mod directory;

@@ -34,7 +34,7 @@ macro_rules! numbers {
             pub leaders: Mutex<BTreeMap<ShardId, Option<NodeId>>>,
             /// Rises with every change of `leaders`.
             pub leader_changes: AtomicU64,
-            /// Why the core has ended by itself.
+            /// Why the core has failed, if it has.
             pub failure: OnceLock<String>,
             /// What the node's operator should know while the node has no replicas. Core 0 writes it.
             pub notice: Mutex<Option<Notice>>,
@@ -185,16 +185,15 @@ pub const TURN_BOUNDS_NS: [u64; 9] = [
 ];
 const TURN_BUCKETS: usize = TURN_BOUNDS_NS.len() + 1;
 
-/// How long a core's turns took. A turn lasts from when the core begins to look at what has come in until it can look
-/// again or goes to sleep. Meanwhile it hears nobody. The buckets are fixed, so that readers can come as they like and
-/// take differences.
+/// A histogram of how long a core's turns took. A turn is one iteration of the core's event loop, during which it takes
+/// no new input. The buckets are fixed, so that readers can subtract one reading from another.
 #[derive(Default)]
 pub struct TurnLengths {
     counts: [AtomicU64; TURN_BUCKETS],
     sum_ns: AtomicU64,
 }
 
-/// What [`TurnLengths`] had counted at one moment.
+/// A reading of [`TurnLengths`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TurnsCounted {
@@ -212,7 +211,7 @@ impl TurnLengths {
         add(&self.sum_ns, ns);
     }
 
-    /// What has been counted.
+    /// Returns the current counts.
     pub fn read(&self) -> TurnsCounted {
         let counts = self.counts.each_ref().map(|count| count.load(Ordering::Relaxed));
         TurnsCounted { counts, sum_ns: self.sum_ns.load(Ordering::Relaxed) }

@@ -1,4 +1,4 @@
-//! Looks at a node's data directory while no node runs on it, and changes nothing: for `floe wal`.
+//! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
 
 use crate::seam::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
@@ -9,11 +9,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Why a directory can't be looked at.
+/// Why a directory can't be inspected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OfflineError {
-    /// A node runs on it: what its log holds changes all the while.
+    /// A node is running on the directory.
     #[error("{} is in use by {holder}; stop that process first", dir.display())]
     InUse {
         /// The directory.
@@ -21,7 +21,7 @@ pub enum OfflineError {
         /// The process that holds the lock, if the lock file names it.
         holder: String,
     },
-    /// There is no boot record.
+    /// The directory has no boot record, so it belongs to no node.
     #[error("{} is no data directory of a node: it has no file node.floe; name the `dir` of the node's configuration", dir.display())]
     NoNode {
         /// The directory.
@@ -32,10 +32,10 @@ pub enum OfflineError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The boot record, which says whose log this is, can't be used.
+    /// The boot record, which names the directory's node, is invalid.
     #[error("{}: {reason}; without it the log can't be read", path.display())]
     BootRecord {
         /// The file.
@@ -48,27 +48,28 @@ pub enum OfflineError {
     Disk(#[from] DiskError),
 }
 
-/// What a data directory's logs hold.
+/// The contents of a data directory's write-ahead logs, and any damage in them.
 #[derive(Clone, Debug)]
 pub struct DirectorySurvey {
     /// The boot record, which says whose directory this is.
     pub record: BootRecord,
-    /// The directory's streams, ascending by number: those of older core counts first.
+    /// The directory's log streams, one per core, ascending by number: those of older core counts first.
     pub streams: Vec<Survey>,
 }
 
 impl DirectorySurvey {
-    /// Whether nothing acknowledged is lost.
+    /// Whether all acknowledged data is intact.
     pub fn is_sound(&self) -> bool {
         self.streams.iter().all(Survey::is_sound)
     }
 }
 
-/// Looks at every stream of a node's data directory. Reads all of the log, one segment at a time.
+/// Inspects every log stream of a node's data directory. Reads the whole log, one segment at a time, and goes on after
+/// the first damage.
 ///
 /// # Errors
-/// A node runs there, it is no node's directory, or something can't be read. Damage within the log is
-/// no error: it is what the survey reports.
+/// A node is running on the directory, it belongs to no node, or a file can't be read. Damage within the log is no
+/// error: the survey reports it.
 pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     let _lock = lock(dir)?;
     let path = dir.join("node.floe");

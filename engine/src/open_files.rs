@@ -41,10 +41,10 @@ thread_local! {
 /// Raises this process's soft limit of open files to its hard limit, and returns it.
 ///
 /// `floe node` does so. [`crate::Engine::open`] doesn't, because the limit is the whole process's: a program that calls
-/// `select` must not have descriptors above 1023. Any other program can call this first.
+/// `select` must not have descriptors above 1023. Other programs can call this before they open a node.
 ///
 /// # Errors
-/// What the system says; the limit is as it was.
+/// The operating system's error. The limit is unchanged.
 pub fn raise_limit() -> io::Result<u64> {
     sys::raise_open_files()
 }
@@ -81,8 +81,8 @@ fn needed(config: &Config) -> u64 {
     OF_NODE + tables + cores * (OF_CORE + cores * peers)
 }
 
-/// The advice to add to an error that says that no descriptor was left; empty for any other error. Such errors are
-/// counted, so that whoever made the call can tell ([`lacked_here`]).
+/// The advice to append to an error that means "too many open files"; empty for any other error. It also counts such
+/// errors, for [`lacked_here`] and [`are_lacking`].
 pub fn note(error: &io::Error) -> &'static str {
     if !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) {
         return "";
@@ -106,13 +106,13 @@ pub(crate) fn lacked() -> u64 {
     LACKED.load(Ordering::Relaxed)
 }
 
-/// Whether something waits for a descriptor.
+/// Whether a call in this process has run out of file descriptors within the last second.
 pub fn are_lacking() -> bool {
     lacked() > 0 && clock::now().saturating_sub(LACKED_AT.load(Ordering::Relaxed)) < LACKING_NS
 }
 
-/// Repeats `attempt` while it finds no descriptor, until `is_over` returns true. The attempt's errors must have been
-/// [noted](note).
+/// Repeats `attempt` while it fails for lack of file descriptors, until `is_over` returns true. `attempt` must pass its
+/// errors to [`note`].
 pub fn patiently<T, E>(
     is_over: impl Fn() -> bool,
     mut attempt: impl FnMut() -> Result<T, E>,

@@ -1,5 +1,5 @@
 //! A few threads for work that may wait, which a core must not do. Threads start when they are needed, and end when
-//! they have been idle for a while.
+//! they have been idle for a while. They don't inherit the processor that a core is pinned to.
 //!
 //! The queue has no bound of its own: whoever hands work in bounds it.
 
@@ -16,7 +16,7 @@ const IDLE_MAX: Duration = Duration::from_secs(2);
 
 type Task = Box<dyn FnOnce() + Send>;
 
-/// See the head of this file.
+/// A bounded set of threads, started on demand, that run queued tasks.
 pub(crate) struct Pool {
     name: String,
     threads_max: usize,

@@ -1,8 +1,11 @@
 //! The seam: a core is a function from [`Input`]s to [`Effects`].
 //!
-//! Four drivers carry these to and from the world: the simulator, a bare io_uring, epoll and
-//! glommio. Everything on the core's side is deterministic: the same inputs at the same times give the same
-//! effects. See [`crate::worker::Worker`].
+//! Four drivers carry these to and from the world: the simulator, a bare io_uring, epoll and glommio. Everything on the
+//! core's side is deterministic: the same inputs at the same times give the same effects. See
+//! [`crate::worker::Worker`].
+//!
+//! The kinds of effects don't depend on each other, so a driver carries them out in any order. Whatever must wait for a
+//! disk call is held back inside the core.
 
 pub mod boot_record;
 pub mod disk;
@@ -66,7 +69,7 @@ pub enum Input {
         /// The frame's body, aligned to 8 bytes.
         body: Bytes,
     },
-    /// Bytes came in that complete no frame. They say that the peer lives: a long frame takes its time.
+    /// Bytes came in that complete no frame yet. They show that the peer is alive while a long frame arrives.
     Arriving {
         /// Who sent them.
         from: CoreAddr,
@@ -122,7 +125,7 @@ pub enum CoreMessage {
     },
 }
 
-/// A [`Half`] in a message, which its receiver takes out.
+/// A split child ([`Half`]) on its way to its core. The receiver takes it out of the message.
 #[derive(Clone)]
 pub struct SplitChildMessage(pub(crate) Arc<Mutex<Option<Box<Half>>>>);
 
@@ -149,7 +152,7 @@ pub struct Effects {
     /// Frames to send, at most one per peer and turn, in order per peer. A frame for a peer that isn't connected is
     /// dropped.
     pub sends: Vec<(CoreAddr, OutFrame)>,
-    /// Frames to send that are signs of life or belong to elections. They are short, and overtake those of `sends`.
+    /// Frames with heartbeats or election messages. They are short, and overtake those of `sends`.
     pub urgent_sends: Vec<(CoreAddr, OutFrame)>,
     /// Answers for this node's clients.
     pub answers: Vec<(RequestId, Answer)>,
@@ -191,22 +194,22 @@ pub enum Event {
     Failed(Failure),
 }
 
-/// What a core found at start.
+/// What a node, or one of its cores, recovered at its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartReport {
     /// Replicas restored from the log.
     pub shards: usize,
-    /// Frames and bytes replayed.
+    /// Log frames replayed.
     pub frames: u64,
     /// Bytes of log read.
     pub bytes: u64,
     /// Bytes of a torn tail that were cut off (never acknowledged).
     pub torn_bytes: u64,
-    /// Replicas that came from streams of another core count.
+    /// Replicas that were moved to another core's log, because the number of cores has changed.
     pub rehomed: usize,
-    /// Boot epoch of this start.
+    /// Boot epoch of this start. It rises with every start of the node.
     pub boot_epoch: u64,
-    /// Identity of the data directory.
+    /// The directory id: a random number that the data directory got at its first start.
     pub store_uuid: u128,
 }
 

@@ -1,9 +1,13 @@
-//! How much room a node's disk has, and what part of it is kept.
+//! Watches the free space on a node's disk, and keeps a reserve.
 //!
-//! Making room needs some room first: a delete takes its place in the log, a flush writes a table, and a merge of
-//! tables writes up to as much as it reads. So a disk counts as short before it is full. From then on, only writes that
-//! delete are accepted ([`floe_shard::MultiRaft::refuse_growth`]). Merges end at half of what is kept for everything
-//! else (`Measured::kept`). At a quarter of it nothing more is accepted, not even from leaders.
+//! Freeing space needs some first: a delete is written to the log, a flush writes a table, and a compaction writes up
+//! to as much as it reads. So a part of the disk is reserved (`Measured::kept`).
+//!
+//! - When only the reserve is left, the disk is *short*. Callers' writes are refused except deletes
+//!   ([`floe_shard::MultiRaft::refuse_growth`]), memtables are flushed, and the log is cut as short as possible.
+//!   Followers still accept everything that their leaders have accepted.
+//! - At half of the reserve, compactions stop.
+//! - At a quarter of it, the disk is *full*: nothing more is accepted, not even from leaders.
 //!
 //! A thread per node looks at the disk and tells the cores ([`DiskSpace`]); the simulator tells them itself.
 
@@ -30,7 +34,7 @@ const KEPT_PART: u64 = 32;
 /// ... but no more than this.
 const KEPT_BYTES_MAX: u64 = 64 << 20;
 
-/// A file that only keeps room for the next start, which removes it. It is smaller than any segment of the log:
+/// A file that only reserves space for the next start, which removes it. It is smaller than any segment of the log:
 /// otherwise a segment would take its place.
 const SPARE: &str = "spare.floe";
 const SPARE_BLOCKS: usize = 8;
@@ -104,8 +108,8 @@ impl Measured {
         (self.total / KEPT_PART).min(KEPT_BYTES_MAX)
     }
 
-    /// How full the disk is. What a merge needs doesn't make it `Full`: a merge that finds no room ends, and gives back
-    /// what it took.
+    /// How full the disk is. What a merge needs doesn't make it `Full`: a merge that runs out of space ends, and gives
+    /// back what it took.
     fn fill(self, needs: Needs) -> Fill {
         match self.free.saturating_sub(needs.flushes) {
             left if left > self.kept() + needs.merge => Fill::Roomy,
@@ -183,7 +187,7 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     measured.pause(needs)
 }
 
-/// Frees the blocks that were kept for this start, because a boot record is written before anything can make room.
+/// Frees the blocks that were kept for this start, because a boot record is written before anything can free space.
 pub(crate) fn release_spare(dir: &Path) {
     match fs::remove_file(dir.join(SPARE)).and_then(|()| File::open(dir)?.sync_all()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

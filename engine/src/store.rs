@@ -10,8 +10,16 @@
 //! - `tree`, `changes`, `limiter`: the tables, and the only users of lsm-tree;
 //! - `stores`: what the shards of a node share, and the threads that compact.
 //!
-//! Invariants: a core never waits for tables. Tables are published before the memtable whose rows they hold is let go.
-//! A tree says itself up to which log entry its rows go: that mark is written together with them.
+//! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
+//! snapshot's head, so that mark, members, state hash and rows become durable at once.
+//!
+//! Invariants:
+//! - A core never waits for tables.
+//! - Tables are published before the memtable whose rows they hold is released.
+//! - A tree is live only if a snapshot named in the log refers to it. A tree that is behind its snapshot is refused at
+//!   the start. If it is ahead, the log is replayed from the tree's own mark.
+//!
+//! Trees stay open. One with a small table takes 6 KB of memory, and a shared cache bounds the open files.
 
 mod changes;
 mod checkpoint;

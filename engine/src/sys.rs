@@ -138,7 +138,7 @@ pub(crate) fn disk_bytes(dir: &Path) -> io::Result<(u64, u64)> {
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
 }
 
-/// Makes a file `len` bytes long, and takes room on the disk for them. New bytes read as zeros.
+/// Makes a file `len` bytes long, and allocates disk space for them. New bytes read as zeros.
 pub(crate) fn reserve(file: &std::fs::File, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, len)?)
 }

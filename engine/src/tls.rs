@@ -1,13 +1,20 @@
 //! Mutual TLS 1.3, by rustls: who is at the other end of a connection, and what it may do.
 //!
-//! A [`Keyring`] holds a process's own certificate and the CAs that it trusts, and follows their files. It makes a
-//! [`Cipher`] for each connection. A cipher turns bytes into records and back, and never touches a socket: the
-//! transport runs the handshake on a hello's thread, and then hands socket and cipher to a core or a client poller. The
-//! other end's [`Certificate`] names a node by its number, or a client with its [`Role`].
+//! A [`Keyring`] holds a process's own certificate and the CAs that it trusts, and reloads their files when they
+//! change. It makes a [`Cipher`] for each connection. The other end's [`Certificate`] names a node by its number, or a
+//! client with its [`Role`]. The node where a request comes in checks the role, before the request has any effect.
+//! Nodes trust each other, so forwarded requests carry no identity.
+//!
+//! TLS lies below the frames, so neither a core's worker nor the simulator knows of it. A cipher turns bytes into
+//! records and back, and never touches a socket. The handshake runs on the thread that exchanges hellos, never on a
+//! core. The core or client poller then gets the socket and the cipher, and encrypts and decrypts in its own turn, so
+//! all drivers keep their system calls. Kernel TLS would save a copy, but many kernels lack it.
+//!
+//! The cryptography is AWS-LC's, because it zeroes the keys that it frees.
 //!
 //! Invariants:
 //! - No session is resumed, so every connection has shown a certificate.
-//! - A cipher works only while the CA file in use vouches for its other end.
+//! - A cipher works only while the CA file in use accepts the certificate of its other end.
 //! - A key's file and its decoded bytes are zeroed as soon as the library has the key. No error quotes a file.
 
 pub(crate) mod ca_file;

@@ -16,14 +16,14 @@
 //! 20  start                4           252  CRC-32C of 0..252             4
 //! 24  node                 8
 //! 32  cluster             16           postscript, 36 bytes
-//! 48  store uuid          16             0  magic "FLOEPOST"              8
+//! 48  directory id        16             0  magic "FLOEPOST"              8
 //! 64  boot epoch           8             8  origin                       16
 //! 72  known start          4            24  target node                   8
 //! 76  CRC-32C of 0..76     4            32  CRC-32C of 0..32              4
 //! ```
 //!
-//! A *client* (kind 1) may connect to any node. It has no node id, store, or boot epoch (all 0), and may leave the
-//! cluster open (0): the reply names it. Its connection stays with the node's
+//! A *client* (kind 1) may connect to any node. It has no node id, directory id, or boot epoch (all 0), and may leave
+//! the cluster open (0): the reply names it. Its connection stays with the node's
 //! [`Gateway`](crate::transport::gateway::Gateway). `for rows` is 1 if the client comes to read and write rows. It is 0
 //! in commands that administer the cluster, and in clients of older builds.
 //!
@@ -32,19 +32,21 @@
 //! Older builds read exactly 80 bytes, so a core only offers this *postscript*, by byte 19. The acceptor asks for it
 //! with a reply of code 65535, and checks it before it judges anything else. A client finds the origin in the reply.
 //!
-//! [`ClusterState::origin`]: crate::meta::Cluster state::origin
+//! [`ClusterState::origin`]: crate::meta::ClusterState::origin
 //!
-//! A node never changes its store, and never goes back to an older copy of it. To check this, each end tells a number
-//! of its own last start, and the other's last start that it knows. Both compare what they are told with what they have
-//! noted (`incarnations.rs`).
+//! A node never changes its data directory, and never goes back to an older copy of it. To check this, each end tells a
+//! number of its own last start, and the other's last start that it knows. Both compare what they are told with what
+//! they have noted (`incarnations.rs`).
 //!
 //! If both nodes tell their starts (older builds say 0), the one that connects has the last word: it sends a reply like
 //! the acceptor's. So both logs have the reason of a refusal, whichever end refuses, and a connection counts only when
 //! both ends have agreed.
 //!
-//! With TLS a handshake comes first, on the same port, and everything else travels in its records (`channel.rs`). The
-//! node in a hello must be the one that the sender's certificate names. Where `tls.required` is off, a node takes plain
-//! text, too, and sends it to a node that doesn't answer its handshake.
+//! With TLS a handshake comes first, and everything else travels in its records (`channel.rs`). One port takes both TLS
+//! and plain text, told apart by the first byte. The node in a hello must be the one that the sender's certificate
+//! names. Clients never fall back to plain text. Where `tls.required` is off, a node accepts plain text, and sends it
+//! to a node that doesn't answer its handshake. Changing that setting takes a restart, which also ends the last plain
+//! connections.
 //!
 //! Invariants: nothing that a stranger sends makes a parser panic, or allocate more than a record of TLS and a chain of
 //! certificates; a stranger holds a place for [`HELLO_TIMEOUT`] per step at the most, and keeps nobody out
@@ -121,7 +123,7 @@ pub struct Hello {
     pub cluster: u128,
     /// The sender's node.
     pub node: NodeId,
-    /// The sender's data directory.
+    /// The sender's directory id.
     pub store_uuid: u128,
     /// The sender's core.
     pub core: u16,
@@ -159,15 +161,15 @@ pub enum RefusalCode {
     OwnNode = 4,
     /// The acceptor has no such core.
     NoSuchCore = 5,
-    /// Another node, or the acceptor itself, has the sender's store: a copied data directory.
+    /// Another node, or the acceptor itself, has the sender's directory id: a copied data directory.
     DuplicateStore = 6,
     /// The sender has the higher node id: it should be the one that accepts.
     WrongDirection = 7,
-    /// The acceptor is stopping, or can't note the sender's store.
+    /// The acceptor is stopping, or can't note the sender's directory id.
     NotReady = 8,
     /// The acceptor serves as many clients as it may.
     ManyClients = 9,
-    /// The sender's node had another store before: its disk was lost, or its directory is the wrong one.
+    /// The sender's node had another directory id before: its disk was lost, or its directory is the wrong one.
     OtherStore = 10,
     /// The sender's node runs on an older copy of its directory.
     OlderCopy = 11,
@@ -238,7 +240,7 @@ pub struct HelloIdentity {
     pub cluster: u128,
     /// This node.
     pub node: NodeId,
-    /// Its data directory.
+    /// Its directory id.
     pub store_uuid: u128,
     /// Higher at every start.
     pub boot_epoch: u64,

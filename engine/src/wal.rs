@@ -16,7 +16,7 @@
 //!
 //! segment header copy (4096 bytes, checksum seeded with its place):
 //!    0 | magic 8           | format 4  | block size 4 |
-//!   16 | segment bytes 8   | store uuid 16 ...
+//!   16 | segment bytes 8   | directory id 16 ...
 //!   40 | stream 4 | feature bits 4     | key id 8          |
 //!   56 | segment id 8      | boot epoch 8      | first sequence 8 |
 //!   80 | oldest needed segment 8 | K 4 | flags 4: 1 = first segment of a boot |
@@ -69,6 +69,15 @@
 //!
 //! A `Seal` is written when the log is idle and at a clean stop. It proves all frames before it. So a damaged frame can
 //! look like a torn write only if it is one of the last K frames and no seal follows it.
+//!
+//! A damaged log keeps the node from starting, and the error names file, offset and shards. So acknowledged data is
+//! never cut away.
+//!
+//! # Freeing segments
+//! A shard's *base* is its last `ShardReset` record. Recovery replays from the bases, and needs no index. A segment is
+//! freed when every shard's base lies behind it. To get a new base, a shard with little log is copied forward, and any
+//! other is flushed (`writer/freeing.rs`). Freed segments are reused (`supply.rs`). `wal.bytes_max` is the size that
+//! flushes aim at; writes are refused at four times as much.
 
 mod bases;
 mod bounds;
@@ -115,7 +124,7 @@ pub struct WalConfig {
     pub dir: DiskPath,
     /// The stream's id. No later stream gets it again.
     pub stream: u32,
-    /// The store that the stream belongs to.
+    /// The id of the data directory that the stream belongs to.
     pub store_uuid: u128,
     /// This boot's number, higher than that of any earlier boot.
     pub boot_epoch: u64,

@@ -5,6 +5,10 @@
 //! pass: one WAL frame for all replicas (group commit) and one frame per peer with everything for it. So batches form
 //! by themselves, without a timer.
 //!
+//! A node keeps these rules across its cores. A request is forwarded once, and only the node where it came in retries
+//! it, so at most one copy of a write is under way. An answer counts only if it comes from where its request was sent
+//! last.
+//!
 //! Invariants, each asserted or held by construction:
 //! - Acknowledgements, votes and `persisted` depend on durability. They leave only when everything appended before them
 //!   is in the contiguous durable prefix of the stream.
@@ -50,7 +54,7 @@ use floe_shard::{CoreAddr, MemoryStore, MultiRaft, ShardConfig, ShardId, ShardSt
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Inputs whose replicas are brought into the processor's cache together.
+/// Inputs whose replicas are brought into the processor's cache together, one level of pointers at a time.
 const INPUTS_AHEAD: usize = 32;
 
 /// Makes an empty state machine for a shard.
@@ -65,7 +69,7 @@ pub struct WorkerConfig {
     pub cores: u16,
     /// The cluster's id.
     pub cluster: u128,
-    /// The id of the store if the directory is new.
+    /// The directory id, if the data directory is new.
     pub new_store_uuid: u128,
     /// The settings that `bootstrap` was made from. They must be the same at every start.
     pub founding: Founding,
@@ -215,12 +219,12 @@ impl Worker {
         }
     }
 
-    /// How each replica stands; `None` unless the core runs.
+    /// The status of each replica; `None` unless the core runs.
     pub fn statuses(&self) -> Option<Vec<ShardStatus>> {
         Some(self.multi()?.statuses().collect())
     }
 
-    /// How up to `limit` replicas stand, in order, from the one after `shard` on; `None` unless the core runs.
+    /// The status of up to `limit` replicas, in order, from the one after `shard` on; `None` unless the core runs.
     pub fn statuses_after(&self, shard: Option<ShardId>, limit: usize) -> Option<Vec<ShardStatus>> {
         Some(self.multi()?.statuses_after(shard, limit).collect())
     }

@@ -1,9 +1,13 @@
-//! A client poller is the set of remote clients that one thread serves. That thread is a core, whose ring waits for the
-//! client poller along with everything else. Before a turn the core reads what the clients have sent. After the turn it
-//! gives each of them all its answers in one write.
+//! A client poller is the set of remote clients that one thread serves. That thread is usually a core, which waits for
+//! the poller along with everything else. Before a turn the core reads what the clients have sent. After the turn it
+//! gives each client all its answers in one write.
 //!
-//! A client poller is never left alone: when a core drops its [`PollerLoan`], the client poller gets a thread of its
-//! own. So clients are answered and can ask how the node stands after a core has ended.
+//! The sockets are in an epoll set and not in the core's ring. So an idle client holds no buffer, and another thread
+//! can take the set over.
+//!
+//! When a core drops its [`PollerLoan`], the poller gets a thread of its own. So clients are still answered, and can
+//! ask for the node's status, after a core has ended. glommio can't wait for a foreign descriptor, so with that driver
+//! a thread has the poller from the start.
 //!
 //! Other threads reach a client poller through its [`PollerHandle`]. The gateway decides what a client's frames mean.
 
@@ -32,7 +36,7 @@ struct Guest {
     on_frame: OnFrame,
 }
 
-/// The way to a client poller from any thread. Its descriptor can be read while the client poller has something to do.
+/// A handle to a client poller, for any thread. Its descriptor is readable while the poller has work.
 pub struct PollerHandle {
     pub(super) sockets: Epoll,
     bell: Bell,
@@ -63,7 +67,7 @@ impl PollerHandle {
         Ok((poller_handle, PollerLoan(Some(client_poller))))
     }
 
-    /// Has the client poller serve a session that was made with this poller handle.
+    /// Adds a session that was made with this handle to the poller.
     pub(crate) fn enter(&self, session: Arc<Session>, on_frame: OnFrame) -> io::Result<()> {
         let mut news = self.news.lock();
         if news.is_closed {
@@ -107,7 +111,7 @@ impl AsFd for PollerHandle {
     }
 }
 
-/// See the head of this file.
+/// The sessions of remote clients that one thread reads from and answers.
 pub struct ClientPoller {
     /// What to wait for.
     pub poller_handle: Arc<PollerHandle>,
@@ -197,7 +201,7 @@ impl Drop for Guest {
     }
 }
 
-/// A client poller for a core to serve. Dropping it gives the client poller a thread of its own.
+/// A client poller that is lent to a core. Dropping the loan gives the poller a thread of its own.
 pub struct PollerLoan(Option<ClientPoller>);
 
 impl PollerLoan {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// A way into the cluster.
+/// Where a routed request's copies are sent: the local node, or a remote client's connections.
 pub(crate) trait RequestSink: Send + Sync + 'static {
     /// Whether a request that is aimed at a gap waits for [`RequestSink::look_up`]. A node's routing table fills its
     /// gaps by itself.
@@ -39,7 +39,7 @@ pub(crate) fn start(
 }
 
 struct Run<W, F> {
-    /// Weak, because a way holds the slots of its requests.
+    /// Weak, because a sink holds the slots of its requests.
     sink: Weak<W>,
     routed_request: RoutedRequest,
     done: F,

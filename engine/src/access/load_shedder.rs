@@ -1,10 +1,10 @@
 //! Keeps an overloaded core's queue short, by refusing writes before they cost anything.
 //!
-//! A core takes any burst up to its bounds. Callers that wait for their answers never exceed them. But if more is
-//! offered than the core can do, a queue of that length only makes every write late. So once a bound is reached, the
-//! [`AdmissionController`] lets in only as many requests as the core finishes in a few milliseconds. Further writes are
-//! refused at the [`LoadShedder`], on their callers' threads. The load shedder opens again when hardly anybody was
-//! refused for a second.
+//! A core takes any burst up to `requests_max`, so a program may begin thousands of calls and wait for them later. But
+//! if more is offered than the core can do, a queue of that length only makes every write late. So once a bound is
+//! reached, the [`AdmissionController`] admits only as many requests as the core finishes in about 10 ms. The
+//! [`LoadShedder`] refuses further writes on their callers' threads, before they are encoded. Shedding ends when hardly
+//! any write was refused for a second.
 //!
 //! A write that a later one has overtaken doesn't count as queued. It waits for something else, a leader say, and must
 //! not keep the writes of other shards out.
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 const MS: Nanos = 1_000_000;
-/// The room of a load shedder that refuses nobody.
+/// The budget of a load shedder that refuses no write.
 const OPEN: i64 = i64::MAX;
 /// How long a write is to take under overload, unless disk or network are slow.
 const DELAY_NS: Nanos = 10 * MS;
@@ -30,10 +30,10 @@ const WORKER_TIMES_LIMIT: u64 = 5;
 const WINDOW_NS: Nanos = 100 * MS;
 /// The overload lasts while at least one write is refused for this many answers.
 const ANSWERS_PER_REFUSAL: u64 = 16;
-/// The load shedder opens this long after the overload.
+/// Shedding ends this long after the overload.
 const CALM_NS: Nanos = 1_000 * MS;
 
-/// The callers' side.
+/// The callers' side of admission control: refuses writes once the budget for the turn is used up.
 pub struct LoadShedder {
     /// Writes that may come in before the core's next turn.
     room: AtomicI64,
@@ -55,7 +55,7 @@ impl LoadShedder {
         refuses
     }
 
-    /// Lets a write in, if there is room.
+    /// Admits a write, if the budget allows it.
     pub(super) fn enter(&self) -> bool {
         let take = |room| (1..OPEN).contains(&room).then(|| room - 1);
         self.room.fetch_update(Relaxed, Relaxed, take).is_ok() || !self.refuses()
@@ -70,7 +70,7 @@ pub struct Arrival {
     is_write: bool,
 }
 
-/// The core's side.
+/// The core's side of admission control: measures the core's rate, and sets the load shedder's budget.
 #[derive(Default)]
 pub struct AdmissionController {
     /// Writes that came in.
@@ -78,7 +78,7 @@ pub struct AdmissionController {
     /// The first so many of them are done or overtaken.
     passed: u64,
     fastest_write_ns: Option<Nanos>,
-    /// The load shedder is open from this time on.
+    /// No write is shed from this time on.
     open_at: Nanos,
     window_began: Nanos,
     written: u64,

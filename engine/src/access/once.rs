@@ -1,14 +1,15 @@
-//! The caller's side of writes that count once: it numbers them. `shard/src/results.rs` is the shard's side.
+//! The caller's side of exactly-once writes. A stamp in each command names a client session and the write's number in
+//! it. The shard looks the stamp up in its session table before it executes the command.
 
 use floe_shard::Stamp;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Writes that a handle may have under way.
+/// Writes that a client session may have under way.
 const OPEN_MAX: usize = 1024;
 
-/// Numbers the writes of one client and its clones.
+/// A client session: numbers the exactly-once writes of one client and its clones.
 #[derive(Debug)]
 pub struct Handle {
     id: u128,
@@ -37,7 +38,7 @@ impl Numbers {
 }
 
 impl Handle {
-    /// A handle with a random id.
+    /// A client session with a random id.
     pub fn new(id: u128) -> Arc<Self> {
         Arc::new(Self { id, numbers: Mutex::default() })
     }

@@ -1,10 +1,13 @@
-//! [`RoutedRequest`]: one call of a caller, from its first copy to its outcome. It decides whether an answer ends the
-//! call.
+//! [`RoutedRequest`]: one call, from its first attempt to its outcome. It decides whether an answer ends the call.
 //!
-//! - A request that went by an old route surely had no effect, and goes again by the new one.
+//! The caller's side retries a misrouted request; the core doesn't. After a split the child may live on another core,
+//! and only the caller knows the key of a custom command. A node does this for the gets and batches of its remote
+//! clients, too.
+//!
+//! - A request that took an outdated route surely had no effect, and is sent again by the new one.
 //! - A remote client's request that is aimed at a gap of the map waits until its range is looked up.
-//! - A write that counts once also goes again after any doubt. From then on no refusal means "not done": it speaks of
-//!   one copy, and another one may be committed.
+//! - Any other write that may have been executed is never sent again, unless it is exactly-once. Once such a write was
+//!   in doubt, a refusal no longer means "not done": it refers to one copy, and another may be committed.
 //!
 //! Time is an argument, so the simulator runs this as it is. `dispatch.rs` runs it for real callers.
 
@@ -19,7 +22,7 @@ use floe_shard::{
 /// The pause before a copy that has no better route than the last one. It doubles each time.
 const PAUSE_MIN_NS: Nanos = 2_000_000;
 const PAUSE_MAX_NS: Nanos = 32_000_000;
-/// How long the first copy of a write that counts once may go unanswered. It doubles with each one that does.
+/// How long the first copy of an exactly-once write may go unanswered. It doubles with each one that does.
 const PATIENCE_NS: Nanos = 1_000_000_000;
 
 /// What a request's shard is found by.
@@ -33,7 +36,7 @@ pub enum RoutingKey {
     Key(Bytes),
 }
 
-/// See the head of this file.
+/// One call with its routing and retry state, across all copies of its request.
 #[derive(Debug)]
 pub struct RoutedRequest {
     request: Request,
@@ -70,7 +73,7 @@ impl RoutedRequest {
         }
     }
 
-    /// Makes the routed request's write count once.
+    /// Makes the write exactly-once.
     pub fn count_once(&mut self, write: OpenWrite) {
         change_head(&mut self.request, |head| head.stamp = Some(write.stamp));
         self.once = Some(Box::new(Once { write, patience_ns: PATIENCE_NS, doubt: None }));
@@ -124,7 +127,7 @@ impl RoutedRequest {
         if now + pause < self.deadline { Ok(pause) } else { Err(self.end_with(Answer::Refused(last_word))) }
     }
 
-    /// Aims the next copy by the newest map, if the last one went astray.
+    /// Routes the next copy by the newest map, if the last one was misrouted.
     ///
     /// # Errors
     /// No shard can take the request as it is, and this is its caller's answer.

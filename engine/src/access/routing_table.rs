@@ -2,7 +2,10 @@
 //!
 //! A node's routing table learns of splits from replicas here, from refusals, and from other nodes
 //! (`worker/splits.rs`). A remote client's routing table begins as one gap, and learns the ranges that its calls need.
-//! Neither is ever saved.
+//!
+//! A routing table always covers every key. Ranges only nest, so a newer descriptor lies within one known entry. The
+//! rest of that entry becomes a *gap* with range epoch 0, which no shard serves. Nodes fill gaps from each other, so
+//! the table is never saved, and a restart doesn't need the meta shard.
 
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;

@@ -33,7 +33,7 @@ const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
 /// Questions about the node whose replies have not left. A client has one or two.
 const QUESTIONS_MAX: usize = 16;
 
-/// See the head of this file.
+/// A remote client's connection, with its requests under way and its unsent answers.
 pub(crate) struct Session {
     /// Unique on the node.
     pub(crate) number: u64,
@@ -188,7 +188,7 @@ impl Session {
         self.send();
     }
 
-    /// Sends what waits, as far as the socket takes it. The client poller goes on when the socket has room again.
+    /// Sends what waits, as far as the socket takes it. The client poller goes on when the socket is writable again.
     pub(crate) fn send(&self) {
         let mut state = self.state.lock();
         state.is_called = false;

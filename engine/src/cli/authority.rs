@@ -34,7 +34,8 @@ pub const DAY_S: i64 = 24 * 3600;
 const SKEW_S: i64 = 3600;
 const NAME_BYTES_MAX: usize = 64;
 
-/// See the head of this file.
+/// A certificate authority in a directory, which issues and revokes certificates. The directory is locked while this is
+/// open.
 pub struct Authority {
     dir: PathBuf,
     key: Zeroizing<KeyPair>,

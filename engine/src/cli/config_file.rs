@@ -28,7 +28,7 @@ pub fn read_settings(path: &Path) -> Result<Settings, String> {
     read_file(path, true)
 }
 
-/// [`read_settings`] for a node that is told in another way to which cluster it belongs.
+/// [`read_settings`] for a node that gets its `members` or `join` from elsewhere, such as the command line.
 ///
 /// # Errors
 /// As [`read_settings`], but the file needs neither `members` nor `join`.
@@ -60,8 +60,7 @@ fn read_file(path: &Path, needs_members: bool) -> Result<Settings, String> {
 /// Parses the text of a configuration file. Its values are yet to be validated.
 ///
 /// # Errors
-/// Says what is wrong with the text: it is no TOML, has an unknown field or a value of another kind, or names no
-/// members.
+/// The text isn't TOML, has an unknown field or a value of the wrong type, or names no members.
 pub fn parse_settings(text: &str) -> Result<Settings, String> {
     parse_text(text, true)
 }
@@ -131,7 +130,7 @@ fn place(setting: &Setting) -> (&str, &str) {
     setting.name().split_once('.').unwrap_or(("", setting.name()))
 }
 
-/// Settings as a file, each with its meaning, its default and its bounds.
+/// Prints settings as a TOML file, each with its meaning, its default and its bounds.
 pub fn explain_settings(settings: &Settings) -> String {
     let mut out = String::from(
         "# Configuration of a Floe node. A setting that is left out has its default.\n\
@@ -177,7 +176,7 @@ fn comment(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// [`read_settings`] for a program that needs a [`Config`]. `cores = "auto"` becomes this process's number.
+/// [`read_settings`] for a program that needs a [`Config`]. `cores = "auto"` is resolved for this process.
 ///
 /// # Errors
 /// As [`read_settings`]. A file that changes a setting which `Config` lacks is refused, too.

@@ -15,9 +15,9 @@ pub enum Info {
         /// The version of the map that the client has; 0 = none.
         known: u64,
     },
-    /// Client: how do you stand?
+    /// Client: what is your status?
     AskStatus,
-    /// Client: a node has lost its store; accept it with a new one.
+    /// Client: a node has lost its data directory; accept it with a new one.
     ForgetStore {
         /// The node.
         node: u64,
@@ -28,7 +28,7 @@ pub enum Info {
     Status(NodeStatus),
     /// Node: the answer to `ForgetStore`.
     Forgotten {
-        /// Why the store isn't forgotten; empty if it is.
+        /// Why the old directory id is kept; empty if it was forgotten.
         refusal: String,
     },
 }
@@ -60,7 +60,7 @@ impl MapInfo {
     }
 }
 
-/// How a node stands.
+/// The status of a node, with its cores and replicas.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
     /// Its id.
@@ -75,7 +75,7 @@ pub struct NodeStatus {
     pub shards: Vec<ReplicaStatus>,
 }
 
-/// How one core stands. Counts are since the start.
+/// The status of one core. Counts are since the node's start.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoreStatus {
     /// Whether the core runs. It doesn't while it starts, nor after its disk or its log has failed.
@@ -94,7 +94,7 @@ pub struct CoreStatus {
     pub elections: u64,
 }
 
-/// How one replica stands.
+/// The status of one replica.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaStatus {
     /// The shard.
@@ -115,7 +115,7 @@ pub struct ReplicaStatus {
     pub applied: u64,
     /// Index of the last entry of the log.
     pub last: u64,
-    /// Index up to which the state is in a file.
+    /// Index up to which the state is flushed to disk.
     pub flushed: u64,
     /// Bytes of log in memory.
     pub log_bytes: u64,
@@ -123,9 +123,9 @@ pub struct ReplicaStatus {
     pub size_bytes: u64,
     /// Why the replica takes no part in its group, or doesn't apply committed entries; empty if it does both.
     pub fault: String,
-    /// Nodes of the shard's voters, by the change of members that was applied here last.
+    /// Nodes of the shard's voters, by the last membership change that was applied here.
     pub voters: Vec<u64>,
-    /// Nodes of its other members: learners, and those that come or go.
+    /// Nodes of its other members: learners, and replicas that are being added or removed.
     pub others: Vec<u64>,
 }
 

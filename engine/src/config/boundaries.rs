@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 const BYTES_MAX: usize = 48 << 10;
 
 impl Settings {
-    /// Has a new cluster's shards begin at these keys, in place of [`Config::shards`](super::Config::shards). Give the
-    /// same keys to all founders, and at each later start.
+    /// Makes a new cluster's shards begin at these keys, in place of [`Config::shards`](super::Config::shards). Give
+    /// the same keys to all founding nodes, and at each later start.
     ///
     /// ```
     /// let settings = floe::Settings::from(floe::Config::embedded("data")).with_boundaries(&["orders/", "users/"]);

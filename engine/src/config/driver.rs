@@ -16,13 +16,13 @@ pub enum Driver {
     Glommio,
 }
 
-/// What carries a node's inputs and effects. The code above it is the same for all drivers.
+/// A node's I/O backend. The code above it is the same for all drivers.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DriverKind {
-    /// A bare io_uring per core: one system call submits what a turn wants and waits for what comes next.
+    /// One io_uring per core. A single system call submits a batch of I/O and waits for completions.
     Ring,
-    /// An executor of the glommio runtime per core. A build without the feature `glommio` takes the ring for it.
+    /// A glommio executor per core. A build without the feature `glommio` uses [`DriverKind::Ring`] instead.
     Glommio,
     /// An epoll set per core, and threads that write the log. It needs no io_uring.
     Epoll,

@@ -9,8 +9,8 @@ use crate::seam::tuning::CoreTuning;
 use floe_raft::ConfigError;
 use std::ops::RangeInclusive;
 
-/// All settings of a node: a [`Config`], and those of batching, compaction and TLS that have only a name. Names and
-/// values are those of the file that `floe config` prints, without quotes.
+/// All settings of a node: a [`Config`], and the settings of batching, compaction and TLS, which can be set by name
+/// only. Names and values are those of the file that `floe config` prints, without quotes.
 ///
 /// ```
 /// let mut settings = floe::Settings::from(floe::Config::embedded("data"));
@@ -22,7 +22,7 @@ use std::ops::RangeInclusive;
 /// [`Engine::open_tuned`](crate::Engine::open_tuned) opens a node with them.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The settings that are fields, too.
+    /// The settings that are also struct fields.
     pub config: Config,
     /// Where `config` has the same setting, `config` counts: see [`Settings::core_tuning`].
     pub(super) core: CoreTuning,
@@ -273,12 +273,12 @@ impl Setting {
         self.name
     }
 
-    /// What the setting means, and what is traded by changing it.
+    /// What the setting means, and the trade-off in changing it.
     pub fn meaning(&self) -> &'static str {
         self.meaning.trim_start()
     }
 
-    /// What the value is.
+    /// The unit of the value.
     pub fn unit(&self) -> Unit {
         self.unit
     }
@@ -291,7 +291,7 @@ impl Setting {
         }
     }
 
-    /// The value if nobody sets one.
+    /// The default value.
     pub fn default_value(&self) -> String {
         self.value(&Settings::default())
     }

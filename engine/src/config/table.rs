@@ -1,8 +1,8 @@
-//! The table of all settings. The file, `floe config`, the check of bounds and tuning are made from it.
+//! The table of all settings. The configuration file, `floe config`, validation and tuning all use it.
 //!
-//! A row is: meaning and trade, name, field of [`Settings`](super::Settings), unit, bounds, and when the setting may
-//! change. The default is that of the field. Rules between two settings are in `Config::validate_relations`. The rows
-//! of a section stand together.
+//! A row is: meaning and trade-off, name, field of [`Settings`](super::Settings), unit, bounds, and when the setting
+//! may change. The default is that of the field. Rules between two settings are in `Config::validate_relations`. The
+//! rows of a section stand together.
 
 use super::Setting;
 use super::Unit::{Bytes, Count, Switch, Text, Time};
@@ -13,8 +13,8 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const MS: u64 = 1_000_000;
 const ANY: u64 = u64::MAX;
-/// A voter's promise lasts an election timeout, and not even a restart takes it back. So a slip of the hand must not
-/// make it last for hours.
+/// A voter's promise lasts an election timeout, and not even a restart takes it back. So a typo must not make it last
+/// for hours.
 const MINUTE: u64 = 60_000 * MS;
 pub(crate) const CORES_MAX: u64 = 1024;
 const FRAMES_MAX: u64 = crate::seam::tuning::FRAMES_IN_FLIGHT_MAX as u64;
@@ -45,8 +45,8 @@ table! {
     "listen": [config.listen], Text, 0..=ANY, AtStart;
     /// Where others reach a node that isn't in `members`, as "host:port"; "auto" = where it listens.
     "advertise": [advertise], Text, 0..=ANY, AtStart;
-    /// What may fail together with this node, the widest first: "zone=a,rack=3"; "auto" = nothing. A shard's replicas
-    /// go to nodes that share as few labels as possible.
+    /// The node's failure domains, the widest first: "zone=a,rack=3"; "auto" = none. A shard's replicas go to nodes
+    /// that share as few labels as possible.
     "labels": [labels], Text, 0..=ANY, AtStart;
     /// The driver of input and output: "ring" (a bare io_uring per core), "epoll" or "glommio". "auto" = the ring, or
     /// epoll where io_uring can't be used.
@@ -68,15 +68,16 @@ table! {
     /// processor busy.
     "spin_before_park": [config.spin_before_park], Time, 0..=ANY, AtStart;
     /// Shortest election timeout, and the length of a lease. Timeouts are drawn at random between this and
-    /// `election_timeout_max`. A shorter one replaces a dead leader sooner, but takes a slow one for dead more often.
+    /// `election_timeout_max`. A shorter one replaces a dead leader sooner, but mistakes a slow one for dead more
+    /// often.
     "election_timeout_min": [config.election_timeout_min], Time, 0..=ANY, LiveUpTo(MINUTE);
     /// Longest election timeout: above `election_timeout_min`. A wider span splits fewer votes, but elects later.
     "election_timeout_max": [config.election_timeout_max], Time, 0..=ANY, LiveUpTo(2 * MINUTE);
     /// Time between two heartbeats of a core: below half of every node's `election_timeout_min`. A shorter one
-    /// bears more lost messages, but costs more processor time.
+    /// tolerates more lost messages, but costs more processor time.
     "heartbeat_interval": [config.heartbeat_interval], Time, 1..=ANY, Live;
     /// Within this time, and 1 s at most, followers learn of the last commit of a shard that has become idle. A shard
-    /// with a member on an older release goes quiet after this long without use. "never" is possible.
+    /// with a member on an older release stops its heartbeats after this long without use. "never" is possible.
     "quiet_after": [config.quiet_after], Time, 0..=ANY, Live;
     /// Whether leaders read under leases, without a round over the network. Turn it off where machines may be
     /// suspended, or where their hardware's clocks run more than 1 % apart.
@@ -84,10 +85,10 @@ table! {
     /// A leader ends its lease this much early: below `election_timeout_min`. More allows for coarser clocks, but more
     /// reads take a round over the network.
     "lease_slack": [core.shard.raft.lease_slack_ns], Time, 0..=ANY, Live;
-    /// Deadline of calls in the node's own process that name none. A longer one outlasts more trouble, but reports it
-    /// later. A client keeps the value that it was made with.
+    /// Timeout of calls in the node's own process that don't set their own. A longer one outlasts longer outages, but
+    /// reports them later. A client keeps the value that it was made with.
     "timeout": [config.timeout], Time, 1..=ANY, Live;
-    /// Requests under way per core. Further ones are refused as busy. More take up longer bursts, but wait longer and
+    /// Requests under way per core. Further ones are refused as busy. More absorb longer bursts, but wait longer and
     /// take more memory.
     "requests_max": [config.requests_max], Count, 1..=1 << 24, AtStart;
     /// Remote clients at once. Further ones are refused. Each takes a file descriptor.
@@ -96,12 +97,12 @@ table! {
     "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
     /// Size of a shard's in-memory log at which the shard flushes its state. More means fewer flushes, but more memory.
     "flush_log_bytes": [config.flush_log_bytes], Bytes, 1..=ANY, Live;
-    /// Size of a shard's in-memory log from which on slow followers must catch up by a snapshot: at least
-    /// `flush_log_bytes`. A log that is smaller than half of the shard's state is kept for them all the same. A large
-    /// shard flushes at half of its state, or at this size: less takes less memory, but more compaction.
+    /// Size of a shard's in-memory log above which slow followers must catch up by a snapshot: at least
+    /// `flush_log_bytes`. A log that is smaller than half of the shard's state is still kept for them. A large shard
+    /// flushes at half of its state, or at this size: less takes less memory, but more compaction.
     "log_bytes_max": [config.log_bytes_max], Bytes, 0..=ANY, Live;
-    /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. From
-    /// half of it on, slow followers must catch up by snapshots. At all of it, writes are refused as busy.
+    /// Memory for the logs of all shards, divided among the cores: at least twice `flush_log_bytes` per core. At half
+    /// of it, slow followers must catch up by snapshots. When it is used up, writes are refused as busy.
     "log_memory_bytes": [config.log_memory_bytes], Bytes, 0..=ANY, Live;
 
     /// The file with the CAs that peers and clients must have their certificates from, and with the lists of revoked
@@ -129,7 +130,7 @@ table! {
     /// The window in bytes; one message always fits. More keep a long network path busy, but all shards' windows share
     /// `send_queue_bytes_max`.
     "raft.inflight_bytes_max": [core.shard.raft.inflight_bytes_max], Bytes, KIB..=256 * MIB, Live;
-    /// Bytes of a shard's writes that wait for their commit. Further ones are refused as busy. More take up longer
+    /// Bytes of a shard's writes that wait for their commit. Further ones are refused as busy. More absorb longer
     /// bursts, but wait longer.
     "raft.uncommitted_bytes_max": [core.shard.raft.uncommitted_bytes_max], Bytes, KIB..=GIB, Live;
     /// Rounds of reads that a shard's follower may wait for at its leader. More suit a long network path, but take more
@@ -149,20 +150,21 @@ table! {
     /// Bytes that one shard proposes in one turn; one write always fits. More favour a busy shard over the others.
     "turn.shard_propose_bytes_max": [core.shard.turn_bytes_max], Bytes, KIB..=64 * MIB, Live;
 
-    /// A shard keeps the results of an exactly-once client for at least this long after the client's last write to it.
-    /// Keep it above the clients' deadlines. A shorter time frees memory sooner.
+    /// A client session expires on a shard no sooner than this after its last exactly-once write there. Keep it above
+    /// the clients' timeouts. A shorter time frees memory sooner.
     "sessions.expire_after": [core.sessions.expire_after_ns], Time, 1000 * MS..=ANY, Live;
-    /// Memory for one shard's results of exactly-once writes. From three quarters of it on, new ones are refused as
-    /// busy. The value of the shard's leader counts. Each flush of the shard writes all of its results.
+    /// Memory for one shard's session table, which holds the results of exactly-once writes. At three quarters of it,
+    /// new ones are refused as busy. The value on the shard's leader applies. Each flush of the shard writes the whole
+    /// table.
     "sessions.shard_bytes_max": [core.sessions.shard_bytes_max], Bytes, 64 * KIB..=32 * MIB, Live;
-    /// Memory for the results of all shards of a core. At all of it, the shards that the core leads refuse exactly-once
-    /// writes as busy, unless these let older results go.
+    /// Memory for the session tables of all shards of a core. When it is used up, the shards that the core leads refuse
+    /// exactly-once writes as busy, except those that free older results.
     "sessions.core_bytes_max": [core.sessions.core_bytes_max], Bytes, 64 * KIB..=ANY, Live;
 
     /// Bytes of a snapshot that a follower pulls at a time: a multiple of 4096. More catch up faster, but delay other
     /// messages.
     "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
-    /// Shards that a core flushes or snapshots at once. More free memory sooner, but take the disk from the log.
+    /// Shards that a core flushes or snapshots at once. More free memory sooner, but compete with the log for the disk.
     "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
 
     /// Size of a log's first segment: a multiple of 4096. Each later one is twice as long, up to `segment_bytes_max`. A
@@ -179,14 +181,13 @@ table! {
     "wal.frame_gap": [core.frame_gap_ns], Time, 0..=10 * MS, Live;
     /// Largest size of one synced write. Larger ones need fewer syncs, but each takes longer.
     "wal.frame_bytes_max": [config.wal.frame_bytes_max], Bytes, 16 * KIB..=4 * MIB, Live;
-    /// Segments kept ready. More take up longer bursts, but take more of the disk.
+    /// Segments kept ready. More absorb longer bursts, but take more of the disk.
     "wal.spares": [config.wal.spares], Count, 0..=ANY, LiveUpTo(16);
-    /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that hold back old
-    /// segments are flushed. At four times this size, writes are refused as busy. The cores share it equally, but
-    /// each may use at least four segments. A restart reads the whole log.
+    /// Size of a node's log in use: at least four times `segment_bytes_max`. Beyond it, shards that keep old segments
+    /// from being freed are flushed. At four times this size, writes are refused as busy. The cores share it equally,
+    /// but each may use at least four segments. A restart reads the whole log.
     "wal.bytes_max": [config.wal.bytes_max], Bytes, 0..=ANY, Live;
-    /// Bytes that may wait for the log before requests are refused as busy. More take up longer bursts, but wait
-    /// longer.
+    /// Bytes that may wait for the log before requests are refused as busy. More absorb longer bursts, but wait longer.
     "wal.queued_bytes_max": [config.wal.queued_bytes_max], Bytes, 0..=ANY, Live;
     /// A core stops leading if a write to its log takes longer than this while other nodes commit: at least
     /// `heartbeat_interval`. "auto" = `election_timeout_max`. A shorter time leaves a dead disk sooner, but moves
@@ -199,20 +200,20 @@ table! {
     /// Where the shards' state is kept. "memory": in memory, saved whole from time to time. "lsm": in tables on disk.
     /// The store's other settings are for "lsm", and for all shards together.
     "store.kind": [config.store], Text, 0..=ANY, Never;
-    /// Memory for what isn't in tables yet. From half of it on, the shards with the most are flushed. At all of it,
-    /// writes are refused as busy. Give it 256 KiB for each shard that is written, or flushes make tiny tables.
+    /// Memory for memtables. At half of it, the shards with the largest ones are flushed. When it is used up, writes
+    /// are refused as busy. Give it 256 KiB for each shard that is written, or flushes make tiny tables.
     "store.write_buffer_bytes": [lsm().write_buffer_bytes], Bytes, MIB..=ANY, AtStart;
-    /// Memory for blocks that were read from tables. With more, fewer reads need the disk.
+    /// Memory for the block cache. With more, fewer reads need the disk.
     "store.cache_bytes": [lsm().cache_bytes], Bytes, MIB..=ANY, AtStart;
     /// Table files that are kept open. With more, fewer reads have to open one.
     "store.open_files_max": [lsm().open_files_max], Count, 16..=ANY, AtStart;
     /// Bytes that flushes and compaction together may write per second. Flushes go beyond it while memory is short.
-    /// More keep up with more writes, but take the disk from the log.
+    /// More keep up with more writes, but compete with the log for the disk.
     "store.background_bytes_per_second": [lsm().background_bytes_per_second], Bytes, MIB..=ANY, Live;
     /// Bytes that a flush or a compaction hands to the disk at a time. More write tables faster, but the log's writes
     /// wait behind them.
     "store.step_bytes": [compaction.step_bytes], Bytes, 64 * KIB..=16 * MIB, Live;
-    /// A shard is compacted when this many flushed tables wait. With more, rows are written anew less often, but reads
+    /// A shard is compacted when this many flushed tables wait. With more, rows are rewritten less often, but reads
     /// look into more tables.
     "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
     /// Size of the tables that compaction writes. Larger ones make fewer files, but longer compactions.

@@ -41,7 +41,7 @@ impl Default for TlsSettings {
 }
 
 impl Config {
-    /// Has the node talk to peers and clients by mutual TLS only. Its certificate must name its number.
+    /// Makes the node talk to peers and clients by mutual TLS only. Its certificate must name its node id.
     ///
     /// ```no_run
     /// use floe::{Config, Engine, Tls};

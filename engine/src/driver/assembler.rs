@@ -64,7 +64,7 @@ impl Partial {
         self.header_have == 0
     }
 
-    /// Makes room for the body. The header was checked, so a damaged length allocates nothing.
+    /// Allocates the body. The header was checked, so a damaged length allocates nothing.
     fn begin_body(&mut self, head: FrameHead) {
         self.body = Some(Body { head, bytes: AlignedVec::with_capacity(head.body_len()) });
     }

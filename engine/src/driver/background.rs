@@ -33,7 +33,7 @@ const PIECE: usize = 1 << 20;
 /// writes that.
 const CACHED_BYTES: i64 = 64 << 20;
 
-/// Pause before a write of the log is tried again that found no room.
+/// Pause before a write of the log is retried on a full disk.
 pub(super) const FULL_PAUSE: Duration = Duration::from_millis(100);
 
 /// How a call has changed a file's name, for a driver that keeps files open.
@@ -70,7 +70,7 @@ enum Kind {
     File,
     /// New segments of the log.
     Create,
-    /// Writes of a log that aren't direct. A write that waits for room must not hold up calls that make room.
+    /// Writes of a log that aren't direct. A write that waits for free space must not hold up the calls that free some.
     Write,
     /// Removals: the space of a long file may take a while to be given back.
     Remove,
@@ -225,7 +225,7 @@ struct Disk {
     root: PathBuf,
     /// What the core's log writes. New segments are made at that pace.
     log_writes: LogWrites,
-    /// The core has ended: nobody waits for a descriptor or for room any more.
+    /// The core has ended: nobody waits for a descriptor or for free space any more.
     is_over: AtomicBool,
 }
 
@@ -239,7 +239,7 @@ impl Disk {
         open_files::patiently(|| self.is_over.load(Ordering::Relaxed), attempt)
     }
 
-    /// Tries again until there is room. A file system that copies on write needs room for an overwrite, too.
+    /// Retries until the disk has free space. A copy-on-write file system needs some for an overwrite, too.
     fn with_room(&self, mut attempt: impl FnMut() -> Result<(), DiskError>) -> Result<(), DiskError> {
         loop {
             match attempt() {

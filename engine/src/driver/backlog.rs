@@ -1,13 +1,14 @@
 //! Writes of a burst that wait outside the worker until the writes before them are done.
 //!
 //! A leader proposes much faster than its followers take. Tens of thousands of writes at once would queue up in the
-//! connections, and a follower would hear nothing of some of its groups for longer than an election timeout.
+//! connections, and a follower would hear nothing of some of its groups for longer than an election timeout. So a burst
+//! enters the replicas a few thousand writes at a time.
 
 use crate::access::load_shedder::BACKLOG_BYTES_MAX;
 use crate::seam::Input;
 use std::collections::VecDeque;
 
-/// See the head of this file.
+/// The queue of admitted writes that the worker hasn't been given yet.
 #[derive(Default)]
 pub(super) struct Backlog {
     /// From old to new, each with its bytes.

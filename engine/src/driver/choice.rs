@@ -1,4 +1,8 @@
-//! Which driver a node gets.
+//! Chooses a node's driver.
+//!
+//! `Driver` is a released enum and has no variant for epoll. So `Driver::Ring` means the ring where io_uring is
+//! allowed, and epoll elsewhere. The setting `driver` names a `DriverKind`, and a node that names one never falls back
+//! to epoll.
 
 use super::probe::{self, Need, ProbeError};
 use crate::config::DriverKind;

@@ -43,7 +43,7 @@ pub(super) struct Collected {
     pub(super) leaves_peers: bool,
 }
 
-/// See the head of this file.
+/// A core's worker with its mailbox, waiting callers and admission control, as every real driver runs it.
 pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
@@ -52,7 +52,7 @@ pub(super) struct CoreHost {
     worker: Worker,
     /// Requests taken in one turn.
     posts_max: usize,
-    /// Questions how the replicas stand, each with the part of its answer that is ready.
+    /// Status requests, each with the part of its answer that is ready.
     asked: VecDeque<(Sender<Vec<ShardStatus>>, Vec<ShardStatus>)>,
     pub(super) inputs: Vec<Input>,
     pub(super) effects: Effects,
@@ -152,8 +152,8 @@ impl CoreHost {
         collected
     }
 
-    /// Goes on with the answer to the oldest question how the replicas stand. Each turn adds a part, so that no
-    /// heartbeat waits for thousands of replicas.
+    /// Goes on with the answer to the oldest status request. Each turn adds a part, so that no heartbeat waits for
+    /// thousands of replicas.
     fn look_at_replicas(&mut self) {
         let Some((reply, mut statuses)) = self.asked.pop_front() else { return };
         let last = statuses.last().map(|status: &ShardStatus| status.shard);

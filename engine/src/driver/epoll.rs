@@ -35,7 +35,7 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     })
 }
 
-/// See the head of this file.
+/// The proactor on epoll: the descriptors that operations wait for, and the threads that write the log.
 struct Poller {
     set: Epoll,
     watched: BTreeMap<u64, Watched>,

@@ -1,5 +1,8 @@
-//! The driver for real nodes: one thread with one glommio executor per core. Only this file and those below
-//! `driver/glommio/` import glommio.
+//! The glommio driver: one thread with one executor per core. Only this file and those below `driver/glommio/` import
+//! glommio.
+//!
+//! The dependency is the crate `glommio-ng`, because the C code in glommio 0.9 doesn't compile against glibc 2.43. It
+//! is one person's release of the community's fork, so its version is pinned and it is behind a cargo feature.
 //!
 //! Everything of a core runs in one task, the `core_loop`; beside it there are a reader and a writer per
 //! connection (`net`), a task per write in flight (`files`) and the ticker.
@@ -9,8 +12,10 @@
 //!   when it loses its processor there for as long as the timer runs. The *ticker*, a task that sleeps 2 ms in a loop,
 //!   bounds that stall; no executor may run without it. Before its first turn the ticker bounds nothing, so the timer
 //!   is long. Nothing here needs a short one, because the core's loop parks after every turn.
-//! - While tasks keep yielding, or sleep for 0 or 1 ns, I/O is not polled. So the core's loop really parks after
-//!   every turn: until something happens, or for 1 us if something already waits.
+//! - While tasks keep yielding, or sleep for 0 or 1 ns, I/O is not polled. So the core's loop really parks after every
+//!   turn: until something happens, or for 1 us if something already waits.
+//! - An executor was seen asleep for good with work to do, its ticker included. So a thread outside of it *nudges* the
+//!   core regularly.
 //! - The first file opened with O_DIRECT must have data: glommio probes at offset 0 and caches
 //!   the answer per device.
 //! - Its listener sets SO_REUSEPORT, so two nodes could share a port in silence, and its `connect` resolves names on

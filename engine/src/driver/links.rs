@@ -37,7 +37,7 @@ pub(super) struct Opened {
     pub(super) assembler: Assembler,
 }
 
-/// See the head of this file.
+/// A core's live connections, by peer.
 pub(super) struct Links<L> {
     open: BTreeMap<CoreAddr, Entry<L>>,
     made: u64,

@@ -1,5 +1,5 @@
 //! The proactor on a bare io_uring. A turn's sends, receives, log writes and the wait for what comes next are one
-//! system call.
+//! system call. The kernel's threads submit the log's writes, because ext4 may make the submitter wait for its journal.
 //!
 //! Invariant: memory and descriptor of an operation belong to the operation from `Proactor::start` on, and come
 //! back with its completion. Nobody else can reach them meanwhile. A ring that is dropped with operations in
@@ -29,7 +29,7 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     })
 }
 
-/// Room for an operation in flight.
+/// A slot for an operation in flight.
 #[derive(Default)]
 struct Place {
     work: Option<Work>,
@@ -50,7 +50,7 @@ impl Default for Message {
     }
 }
 
-/// See the head of this file.
+/// The proactor on io_uring: a ring, and the operations in flight on it.
 pub(super) struct Uring {
     ring: IoUring,
     /// The operations in flight; an operation's place is its number for the kernel.

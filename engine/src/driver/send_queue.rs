@@ -1,10 +1,12 @@
 //! What waits to be sent on one connection, in two lines: urgent frames overtake all others.
 //!
 //! At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout, and heartbeats that came after it
-//! would cost its leader the leadership. So long frames leave cut into pieces, with urgent frames between them, and the
-//! kernel's own queue is kept short ([`sys::watch_connection`](crate::sys::watch_connection)).
+//! would cost its leader the leadership. So heartbeats and votes travel in urgent frames, long frames are cut into
+//! pieces with urgent frames between them, and the kernel holds at most 128 KiB of unsent bytes
+//! ([`sys::watch_connection`](crate::sys::watch_connection)).
 //!
-//! With TLS, bytes are sealed only when they are the next ones to leave: nothing can overtake a record.
+//! With TLS, bytes are encrypted only when they are next to leave, 64 KiB at a time, because records can't be
+//! reordered.
 
 use crate::codec::{self, PIECE_BYTES};
 use crate::seam::OutFrame;
@@ -23,7 +25,7 @@ struct Part {
     is_last: bool,
 }
 
-/// See the head of this file.
+/// The frames that wait to be sent on one connection, urgent ones first.
 pub(super) struct SendQueue {
     urgent: VecDeque<Part>,
     others: VecDeque<Part>,

@@ -87,7 +87,7 @@ impl Pace {
     }
 }
 
-/// Makes an empty file read as `len` zeros, with room on the disk for all of them.
+/// Makes an empty file read as `len` zeros, with disk space allocated for all of them.
 ///
 /// The zeros go past the page cache where the file system can: they would be copied there for nothing, and the log's
 /// direct writes would have to drop them from it again. What goes through the cache is synced piece by piece.
@@ -102,7 +102,7 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
     };
     let (mut at, mut pace) = (0, Pace::new(log.bytes.load(Ordering::Relaxed)));
     while at < len {
-        // If the file system can't reserve room, or has none, the writes below go on or say so.
+        // If the file system can't reserve space, or has none, the writes below go on or say so.
         if log.are_large() && sys::reserve(&file, len).is_ok() {
             break;
         }

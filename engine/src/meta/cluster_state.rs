@@ -19,7 +19,7 @@ pub struct ClusterStateSetup {
     pub cluster: u128,
     /// The settings that the first shards were made from.
     pub founding: Founding,
-    /// This node. Its store and its boot epoch follow when it has booted.
+    /// This node. Its directory id and its boot epoch follow when it has booted.
     pub node_info: NodeInfo,
     /// The nodes in `members`, with their addresses.
     pub listed: BTreeMap<NodeId, String>,
@@ -33,14 +33,15 @@ pub struct ClusterStateSetup {
     pub interval_ns: Nanos,
 }
 
-/// See the head of this file.
+/// A node's shared view of its cluster: its copy of the registry, its peers, and the news between its cores and the
+/// placement driver.
 #[derive(Debug)]
 pub struct ClusterState {
     pub(crate) setup: ClusterStateSetup,
     pins: Mutex<Pins>,
 }
 
-/// What is pinned to the cluster state.
+/// The part of the cluster state that is behind its lock.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
     pub node_info: NodeInfo,
@@ -89,7 +90,8 @@ pub(crate) struct Missed {
     pub start: Bytes,
     /// Since when no replica here is known to have that key.
     pub since: Nanos,
-    /// The shard's replica on this node, as the directory listed it when the placement driver heard this store.
+    /// The shard's replica on this node, as the directory listed it when the placement driver heard from this data
+    /// directory.
     pub listed: Option<ReplicaId>,
 }
 
@@ -153,8 +155,8 @@ impl ClusterState {
         _ = if is_current { nodes.remove(&node) } else { nodes.insert(node) };
     }
 
-    /// The random identity of the cluster: the store of its first placement driver. A lone founder is that placement
-    /// driver. Founders from a list of members learn it with the first registry, and have 0 until then.
+    /// The random identity of the cluster: the directory id of its first placement driver. A lone founder knows it at
+    /// once. Founders from a list of members learn it with the first registry, and have 0 until then.
     pub fn origin(&self) -> u128 {
         let pins = self.pins();
         match &pins.registry {
@@ -306,7 +308,7 @@ impl ClusterState {
         self.registry()?.node(node.0).cloned()
     }
 
-    /// Has this node's copy of the registry accept another store under a number, without the meta shard. A newer
+    /// Has this node's copy of the registry accept another directory id under a number, without the meta shard. A newer
     /// registry ends that.
     pub(crate) fn forget_store(&self, node: NodeId) {
         if let Some(registry) = &mut self.pins().registry

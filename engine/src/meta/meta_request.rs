@@ -1,7 +1,8 @@
 //! Meta requests to the placement driver, and their replies. Their archived layouts are part of the protocol.
 //!
 //! A meta request may be sent again when its answer is late, so copies of it can arrive at any time. A copy of a
-//! [`MetaRequest::ChangeAt`] or a [`MetaRequest::SplitAt`] has no effect once the registry has changed.
+//! [`MetaRequest::ChangeAt`] or a [`MetaRequest::SplitAt`] has no effect once the registry has changed. Each accepted
+//! change raises the registry's version, even one that finds nothing to do.
 
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
@@ -21,7 +22,7 @@ const MAGIC: &[u8] = b"floemet2";
 pub struct NodeInfo {
     /// Its number. While it joins, that is the one which its certificate names, or 0.
     pub node: u64,
-    /// Its data directory.
+    /// Its directory id.
     pub store: u128,
     /// The boot epoch of its start.
     pub boot_epoch: u64,
@@ -41,7 +42,7 @@ pub struct Report {
     pub(crate) room: u64,
     pub(crate) replicas: u64,
     pub(crate) has_meta_replica: bool,
-    /// Whether its state machine can.
+    /// Whether the node's state machine implements `split`.
     pub(crate) can_split: bool,
     /// Shards that it leads and that have changed, and those of which it knows no leader.
     pub(crate) shards: Vec<ShardReport>,
@@ -69,7 +70,7 @@ pub enum MetaRequest {
     /// The registry is to change, whatever has happened since this was sent. The reply is a committed registry that has
     /// the change. Nodes join with this; operators use it only with older releases.
     Change(Change),
-    /// How does the cluster stand?
+    /// What is the cluster's status?
     Status,
     /// Why is this shard where it is?
     Explain(u64),
@@ -94,7 +95,7 @@ pub enum MetaRequest {
 /// A change of the registry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A store asks for a number. It names its kind of state machine.
+    /// A new data directory asks for a node number. It names its kind of state machine.
     Join(NodeInfo, String),
     /// This node's replicas are to move away.
     Drain(u64),
@@ -133,7 +134,7 @@ pub enum Reply {
         term: u64,
         /// The registry, if it is newer than the node's copy.
         registry: Option<Registry>,
-        /// How the cluster stood a moment ago.
+        /// The cluster's status a moment ago.
         status: Box<ClusterStatus>,
         /// Encoded descriptors that are newer than those in the report.
         newer: Vec<Vec<u8>>,

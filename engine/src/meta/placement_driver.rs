@@ -1,8 +1,8 @@
 //! The placement driver: the meta shard's leader in one term. It hears reports, answers operators, and decides what
 //! changes.
 //!
-//! It works on a draft of the committed registry. Its core writes the draft if that differs. A write may be lost, so
-//! the placement driver takes nothing for done that it doesn't find in the committed registry.
+//! It works on a draft of the committed registry. Its core writes the draft if that differs. A write may be lost, so a
+//! change counts as done only once it is in the committed registry.
 
 use super::directory::{Directory, Listing};
 use super::meta_request::{Change, MetaRequest, NodeInfo, Reply, Report};
@@ -131,7 +131,7 @@ impl PlacementDriver {
         })
     }
 
-    /// Whether the placement driver has been in office long enough to judge: everybody who runs has reported.
+    /// Whether the placement driver has led for long enough that every live node has reported.
     pub fn is_informed(&self, now: Nanos, registry: &Registry) -> bool {
         let has_all = || {
             registry.members().all(|record| {
@@ -205,7 +205,7 @@ impl PlacementDriver {
         draft.plan_splits(&self.directory, is_led, is_stuck);
     }
 
-    /// How the cluster stands, and the moves that may begin now.
+    /// The cluster's status, and the moves that may begin now.
     fn survey(&mut self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
         let mut sweep = std::mem::take(&mut self.sweep);
         let surveyed = self.planner(now, registry).survey(self.me, &mut sweep);
@@ -270,7 +270,7 @@ impl PlacementDriver {
             record.standing = match record.standing {
                 MemberState::Draining if is_empty && has_tidied => MemberState::Gone,
                 MemberState::Evicting if is_empty => MemberState::Evicted,
-                // Somebody has given it a replica by hand, so its store counts again.
+                // Somebody has given it a replica by hand, so its directory id counts again.
                 MemberState::Evicted if !is_empty && self.notes(node).replicas > 0 => MemberState::Active,
                 other => other,
             };
@@ -508,7 +508,7 @@ fn set_standing(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<
                 "node {node} is the last node that takes replicas: let another one join first"
             ));
         }
-        // The next store that reports under the number gets it.
+        // The next data directory that reports under the number gets it.
         (MemberState::Evicted, _) => (record.standing, record.node_info.store) = (wanted, 0),
         _ => record.standing = wanted,
     }

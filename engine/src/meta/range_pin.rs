@@ -23,25 +23,25 @@ pub struct RangePin {
 }
 
 impl RangePin {
-    /// A pin without rules, from `start`, inclusive, to `end`, exclusive.
+    /// A pin of the keys from `start`, inclusive, to `end`, exclusive. It has no rules yet.
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
         let (start, end) = (start.as_ref().to_vec(), end.as_ref().to_vec());
         Self { start, end, may_split: true, replication: None, labels: Vec::new() }
     }
 
-    /// A pin without rules, of all keys that begin with `prefix`.
+    /// A pin of all keys that begin with `prefix`. It has no rules yet.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         let KeyRange { start, end } = KeyRange::prefix(Bytes::copy_from_slice(prefix.as_ref()));
         Self::range(start, end)
     }
 
-    /// Forbids splits within the range, so that its keys can go on being written in one batch.
+    /// Forbids splits within the range, so that one batch can always write any of its keys.
     #[must_use]
     pub fn no_split(self) -> Self {
         Self { may_split: false, ..self }
     }
 
-    /// Gives each of the range's shards so many voters.
+    /// Sets the number of voters of each shard in the range.
     #[must_use]
     pub fn replication(self, voters: u32) -> Self {
         Self { replication: Some(voters), ..self }

@@ -12,14 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-/// What a cluster moves by itself. It carries out drains and moves by hand in any case.
+/// Which replicas a cluster moves automatically. Drains and manual moves are carried out in every mode.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Balance {
-    /// Nothing. A cluster that was founded from a list of members begins with this.
+    /// None. The default of a cluster that was founded from a list of members.
     Off,
     /// Replicas of dead nodes are replaced, and shards with too few replicas get more.
     RepairOnly,
-    /// Besides, replicas spread over zones and nodes. A cluster that grew from one node begins with this.
+    /// As `RepairOnly`, and replicas are also rebalanced over zones and nodes. The default of a cluster that grew from
+    /// one node.
     Full,
 }
 
@@ -33,31 +34,32 @@ impl fmt::Display for Balance {
     }
 }
 
-/// The settings of the whole cluster. They lie in the meta shard, and outlast restarts.
+/// The cluster-wide settings. They are stored in the meta shard, and survive restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Policy {
-    /// What the cluster moves by itself.
+    /// Which replicas the cluster moves automatically.
     pub balance: Balance,
     /// Voters that each shard should have: 1 to 7. It begins as the founders' `replication`.
     pub replication: u32,
-    /// A node counts as dead after this long a silence. At least 1 s; default ten minutes.
+    /// A node counts as dead after it has been silent for this long. At least 1 s; default ten minutes.
     pub dead_after: Duration,
-    /// Moves that a node feeds at a time, and moves that it receives: 1 to 64. Eight shards below 1 MiB count as one.
+    /// Concurrent moves that a node sends, and that it receives: 1 to 64 each. Eight shards below 1 MiB count as one.
     /// Default 2.
     pub moves_per_node: u32,
     /// Bytes per second that a node sends for moves, and that it receives, as a mean over several moves. At least 1
     /// MiB; default 64 MiB.
     pub move_bytes_per_second: u64,
-    /// A shard splits at this size, or at an eighth of it if its machine keeps everything in memory. 0 = never, else at
-    /// least 1 MiB. Default 512 MiB; 0 in a cluster that an earlier release has founded, or a node without an address.
+    /// A shard splits at this size, or at an eighth of it if its state machine keeps everything in memory. 0 = never,
+    /// else at least 1 MiB. Default 512 MiB; 0 in a cluster that an earlier release has founded, or a node without an
+    /// address.
     pub split_bytes: u64,
-    /// A shard splits if its leader gets so many requests per second for ten seconds, and some key parts them evenly.
-    /// Reads under a lease don't count. 0 = never, else at least 20. Default 10,000 in a new cluster that grows from
-    /// one node, and 0 in others.
+    /// A shard splits if its leader gets this many requests per second for ten seconds, and some key divides them
+    /// evenly. Reads under a lease don't count. 0 = never, else at least 20. Default 10,000 in a new cluster that grows
+    /// from one node, and 0 in others.
     pub split_load: u32,
-    /// `balance` becomes [`Balance::Full`] when a shard first splits by itself. A new cluster that is founded from a
-    /// list of members begins so. It is cleared unless `balance` is off.
+    /// Whether `balance` becomes [`Balance::Full`] at the first automatic split. It is set in a new cluster that is
+    /// founded from a list of members, and is cleared whenever `balance` isn't off.
     pub balance_after_split: bool,
 }
 
@@ -106,7 +108,7 @@ pub enum MemberState {
     Active,
     /// The operator takes the node out of its shards.
     Evicting,
-    /// The node is in no shard, so its number may come back with another store.
+    /// The node is in no shard, so its number may come back with another data directory.
     Evicted,
     /// The node's replicas move away.
     Draining,
@@ -117,19 +119,19 @@ pub enum MemberState {
 /// One node in the registry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NodeRecord {
-    /// What the node said of itself last. A founder that hasn't reported yet has store 0.
+    /// What the node said of itself last. A founder that hasn't reported yet has the directory id 0.
     pub node_info: NodeInfo,
     /// What the operator wants of it.
     pub standing: MemberState,
 }
 
 impl NodeRecord {
-    /// Whether the node's number belongs to another store than this one.
+    /// Whether the node's number belongs to another data directory than this one.
     pub fn has_other_store(&self, store: u128) -> bool {
         ![0, store].contains(&self.node_info.store) && self.standing != MemberState::Evicted
     }
 
-    /// Whether this store has been started later than under this boot epoch.
+    /// Whether this data directory has been started later than under this boot epoch.
     pub fn has_later_start(&self, store: u128, boot_epoch: u64) -> bool {
         self.node_info.store == store && self.node_info.boot_epoch > boot_epoch
     }
@@ -185,7 +187,7 @@ impl SplitRecord {
 pub struct Registry {
     /// Rises with each change.
     pub version: u64,
-    /// The store of the first placement driver. It tells clusters apart that have the same number.
+    /// The directory id of the first placement driver. It tells apart clusters that have the same number.
     pub(crate) origin: u128,
     pub(crate) cluster: u128,
     /// The fields of [`Founding`], for nodes that join.
@@ -248,7 +250,7 @@ impl Registry {
         found.ok_or_else(|| format!("there is no node {node}; `floe status` shows the cluster's nodes"))
     }
 
-    /// The node that has this store.
+    /// The node that has this directory id.
     pub fn owner_of(&self, store: u128) -> Option<&NodeRecord> {
         self.nodes.iter().find(|record| record.node_info.store == store)
     }

@@ -2,7 +2,8 @@
 //!
 //! A boundary that an operator wants is a *cut*, and waits in the registry. Leaders report the keys at which their
 //! shards should split by size or by load. Either becomes an order, which gives the next shard id to one parent, one
-//! range epoch and one key. A shard has one order at a time, to split or to move.
+//! range epoch and one key. So a second proposal of an order has no effect, and no two shards get one id. Every node
+//! has a meta shard for these ids, even one without an address. A shard has one order at a time, to split or to move.
 //!
 //! A cancelled order stays in the registry, because a leader with an older copy may still carry it out. It asks the
 //! parent to raise its range epoch without a split. The parent's log decides which of the two happens. Either way the
@@ -191,7 +192,7 @@ impl Registry {
         let cuts = Vec::from_iter(from_start.take_while(|key| range.contains(key)));
         let wish =
             shard.split_at.as_ref().filter(|key| range.is_parted_by(key) && self.pin_against(key).is_none());
-        // The middle one first, so that both halves go on side by side.
+        // The middle one first, so that parent and child go on splitting in parallel.
         cuts.get(cuts.len() / 2).copied().or(wish).cloned()
     }
 

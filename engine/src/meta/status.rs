@@ -6,7 +6,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
-/// How a cluster stands, as the leader of its meta shard knows it. Figures are up to a second old.
+/// The state of a cluster, as the leader of its meta shard knows it. Figures are up to a second old.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterStatus {
@@ -20,18 +20,18 @@ pub struct ClusterStatus {
     pub nodes: Vec<ClusterNode>,
     /// The moves under way.
     pub moves: Vec<MoveStatus>,
-    /// Boundaries that were asked for, or are being made.
+    /// Splits that were requested or are in progress.
     pub splits_pending: u64,
     /// The rules for ranges.
     pub pins: Vec<RangePin>,
-    /// Shards in the directory, without the meta shard.
+    /// The number of shards, without the meta shard.
     pub shards: u64,
     /// The id that the next new shard gets. That of a cancelled split stays unused.
     pub next_shard: u64,
-    /// Shards with fewer voters on nodes that are heard than [`Policy::replication`]. In a cluster of more than 2,048
-    /// shards they are counted in slices, which takes some seconds.
+    /// Shards that have fewer than [`Policy::replication`] voters on live nodes. In a cluster of more than 2,048
+    /// shards, counting them takes some seconds.
     pub under_replicated: u64,
-    /// Why a replica that should move doesn't; empty if none is held up.
+    /// Why a replica that should move can't; empty if no move is blocked.
     pub hindrance: String,
     /// Whether every shard has a leader, no move or split is under way, and none waits for its turn.
     pub is_settled: bool,
@@ -44,7 +44,7 @@ impl ClusterStatus {
     }
 }
 
-/// Something that a cluster is to do.
+/// An operation that the cluster has to carry out.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Order {
@@ -52,7 +52,7 @@ pub enum Order {
     MetaWrite,
     /// The drain or the eviction of this node.
     Leave(u64),
-    /// The boundaries that were asked for, and for which no split has begun.
+    /// The requested shard boundaries for which no split has begun.
     Boundaries,
     /// The split of this shard.
     Split(u64),
@@ -66,7 +66,7 @@ pub enum Order {
 pub struct StuckOrder {
     /// The order.
     pub order: Order,
-    /// For how long it has made no progress. That time begins anew with each leader of the meta shard.
+    /// For how long it has made no progress. The time restarts with each new leader of the meta shard.
     pub stuck_for: Duration,
     /// The order, what it waits for and how to end it, in words.
     pub reason: String,
@@ -86,13 +86,13 @@ pub struct ClusterNode {
     pub node: u64,
     /// Where others reach it.
     pub address: String,
-    /// Such as `zone=a`.
+    /// Its labels, such as `zone=a`.
     pub labels: Vec<String>,
     /// Its state.
     pub state: NodeState,
-    /// Its replicas.
+    /// The number of its replicas.
     pub replicas: u64,
-    /// Shards that it leads.
+    /// The number of shards that it leads.
     pub leads: u64,
     /// The size of the shards that it has replicas of, as their leaders measure it.
     pub bytes: u64,
@@ -102,15 +102,15 @@ pub struct ClusterNode {
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeState {
-    /// The node reports.
+    /// The node sends its regular reports.
     Up,
     /// The node hasn't reported for three seconds.
     Silent,
-    /// The node hasn't reported for [`Policy::dead_after`], while two thirds of the nodes do. It may come back.
+    /// The node hasn't reported for [`Policy::dead_after`], although two thirds of the nodes have. It may come back.
     Dead,
     /// The node was evicted, and gets no replicas until it is admitted.
     Evicted,
-    /// The node's replicas move away.
+    /// The node's replicas are being moved away.
     Draining,
     /// The node was drained, and may be switched off for good.
     Gone,
@@ -127,7 +127,7 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// One move.
+/// The progress of one replica's move.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MoveStatus {
@@ -157,7 +157,7 @@ impl fmt::Display for MoveStatus {
     }
 }
 
-/// Where a shard is, and why.
+/// Where a shard's replicas are placed, and why.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Explanation {

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! +-----------+---------+---------+-----------+------------+------------+-------------+-------------+
-//! | magic  8  | ver. 4  | flags 4 | cluster 16| node 8     | store  16  | boot epoch 8| sets 4      |
+//! | magic  8  | ver. 4  | flags 4 | cluster 16| node 8     | dir id 16  | boot epoch 8| sets 4      |
 //! +-----------+---------+---------+-----------+------------+------------+-------------+-------------+
 //! | members 4 | shards 4 | replication 4 | per set: first stream 4, cores 2, 0 2  ...               |
 //! +-----------+----------+---------------+----------------------------------------------------------+
@@ -149,7 +149,7 @@ pub struct BootRecord {
     pub founding: Founding,
     /// How far the node is with making them.
     pub stage: Stage,
-    /// Made at the first start; every segment of the log bears it.
+    /// The directory id. It is drawn at the first start, and every segment of the log carries it.
     pub store_uuid: u128,
     /// Raised at every start; higher than any stream's, and durable before anything is sent.
     pub boot_epoch: u64,

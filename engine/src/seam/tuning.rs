@@ -55,16 +55,16 @@ pub struct WalSettings {
     pub frame_bytes_max: usize,
     /// Zeroed segments kept ready.
     pub spares: u32,
-    /// Bytes of a node's segments in use. Beyond it, shards that pin old segments are flushed or copied forward. Each
-    /// core has an equal part of it, but at least four segments. At four times its part, a core refuses writes as
-    /// [`BusyReason::LogSpace`](crate::BusyReason). A restart reads all segments in use. Up to five more segments per
-    /// core are kept ready. Default 512 MiB.
+    /// Bytes of a node's segments in use. Beyond it, shards that pin old segments are flushed, or their entries are
+    /// copied to a newer segment. Each core has an equal part of it, but at least four segments. At four times its
+    /// part, a core refuses writes as [`BusyReason::LogSpace`](crate::BusyReason). A restart reads all segments in use.
+    /// Up to five more segments per core are kept ready. Default 512 MiB.
     pub bytes_max: u64,
     /// Bytes that may wait for the log before new requests are refused.
     pub queued_bytes_max: usize,
     /// A core stops leading, and sends no heartbeats, while its oldest write to the log takes longer than this. If the
-    /// disk has answered later calls meanwhile, it is slow and not stuck: then the write may take ten times as long. At
-    /// least `heartbeat_interval`. A disk with more than 256 KiB to write gets up to a second more. Default: the upper
+    /// disk has completed later calls meanwhile, it is slow and not stuck, and the write may take ten times as long. A
+    /// disk with more than 256 KiB to write gets up to a second more. At least `heartbeat_interval`. Default: the upper
     /// election timeout.
     ///
     /// The default is about as long as another node needs to take over. A shorter wait would move leaders for a stall

@@ -141,7 +141,7 @@ impl Changes {
         }
         let text = current_for(&self.dir, list)?;
         let overwrite = |_| {
-            // A full disk may have no room for a new file, but the old file has as many bytes and can be overwritten.
+            // A full disk may have no space for a new file, but the old file has as many bytes and can be overwritten.
             let file = OpenOptions::new().write(true).open(&path)?;
             file.write_all_at(&text, 0).and_then(|()| file.sync_all())
         };

@@ -1,5 +1,6 @@
 //! A checkpoint saves a small memtable in the shard's snapshot and leaves it in memory. It lets the log go as a flush
-//! does, but makes no table. That takes two syncs instead of nine, and leaves nothing to compact.
+//! does, but makes no table. That takes two syncs instead of nine, and leaves nothing to compact. It needs no new kind
+//! of log record either. A shard takes one when it would be flushed only because it pins the log.
 //!
 //! ```text
 //!  0  magic "FLOELSM3"

@@ -2,8 +2,8 @@
 //! through deleted rows. So the first row of a queue is found at once, however many were deleted before it.
 //!
 //! A walk through many deleted rows notes where they begin and end ([`Search`]). Such walks are made by scans, and by a
-//! background thread that looks around some of the deleted rows ([`Lookout`]). A deleted range is a gap at once,
-//! unless its command deletes more ranges than there is room for.
+//! background thread that looks around some of the deleted rows ([`Lookout`]). A deleted range is a gap at once, unless
+//! its command deletes more ranges than can be remembered.
 //!
 //! Example: rows 1 to 9 of 10 are deleted, and a scan walked from the first to the last. The gap is "from the first key
 //! to 10, since command 9". Command 12 puts row 4: what is left are the gaps before and behind it.

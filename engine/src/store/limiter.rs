@@ -11,8 +11,8 @@
 //! have ascending numbers, so they can be synced from outside. And a merge shows every row that it keeps to a filter,
 //! which may wait. lsm-tree itself syncs each table when it is complete.
 //!
-//! A merge needs room for what it writes before it frees what it reads. It looks at the disk step by step, and gives up
-//! rather than take what flushes and the log need.
+//! A merge needs free space for what it writes before it frees what it reads. It checks the disk at each step, and
+//! gives up rather than take the space that flushes and the log need.
 
 use super::changes::Changes;
 use super::memtable::Budget;

@@ -7,7 +7,8 @@
 //!
 //! State hash: a chain over every command that was applied and what came of it, kept in flushes and snapshots. So it is
 //! equal on replicas that applied the same commands with the same results; unlike the memory store's it doesn't look at
-//! the rows, which would take a read per write.
+//! the rows, which would take a read per write. The hash finds replicas that applied different things, and checksums
+//! find damaged rows.
 
 use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, MEMTABLE_BYTES_MAX, Saved};
 use super::flush::{TreeFlush, body};
@@ -459,7 +460,7 @@ impl StateMachine for LsmStore {
         self.hash
     }
 
-    /// The memtables are shared, and each half notes for itself which ones it has flushed.
+    /// The memtables are shared, and parent and child each note which ones they have flushed.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
         let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());

@@ -1,8 +1,12 @@
 //! A memtable holds what a shard's tables don't have yet: the newest row per key, and the ranges that were deleted.
 //!
 //! Rows lie in the same kind of tree as the memory store's ([`RowTree`]). A copy of the tree is a view and takes no
-//! time. As long as somebody holds a copy, writes copy the nodes that they touch. So the tree has one version per key,
-//! as a flush wants it, and a hot key doesn't make the memtable grow.
+//! time. A view is one reference, needs no garbage collection, and costs only the shards that are read.
+//!
+//! As long as somebody holds a copy, writes copy the nodes that they touch. So the tree has one version per key, as a
+//! flush wants it, and a hot key doesn't make the memtable grow.
+//!
+//! Rows enter the tree in batches of up to 512, or at the next read ([`Active`]).
 //!
 //! Invariant: a row is newer than every range that covers it, because deleting a range removes the rows in it. So a
 //! key's row counts first. A key without a row is deleted if a range covers it. Otherwise the memtable doesn't know the
@@ -178,7 +182,7 @@ impl Active {
         self.memtable.bytes() + self.unsorted_bytes
     }
 
-    /// The same with the room that the list has for further rows.
+    /// The same with the list's unused capacity.
     pub(super) fn bytes(&self) -> u64 {
         let spare = self.unsorted.capacity() - self.unsorted.len();
         self.row_bytes() + (spare * size_of::<(StoredKey, Entry)>()) as u64

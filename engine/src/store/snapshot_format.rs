@@ -58,7 +58,7 @@ pub(super) struct RowReader {
 }
 
 impl RowReader {
-    /// A reader with room for `bytes` that wait. It grows when it must.
+    /// A reader with a buffer of `bytes`, which grows when it must.
     pub(super) fn with_room(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
     }

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Bytes of rows that are ingested together. Each batch costs a few syncs.
 const BATCH_BYTES: usize = 16 << 20;
-/// Room for the part that brings a batch above [`BATCH_BYTES`].
+/// Extra capacity for the part that brings a batch above [`BATCH_BYTES`].
 const ROOM_FOR_PARTS: usize = 1 << 20;
 
 /// A tree that no record names yet.

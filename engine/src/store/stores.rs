@@ -1,7 +1,7 @@
 //! What the durable stores of a node share: memory for memtables, caches, the directory that the trees lie in, and the
 //! threads that compact and clean up behind them. Cleaning up has a thread of its own: memtables that were flushed
-//! count against the budget until they are freed, which must not wait for a compaction of seconds. No thread
-//! starts before it has work.
+//! count against the budget until they are freed, which must not wait for a compaction of seconds. No thread starts
+//! before it has work, and only compactors stay when they are idle.
 //!
 //! Each step of compaction goes to the tree in which most tables wait for it. A tree in which they pile up takes no
 //! flushes, and so holds up the log of all shards of its core. (When trees took turns, one waited 50 s behind the

@@ -3,7 +3,7 @@
 //!
 //! A scan merges these layers. It jumps over ranges that are deleted or known to hold no rows (`gaps.rs`). It walks
 //! through other deleted rows one by one; after [`DELETED_MAX`] of them it ends its page, which says where the scan
-//! stands.
+//! goes on.
 
 use super::gaps::{Gaps, Search};
 use super::memtable::{Entry, Memtable, Range, Sealed, covering, successor};

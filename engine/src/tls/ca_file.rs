@@ -1,7 +1,9 @@
 //! [`CaFile`]: the CAs and the lists of revoked certificates that one file holds.
 //!
-//! rustls finds a list by its issuer's name, takes the first one, and never asks whether a trusted CA is itself
-//! revoked. So a list can be loaded and do nothing. Each such file is either made to work here, or refused.
+//! Revocation lists are kept in the CA file, so no setting has to be in place before the first revocation.
+//!
+//! rustls finds a list by its issuer's name, takes the first one, and never checks whether a trusted CA is itself
+//! revoked. So a list could be loaded and have no effect. Such a file is either made to work here, or refused.
 
 use super::TlsError;
 use super::pem::{self, Pem};

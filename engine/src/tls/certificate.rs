@@ -4,6 +4,9 @@
 //! |---|---|---|
 //! | node 3 | `node-3` | `node` |
 //! | a client | any | its [`Role`](super::Role), or none |
+//!
+//! A certificate names a node by its number and not by its host, because addresses change and nodes may share a host.
+//! So a node that joins asks for the number in its certificate, and the placement driver gives it that one or none.
 
 use super::TlsError;
 use super::pem::Pem;
@@ -53,7 +56,7 @@ impl fmt::Display for Holder {
     }
 }
 
-/// See the head of this file.
+/// The fields of an X.509 certificate that Floe uses: its holder, serial number and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// Whose it is.

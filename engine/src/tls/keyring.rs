@@ -21,7 +21,7 @@ const REMIND_EVERY_S: i64 = 24 * 3600;
 /// Clients without a role that a node's log names.
 const ROLELESS_MAX: usize = 100;
 
-/// See the head of this file.
+/// The certificate, key and trusted CAs of a node or a client. It makes and checks the cipher of each connection.
 pub struct Keyring {
     files: Tls,
     /// `None` for a client.
@@ -224,7 +224,7 @@ impl Keyring {
         if is_over && new.chain == old.chain { Ok(Some(said)) } else { Err(said) }
     }
 
-    /// How this end's TLS stands, without its clients.
+    /// This end's TLS status, without its clients.
     pub(crate) fn status(&self) -> TlsStatus {
         self.state.lock().status(self.is_required)
     }

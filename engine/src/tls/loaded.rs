@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// See the head of this file.
+/// The rustls configurations built from one version of the CA, certificate and key files.
 pub(super) struct Loaded {
     /// This end's certificate. It counts as expired when the first one of its chain is.
     pub own: Certificate,

@@ -1,5 +1,5 @@
-//! PEM files. The parsers of the libraries leave copies of a key in freed memory, and quote lines in their errors. Here
-//! every buffer has its final size from the start and is zeroed at its end.
+//! Reads PEM files. The libraries' parsers leave copies of a key in freed memory, and quote lines in their errors. Here
+//! every buffer has its final size from the start, and is zeroed when it is dropped.
 
 use super::TlsError;
 use base64ct::{Base64, Encoding};
@@ -18,7 +18,7 @@ const END: &str = "-----END ";
 const DASHES: &str = "-----";
 /// Tools write lines of 64 or 76 characters. Words of comments are shorter.
 const BASE64_LINE_MIN: usize = 40;
-/// Room for some hundred thousand revoked certificates.
+/// Enough for some hundred thousand revoked certificates.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A file's text.

@@ -7,7 +7,7 @@ const SOON_S: i64 = 14 * 24 * 3600;
 /// A CA is worth a warning in this last part of its lifetime. Replacing it takes far longer than a renewal.
 const CA_LAST_PART: i64 = 10;
 
-/// How a node's TLS stands.
+/// The state of a node's TLS: its certificate, its CA and its revocation lists.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsStatus {
@@ -19,16 +19,16 @@ pub struct TlsStatus {
     pub is_required: bool,
     /// Clients that are connected in plain text.
     pub plain_clients: u64,
-    /// Why nobody takes the certificate for a new connection: it has expired, or was revoked.
+    /// Why new connections refuse the certificate: it has expired, or was revoked.
     pub refused: Option<String>,
-    /// Why files that have changed aren't in use. The node goes on with the ones before.
+    /// Why the changed TLS files can't be used. The node goes on with the previous ones.
     pub unusable: Option<String>,
-    /// What the CA file in use says. It is empty for a node of an older release.
+    /// A summary of the CA file in use. It is empty for a node of an older release.
     #[rkyv(with = rkyv::with::Skip)]
     pub trust: TrustStatus,
 }
 
-/// What a node's CA file says.
+/// A summary of a node's CA file.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TrustStatus {
@@ -36,7 +36,7 @@ pub struct TrustStatus {
     pub lists: Vec<RevocationList>,
     /// The subject of the CA that expires first among those above the node's certificate.
     pub ca_name: String,
-    /// That CA's first and last second, since 1970.
+    /// The start and the end of that CA's validity, in seconds since 1970.
     pub ca_valid: Option<(i64, i64)>,
 }
 
@@ -46,7 +46,7 @@ pub struct TrustStatus {
 pub struct RevocationList {
     /// The subject of the CA that has issued the list.
     pub issuer: String,
-    /// The certificates that it revokes.
+    /// The number of certificates that it revokes.
     pub count: u64,
 }
 

@@ -46,7 +46,7 @@ struct AcceptorState {
 
 impl Acceptor {
     /// Starts accepting. `own` is this node, `known` are the nodes that may connect, `mailboxes` those of this node's
-    /// cores, in order; `gateway` serves clients, without it they are refused; `stores` are those of the peers;
+    /// cores, in order; `gateway` serves clients, without it they are refused; `stores` has the peers' directory ids;
     /// `keyring` is its TLS. `listener` must not have been bound with SO_REUSEPORT (std's never is), or two nodes could
     /// share a port without noticing.
     ///
@@ -142,8 +142,8 @@ fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorSt
         let shared = Arc::clone(shared);
         move || match greet(socket, &seat, &shared) {
             Ok(()) => {}
-            // A command that ended early, a probe that only looks whether somebody listens, or a stranger who has lost
-            // its seat.
+            // A command that ended early, a probe that only looks whether somebody listens, or a pending handshake that
+            // was evicted.
             Err(Failure::Channel(ChannelError::Io(error)))
                 if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(reason) => tracing::warn!(%from, %reason, "connection closed"),

@@ -28,9 +28,9 @@ pub(crate) enum ChannelError {
     NoTls,
 }
 
-/// See the head of this file.
+/// A blocking connection, with or without TLS, on which the handshake and the hellos are exchanged.
 pub(crate) struct Channel {
-    /// The lobby may shut it down.
+    /// Shared with the pending handshakes, which may shut it down.
     socket: Arc<TcpStream>,
     cipher: Option<Cipher>,
     /// What records have held and nobody has asked for yet.

@@ -37,7 +37,7 @@ pub struct DialSetup {
     pub core: u16,
     /// Who this node is.
     pub own: HelloIdentity,
-    /// The stores of the node's peers.
+    /// The directory ids of the node's peers.
     pub stores: Arc<PeerStores>,
     /// The node's TLS, if it has any.
     pub keyring: Option<Arc<Keyring>>,

@@ -1,13 +1,14 @@
 //! A node's side of its remote clients: who may come, and where each is served. No client has a thread of its own.
 //!
 //! Clients that come for rows are spread over the cores' client pollers (`access/client_poller.rs`). All others are
-//! served at the front client poller, which has a thread, so that `floe status` is answered while a core hangs. A
-//! client may ask any node for anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything
-//! but requests and questions ends its session, and is named in the log. Over TLS, the client's certificate says what
-//! it may ask for (`gateway/permit.rs`).
+//! served by the front poller, which has a thread, so that `floe status` is answered while a core hangs. A client may
+//! ask any node for anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything but
+//! requests and questions ends its session, and is named in the log. Over TLS, the client's certificate says what it
+//! may ask for (`gateway/permit.rs`). A core never waits for the disk, so the reads of a client's frame go to a reader
+//! thread together.
 //!
 //! A node has [`crate::Config::clients_max`] sessions, and a few spare ones for those who look after the cluster. These
-//! see how things stand and may change members, but get no rows.
+//! may ask for the status and may change members, but get no rows.
 
 mod cluster;
 mod control;
@@ -104,7 +105,7 @@ struct Visit {
 }
 
 impl Visit {
-    /// Whether the session may ask for rows. A spare one may as soon as there is room for it.
+    /// Whether the session may ask for rows. A spare one may as soon as the node is below its bound.
     fn may_have_rows(&mut self) -> bool {
         if self.is_spare
             && let mut sessions = self.gateway.sessions.lock()
@@ -221,7 +222,7 @@ impl Gateway {
         poller_handle.enter(session, Box::new(move |frame| visit.on_frame(frame))).map_err(io)
     }
 
-    /// The client poller at which the next client is served. A client poller is made for its first client.
+    /// The poller that serves the next client. A poller is made for its first client.
     fn poller_for(&self, sessions: &mut Sessions, hello: &Hello) -> io::Result<Arc<PollerHandle>> {
         let mailboxes = &self.shared.mailboxes;
         let core = hello.for_rows.then(|| sessions.next_core % mailboxes.len());
@@ -278,10 +279,10 @@ impl Gateway {
         })
     }
 
-    /// Lets a node that has lost its store come with another one, as soon as nothing here depends on what it has
-    /// promised. That is so when all replicas here have applied the change that takes it out of their shard. From then
-    /// on no candidate here takes its vote. Its own replicas, founded anew, win no votes either: all other logs hold
-    /// that change, and end after theirs.
+    /// Lets a node that has lost its data directory come with another one, as soon as nothing here depends on what it
+    /// has promised. That is so when all replicas here have applied the change that takes it out of their shard. From
+    /// then on no candidate here takes its vote. Its own replicas, founded anew, win no votes either: all other logs
+    /// hold that change, and end after theirs.
     fn forget_store(&self, node: NodeId) -> Result<(), String> {
         let status = self.status();
         if let Some(core) = status.cores.iter().position(|core| !core.runs) {

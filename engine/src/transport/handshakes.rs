@@ -1,8 +1,8 @@
 //! [`PendingHandshakes`]: the connections that have come in and are yet to be taken or refused. Each has a thread, so
 //! they are bounded.
 //!
-//! Strangers who say half a hello must not keep out those who say a whole one. So in a full lobby a newcomer gets the
-//! seat of a stranger: of the one that has waited longest, among those from the address that has the most seats.
+//! Connections that never finish their hello must not keep others out. So when all slots are taken, a new connection
+//! evicts an unfinished one: the oldest of those from the address that has the most slots.
 
 use parking_lot::{Condvar, Mutex};
 use std::cmp::Reverse;
@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) const SEATS: usize = 64;
-/// A stranger keeps its seat for at least this long, so that the connections of a burst don't throw each other out.
-/// Newcomers wait in the kernel meanwhile.
+/// A connection keeps its slot for at least this long, so that the connections of a burst don't evict each other. New
+/// ones wait in the kernel meanwhile.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// See the head of this file.
+/// The bounded set of incoming connections whose hello isn't settled yet.
 #[derive(Default)]
 pub(super) struct PendingHandshakes {
     /// By the number of their arrival.
@@ -27,18 +27,18 @@ pub(super) struct PendingHandshakes {
 struct Guest {
     from: IpAddr,
     since: Instant,
-    /// `None` once the guest has said its hello, or was thrown out.
+    /// `None` once the connection has sent its hello, or was evicted.
     stranger: Option<Arc<TcpStream>>,
 }
 
-/// A seat. Dropping it frees it.
+/// A connection's slot. Dropping it frees the slot.
 pub(super) struct Seat {
     handshakes: Arc<PendingHandshakes>,
     number: u64,
 }
 
 impl PendingHandshakes {
-    /// Seats a newcomer; `None` if no seat gets free within a moment.
+    /// Gives a new connection a slot; `None` if none gets free within a moment.
     pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<Seat> {
         let mut guests = self.guests.lock();
         let is_full = |guests: &mut BTreeMap<u64, Guest>| guests.len() >= SEATS;
@@ -72,7 +72,7 @@ fn least_welcome(guests: &BTreeMap<u64, Guest>) -> Option<u64> {
 }
 
 impl Seat {
-    /// The guest has said its hello, and keeps its seat from now on.
+    /// The connection has sent its hello, and can't be evicted any more.
     pub(super) fn keep(&self) {
         self.handshakes.guests.lock().entry(self.number).and_modify(|guest| guest.stranger = None);
     }

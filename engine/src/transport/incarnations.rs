@@ -3,7 +3,7 @@
 //!
 //! Two things must never come back under a node's number, because its replicas would have forgotten votes and
 //! acknowledged entries: an empty directory, and an older copy of the node's own.
-//! - *Another store.* Every new directory makes itself a store identity. Peers note the first one that a node comes
+//! - *Another directory.* Every new data directory draws a directory id. Peers note the first one that a node comes
 //!   with.
 //! - *An older copy.* Each start of a node draws a number and notes it before anybody is told. Peers note the last one
 //!   that they were told, and repeat it in their hellos. A node that is reminded of a start that it doesn't know of
@@ -23,14 +23,14 @@
 //! +----------+--------+---------+---------+----------+
 //! | magic  8 | ver. 4 | peers 4 | flags 4 | starts 4 |
 //! +----------+--------+---------+---------+----------+------------------------------+
-//! | per peer: node 8, store 16, boot epoch of its last start 8, its number 4    ... |
+//! | per peer: node 8, directory id 16, last start's boot epoch 8, its number 4  ... |
 //! +---------------------------------------------------+-----------------------------+
 //! | per start of this node, oldest first: number 4 ... | CRC-32C of all before    4 |
 //! +----------------------------------------------------+----------------------------+
 //! ```
 //!
 //! Little-endian. Flag bit 0: this directory is an older copy. Bit 1: a peer that meant this very node has shown that.
-//! Version 1 had no flags, no starts, and of a peer only node and store.
+//! Version 1 had no flags, no starts, and of a peer only node and directory id.
 
 use super::{Hello, RefusalCode};
 use crate::codec::checksum;
@@ -59,7 +59,7 @@ struct Peer {
     start: u32,
 }
 
-/// See the head of this file.
+/// The directory id and last start of each peer, and this node's own starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerIncarnations {
     peers: BTreeMap<NodeId, Peer>,
@@ -70,7 +70,7 @@ pub struct PeerIncarnations {
     is_certain: bool,
 }
 
-/// Why there is no connection, in words of at most 160 bytes, which is what a reply has room for.
+/// Why there is no connection, in words of at most 160 bytes, which is what a reply can hold.
 pub type Objection = (RefusalCode, String);
 
 impl PeerIncarnations {
@@ -146,7 +146,7 @@ impl PeerIncarnations {
         self.peers.contains_key(&node)
     }
 
-    /// Forgets a peer's store and starts.
+    /// Forgets a peer's directory id and starts.
     pub fn forget(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
@@ -276,7 +276,7 @@ mod tests {
     use super::super::HelloIdentity;
     use super::*;
 
-    /// A node: its directory's incarnation table, and how often it was started.
+    /// A node: its peer incarnations, and how often it was started.
     #[derive(Clone)]
     struct Node {
         id: u64,

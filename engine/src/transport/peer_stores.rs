@@ -1,15 +1,16 @@
-//! The [`PeerIncarnations`] of a node on its disk: which store each peer has, which of its starts is known here, and
-//! this node's own starts.
+//! The [`PeerIncarnations`] of a node on its disk: which directory id each peer has, which of its starts is known here,
+//! and this node's own starts.
 //!
 //! One small file beside `node.floe`, replaced atomically when there is news: once per start of this node and once per
 //! start of each peer, whatever the number of cores and connections. Only hellos need it, and their threads may wait
-//! for a disk, so it isn't on the core's side of the seam.
+//! for a disk, so it isn't on the core's side of the seam. The file is needed beside the registry's copy,
+//! `cluster.floe`: it has a peer's start before the connection counts, and the registry only a moment later.
 //!
-//! A node that has lost its store for good is taken out of all shards first. Then the list is made to forget it
-//! ([`PeerStores::forget`]), and the next store that the node comes with is noted.
+//! A node that has lost its data directory for good is taken out of all shards first. Then the list is made to forget
+//! it ([`PeerStores::forget`]), and the next directory id that the node comes with is noted.
 //!
-//! Invariant: a peer is connected only once its store and its start are noted durably. If the disk is full, the store
-//! is enough: nodes must find together then, or nothing could ever be deleted.
+//! Invariant: a peer is connected only once its directory id and its start are noted durably. If the disk is full, the
+//! directory id is enough: nodes must still connect then, or nothing could ever be deleted.
 
 use super::incarnations::{Objection, PeerIncarnations, judge_by_registry};
 use super::{Hello, RefusalCode};
@@ -30,7 +31,7 @@ const FILE_NEW: &str = "peers.floe.new";
 /// How long a hello waits for a newer copy of the registry.
 const NEWS_LIMIT: Duration = Duration::from_millis(300);
 
-/// The stores of a node's peers.
+/// The directory ids and starts of a node's peers, kept durable.
 #[derive(Debug)]
 pub struct PeerStores {
     dir: PathBuf,
@@ -38,7 +39,7 @@ pub struct PeerStores {
     incarnations: Mutex<PeerIncarnations>,
     /// Whether this node runs on an older copy. Cores' threads read it here, because they never wait for a disk.
     is_older_copy: AtomicBool,
-    /// The incarnation table as it was opened, if it had that verdict already.
+    /// The peer incarnations as they were opened, if they had that verdict already.
     barred: Option<PeerIncarnations>,
     /// The node has stopped: the directory may be another process's.
     is_closed: AtomicBool,
@@ -140,7 +141,7 @@ impl PeerStores {
         cluster_state.record_of(node)
     }
 
-    /// This node's hello to `peer`, with what the incarnation table adds. Waits for the disk at the first one of a
+    /// This node's hello to `peer`, with the starts that this node knows. Waits for the disk at the first one of a
     /// process.
     pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
         let hello = Hello { origin: self.origin(), target: peer, ..hello };
@@ -255,8 +256,8 @@ impl PeerStores {
         }
     }
 
-    /// Lets `node` come with another store; the next one that it comes with is its store then. **Must:** only if
-    /// nothing here depends on what it has promised with the old one.
+    /// Lets `node` come with another directory id, and notes the next one that it comes with. **Must:** only if nothing
+    /// here depends on what it has promised with the old directory.
     ///
     /// # Errors
     /// The disk's; nothing is changed then.
@@ -364,7 +365,7 @@ mod tests {
         assert!(dir.path().join(FILE).exists(), "another start is");
     }
 
-    /// Version 1 of the file, with node 1 and its store 100, and node 2 and its store 200.
+    /// Version 1 of the file, with node 1 and its directory id 100, and node 2 and its directory id 200.
     const VERSION_1: &str = "464c4f455045455201000000020000000100000000000000640000000000000000000000000000000200\
                              000000000000c80000000000000000000000000000002bc21b3a";
 

@@ -1,8 +1,8 @@
 //! Little-endian numbers at fixed places, the salts of segments, and seeded checksums.
 //!
-//! A checksum is CRC-32C of the bytes, with a hash of its seed mixed in. The seed names where the bytes belong
-//! (which store, stream, segment, frame, offset), so that sound bytes in a wrong place don't pass:
-//! old frames in a recycled file, or a frame that a client stored as a value.
+//! A checksum is CRC-32C of the bytes, with a hash of its seed mixed in. The seed names where the bytes belong (which
+//! data directory, stream, segment, frame, offset), so that sound bytes in a wrong place don't pass: old frames in a
+//! recycled file, or a frame that a client stored as a value.
 
 use floe_raft::{Planted, is_planted};
 

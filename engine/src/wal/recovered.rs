@@ -26,13 +26,13 @@ pub enum RecoveryError {
         /// What is wrong.
         reason: &'static str,
     },
-    /// The files belong to another store or stream.
+    /// The files belong to another data directory or stream.
     WrongStore {
         /// The file.
         file: DiskPath,
-        /// The store and the stream that the file names.
+        /// The directory id and the stream that the file names.
         found: (u128, u32),
-        /// The store and the stream that it should belong to.
+        /// The directory id and the stream that it should belong to.
         expected: (u128, u32),
     },
     /// A later version of Floe wrote the file.

@@ -26,7 +26,7 @@ const FLAG_BOOT_START: u32 = 1;
 pub struct SegmentHeader {
     /// Length of the file.
     pub bytes: u64,
-    /// The store it belongs to.
+    /// The id of its data directory.
     pub store_uuid: u128,
     /// The stream it belongs to.
     pub stream: u32,

@@ -8,7 +8,8 @@
 //! on virtio, and O_DIRECT.)
 //!
 //! A log is *light* until one boot fills a segment. It has as many spares as any other, because a start on a full disk
-//! needs one. But all its segments are short, so that a program which writes little takes little of the disk.
+//! needs one. But its segments have 768 KiB, and those of earlier boots are freed at once, so that a program which
+//! writes little takes little of the disk.
 
 use super::ops::{Ops, Purpose};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
@@ -323,7 +324,7 @@ impl Supply {
     }
 
     /// Removes freed files of a former, larger size, which would otherwise be reused for ever. On a disk that is nearly
-    /// full somebody else might take their room, so they stay.
+    /// full other files might take their space, so they stay.
     fn remove_outsized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
         let (shrunk_at, most) = (self.shrunk_at, self.config.segment_bytes_max);
         while !(self.full || self.saves_room)

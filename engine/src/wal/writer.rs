@@ -1,7 +1,7 @@
 //! The writer gathers records into frames, writes the frames, and knows up to where the stream is durable.
 //!
 //! Records go into the open frame. [`Wal::submit`], called at the end of every turn of the core, issues it if fewer
-//! than K frames are in flight and a segment has room for it. Otherwise the open frame goes on growing: that is group
+//! than K frames are in flight and it fits into a segment. Otherwise the open frame goes on growing: that is group
 //! commit.
 //!
 //! Synced writes gain much from a few in flight, hence K = 4. With writes of 4, 64 and 256 KiB a disk made 7,800, 6,700

@@ -1,5 +1,5 @@
-//! Keeps a core within its room on the disk, in memory and in its log. If room is short, the core refuses proposals
-//! that would take more, and flushes the replicas that hold the most.
+//! Backpressure: keeps a core within its limits of disk space, memory and log size. Near a limit, the core refuses
+//! proposals that would take more, and flushes the replicas that hold the most.
 
 use crate::config::WalSettings;
 use crate::space::Fill;
@@ -24,7 +24,7 @@ pub(crate) struct Round {
 }
 
 impl Core {
-    /// Whether the disk has no room for new segments. Only freed ones can be used next.
+    /// Whether the disk has no space for new segments. Only freed ones can be used next.
     pub(crate) fn lacks_segments(&self) -> bool {
         self.wal.is_tight() || self.config.disk.fill() == Fill::Full
     }

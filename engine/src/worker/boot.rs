@@ -1,4 +1,7 @@
 //! Reads, checks, raises and rewrites the boot record ([`BootRecord`]), one disk call after the other.
+//!
+//! Each start raises the boot epoch. Then `start.rs` reads the log streams, and `settle.rs` removes those of older core
+//! counts. Once a node has settled, a missing stream means a lost disk, never a new node.
 
 use crate::seam::boot_record::{
     BootRecord, Founding, Stage, StreamSet, WITHOUT_IT, cluster_text, stream_name,
@@ -24,7 +27,7 @@ pub struct Identity {
     pub founding: Founding,
     /// Cores it is opened with.
     pub cores: u16,
-    /// The id of the store if the directory is new.
+    /// The directory id, if the data directory is new.
     pub new_store_uuid: u128,
 }
 

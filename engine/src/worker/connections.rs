@@ -2,11 +2,12 @@
 //!
 //! Frames come in on every sound connection all the time: a core sends heartbeats to each core that it is connected to.
 //! If it has given up leading, it sends an older node an empty frame now and then instead. A connection that is silent
-//! for too long is closed, and the dialing side makes a new one.
+//! for five election timeouts is closed, and the dialing side makes a new one.
 //!
 //! TCP notices a peer that is gone, but not a stuck connection. Linux doesn't send a segment that is larger than the
 //! window of a receiver that was short of buffers (on a loopback device segments have up to 64 KiB). And it tries no
-//! smaller segment as long as the other direction is busy.
+//! smaller segment as long as the other direction is busy. So the listener also bounds the size of segments
+//! (`sys::bound_segments`).
 //!
 //! Silence is measured in regular looks, not in time. A process that was stopped, or a thread that had no processor,
 //! has heard nothing for long either, but its sockets hold what was sent meanwhile.
@@ -55,7 +56,7 @@ impl Connections {
         Self { up: BTreeMap::new(), looks_max }
     }
 
-    /// Takes another election timeout. Silences count anew, since a peer may have beaten less often until now.
+    /// Takes another election timeout. Silences count anew, since a peer may have sent fewer heartbeats until now.
     pub(crate) fn set_timeout(&mut self, election_timeout_max_ns: Nanos, interval_ns: Nanos) {
         let Self { looks_max, .. } = Self::new(election_timeout_max_ns, interval_ns);
         if std::mem::replace(&mut self.looks_max, looks_max) != looks_max {

@@ -1,8 +1,9 @@
 //! Keeps a core's largest lease promise on disk, so that the next boot knows what its voters may have promised (rule 4
 //! of `raft/src/lease.rs`).
 //!
-//! The promise is raised in the log before any replica promises that much. It is lowered only when all longer
-//! promises have run out: those of earlier boots, and those given under earlier settings.
+//! The promise is raised in the log before any replica promises that much. It is lowered only when all longer promises
+//! have run out: those of earlier boots, and those given under earlier settings. So no change of settings breaks a
+//! lease.
 
 use crate::wal::{FrameSeq, Record, Wal};
 use crate::worker::start::FoundAtStart;

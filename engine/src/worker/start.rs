@@ -1,5 +1,6 @@
 //! Finds a core's replicas at start. Every stream that may hold some of the core's shards is recovered. For each shard
-//! the newest replica's newest history wins, and the snapshot that it names is read.
+//! the newest replica's newest history wins, and the snapshot that it names is read. A replica that any stream knows to
+//! be destroyed counts in none of them.
 //!
 //! Snapshot files that no history names are removed, before a new snapshot can get the same name. Nothing else is
 //! written here.

@@ -43,7 +43,7 @@ enum CertCommand {
         /// The nodes' numbers. A node that joins gets the number after the highest one that the cluster has had.
         #[arg(required = true, value_parser = value_parser!(u64).range(1..), value_name = "NODE")]
         nodes: Vec<u64>,
-        /// Names and IP addresses under which /metrics is asked for over TLS. Peers and clients need none.
+        /// Host names and IP addresses under which /metrics is scraped over TLS. Peers and clients need none.
         #[arg(long, value_delimiter = ',', default_values = HOSTS, value_name = "HOST,...")]
         host: Vec<String>,
         #[command(flatten)]
@@ -51,7 +51,7 @@ enum CertCommand {
     },
     /// Makes a certificate for a client: DIR/client-NAME.crt and DIR/client-NAME.key.
     Client {
-        /// The name by which refusals and logs call the client.
+        /// The client's name, as it appears in errors and logs.
         name: String,
         /// What the client may do: read, write or admin, alone or as read:PREFIX. Write a comma or any other byte of a
         /// prefix as \xNN [default: admin; with --renew, the role that the client has]
@@ -69,7 +69,7 @@ enum CertCommand {
         #[arg(long, value_parser = serial)]
         serial: Vec<Serial>,
     },
-    /// Says whose certificates these are and when they expire, and which lists of revoked ones a file has.
+    /// Shows the holder and expiry of each certificate, and the revocation lists in each file.
     Show {
         /// The certificates' files.
         #[arg(required = true)]

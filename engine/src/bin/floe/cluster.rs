@@ -215,7 +215,7 @@ pub fn delete(args: DeleteArgs) -> Result<(), Failure> {
     Ok(args.cluster.client()?.delete_blocking(key).map(drop).map_err(write_failed)?)
 }
 
-/// Adds to a counter, exactly once, and prints what it holds then. A key that doesn't exist counts as 0.
+/// Adds to a counter, exactly once, and prints its new value. A key that doesn't exist counts as 0.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe add --endpoints 127.0.0.1:7401 visits 1")]
 pub struct AddArgs {

@@ -28,7 +28,7 @@ type Page = Result<Vec<Row>, ReadError>;
 /// says so. So the export of a cluster that takes writes is not one state of that cluster.
 ///
 /// The rows go to NAME.floe-part, which is renamed to NAME when the export is complete. An older file NAME stays until
-/// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints the command that goes on.
+/// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints the command that resumes it.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe export --endpoints 127.0.0.1:7401 --output rows.ndjson.zst\n  floe export --endpoints 127.0.0.1:7401 --values > places.tsv   # gives back lines that were imported whole"
@@ -39,8 +39,9 @@ pub struct ExportArgs {
     /// Write to this file [default: standard output]. The file is compressed if its name ends in .gz or .zst.
     #[arg(long)]
     output: Option<PathBuf>,
-    /// Format of the rows [default: by the output's ending, or ndjson]. tsv: key and value, with \t, \n, \r, \\, \xNN
-    /// for what would break lines. csv: the columns of a spreadsheet, text only. ndjson: {"key": ..., "value": ...}.
+    /// Format of the rows [default: by the output's extension, or ndjson]. tsv: key and value, with \t,
+    /// , \r, \\, \xNN for what would break lines. csv: the columns of a spreadsheet, text only. ndjson: {"key": ...,
+    /// "value": ...}.
     #[arg(long)]
     format: Option<Format>,
     /// Write the values alone, as they are. This gives back the lines that `floe import` has read without --value.
@@ -53,8 +54,8 @@ pub struct ExportArgs {
     /// End of the range: this key and later ones are not exported.
     #[arg(long)]
     end: Option<OsString>,
-    /// Go on in NAME.floe-part, which an interrupted export has left with this many bytes. The export printed a command
-    /// with the right number.
+    /// Resume an interrupted export in NAME.floe-part, which has this many bytes. The export printed a command with the
+    /// right number.
     #[arg(long, value_name = "BYTES", requires = "output")]
     append: Option<u64>,
     /// Give up when rows can't be read for this many seconds.

@@ -1,4 +1,4 @@
-//! `floe import`: a file's rows into a cluster, many at once, and on from where it was cut.
+//! `floe import`: writes a file's rows into a cluster in parallel batches, and resumes after an interruption.
 
 mod form;
 mod grid;
@@ -31,14 +31,14 @@ use std::time::{Duration, Instant};
 
 /// Imports a file of rows.
 ///
-/// What `floe export` has written needs no options. Of other files say which column is the key, of 1 byte to 16 KiB;
-/// the value is another one, or the whole row as it stands in the file, of up to 8 MiB. The first line that is printed
-/// says how the file was read. Read are TSV, CSV and JSON (an object or an array per line, or an array of them), packed
-/// with gzip or zstd or not.
+/// A file from `floe export` needs no options. For other files, name the column with the key (1 byte to 16 KiB). The
+/// value (up to 8 MiB) is another column, or the whole row as it is in the file. The first line of the output says how
+/// the file was read. The file may be TSV, CSV or JSON (an object or an array per line, or an array of them), and may
+/// be compressed with gzip or zstd.
 ///
-/// If the import is cut, whatever the reason, the same command goes on after the last row that
-/// was acknowledged together with all before it: that is kept in FILE.floe-import, which is removed at the end. If the
-/// file has changed before that place, or the cluster doesn't hold that row, the import begins anew, and says so.
+/// If the import is interrupted, run the same command again. It resumes after the last row up to which all rows were
+/// acknowledged. That position is kept in FILE.floe-import, which is removed at the end. If the file has changed before
+/// that position, or the cluster doesn't hold that row, the import starts over, and says so.
 ///
 /// Rows that can't be imported are skipped and listed with their line numbers at the end; the exit status is 1 then.
 #[derive(Args)]
@@ -59,26 +59,27 @@ pub struct ImportArgs {
     /// Which column or field is the value [default: the whole row].
     #[arg(long, value_name = "COLUMN", requires = "key")]
     value: Option<String>,
-    /// How rows stand in the file [default: by the file's ending, then by what is in it].
+    /// The file's format [default: by its extension, then by its contents].
     #[arg(long)]
     format: Option<Format>,
     /// Encoding of a text that isn't UTF-8 and has no byte-order mark, as windows-1252 or utf-16le.
     #[arg(long, value_parser = encoding)]
     encoding: Option<&'static Encoding>,
-    /// TSV: columns hold \t, \n, \r, \\ and \xNN for what they stand for, as `floe export` writes them [default: if all
-    /// backslashes in them can be read so].
+    /// TSV: columns use the escapes \t,
+    /// , \r, \\ and \xNN, as `floe export` writes them [default: if every backslash in them begins such an escape].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     escaped: Option<bool>,
-    /// The first line is no row, but names the columns [default: if a column is named, or if CSV looks so].
+    /// The first line names the columns [default: if a column is given by name, or if a CSV file seems to have a
+    /// header].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     header: Option<bool>,
-    /// MiB of rows that are not acknowledged: they lie in memory, some of them twice.
+    /// MiB of rows that may be unacknowledged at a time. They are held in memory, some of them twice.
     #[arg(long, default_value_t = 16, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=32))]
     window: u32,
     /// Seconds after which a row that can't be written ends the import.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     patience: u64,
-    /// Begin anew, whatever an earlier import has done.
+    /// Start from the first row, even if an earlier import can be resumed.
     #[arg(long)]
     restart: bool,
 }

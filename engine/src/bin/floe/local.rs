@@ -48,7 +48,7 @@ pub struct LocalArgs {
     /// time.
     #[arg(long, value_enum, default_value_t = StoreKind::Lsm)]
     store: StoreKind,
-    /// Let only those in who have a certificate. DIR/certs gets a CA, and certificates for the nodes and one client.
+    /// Require mutual TLS. DIR/certs gets a CA, and certificates for the nodes and one client.
     #[arg(long)]
     tls: bool,
     /// Run one more node, which joins the cluster that runs in DIR. From its next start on the cluster runs it, too.

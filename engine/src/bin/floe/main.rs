@@ -54,8 +54,8 @@ impl From<&str> for Failure {
 /// To run a real cluster: `floe node --new` on the first machine, and `floe node --join` on each further one.
 /// `floe config` prints all settings with their meaning.
 ///
-/// Exit status: 0 = done; 1 = the answer is no (there is no such key, a node is down, a line is no row); 2 = the
-/// command failed.
+/// Exit status: 0 = done; 1 = the answer is no (there is no such key, a node is down, a line can't be imported); 2 =
+/// the command failed.
 #[derive(Parser)]
 #[command(version, about, long_about, max_term_width = 110)]
 struct Cli {

@@ -3,8 +3,8 @@
 //! Together they replace a node whose disk is lost. A node's number must not come back with an empty directory while a
 //! shard still counts on the votes that were on the lost disk. So there are three steps:
 //! - All shards decide, without the node, that it is no member.
-//! - Every other node accepts another store under that number (`PeerStores::forget`). It does so once it has applied
-//!   the decision for each of its own replicas.
+//! - Every other node accepts another data directory under that number (`PeerStores::forget`). It does so once it has
+//!   applied the decision for each of its own replicas.
 //! - The number joins anew: as a learner that is fed and then promoted.
 //!
 //! Both commands look at the cluster, ask for the changes that are missing, and look again. So a command that was
@@ -50,7 +50,7 @@ pub struct EvictArgs {
 
 /// Gives a node a replica of each shard that has fewer replicas than it should.
 ///
-/// Each new replica begins as a learner, is fed from the shard's leader, and votes once it has caught up.
+/// Each new replica begins as a learner, gets its data from the shard's leader, and votes once it has caught up.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe admit --endpoints 127.0.0.1:7401 3")]
 pub struct AdmitArgs {
@@ -202,7 +202,7 @@ struct Look {
     trouble: String,
 }
 
-/// Asks for changes of a node's seats until none is left to ask for.
+/// Asks for changes of a node's replicas until none is left to ask for.
 struct Task<'a> {
     args: &'a MembersArgs,
     client: Client,
@@ -360,7 +360,8 @@ impl<'a> Task<'a> {
         replicas.filter(|replica| replica.is_leader).max_by_key(|leader| leader.term)
     }
 
-    /// Asks node `id` to forget the evicted node's store, until it does. It does so once it has applied the eviction.
+    /// Asks node `id` to forget the evicted node's directory id, until it does. It does so once it has applied the
+    /// eviction.
     fn until_forgotten(&self, id: u64, address: &str) -> Result<(), String> {
         let (begun, mut told) = (Instant::now(), Instant::now());
         let connector = self.args.cluster.connector()?.for_node(NodeId(id));
@@ -382,7 +383,7 @@ impl<'a> Task<'a> {
     }
 }
 
-/// Asks all nodes how they stand, and sorts their replicas, which they list core by core.
+/// Asks all nodes for their status, and sorts their replicas, which they list core by core.
 fn ask_in_order(cluster: &Cluster) -> Result<(MapInfo, Vec<Node>), String> {
     let (map, mut nodes) = ask_nodes(cluster, ASK_LIMIT)?;
     for status in nodes.iter_mut().flat_map(|node| &mut node.status) {

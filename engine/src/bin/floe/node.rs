@@ -23,7 +23,7 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 /// what, for example `RUST_LOG=debug`.
 ///
 /// Without a configuration file, a new node takes a core for each processor that it may use, and keeps that number at
-/// later starts. `--set cores=auto` counts anew.
+/// later starts. `--set cores=auto` counts again.
 ///
 /// SIGTERM and SIGINT stop the node cleanly: it finishes what is under way, for up to three seconds, and seals the log.
 /// `kill -9` at any moment loses nothing that was acknowledged; the next start only has to read a little more. SIGHUP
@@ -35,7 +35,7 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
     after_help = "Examples:\n  floe node --new --dir data --listen 10.0.0.1:7401 --set shards=48\n  floe node --join 10.0.0.1:7401 --dir data --listen 10.0.0.2:7401\n  floe config > node.toml   # then set node, dir and members\n  floe node --config node.toml"
 )]
 pub struct NodeArgs {
-    /// The node's configuration file; `floe config` prints one with the defaults. Options count more than the file.
+    /// The node's configuration file; `floe config` prints one with the defaults. Options override the file.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["new", "join"])]
     config: Option<PathBuf>,
     /// Found a cluster alone. Once others have joined, start this node with --join, too.
@@ -56,7 +56,7 @@ pub struct NodeArgs {
     /// Serve `/metrics` (for Prometheus) and `/health` over HTTP on this address.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
-    /// Serve these two over TLS, with the node's certificate. Who asks for them needs none.
+    /// Serve `/metrics` and `/health` over TLS, with the node's certificate. Their clients need no certificate.
     #[arg(long, requires = "metrics")]
     metrics_tls: bool,
     /// For TLS: the file with the CA that peers and clients have their certificates from; the setting `tls.ca`.
@@ -68,7 +68,7 @@ pub struct NodeArgs {
     /// For TLS: the file with this node's private key; the setting `tls.key`.
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
-    /// Let the other nodes judge this directory anew, if an earlier release took it for an older copy.
+    /// Have the other nodes check this directory again, if an earlier release marked it as an older copy.
     #[arg(long)]
     recheck: bool,
     /// Also stop when standard input ends, so that the node ends with the process that started it.

@@ -20,7 +20,7 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 
 /// Moves a shard's replica to another node, and waits until that is done.
 ///
-/// The new replica is fed, has caught up and votes before the old one goes. The move goes on after Ctrl-C.
+/// The new replica catches up and becomes a voter before the old one is removed. The move goes on after Ctrl-C.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe move --endpoints 127.0.0.1:7401 7 --from 1 --to 4")]
 pub struct MoveArgs {
@@ -80,7 +80,7 @@ pub struct ExplainArgs {
     json: bool,
 }
 
-/// Shows and changes what the cluster moves and splits by itself. These settings hold for all nodes, and outlast
+/// Shows and changes the cluster's automatic rebalancing and splitting. These settings apply to all nodes, and survive
 /// restarts.
 #[derive(Args)]
 #[command(
@@ -89,7 +89,7 @@ pub struct ExplainArgs {
 pub struct BalanceArgs {
     #[command(flatten)]
     cluster: Cluster,
-    /// What the cluster moves by itself.
+    /// Which replicas the cluster moves automatically.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
     /// Voters that each shard should have: 1 to 7.
@@ -98,16 +98,16 @@ pub struct BalanceArgs {
     /// A node's replicas are replaced once it has been silent for this long.
     #[arg(long, value_name = "SECONDS")]
     dead_after: Option<u64>,
-    /// Moves that a node feeds at a time, and moves that it receives: 1 to 64.
+    /// Concurrent moves that a node sends, and that it receives: 1 to 64 each.
     #[arg(long)]
     moves_per_node: Option<u32>,
-    /// What a node sends for moves, and what it receives, on average.
+    /// The average rate at which a node sends data for moves, and receives it.
     #[arg(long, value_name = "MIB_PER_SECOND")]
     move_rate: Option<u32>,
     /// A shard splits at this size, or at an eighth of it in the memory store; 0 = never.
     #[arg(long, value_name = "MIB")]
     split_size: Option<u32>,
-    /// A shard splits at this load, if some key parts it evenly; 0 = never.
+    /// A shard splits at this load, if some key divides it evenly; 0 = never.
     #[arg(long, value_name = "REQUESTS_PER_SECOND")]
     split_load: Option<u32>,
     /// Only show the first moves that `--mode full` would begin now.

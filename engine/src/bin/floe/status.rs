@@ -27,9 +27,9 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 /// Each node reports its own state. `lag` is how many entries a replica is behind the highest commit index that any of
 /// the shard's replicas knows.
 ///
-/// Exit status 1 if a node doesn't answer, if a shard has no leader that answers, if a node hears of no leader of
-/// shards that have one, or if a replica is faulty: it applies nothing although entries are committed, say, or its disk
-/// is full. Also if a move, a split, a drain or an eviction has made no progress for 30 seconds.
+/// Exit status 1 if a node doesn't answer, if a shard has no leader that answers, if a node knows no leader for shards
+/// that have one, or if a replica is faulty: it applies nothing although entries are committed, say, or its disk is
+/// full. Also if a move, a split, a drain or an eviction has made no progress for 30 seconds.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe status --endpoints 127.0.0.1:7401 --watch\n  floe status --endpoints 127.0.0.1:7401 --json | jq '.shards[] | select(.leader == 0)'"
@@ -70,7 +70,7 @@ pub struct Node {
     pub status: Result<NodeStatus, String>,
     /// What the node's operator should know; asked for only if the node has no replicas.
     pub notice: Option<Notice>,
-    /// How its TLS stands, if it has any.
+    /// Its TLS status, if it has TLS.
     tls: Option<TlsStatus>,
     /// A node of an older release doesn't say.
     driver: Option<DriverKind>,
@@ -86,7 +86,7 @@ impl Node {
     }
 }
 
-/// Asks a cluster's nodes how they stand, all at once.
+/// Asks a cluster's nodes for their status, all at once.
 pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Node>), String> {
     let (map, connector) = (first_map(cluster, limit)?, cluster.connector()?);
     let ask = |(id, address): (u64, String)| {

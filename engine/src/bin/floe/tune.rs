@@ -18,7 +18,7 @@ const WARN_LIMIT: Duration = Duration::from_secs(1);
 pub enum TuneCommand {
     /// Shows each setting: its value, its default, where the value comes from, and when it may change.
     ///
-    /// Nodes that agree share a line. Exit status 1 if a node doesn't tell its settings.
+    /// Nodes that agree share a line. Exit status 1 if a node doesn't report its settings.
     #[command(after_help = "Examples:\n  floe tune show\n  floe tune show wal. election --node 2 --json")]
     Show {
         /// Show only settings whose names contain one of these texts.

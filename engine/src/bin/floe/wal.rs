@@ -13,7 +13,7 @@ pub enum WalCommand {
     /// Checks every byte of the log that a start would rely on.
     ///
     /// Reads all segments, replays the log as a start would, and reports each fault with its file, its offset, and the
-    /// shards concerned. A crash may tear off the end of the log. That part was never acknowledged, and its loss is no
+    /// affected shards. A crash may tear off the end of the log. That part was never acknowledged, and its loss is no
     /// damage.
     ///
     /// Exit status: 0 = nothing acknowledged is lost; 1 = the log is damaged; 2 = the log can't be read. A damaged copy

@@ -141,7 +141,7 @@ async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64
     loop {
         let wrote = file.write_rc_at(Rc::clone(&buffer), offset).await;
         let wrote = match wrote.map_err(|error| ring_error(&what(), path, &error)) {
-            // A file system that copies on write needs room for an overwrite, too.
+            // A copy-on-write file system needs free space for an overwrite, too.
             Err(error) if error.kind == DiskErrorKind::Full => {
                 sleep(FULL_PAUSE).await;
                 continue;

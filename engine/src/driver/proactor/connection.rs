@@ -23,7 +23,7 @@ pub(super) struct Connection {
     socket: Rc<OwnedFd>,
     assembler: Assembler,
     queue: SendQueue,
-    /// Room for the parts of a send; `None` while one is in flight.
+    /// The buffer for the parts of a send; `None` while one is in flight.
     parts: Option<Vec<Bytes>>,
 }
 

@@ -1,7 +1,7 @@
 //! Writes of the log: direct, durable when they complete, several in flight; and the files kept open for them.
 //!
-//! A file system that copies on write needs room for an overwrite, too. A write that finds none is tried again until it
-//! does. To the core that is a write that takes long.
+//! A copy-on-write file system needs free space for an overwrite, too. A write that finds none is retried until it
+//! succeeds. To the core it looks like a slow write.
 
 use super::super::background::{Background, FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
 use super::super::direct;
@@ -59,10 +59,10 @@ pub(super) struct Files {
     open: BTreeMap<DiskPath, Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
-    /// Writes that found no room, and when they are tried again.
+    /// Writes that found the disk full, and when they are tried again.
     waiting: Vec<DiskWrite>,
     again_at: Nanos,
-    /// The log was told of a full disk since the last write that found room.
+    /// A full disk was logged since the last successful write.
     said_full: bool,
     /// Whether the file system takes O_DIRECT; otherwise the background writes.
     direct: bool,
@@ -177,7 +177,7 @@ impl Files {
         None
     }
 
-    /// Starts the writes that found no room again, if it is time.
+    /// Starts the writes that found the disk full again, if it is time.
     pub(super) fn try_again(&mut self, proactor: &mut impl Proactor) {
         if !self.waiting.is_empty() && clock::now() >= self.again_at {
             self.waiting.drain(..).for_each(|write| proactor.start(Work::Write(write)));

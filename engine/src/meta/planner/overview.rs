@@ -7,7 +7,7 @@ use crate::meta::status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, N
 use crate::meta::sweep::{Circumstances, Sweep};
 
 impl Planner<'_> {
-    /// Takes the sweep's next look. Returns how the cluster stands, and the moves that may begin now.
+    /// Takes the sweep's next look. Returns the cluster's status, and the moves that may begin now.
     pub fn survey(self, placement_driver: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
         let (registry, directory) = (self.registry, self.directory);
         let all_are_led = directory.are_all_led(|node| self.is_up(node));

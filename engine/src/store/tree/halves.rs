@@ -1,6 +1,9 @@
 //! The trees of a shard that has split. The child's tree begins as a copy of the parent's by hard links, since tables
-//! never change. Each half then drops the tables that lie wholly in the other one. Merges leave out the other half's
-//! rows, and a tree of which they are a third is written anew.
+//! never change.
+//!
+//! A tree drops the other shard's rows only once its own newest flush has the shorter range, so that no restart needs
+//! them. It then drops the tables that lie wholly outside of its range. Merges leave out the other shard's rows, and a
+//! tree of which they are a third is rewritten.
 
 use super::{CURRENT, META_KEY, NEWEST, Step, TABLES, Tables, Tree, TreeResources, current_for, stored};
 use floe_shard::Descriptor;

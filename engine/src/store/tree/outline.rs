@@ -1,7 +1,8 @@
 //! What the index and the filter of a table tell without its rows: where its bytes lie, and which keys it lacks.
 //!
-//! Both are partitioned: a top-level index lists partitions of about 4 KiB, which pass through the cache. In tables of
-//! earlier releases each is mostly one block.
+//! Both are partitioned: a top-level index lists partitions of about 4 KiB, which pass through the cache. lsm-tree
+//! divides its cache into up to 256 parts, by the number of processors, and refuses a block that doesn't fit into one.
+//! So all levels are partitioned. In tables of earlier releases each is mostly one block.
 
 use super::{Kept, META_KEY, Tables, failure, stored, users};
 use lsm_tree::Table;

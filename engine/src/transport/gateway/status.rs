@@ -1,5 +1,4 @@
-//! How a node stands, for whoever looks after it: what its cores and replicas say, and what is wrong with the node
-//! itself.
+//! A node's status: that of its cores and replicas, and the faults of the node itself.
 
 use super::Gateway;
 use crate::access::mailbox::{Control, Mailbox};
@@ -15,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-/// How long a core may take to say how its replicas stand.
+/// How long a core may take to report on its replicas.
 const STATUS_LIMIT: Duration = Duration::from_secs(2);
 
 impl Gateway {
@@ -26,7 +25,7 @@ impl Gateway {
         kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
     }
 
-    /// How the node's TLS stands, if it has any.
+    /// The node's TLS status, if it has TLS.
     pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
         let status = self.keyring.as_ref()?.status();
         let sessions = self.sessions.lock();
@@ -34,7 +33,7 @@ impl Gateway {
         Some(TlsStatus { plain_clients: plain.count() as u64, ..status })
     }
 
-    /// How the node stands. A core that doesn't answer in time counts as one that doesn't run.
+    /// The node's status. A core that doesn't answer in time counts as one that doesn't run.
     pub(crate) fn status(&self) -> NodeStatus {
         let ask = |mailbox: &Arc<Mailbox>| {
             let (reply, replied) = channel();
