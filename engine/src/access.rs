@@ -48,7 +48,11 @@ impl dispatch::RequestSink for NodeAccess {
     }
 
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        self.post(request, deadline, deadline, slot)
+        // Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
+        self.post(request, deadline, deadline, slot).map_err(|refusal| match refusal {
+            Refusal::Unavailable { .. } => Refusal::Unavailable { reason: crate::error::NODE_STOPPED.into() },
+            other => other,
+        })
     }
 }
 

@@ -1,10 +1,12 @@
 //! A node: opens its directory, runs its cores, hands out clients.
 
+mod builder;
 mod entry;
 mod notes;
 mod parts;
 mod registry_watcher;
 
+pub use self::builder::EngineBuilder;
 use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
 use crate::access::NodeAccess;
@@ -34,10 +36,11 @@ use floe_raft::ConfigError;
 use floe_shard::{MemoryStore, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
@@ -55,7 +58,7 @@ pub struct Engine {
     keyring: Option<Arc<Keyring>>,
     /// Serves remote clients, from when the node has started until it stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
-    /// Cleans up behind the durable stores; outlives the cores.
+    /// Does the background work of the durable stores. It outlives the cores.
     janitor: Mutex<Option<Janitor>>,
     /// Locked while the node stops, so that everybody who stops it waits until it has. Nobody else needs this lock.
     running: Mutex<Running>,
@@ -68,14 +71,21 @@ struct Running {
     acceptor: Option<Acceptor>,
     peer_prober: Option<PeerProber>,
     registry_watcher: Option<RegistryWatcher>,
-    /// Looks how full the disk is.
+    /// Watches the free space of the disk.
     disk_watch: Option<space::Watch>,
     /// Held until the cores are gone.
     lock: Option<DirLock>,
 }
 
 impl Engine {
+    /// Begins to configure a node whose data is in `dir`. The directory is created if it is missing.
+    pub fn builder(dir: impl Into<PathBuf>) -> EngineBuilder {
+        Config::embedded(dir).into()
+    }
+
     /// Opens a node: alone with [`Config::embedded`], or in a cluster with [`Config::joining`] or [`Config::member`].
+    /// [`Engine::builder`] does the same, and all that the other `open` functions do.
+    ///
     /// Returns when recovery is done. Leaders may still have to be elected, and requests wait for them up to their
     /// deadline. In a new cluster they also wait until all of its `members` have run once: see [`Engine::notice`].
     ///
@@ -110,9 +120,9 @@ impl Engine {
         Self::open_locked(settings, Some(machines))
     }
 
-    /// Lets the peers judge a directory anew that an earlier release took for an older copy. Such a release also did
-    /// that to a sound node which had got another node's address. Returns whether there was such a verdict. A verdict
-    /// of this release stays.
+    /// Clears the mark that an earlier release put on a directory which it took for an outdated copy. Such a release
+    /// also marked a healthy node that had got another node's address. Returns whether there was such a mark. A mark
+    /// made by this release stays.
     ///
     /// Open the node afterwards while all other nodes run: one that knows a later start refuses a true copy again.
     ///
@@ -224,7 +234,7 @@ impl Engine {
         );
         *self.gateway.get_mut() = Some(gateway.clone());
         if let Some((listener, cluster_state)) = listener.zip(self.shared.cluster_state.as_ref()) {
-            // The boot record has the store's id by now. Mostly there is no such file.
+            // The boot record has the directory id by now. Only a node that has just joined has this file.
             let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
             let known = cluster_state
                 .setup
@@ -266,7 +276,7 @@ impl Engine {
         self.shared.driver
     }
 
-    /// A handle for any thread and any async runtime.
+    /// A client of this node, for any thread and any async runtime.
     pub fn client(&self) -> Client {
         self.client.with_timeout(self.tuner.timeout())
     }
@@ -313,13 +323,13 @@ impl Engine {
         self.bound
     }
 
-    /// How the cluster stood at this node's last report; `None` if the meta shard hasn't answered for five seconds.
-    /// Unlike [`Client::cluster`] it asks nobody.
+    /// The cluster's status as of this node's last report; `None` if the meta shard hasn't answered for five seconds.
+    /// Unlike [`Client::cluster`] it sends no request.
     pub fn cluster(&self) -> Option<ClusterStatus> {
         self.shared.cluster_state.as_ref()?.status(clock::now())
     }
 
-    /// What was found at start.
+    /// What recovery found when the node started.
     pub fn start_report(&self) -> &StartReport {
         &self.report
     }
@@ -365,7 +375,7 @@ impl Engine {
         self.shared.cluster_state.as_ref()?.isolation(clock::now())
     }
 
-    /// How the node's TLS stands, and when its certificate expires; `None` if it has no TLS, or was stopped.
+    /// The status of the node's TLS, and when its certificate expires; `None` if it has no TLS, or was stopped.
     pub fn tls_status(&self) -> Option<TlsStatus> {
         self.gateway()?.tls_status()
     }
@@ -458,6 +468,17 @@ impl Driver {
     /// Operations of io_uring that the driver needs.
     pub fn needs(self) -> &'static [probe::Need] {
         probe::needs(self)
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Engine")
+            .field("node", &self.node())
+            .field("dir", &self.settings().config.dir)
+            .field("address", &self.address())
+            .field("driver", &self.driver())
+            .finish_non_exhaustive()
     }
 }
 

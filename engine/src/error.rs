@@ -1,11 +1,20 @@
-//! Errors of the public API: one enum per kind of operation, each variant saying whether the
-//! operation surely didn't happen or may have.
+//! Errors of the public API: one type per kind of operation. Each variant says whether the operation surely didn't
+//! happen or may have. All of them convert into [`Error`](crate::Error).
+//!
+//! `is_retryable` means the same on every type: the same call may succeed later, and making it again can't apply a
+//! write twice. Its matches are exhaustive, so a new variant forces that decision.
 
 use floe_raft::ConfigError;
-use floe_shard::CommandError;
 use floe_shard::request::{BusyReason, Refusal, UnknownReason};
+use floe_shard::{CommandError, KeyRange};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
+
+/// The reason that an embedded client gives once its node or core has stopped. No retry helps then. It is a text and
+/// no variant, because programs of earlier releases expect `Unavailable`.
+pub(crate) const NODE_STOPPED: &str =
+    "the node has shut down, or its core has failed: open it again, and use a new client";
 
 /// Why a node can't be opened. Nothing is left running, and nothing that matters was changed.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +49,7 @@ pub enum OpenError {
     },
     /// The kernel refuses io_uring, or there is too little locked memory.
     #[error(transparent)]
-    Uring(#[from] crate::driver::probe::ProbeError),
+    Uring(#[from] ProbeError),
     /// A thread could not be started.
     #[error("can't start a core: {0}")]
     Spawn(std::io::Error),
@@ -53,6 +62,59 @@ pub enum OpenError {
     /// A core could not recover. The text names the file and says what to do.
     #[error("{0}")]
     Start(#[from] crate::seam::Failure),
+}
+
+impl OpenError {
+    /// Whether opening again may succeed although nobody changes anything. That is so only if the system lacked the
+    /// resources for a thread. A node that joins has already retried until its `timeout`.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Spawn(error) => matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::OutOfMemory),
+            Self::Config(_)
+            | Self::Dir { .. }
+            | Self::Locked { .. }
+            | Self::Listen { .. }
+            | Self::Uring(_)
+            | Self::Join(_)
+            | Self::Tls(_)
+            | Self::Start(_) => false,
+        }
+    }
+}
+
+/// Why io_uring can't be used, and what to change.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProbeError {
+    /// The kernel doesn't have it, or a seccomp profile hides it.
+    #[error(
+        "io_uring is missing: the kernel is older than 5.11 or built without it, or a seccomp profile hides it; \
+         in a container allow io_uring_setup, io_uring_enter and io_uring_register (Docker: --security-opt \
+         seccomp=PROFILE; the default profile forbids them)"
+    )]
+    Missing,
+    /// The sysctl forbids it.
+    #[error("io_uring is switched off: set sysctl kernel.io_uring_disabled=0 (it is {0})")]
+    Disabled(u8),
+    /// Something else forbids it, most likely a seccomp profile.
+    #[error(
+        "io_uring is forbidden, most likely by the container's seccomp profile: allow io_uring_setup, \
+         io_uring_enter and io_uring_register (Docker: --security-opt seccomp=PROFILE), or grant it in SELinux \
+         or AppArmor"
+    )]
+    Forbidden,
+    /// Not enough memory may be locked.
+    #[error(
+        "io_uring finds no memory that it may lock: raise RLIMIT_MEMLOCK (`ulimit -l 8192`, LimitMEMLOCK= in \
+         a systemd unit, --ulimit memlock= for a container)"
+    )]
+    LockedMemory,
+    /// The kernel is too old.
+    #[error("this kernel's io_uring lacks {0}: Linux 5.11 or newer is needed")]
+    Lacks(&'static str),
+    /// Anything else.
+    #[error("setting io_uring up: {0}")]
+    Other(String),
 }
 
 /// Why a call about the cluster has no result. Each such call may be made again.
@@ -73,7 +135,17 @@ pub enum ClusterError {
     Unanswered(String),
 }
 
-/// The outcome of a write that was decided.
+impl ClusterError {
+    /// Whether the same call may succeed later. Making a change of the cluster twice does no harm.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Unanswered(reason) => !reason.ends_with(NODE_STOPPED),
+            Self::Refused(_) | Self::Denied(_) | Self::NoMetaShard(_) => false,
+        }
+    }
+}
+
+/// The outcome of a write that was decided. [`WriteOutcome::written`] turns a failed condition into an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
     /// The write was applied.
@@ -86,6 +158,34 @@ pub enum WriteOutcome {
         /// The condition's number, counted from 0.
         condition: u32,
     },
+}
+
+impl WriteOutcome {
+    /// The new version of the keys that were written.
+    ///
+    /// ```no_run
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// let version = client.write_blocking(floe::WriteBatch::new().if_absent("lock").put("lock", "me"))?.written()?;
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// A condition didn't hold, so nothing was changed.
+    pub fn written(self) -> Result<u64, ConditionFailed> {
+        match self {
+            Self::Written { version } => Ok(version),
+            Self::ConditionFailed { condition } => Err(ConditionFailed { condition }),
+        }
+    }
+}
+
+/// A condition of a write didn't hold, so nothing was changed. Read again, and build a new batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("condition {condition} didn't hold, so nothing was written")]
+#[non_exhaustive]
+pub struct ConditionFailed {
+    /// The condition's number, counted from 0.
+    pub condition: u32,
 }
 
 /// Why a write is not known to be done.
@@ -127,7 +227,25 @@ pub enum WriteError {
 }
 
 impl WriteError {
-    /// Whether the write surely didn't happen: then it can be tried again, and won't be done twice.
+    /// Whether the same write may succeed later, and surely wasn't done. A retry loop asks this.
+    ///
+    /// It is `false` for an unknown outcome, because a retry could apply the write twice. It is also `false` for an
+    /// embedded client whose node has stopped. An outage can last, so bound the loop all the same.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Busy(_) | Self::TimedOut => true,
+            Self::Unavailable(reason) => reason != NODE_STOPPED,
+            Self::Invalid(_)
+            | Self::SpansShards { .. }
+            | Self::Rerouted
+            | Self::Refused(_)
+            | Self::Denied(_)
+            | Self::OutcomeUnknown(_) => false,
+        }
+    }
+
+    /// Whether the write surely didn't happen. That includes permanent errors, so a retry loop should ask
+    /// [`WriteError::is_retryable`] instead.
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, Self::OutcomeUnknown(_))
     }
@@ -145,7 +263,33 @@ impl WriteError {
     }
 }
 
-/// Why a read has no result. A read changes nothing, so it can always be tried again.
+/// Why [`Client::delete_range`](crate::Client::delete_range) stopped before the end of its range.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the range delete stopped at key \"{}\": {cause}", crate::key_text::escape(&remaining.start))]
+#[non_exhaustive]
+pub struct DeleteRangeError {
+    /// The error of the shard in which `remaining` begins.
+    pub cause: WriteError,
+    /// The part of the range that isn't known to be deleted. Pass it to `delete_range` to go on.
+    pub remaining: KeyRange,
+    /// Whether a part of the range, below `remaining`, was deleted.
+    pub is_partial: bool,
+}
+
+impl DeleteRangeError {
+    /// Whether the same call may succeed later, and surely deleted nothing. After a partial delete, a second call would
+    /// also remove keys that were written in between: ask `cause` then, and go on with `remaining`.
+    pub fn is_retryable(&self) -> bool {
+        !self.is_partial && self.cause.is_retryable()
+    }
+
+    /// Whether surely nothing was deleted.
+    pub fn is_surely_not_done(&self) -> bool {
+        !self.is_partial && self.cause.is_surely_not_done()
+    }
+}
+
+/// Why a read has no result. A read changes nothing, so trying it again does no harm.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
@@ -179,6 +323,15 @@ pub enum ReadError {
 }
 
 impl ReadError {
+    /// Whether the same read may succeed later. It is `false` for an embedded client whose node has stopped.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Busy(_) | Self::TimedOut | Self::TooStale(_) | Self::SnapshotGone => true,
+            Self::Unavailable(reason) => reason != NODE_STOPPED,
+            Self::Invalid(_) | Self::Rerouted | Self::Denied(_) => false,
+        }
+    }
+
     /// The error for an answer whose outcome is unknown.
     pub(crate) fn from_unknown(reason: UnknownReason) -> Self {
         match reason {
@@ -230,6 +383,15 @@ pub enum TransferError {
 }
 
 impl TransferError {
+    /// Whether the same call may succeed later. Transferring a leadership twice does no harm.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Busy(_) | Self::TimedOut | Self::OutcomeUnknown(_) => true,
+            Self::Unavailable(reason) => reason != NODE_STOPPED,
+            Self::Refused(_) | Self::Denied(_) => false,
+        }
+    }
+
     pub(crate) fn from_refusal(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Busy(reason) => Self::Busy(reason),
@@ -261,7 +423,7 @@ fn explain(refusal: &Refusal) -> String {
 
 fn what_to_do(source: &std::io::Error) -> &'static str {
     match source.kind() {
-        std::io::ErrorKind::AddrInUse => {
+        ErrorKind::AddrInUse => {
             "stop the process that serves there, or give this node another address in `members` (`floe local`: another --port)"
         }
         _ => "check this node's address in `members`",

@@ -44,6 +44,7 @@
 // are public for the simulator and the benchmarks.
 #[doc(hidden)]
 pub mod access;
+mod any_error;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
@@ -88,6 +89,7 @@ pub mod wal;
 #[doc(hidden)]
 pub mod worker;
 
+pub use any_error::Error;
 #[cfg(feature = "cli")]
 pub use cli::config_file;
 pub use client::remote::{self, ConnectError};
@@ -98,8 +100,11 @@ pub use config::{
     Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,
 };
 pub use control::{Notice, SettingSource, SettingStatus};
-pub use engine::Engine;
-pub use error::{ClusterError, OpenError, ReadError, TransferError, WriteError, WriteOutcome};
+pub use engine::{Engine, EngineBuilder};
+pub use error::{
+    ClusterError, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransferError, WriteError,
+    WriteOutcome,
+};
 pub use meta::{
     Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, Policy, RangePin,
     StuckOrder,

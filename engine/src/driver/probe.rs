@@ -4,42 +4,9 @@ use crate::config::Driver;
 use io_uring::{IoUring, Probe, opcode};
 use std::io;
 
-const DISABLED: &str = "/proc/sys/kernel/io_uring_disabled";
+pub use crate::error::ProbeError;
 
-/// Why io_uring can't be used, and which knob to turn.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ProbeError {
-    /// The kernel doesn't have it, or a seccomp profile hides it.
-    #[error(
-        "io_uring is missing: the kernel is older than 5.11 or built without it, or a seccomp profile hides it; \
-         in a container allow io_uring_setup, io_uring_enter and io_uring_register (Docker: --security-opt \
-         seccomp=PROFILE; the default profile forbids them)"
-    )]
-    Missing,
-    /// The sysctl forbids it.
-    #[error("io_uring is switched off: set sysctl kernel.io_uring_disabled=0 (it is {0})")]
-    Disabled(u8),
-    /// Something else forbids it, most likely a seccomp profile.
-    #[error(
-        "io_uring is forbidden, most likely by the container's seccomp profile: allow io_uring_setup, \
-         io_uring_enter and io_uring_register (Docker: --security-opt seccomp=PROFILE), or grant it in SELinux \
-         or AppArmor"
-    )]
-    Forbidden,
-    /// Not enough memory may be locked.
-    #[error(
-        "io_uring finds no memory that it may lock: raise RLIMIT_MEMLOCK (`ulimit -l 8192`, LimitMEMLOCK= in \
-         a systemd unit, --ulimit memlock= for a container)"
-    )]
-    LockedMemory,
-    /// The kernel is too old.
-    #[error("this kernel's io_uring lacks {0}: Linux 5.11 or newer is needed")]
-    Lacks(&'static str),
-    /// Anything else.
-    #[error("setting io_uring up: {0}")]
-    Other(String),
-}
+const DISABLED: &str = "/proc/sys/kernel/io_uring_disabled";
 
 /// An operation that a driver needs: its number and what it is for.
 pub type Need = (u8, &'static str);

@@ -47,6 +47,16 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
+    /// Whether connecting again may succeed: some endpoint was down, out of reach or full. It is `false` if TLS failed
+    /// with every endpoint.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::NoNode(failures) => !failures.iter().all(|(_, reason)| is_about_tls(reason)),
+            Self::Thread(_) => true,
+            Self::NoEndpoints | Self::SeveralClusters(_) | Self::Tls(_) => false,
+        }
+    }
+
     /// The reason alone if there was only one endpoint; otherwise the whole message.
     pub fn reason(&self) -> String {
         match self {
