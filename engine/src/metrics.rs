@@ -104,7 +104,7 @@ numbers! {
     counter commits,
     /// Entries applied to this node's state machines.
     counter applied,
-    /// Replicas that apply nothing although entries are committed, or can't go on before a restart.
+    /// Replicas that are stalled: they apply nothing although entries are committed, or can't go on before a restart.
     gauge replicas_standing,
     /// Elections that replicas of this node began.
     counter elections,

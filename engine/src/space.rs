@@ -177,10 +177,10 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     if (before == Fill::Roomy) != (fill == Fill::Roomy) {
         let free_mib = measured.free >> 20;
         match fill {
-            Fill::Roomy => tracing::warn!(dir = %dir.display(), free_mib, "the disk has room again"),
+            Fill::Roomy => tracing::warn!(dir = %dir.display(), free_mib, "the disk has space again"),
             _ => tracing::error!(
                 dir = %dir.display(), free_mib, ?needs,
-                "the disk is nearly full: until there is room, only deletes are taken"
+                "the disk is nearly full: until space is freed, only deletes are taken"
             ),
         }
     }
@@ -191,7 +191,7 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
 pub(crate) fn release_spare(dir: &Path) {
     match fs::remove_file(dir.join(SPARE)).and_then(|()| File::open(dir)?.sync_all()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(dir = %dir.display(), %error, "can't remove spare.floe, which keeps room for a start on a full disk");
+            tracing::warn!(dir = %dir.display(), %error, "can't remove spare.floe, which reserves space for a start on a full disk");
         }
         _ => {}
     }

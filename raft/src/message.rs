@@ -107,8 +107,8 @@ pub enum Body {
         /// Lease and stale-read stamps.
         stamp: FollowerStamp,
     },
-    /// The leader is alive; sent when no append went to this replica in the last interval. The layer
-    /// above packs these of all groups into one heartbeat per core pair.
+    /// The leader is alive; sent when no append went to this replica in the last interval. The layer above packs those
+    /// of all groups into one message per pair of cores.
     Heartbeat {
         /// The leader's commit index, never above what is known to match on the receiver.
         commit: Index,

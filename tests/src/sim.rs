@@ -19,7 +19,7 @@
 //! addresses  who answers where, and nodes of another cluster
 //! elastic    nodes that join and leave, and replicas that move
 //! splits     shards that split
-//! errands    calls that follow splits, and writes that count once
+//! routed_requests  calls that follow splits, and exactly-once writes
 //! counter    a state machine of a user's own    tuning     settings that change while nodes run
 //! support    what must hold of leases           trial      one more fault, in an idle cluster
 //! ```

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
-/// How rows stand in a file.
+/// The format of a file of rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// One row per line, columns separated by tabs.
@@ -35,7 +35,7 @@ pub type Row<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 /// Where in a line the key is, and what of it is the value.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// How rows stand in the file.
+    /// The file's format.
     pub format: Format,
     /// Column, counted from 1, or field.
     pub key: String,

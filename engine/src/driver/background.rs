@@ -29,8 +29,8 @@ use std::time::Duration;
 
 /// Bytes that are written at a time.
 const PIECE: usize = 1 << 20;
-/// So much of a snapshot for a follower stays in the page cache. Mostly the snapshot is removed before the kernel
-/// writes that.
+/// This much of a snapshot for a follower stays in the page cache. The file is usually removed before the kernel writes
+/// it back.
 const CACHED_BYTES: i64 = 64 << 20;
 
 /// Pause before a write of the log is retried on a full disk.

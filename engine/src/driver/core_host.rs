@@ -292,7 +292,7 @@ impl CoreHost {
 
     /// Carries out the effects that need neither file nor socket.
     pub(super) fn carry_out(&mut self) {
-        // The load shedder comes first: a caller may send its next write as soon as it has its answer.
+        // The load shedder is adjusted first: a caller may send its next write as soon as it has its answer.
         self.adjust_admission();
         for (id, answer) in self.effects.answers.drain(..) {
             self.requests.answer(id, answer);

@@ -1,5 +1,10 @@
 //! What the threads of one node share about their cluster. Cores look at the cluster state regularly, so nobody is
 //! woken.
+//!
+//! It also notes which release each peer runs, because older ones can't apply every entry. The first release would skip
+//! a command of version 2, so a leader accepts none before it knows that its followers are newer. A shard gets its
+//! first `Expiry` entry only when all nodes know that kind (`all_know_expiry`). From then on the shard's session table
+//! itself shows that they do.
 
 use super::meta_request::{NodeInfo, ShardReport};
 use super::registry::{MemberState, NodeRecord, Policy, Registry};

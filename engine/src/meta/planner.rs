@@ -407,7 +407,7 @@ impl Host<'_> {
         match self.state() {
             _ if shard.is_on(self.node()) => Some("has a replica".into()),
             NodeState::Up if has_room => None,
-            NodeState::Up => Some("lacks room for the shard, 30 % more, and a tenth of its disk".into()),
+            NodeState::Up => Some("lacks space for the shard, 30 % more, and a tenth of its disk".into()),
             state => Some(format!("is {state}")),
         }
     }

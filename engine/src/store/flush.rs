@@ -1,7 +1,10 @@
 //! A flush makes a shard's memtables durable in its tree, on a background thread. One ingestion writes their rows
-//! together with the snapshot's head (mark, descriptor, membership, state hash), all at once. Then the snapshot, which
-//! names the tree, is saved, and a record in the log names the snapshot. A crash at any of these steps leaves whole
-//! what was durable before.
+//! together with the snapshot's head (mark, descriptor, membership, state hash), all at once. Then a small snapshot
+//! file that names the tree is saved, and a record in the log names that file. A crash at any of these steps leaves
+//! whole what was durable before.
+//!
+//! Once its tables are published, a flush marks its oldest memtable as flushed first. So a split between two marks
+//! brings no old row back.
 //!
 //! lsm-tree has no tombstones for ranges. So a deleted range becomes a tombstone for each key that the tables hold in
 //! it. These keys are found one at a time while writing, so a range may cover any number of them; it only takes longer.

@@ -215,7 +215,7 @@ fn model_run(seed: u64) {
         {
             snapshot = Some((index, saved(checkpoint)));
         } else if random.below(200) == 0 {
-            // As if it came from a leader that stands just here.
+            // As if it came from a leader that has applied exactly this far.
             let rows = saved(store.dump());
             let part = 1 + random.below(5_000) as usize;
             let body = staged(store.stage_in_batches_of(10_000), &head(index), &rows, part).unwrap();

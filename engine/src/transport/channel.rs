@@ -149,7 +149,7 @@ impl Channel {
             return Err(io::Error::other("a record has more in it than a hello"));
         }
         let socket =
-            Arc::into_inner(self.socket).expect("a connection leaves the lobby before it is handed over");
+            Arc::into_inner(self.socket).expect("a handshake is no longer pending when it is handed over");
         socket.set_read_timeout(None)?;
         socket.set_write_timeout(None)?;
         Ok((socket, self.cipher))

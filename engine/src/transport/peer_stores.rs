@@ -9,6 +9,10 @@
 //! A node that has lost its data directory for good is taken out of all shards first. Then the list is made to forget
 //! it ([`PeerStores::forget`]), and the next directory id that the node comes with is noted.
 //!
+//! The registry decides who may connect, too. Node numbers are given in order, and the lower one connects. So the copy
+//! of the registry with which a node joins has all nodes that will ever connect to it. Before a node refuses a peer by
+//! its copy, it asks for a newer one.
+//!
 //! Invariant: a peer is connected only once its directory id and its start are noted durably. If the disk is full, the
 //! directory id is enough: nodes must still connect then, or nothing could ever be deleted.
 
@@ -205,7 +209,7 @@ impl PeerStores {
                 Ok(())
             }
             noted => noted.map_err(|error| {
-                (RefusalCode::NotReady, format!("can't note the store of {}: {error}", peer.node))
+                (RefusalCode::NotReady, format!("can't note the directory id of {}: {error}", peer.node))
             }),
         }
     }

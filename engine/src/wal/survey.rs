@@ -314,7 +314,7 @@ impl Surveyor {
                 self.note(&file, offset, 0, Vec::new(), &later(&what));
             }
             Err(RecoveryError::WrongStore { file, found: (store, stream), .. }) => {
-                let what = format!("the file belongs to stream {stream} of store {store:032x}");
+                let what = format!("the file belongs to stream {stream} of directory id {store:032x}");
                 self.note(&file, 0, 0, Vec::new(), &what);
             }
             Err(RecoveryError::Disk(error)) => self.note(dir, 0, 0, Vec::new(), &error.message),

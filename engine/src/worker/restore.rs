@@ -183,7 +183,7 @@ pub(crate) fn restore(
         };
         if !fits {
             return Err(damaged(format!(
-                "the snapshot stands at {}, but the log says {}",
+                "the snapshot is at {}, but the log says {}",
                 head.mark, state.flushed
             )));
         }

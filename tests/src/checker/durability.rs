@@ -45,7 +45,7 @@ struct Replayed {
     executed: BTreeMap<u64, Vec<Outcome>>,
 }
 
-/// Where a replay stands in one shard's history.
+/// A replay's position in one shard's history.
 #[derive(Clone)]
 struct Position {
     shard: ShardId,
@@ -297,7 +297,7 @@ mod tests {
         Intent { conditions: conditions.to_vec(), ..put(value) }
     }
 
-    /// Where the first command of a shard stands.
+    /// The index of a shard's first command.
     const FIRST: Index = FOUNDED_AT.index + 1;
 
     /// A history in which these commands are committed, in this order.

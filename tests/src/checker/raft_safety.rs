@@ -22,7 +22,7 @@ use floe_raft::{Entry, EntryKind, Index, Mark, Membership, Raft, ReplicaId, Term
 use floe_shard::{Expiry, NodeId, ShardId};
 use std::collections::BTreeMap;
 
-/// A replica as it stands after a step.
+/// A replica's state after a step.
 pub struct View<'a> {
     /// Which it is: a node may have several of a shard, one after another.
     pub replica: ReplicaId,
@@ -32,7 +32,7 @@ pub struct View<'a> {
     pub is_leader: bool,
     /// Its commit index.
     pub commit: Index,
-    /// Where its state machine stands, and the state's hash there.
+    /// The mark that its state machine has applied, and the state's hash there.
     pub state: (Mark, u64),
     /// First index of its log.
     pub first: Index,
@@ -87,8 +87,8 @@ impl Replicas {
     }
 }
 
-/// Whether those of whom `agrees` holds are a majority, of each half. Not Raft's own function: that one is on
-/// trial.
+/// Whether the voters for which `agrees` is true are a majority, in each half of a joint membership. It doesn't use
+/// Raft's own function, because that is under test.
 pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(ReplicaId) -> bool) -> bool {
     let wins = |voters: &[ReplicaId]| {
         voters.is_empty() || 2 * voters.iter().filter(|id| agrees(**id)).count() > voters.len()
@@ -517,7 +517,7 @@ impl Look<'_> {
         if mark.index == self.replica.applied || mark.term == 0 {
             return Ok(());
         }
-        // A transferred state may stand before the commit index while its record is being written.
+        // A transferred state may be behind the commit index while its record is being written.
         let committed = self.history.committed.get(&mark.index).map(|committed| committed.term);
         if committed != Some(mark.term) {
             return Err(self.broken(

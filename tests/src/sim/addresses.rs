@@ -26,7 +26,7 @@ use floe_shard::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The strangers' origin, and the store of their first node. No simulated node has it.
+/// The strangers' origin, and the directory id of their first node. No simulated node has it.
 const FOREIGN: u128 = u128::MAX;
 
 /// Who answers at an address.

@@ -40,7 +40,7 @@ pub struct DiskProfile {
     pub write_error_ppm: u64,
     /// Whether creations and saves fail for lack of space.
     pub full: bool,
-    /// Whether overwrites need room, too, and wait for it until this ends.
+    /// Whether overwrites need free space, too, and wait for it until this ends.
     pub overwrites_wait: bool,
     /// Whether no call returns until this ends.
     pub stuck: bool,

@@ -37,7 +37,7 @@ pub struct Found {
     pub splits: u64,
     /// Splits that were cancelled in time.
     pub cancelled_splits: u64,
-    /// Copies of writes that count once, sent after a doubt.
+    /// Exactly-once writes that were sent again because their outcome was unknown.
     pub second_copies: u64,
     /// Committed expiries that ended sessions.
     pub expiries: u64,

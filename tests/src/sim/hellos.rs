@@ -24,7 +24,7 @@ pub struct Papers {
     is_copy: bool,
 }
 
-/// The store of a node that had so many directories before.
+/// The directory id of a node that has had this many directories before.
 pub(crate) fn store_of(node: NodeId, directory: u64) -> u128 {
     u128::from(directory) << 64 | u128::from(node.0)
 }

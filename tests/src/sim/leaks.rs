@@ -4,8 +4,8 @@
 //! node.floe   the boot record; beside it perhaps what an attempt to replace it has left, under a fixed name
 //! wal/        what a core's log needs or is going to use, spares included; streams of other core counts as long as
 //!             the boot record names them: that ends soon, unless peers refuse the node before it has decided its stage
-//! dump/       what a replica names as its newest dump
-//! trees       what such a dump names, if the state machines have files
+//! dump/       what a replica names as its newest snapshot
+//! trees       what such a snapshot names, if the state machines have files
 //! ```
 //! All else must go within [`PATIENCE_NS`]: whatever is still under way ends by then. Only where the disk has refused
 //! calls may something be left, and no longer than until the next start: such a node is started once more.

@@ -3,8 +3,8 @@
 //! ```text
 //! shelf       a state machine with files of its own, like the durable store
 //! files       those files: of all the shelves of a node, on its disk
-//! stage       a leader's dump on its way into them
-//! checkpoint  a dump that leaves them as they are
+//! stage       a leader's snapshot on its way into them
+//! checkpoint  a snapshot that leaves them as they are
 //! ```
 
 mod checkpoint;

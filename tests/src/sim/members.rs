@@ -1,5 +1,5 @@
-//! Changes of members as a fault: seats change by the requests that clients send, one at a time or through a
-//! joint configuration; while all is well, with the leader cut off, or with its leadership under way.
+//! Membership changes as a fault. They are made by the requests that clients send, one at a time or through a joint
+//! configuration: while all is well, with the leader cut off, or during a leadership transfer.
 //!
 //! Bounds, so that healing brings every shard back: with damaged disks in the mix as many voters stay as that
 //! damage leaves a quorum of; and the members stay as they are while one of them has lost its directory.
@@ -74,7 +74,7 @@ impl Cluster {
         }
     }
 
-    /// Changes the seat of a node in some shard, under more or less trouble.
+    /// Changes a node's membership in some shard, possibly together with other faults.
     pub(crate) fn change_seat(&mut self, node: usize, lasts: Nanos) {
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         let leader = self.leader(shard);
@@ -116,7 +116,7 @@ impl Cluster {
         }
     }
 
-    /// Changes about a node's seat, and maybe others', that leave enough voters; `None` if none were drawn.
+    /// Changes of a node's membership, and maybe of others', that leave enough voters; `None` if none were drawn.
     fn draw_changes(&mut self, shard: ShardId, node: NodeId) -> Option<Vec<MemberChange>> {
         let descriptor = self.descriptor(shard);
         let others = |wanted: fn(ReplicaRole) -> bool| -> Vec<NodeId> {

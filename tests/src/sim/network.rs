@@ -1,9 +1,9 @@
 //! Connections between cores of different nodes, as TCP gives them: in order and without loss while a
 //! connection lasts; a loss is the end of a connection, which both ends notice at times of their own.
 //!
-//! A blocked direction (a one-way partition) holds frames back. If it opens soon, they all arrive, late;
-//! if not, the connection is cut. With *chaos*, which TCP never does but Raft must stand, the parts of a
-//! frame that belong to Raft are also lost without a word, or arrive once more, late and out of order.
+//! A blocked direction (a one-way partition) holds frames back. If it opens soon, they all arrive, late; if not, the
+//! connection is cut. With *chaos*, which TCP never does but Raft must tolerate, the parts of a frame that belong to
+//! Raft are also lost without a word, or arrive once more, late and out of order.
 //!
 //! Which cores connect: equal numbers if the nodes have equally many cores, else every pair. They do so only once one
 //! has found the other's address (`addresses.rs`), and both have agreed (`hellos.rs`).

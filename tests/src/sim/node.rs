@@ -73,7 +73,7 @@ pub struct Node {
     pub cores_next: u16,
     /// Its disk.
     pub disk: Disk,
-    /// What its cores are told of the room there.
+    /// What its cores are told of the disk's free space.
     pub disk_space: Arc<DiskSpace>,
     /// Its clock, a new one with each process.
     pub clock: NodeClock,

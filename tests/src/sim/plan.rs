@@ -42,7 +42,7 @@ pub enum FaultKind {
     Delay,
     /// Messages between replicas are lost, repeated and come out of order.
     Chaos,
-    /// A node's process stands still for a while.
+    /// A node's process is paused for a while.
     Pause,
     /// A node's clock begins to run at another rate.
     Drift,
@@ -70,7 +70,7 @@ pub enum FaultKind {
     OtherCores,
     /// Leadership of a shard is handed over.
     Transfer,
-    /// A node's seat in a shard changes: it joins, is promoted, demoted, removed, or swapped for another.
+    /// A node's membership in a shard changes: it joins, is promoted, demoted, removed, or swapped for another.
     Members,
     /// Leaders are cut off or killed soon after their election: what Figure 8 of the paper is made of.
     NewLeader,
@@ -246,7 +246,7 @@ pub struct Plan {
     pub older: Older,
     /// What part the meta shard has.
     pub meta: Meta,
-    /// Shards split, and writes count once.
+    /// Shards split, and writes are exactly-once.
     pub splits: bool,
     /// Bounds on the results of these writes.
     pub sessions: SessionLimits,
@@ -330,8 +330,7 @@ impl Plan {
     /// Sets what seeds take turns in.
     fn vary_in_turn(&mut self) {
         let seed = self.seed;
-        // From a budget for all logs that two shards can fill to one that nobody notices; each has room for some
-        // commands.
+        // From a budget for all logs that two shards can fill to one that nobody notices; each holds some commands.
         let budget = self.shard.flush_log_bytes * [2, 8, 1 << 12][(seed % 3) as usize];
         self.shard.core_log_bytes_max = budget.max(32 * self.load.value_bytes_max as usize);
         // From the first command of a turn to all there are.

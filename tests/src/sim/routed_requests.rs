@@ -1,5 +1,5 @@
-//! Where shards split, gets and writes go as the engine's clients send them: as routed requests, which follow new
-//! routes by the routing table of their node. Most writes count once. Their handles come and go, and have wrong clocks.
+//! Where shards split, gets and writes are routed and retried as the engine's clients do it, by their node's routing
+//! table. Most writes are exactly-once. Their client sessions come and go, and have wrong clocks.
 
 use crate::sim::client::{Call, ClientId};
 use crate::sim::clock::{MS, SEC};
@@ -11,7 +11,7 @@ use floe_shard::{Answer, CommandHead, Request, UnknownReason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Clients share so many handles.
+/// The number of client sessions that the clients share.
 const HANDLES: u32 = 3;
 
 #[derive(Default)]

@@ -48,7 +48,7 @@ pub(crate) struct Splits {
 struct Birth {
     child: ShardId,
     index: Index,
-    /// The replicas that make a half when they apply it.
+    /// The replicas that create a split child when they apply it.
     members: Vec<ReplicaId>,
 }
 

@@ -138,7 +138,7 @@ impl Theme {
             }
             Self::Stops => {
                 plan.stops_are_felt = false;
-                // No node waits for room in its logs' memory.
+                // No node runs out of memory for its logs.
                 plan.load.value_bytes_max = plan.load.value_bytes_max.min(2_000);
                 let usual = Plan::quiet(plan.seed, plan.cores.len());
                 (plan.network, plan.disk, plan.wal) = (usual.network, usual.disk, usual.wal);

@@ -110,7 +110,7 @@ impl Cluster {
             if looks_at_all { multi.shards().collect() } else { worker.turned().to_vec() };
         for &shard in &shards {
             let (Some(raft), Some(state)) = (multi.raft(shard), multi.state_hash(shard)) else { continue };
-            // Nothing is durable of a half before its first record.
+            // Nothing of a split child is durable before its first record.
             if self.safety.is_at_birth(shard, state.0.index)?
                 && raft.last_mark() == state.0
                 && multi.status(shard).is_some_and(|it| it.fault.is_some())

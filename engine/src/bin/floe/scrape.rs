@@ -190,7 +190,7 @@ fn health(engine: &Engine) -> (&'static str, String) {
             counted.disk_free_bytes >> 20,
             if counted.disk_full == 1 { "only deletes" } else { "no writes" },
         );
-        let _ = writeln!(wrong, "the disk has {left} MiB left: {taken} are accepted until there is room");
+        let _ = writeln!(wrong, "the disk has {left} MiB left: {taken} are accepted until space is freed");
     }
     if open_files::are_lacking() {
         wrong.push_str("no file descriptor is left: files and connections wait for one\n");

@@ -17,7 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// A node that doesn't answer delays the picture by this long at most.
+/// A node that doesn't answer delays the output by this long at most.
 const ASK_LIMIT: Duration = Duration::from_secs(3);
 /// Moves a terminal's cursor to the upper left corner and clears what is below.
 const CLEAR: &str = "\x1b[H\x1b[2J";
@@ -49,7 +49,7 @@ pub struct StatusArgs {
 }
 
 pub fn run(args: &StatusArgs) -> Result<(), Failure> {
-    // A terminal shows one picture at a time; in a file, pictures follow one another.
+    // A terminal shows one report at a time; in a file, reports follow one another.
     let before = if std::io::stdout().is_terminal() { CLEAR } else { "\n" };
     loop {
         let picture = Picture::take(args)?;

@@ -170,7 +170,7 @@ impl Replies {
         if lines.is_empty() { Ok(()) } else { Err(format!("{head}\n{}", lines.join("\n"))) }
     }
 
-    /// A node that heartbeats too seldom for another one, and that other node.
+    /// A node whose heartbeat interval is too long for another node's election timeout, and that other node.
     fn misfits(&self) -> Option<(u64, u64)> {
         let configs = self.settings.iter().map(|(node, told)| {
             let mut settings = Settings::default();

@@ -148,7 +148,7 @@ impl Files {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) if error_kind(&error) == DiskErrorKind::Full => {
                 if !std::mem::replace(&mut self.said_full, true) {
-                    tracing::error!(path = %write.path, %error, "the log's disk is full: writes wait for room");
+                    tracing::error!(path = %write.path, %error, "the log's disk is full: writes wait for space");
                 }
                 if self.waiting.is_empty() {
                     self.again_at = clock::now() + FULL_PAUSE.as_nanos() as Nanos;

@@ -1,4 +1,4 @@
-//! The planner's picture, for operators.
+//! The planner's view of the cluster, for operators.
 
 use super::{CONCERNS, EVEN_PART, Host, Planner};
 use crate::meta::directory::Listing;

@@ -1,4 +1,4 @@
-//! The two halves of a store that has split, and conditions that filters decide.
+//! Parent and child of a store that has split, and conditions that filters decide.
 
 use super::*;
 use floe_shard::Split;

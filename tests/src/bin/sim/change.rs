@@ -28,7 +28,7 @@ pub struct Change {
     /// Let nodes join and leave, as every eleventh seed does by itself.
     #[arg(long)]
     pub elastic: bool,
-    /// Let shards split, and writes count once.
+    /// Let shards split, and make writes exactly-once.
     #[arg(long)]
     pub splits: bool,
     /// Draw the faults that strain support between cores, as every eleventh seed does by itself.

@@ -25,7 +25,7 @@ const ELASTIC: &[Bug] = &[
     Bug::ForeignRegistryTaken,
 ];
 
-/// Bugs that only splits, or writes that count once, can show.
+/// Bugs that only splits or exactly-once writes can show.
 const SPLITS: &[Bug] = &[
     Bug::Released(Planted::SnapshotBeforeSplitEnds),
     Bug::Released(Planted::SnapshotSkipsSplit),

@@ -74,10 +74,10 @@ impl RaftSafety {
         self.children(shard).into_values().flat_map(|child| self.family(child)).chain([shard]).collect()
     }
 
-    /// Whether a replica that has applied this much stands just where its shard was split off.
+    /// Whether a replica that has applied this much is exactly where its shard was split off.
     ///
     /// # Errors
-    /// It stands before that, so it would give its keys versions that they have had.
+    /// It is behind that, so it would give its keys versions that they have had.
     pub fn is_at_birth(&self, shard: ShardId, applied: Index) -> Result<bool, Violation> {
         let born_at = self.shards.get(&shard).map_or(0, |shard| shard.lineage.born_at);
         if (1..born_at).contains(&applied) {

@@ -96,7 +96,7 @@ impl Clients {
                     Doing::Get { .. } | Doing::Scan(_) | Doing::Stray { command: None }
                 );
                 self.counts.unknown += u64::from(!reads);
-                // An election, or a flush that makes room, may take a tenth of a second.
+                // An election, or a flush that frees memory or log space, may take a tenth of a second.
                 let is_hasty = pending.patience_ns < SEC;
                 let transfers = matches!(pending.doing, Doing::Transfer);
                 self.counts.unknown_in_time += u64::from(!reads && !transfers && !is_hasty);

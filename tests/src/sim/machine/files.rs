@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// A shard's state as of its last flush, and where it stands.
+/// A shard's state as of its last flush, with its mark.
 #[derive(Clone)]
 pub(super) struct Flushed {
     pub(super) head: DumpHead,

@@ -41,7 +41,7 @@ pub struct Shelf {
     former: Vec<u64>,
     /// A snapshot from a leader, not installed yet.
     staged: Option<Arc<Staged>>,
-    /// Where the state stands that was found in the tree.
+    /// The head of the state that was found in the tree.
     found: Option<DumpHead>,
     /// The results that were flushed with it.
     results: Bytes,
