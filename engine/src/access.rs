@@ -9,6 +9,7 @@
 pub(crate) mod change;
 pub mod client_poller;
 pub(crate) mod dispatch;
+pub mod frames;
 pub mod held_views;
 pub mod load_shedder;
 pub mod mailbox;
@@ -25,7 +26,8 @@ use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;
 use crate::config::DriverKind;
-use crate::meta::{ClusterState, MemberState};
+use crate::control::MetaResult;
+use crate::meta::{ClusterState, MemberState, MetaRequest};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
 use floe_shard::{NodeId, ShardId};
@@ -53,6 +55,10 @@ impl dispatch::RequestSink for NodeAccess {
             Refusal::Unavailable { .. } => Refusal::Unavailable { reason: crate::error::NODE_STOPPED.into() },
             other => other,
         })
+    }
+
+    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
+        self.mailbox_of(ShardId::META).ask(request, deadline, deadline, slot);
     }
 }
 

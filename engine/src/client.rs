@@ -174,7 +174,7 @@ impl Client {
         let value = |found: Option<Versioned>| found.map(|found| found.value);
         let decide = |answer| Ok(decide_get(answer)?.map(|found| found.value));
         match self.get_here(key.as_ref()) {
-            Some(found) => Call::known(value(found), decide),
+            Some(found) => Call::known(value(found)),
             None => Call::new(self.start_get(key.as_ref()), decide),
         }
     }
@@ -190,7 +190,7 @@ impl Client {
     /// Reads a value together with its version, which a condition can name.
     pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Call<Option<Versioned>, ReadError> {
         match self.get_here(key.as_ref()) {
-            Some(found) => Call::known(found, decide_get),
+            Some(found) => Call::known(found),
             None => Call::new(self.start_get(key.as_ref()), decide_get),
         }
     }

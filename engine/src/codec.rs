@@ -1,6 +1,6 @@
 //! The wire codec. A frame between two cores carries one [`PeerBatch`]: everything that one core has for the other in
-//! one turn; or a heartbeat and an answer (`support.rs`). Between a client and a node, a frame carries a batch of
-//! requests or answers, one [`Info`], or one control message.
+//! one turn; a heartbeat and an answer (`support.rs`); or one control message. Between a client and a node, a frame
+//! carries a batch of requests or answers, one [`Info`], or one control message.
 //!
 //! ```text
 //! frame = header (32 bytes) + body
@@ -34,7 +34,7 @@
 mod archive;
 mod decode;
 mod encode;
-pub(crate) mod frames;
+
 mod info;
 mod pieces;
 mod support;
@@ -153,9 +153,6 @@ pub enum CodecError {
     /// The parts of the metadata contradict each other.
     #[error("frame is inconsistent: {0}")]
     Inconsistent(&'static str),
-    /// The records around the frames are damaged, or the other end isn't trusted any more.
-    #[error("TLS: {0}")]
-    Tls(#[from] crate::tls::TlsError),
 }
 
 /// What a frame carries.
@@ -166,7 +163,7 @@ pub enum FrameKind {
     Batch = KIND_BATCH,
     /// An [`Info`]; only between a client and a node.
     Info = KIND_INFO,
-    /// A control request or its reply; only between a client and a node.
+    /// A control message.
     Control = KIND_CONTROL,
     /// A heartbeat or its answer; only between cores.
     Support = KIND_SUPPORT,
@@ -209,7 +206,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 /// # Errors
 /// Names what is wrong with the header. Nothing has been allocated then.
 pub fn parse_header(header: &[u8; HEADER_LEN]) -> Result<FrameHead, CodecError> {
-    parse_header_of(&[FrameKind::Batch, FrameKind::Support], header)
+    parse_header_of(&[FrameKind::Batch, FrameKind::Support, FrameKind::Control], header)
 }
 
 /// Checks a header of a frame between a client and a node, as [`parse_header`].

@@ -5,20 +5,21 @@
 //! also why [`Config::tls`] returns [`Settings`].
 
 mod boundaries;
+pub mod core_tuning;
 mod driver;
 mod settings;
 mod table;
 mod tls;
 mod value;
 
-pub use crate::seam::tuning::WalSettings;
+pub use crate::config::core_tuning::WalSettings;
 pub use driver::{Driver, DriverKind};
 pub(crate) use settings::Compaction;
 pub use settings::{Setting, Settings};
 pub(crate) use table::CORES_MAX;
 pub use value::Unit;
 
-use crate::seam::boot_record::Founding;
+use crate::boot_record::Founding;
 use floe_raft::ConfigError;
 use floe_shard::NodeId;
 use std::path::PathBuf;

@@ -1,81 +1,151 @@
-//! The control plane: what a node is asked besides reads and writes, and what it replies.
+//! The control plane: everything that a node is asked besides reads and writes of shards, and what it replies.
 //!
-//! From protocol 6 on, a [`ControlMessage`] travels in a frame of kind 3, as one rkyv archive. The archived layouts are
-//! part of the protocol. `legacy.rs` has the older encoding, as a read of shard 0.
+//! A [`ControlMessage`] travels in a frame of kind 3, as one rkyv archive. The archived layouts are part of protocol 6.
+//! Older peers and clients know no such frames, and `legacy.rs` translates for them.
+//!
+//! A new request needs a variant here, an arm in `transport/gateway/control.rs` (who may ask, and the reply to a
+//! client), an arm in `worker/control.rs` (the reply to a peer's core), and a call in `client/remote/connector.rs`.
 
-pub(crate) mod legacy;
+pub mod legacy;
 pub(crate) mod listing;
 
 use self::listing::{Listing, Lookup};
+use crate::boot_record::Stage;
 use crate::codec::{self, CodecError, FrameKind};
 use crate::config::DriverKind;
 use crate::meta::{MetaRequest, Reply};
 use crate::tls::{TlsStatus, TrustStatus};
 use floe_raft::Nanos;
+use floe_shard::{Answer, NodeId, Refusal, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
+
+/// The first protocol version with control frames.
+pub const CONTROL_VERSION: u16 = 6;
 
 /// What a node is asked.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
-pub(crate) enum ControlRequest {
+pub enum ControlRequest {
     /// What should the node's operator know?
     Notice,
-    /// How does the node's TLS stand?
+    /// What is the state of the node's TLS?
     Tls,
-    /// The node is to change settings.
-    Tune(Tune),
-    /// A request about the cluster. The node passes most of them on to the meta shard's leader.
-    Meta(MetaRequest),
     /// Which driver does the node run on?
     Driver,
+    /// The node is to change settings.
+    Tune(Tune),
+    /// A request about the cluster. The node passes most of them on to the placement driver.
+    Meta(MetaRequest),
+    /// Between cores: how far is the node with founding the cluster?
+    Founding,
+    /// Between cores: which descriptors has the node's routing table learned, after the first so many?
+    Ranges(u64),
 }
 
-/// The reply to a [`ControlRequest`].
+/// The reply to the [`ControlRequest`] of the same name.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control replies are rare")]
-pub(crate) enum ControlReply {
+pub enum ControlReply {
     /// `None` = the node has nothing to say.
     Notice(Option<Notice>),
     /// `None` = the node has no TLS. The archive of a [`TlsStatus`] has a released layout, without its `trust`.
     Tls(Option<(TlsStatus, TrustStatus)>),
-    /// The settings in force after a [`Tune`].
-    Settings(Vec<SettingStatus>),
-    /// The reply to a request about the cluster.
+    /// The driver in use.
+    Driver(DriverKind),
+    /// The settings in force afterwards, or why the changes are refused.
+    Tune(Result<Vec<SettingStatus>, String>),
+    /// What the placement driver, or the node in its place, has replied.
     Meta(Reply),
+    /// The node's stage, and a checksum of the settings that it founds with. The first release tells no checksum.
+    Founding(Stage, Option<u64>),
+    /// How many descriptors the asker has been told by now, and the new ones, encoded.
+    Ranges(u64, Vec<Vec<u8>>),
+}
+
+/// Why a [`ControlRequest`] has no reply.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum ControlError {
     /// Surely not done, for this reason.
     Refused(String),
     /// Surely not done: the client's certificate lacks what the text names.
     Denied(String),
-    /// Surely not done: the cluster has no meta shard while a node runs an older release.
+    /// Surely not done: the node that should reply runs a release that doesn't know the request.
+    Unsupported,
+    /// Surely not done: the node has no replica of the meta shard. To a client: the cluster has no meta shard.
     NoMetaShard,
-    /// The meta shard hasn't answered, for this reason. A change may have been made.
+    /// The node doesn't lead the meta shard; the node that does, if it is known. Another node may reply.
+    NotLeader(Option<u64>),
+    /// The node can't serve, for this reason. Another node may.
+    Unavailable(String),
+    /// The placement driver hasn't replied, for this reason. A change may have been made.
     Unanswered(String),
-    /// `None` = the node runs an older release, which doesn't say.
-    Driver(Option<DriverKind>),
+}
+
+/// What comes of a [`MetaRequest`].
+pub type MetaResult = Result<Reply, ControlError>;
+
+impl ControlError {
+    /// What a caller hears if no leader of the meta shard was found in time.
+    pub(crate) const NO_LEADER: &str =
+        "the meta shard has no leader in reach; it needs a majority of its nodes";
+
+    /// The error for a meta request whose routing has ended as that of a read would with `answer`.
+    pub(crate) fn of_routing(answer: Answer) -> Self {
+        match answer {
+            Answer::Refused(Refusal::NoSuchShard { .. }) => Self::NoMetaShard,
+            Answer::Refused(Refusal::NotLeader { leader }) => Self::NotLeader(leader.map(|node| node.0)),
+            Answer::Refused(Refusal::Unavailable { reason }) => Self::Unavailable(reason),
+            Answer::Refused(Refusal::Denied { reason }) => Self::Denied(reason),
+            Answer::Refused(Refusal::Busy(reason)) => Self::Unanswered(reason.to_string()),
+            _ => Self::Unanswered(Self::NO_LEADER.into()),
+        }
+    }
+
+    /// The refusal that routing acts on, if another node may reply.
+    pub(crate) fn for_routing(&self) -> Option<Refusal> {
+        match self {
+            Self::NoMetaShard => Some(Refusal::NoSuchShard { shard: ShardId::META }),
+            Self::NotLeader(leader) => Some(Refusal::NotLeader { leader: leader.map(NodeId) }),
+            Self::Unavailable(reason) => Some(Refusal::Unavailable { reason: reason.clone() }),
+            Self::Refused(_) | Self::Denied(_) | Self::Unsupported | Self::Unanswered(_) => None,
+        }
+    }
 }
 
 /// What a control frame carries.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control messages are rare")]
-pub(crate) enum ControlMessage {
-    /// The sender chooses `id`, and waits for `remaining_ns`.
-    Request { id: u64, remaining_ns: Nanos, request: ControlRequest },
-    /// The reply to the request with this `id`.
-    Reply { id: u64, reply: ControlReply },
+pub enum ControlMessage {
+    /// A request.
+    Request {
+        /// The sender's number for it.
+        id: u64,
+        /// How long the sender waits.
+        remaining_ns: Nanos,
+        /// What is asked.
+        request: ControlRequest,
+    },
+    /// What came of the request with this id.
+    Reply(u64, Result<ControlReply, ControlError>),
     /// A client asks for a part of what a node knows. Any certificate allows that.
     Lookup(Lookup),
     /// A node's reply to a lookup.
     Listing(Listing),
+    /// The sender stops. It has answered every request that it took; all others, and all that come later, are refused.
+    Farewell,
 }
 
 impl ControlMessage {
     /// Encodes one frame; `None` if it would be too long.
-    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+    pub fn encode(&self) -> Option<Vec<u8>> {
         codec::encode_archive(FrameKind::Control, self)
     }
 
     /// Decodes the body of a control frame.
-    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
+    ///
+    /// # Errors
+    /// Names what is wrong; the connection that it came from should be closed.
+    pub fn decode(body: &[u8]) -> Result<Self, CodecError> {
         codec::decode_archive(body)
     }
 }
@@ -92,7 +162,7 @@ pub struct Notice {
 
 /// Changes of a node's settings.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Tune {
+pub struct Tune {
     /// Names and values.
     pub changes: Vec<(String, String)>,
     /// The node only checks the changes.

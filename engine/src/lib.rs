@@ -45,6 +45,8 @@
 #[doc(hidden)]
 pub mod access;
 mod any_error;
+#[doc(hidden)]
+pub mod boot_record;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
@@ -56,7 +58,8 @@ pub mod clock;
 pub mod codec;
 #[doc(hidden)]
 pub mod config;
-mod control;
+#[doc(hidden)]
+pub mod control;
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]
@@ -117,7 +120,7 @@ pub use worker::MachineFactory;
 // Paths of the first release, kept for programs that use them.
 #[doc(hidden)]
 pub mod boot {
-    pub use crate::seam::boot_record::*;
+    pub use crate::boot_record::*;
     pub use crate::worker::boot::*;
 }
 #[doc(hidden)]

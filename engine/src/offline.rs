@@ -1,6 +1,6 @@
 //! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
 
-use crate::seam::boot_record::{BootRecord, StreamSet, stream_name};
+use crate::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use crate::wal::{Finding, Survey, survey};
 use bytes::Bytes;

@@ -7,12 +7,13 @@
 //! The kinds of effects don't depend on each other, so a driver carries them out in any order. Whatever must wait for a
 //! disk call is held back inside the core.
 
-pub mod boot_record;
 pub mod disk;
-pub mod tuning;
 
 pub use crate::codec::OutFrame;
 use crate::codec::{CodecError, FrameKind};
+use crate::config::core_tuning::CoreTuning;
+use crate::control::MetaResult;
+use crate::meta::MetaRequest;
 use crate::seam::disk::{DiskCalls, DiskResult, OpId};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -35,6 +36,17 @@ pub enum Input {
         park_until: Nanos,
         /// What is asked.
         request: Request,
+    },
+    /// A client of this node asks the placement driver. The reply comes as `Effects::replies` with this id.
+    Meta {
+        /// The driver's number for it; never reused while unanswered.
+        id: RequestId,
+        /// When the caller stops waiting.
+        deadline: Nanos,
+        /// Until when the request may wait here for a leader to be known.
+        park_until: Nanos,
+        /// What is asked.
+        request: Arc<MetaRequest>,
     },
     /// A connection to a core of another node is up, hellos exchanged and accepted.
     PeerUp {
@@ -69,6 +81,13 @@ pub enum Input {
         /// The frame's body, aligned to 8 bytes.
         body: Bytes,
     },
+    /// As `Frame`, for a control message.
+    Control {
+        /// Who sent it.
+        from: CoreAddr,
+        /// The frame's body, aligned to 16 bytes.
+        body: Bytes,
+    },
     /// Bytes came in that complete no frame yet. They show that the peer is alive while a long frame arrives.
     Arriving {
         /// Who sent them.
@@ -89,7 +108,7 @@ pub enum Input {
         message: CoreMessage,
     },
     /// The core has these settings from now on.
-    Tune(Arc<tuning::CoreTuning>),
+    Tune(Arc<CoreTuning>),
     /// Shut down cleanly: refuse new requests, seal the log, then report `Event::Stopped`.
     Shutdown,
 }
@@ -102,7 +121,11 @@ impl Input {
 
     /// The input for a frame between cores.
     pub fn of_frame(from: CoreAddr, kind: FrameKind, body: Bytes) -> Self {
-        if kind == FrameKind::Support { Self::Support { from, body } } else { Self::Frame { from, body } }
+        match kind {
+            FrameKind::Support => Self::Support { from, body },
+            FrameKind::Control => Self::Control { from, body },
+            FrameKind::Batch | FrameKind::Info => Self::Frame { from, body },
+        }
     }
 }
 
@@ -111,7 +134,7 @@ impl Input {
 pub enum CoreMessage {
     /// From core 0 to the others: the node's boot record is durable, so recover and start. It comes once more when the
     /// node's founding is decided: create the shards that the record says.
-    Boot(Arc<crate::seam::boot_record::BootRecord>),
+    Boot(Arc<crate::boot_record::BootRecord>),
     /// To core 0: every shard that has its home on this core is durable in this core's own stream.
     Settled,
     /// From the core of a shard that has split to that of its child.
@@ -149,13 +172,15 @@ impl fmt::Debug for SplitChildMessage {
 pub struct Effects {
     /// Disk calls to start.
     pub disk: DiskCalls,
-    /// Frames to send, at most one per peer and turn, in order per peer. A frame for a peer that isn't connected is
+    /// Frames to send, in order per peer. A frame for a peer that isn't connected is
     /// dropped.
     pub sends: Vec<(CoreAddr, OutFrame)>,
     /// Frames with heartbeats or election messages. They are short, and overtake those of `sends`.
     pub urgent_sends: Vec<(CoreAddr, OutFrame)>,
     /// Answers for this node's clients.
     pub answers: Vec<(RequestId, Answer)>,
+    /// What came of their meta requests.
+    pub replies: Vec<(RequestId, MetaResult)>,
     /// Messages for other cores of this node.
     pub to_cores: Vec<(u16, CoreMessage)>,
     /// Connections to close.

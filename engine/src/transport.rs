@@ -280,7 +280,7 @@ impl Hello {
 
     /// Whether the sender takes control requests in frames of their own.
     pub(crate) fn has_control_frames(&self) -> bool {
-        self.protocol_max >= 6
+        self.protocol_max >= crate::control::CONTROL_VERSION
     }
 
     /// Whether the sender applies the entries that end sessions, and reads the snapshots that follow them.

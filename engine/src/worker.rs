@@ -19,9 +19,11 @@ mod agent;
 mod backpressure;
 pub mod boot;
 mod connections;
+mod control;
 pub mod core;
 mod disk_watch;
 mod founding;
+mod outbox;
 mod placement;
 mod promise;
 pub mod requests;
@@ -35,12 +37,13 @@ mod stopping;
 mod tuning;
 
 use crate::access::read_cell::ReadCells;
+use crate::boot_record::{BootRecord, Founding};
 use crate::config::WalSettings;
+use crate::config::core_tuning::CoreTuning;
+use crate::control::ControlError;
 use crate::meta::ClusterState;
 use crate::metrics::{CoreMetrics, add};
-use crate::seam::boot_record::{BootRecord, Founding};
 use crate::seam::disk::{DiskPath, OpOwner};
-use crate::seam::tuning::CoreTuning;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::space::DiskSpace;
 use crate::worker::boot::{Boot, Identity};
@@ -109,6 +112,13 @@ enum Phase {
     Running(Box<Core>),
     /// The core has failed or was shut down, for this reason.
     Ended(String),
+}
+
+impl Phase {
+    /// Why a core that doesn't run takes no request.
+    fn excuse(&self) -> String {
+        if let Self::Ended(reason) = self { reason.clone() } else { "the node is starting".into() }
+    }
 }
 
 /// One core.
@@ -247,11 +257,11 @@ impl Worker {
                 Ok(())
             }
             (phase, Input::Request { id, .. }) => {
-                let reason = match phase {
-                    Phase::Ended(reason) => reason.clone(),
-                    _ => "the node is starting".into(),
-                };
-                effects.answers.push((id, Answer::Refused(Refusal::Unavailable { reason })));
+                effects.answers.push((id, Answer::Refused(Refusal::Unavailable { reason: phase.excuse() })));
+                Ok(())
+            }
+            (phase, Input::Meta { id, .. }) => {
+                effects.replies.push((id, Err(ControlError::Unavailable(phase.excuse()))));
                 Ok(())
             }
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {

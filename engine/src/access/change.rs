@@ -7,48 +7,45 @@
 use super::dispatch::RequestSink;
 use super::mailbox::Slot;
 use super::routing_table::RoutingTable;
-use crate::control::legacy::UNKNOWN_QUESTION;
+use crate::control::{ControlError, MetaResult};
 use crate::meta::{MetaRequest, Reply};
 use floe_raft::Nanos;
-use floe_shard::{Answer, Refusal};
 use std::sync::Arc;
 
-/// Sends a question that names no version yet, and those that follow from it. `slot` gets the last answer.
-pub(crate) fn ask(sink: &Arc<impl RequestSink>, meta_request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
-    // Weak, because a way holds the slots of its requests.
-    let (request, weak) = (meta_request.request(), Arc::downgrade(sink));
-    let on_answer = Slot::calling(Box::new(move |answer| {
+/// Sends a request that names no version yet, and those that follow from it. `slot` gets the last reply.
+pub(crate) fn ask(
+    sink: &Arc<impl RequestSink>,
+    request: MetaRequest,
+    deadline: Nanos,
+    slot: Arc<Slot<MetaResult>>,
+) {
+    // Weak, because a sink holds the slots of its requests.
+    let (asked, weak) = (request.clone(), Arc::downgrade(sink));
+    let on_reply = Slot::calling(Box::new(move |reply| {
         let sink = weak.upgrade();
-        match (next(meta_request, &answer, sink.as_ref().map(|sink| sink.routing_table())), sink) {
-            (None, _) => slot.answer(answer),
+        match (next(asked, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
+            (None, _) => slot.answer(reply),
             (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
-            (Some(_), None) => {
-                slot.answer(Answer::Refused(Refusal::Unavailable { reason: "the client is gone".into() }))
-            }
+            (Some(_), None) => slot.answer(Err(ControlError::Unavailable("the client is gone".into()))),
         }
     }));
-    if let Err(refusal) = sink.send(request, deadline, on_answer.clone()) {
-        on_answer.answer(Answer::Refused(refusal));
-    }
+    sink.ask(request, deadline, on_reply);
 }
 
-/// What to ask after this answer; `None` = it is the last one. The routing table learns the shards of a split.
-fn next(asked: MetaRequest, answer: &Answer, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
+/// What to ask after this reply; `None` = it is the last one. The routing table learns the shards of a split.
+fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
     use MetaRequest::{Change, ChangeAt, Split, SplitAt};
-    match (asked, Reply::of(answer)) {
-        (ChangeAt(_, change), Some(Ok(Reply::Version(version)))) => Some(ChangeAt(Some(version), change)),
-        (SplitAt(_, keys), Some(Ok(Reply::Version(version)))) => Some(SplitAt(Some(version), keys)),
-        (SplitAt(_, keys) | Split(keys), Some(Ok(Reply::Ranges(done, shards)))) => {
-            routing_table.inspect(|routing_table| routing_table.learn_encoded(&shards));
-            keys.get(done as usize..).filter(|_| done > 0).map(|rest| SplitAt(None, rest.to_vec()))
+    match (asked, reply) {
+        (ChangeAt(_, change), Ok(Reply::Version(version))) => Some(ChangeAt(Some(*version), change)),
+        (SplitAt(_, keys), Ok(Reply::Version(version))) => Some(SplitAt(Some(*version), keys)),
+        (SplitAt(_, keys) | Split(keys), Ok(Reply::Ranges(done, shards))) => {
+            routing_table.inspect(|routing_table| routing_table.learn_encoded(shards));
+            keys.get(*done as usize..).filter(|_| *done > 0).map(|rest| SplitAt(None, rest.to_vec()))
         }
         // The meta shard's leader runs an older release, which checks no version.
-        (ChangeAt(_, change), Some(Err(reason))) if reason == UNKNOWN_QUESTION => Some(Change(change)),
-        (SplitAt(_, keys), Some(Err(reason))) if reason == UNKNOWN_QUESTION => Some(Split(keys)),
-        // An older node lets only the admin of all keys ask what it doesn't know. A newer one denies both questions.
-        (SplitAt(_, keys), None) if matches!(answer, Answer::Refused(Refusal::Denied { .. })) => {
-            Some(Split(keys))
-        }
+        (ChangeAt(_, change), Err(ControlError::Unsupported)) => Some(Change(change)),
+        // An older node lets only the admin of all keys ask what it doesn't know. A newer one denies both requests.
+        (SplitAt(_, keys), Err(ControlError::Unsupported | ControlError::Denied(_))) => Some(Split(keys)),
         _ => None,
     }
 }
@@ -66,10 +63,7 @@ mod tests {
     fn a_split_learns_its_shards_page_by_page() {
         let (routing_table, shards) = (RoutingTable::blank(), pre_split(&[NodeId(1)], 4, 1));
         let page = |done, range: std::ops::Range<usize>| {
-            Reply::answer(&Ok(Reply::Ranges(
-                done,
-                shards[range].iter().map(|it| it.encode().to_vec()).collect(),
-            )))
+            Ok(Reply::Ranges(done, shards[range].iter().map(|it| it.encode().to_vec()).collect()))
         };
         let rest =
             next(MetaRequest::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&routing_table));
@@ -85,8 +79,7 @@ mod tests {
 
     #[test]
     fn older_nodes_are_asked_to_split_in_their_own_way_once() {
-        let denied = Answer::Refused(Refusal::Denied { reason: "no admin".into() });
-        for answer in [Reply::answer(&Err(UNKNOWN_QUESTION.into())), denied] {
+        for answer in [Err(ControlError::Unsupported), Err(ControlError::Denied("no admin".into()))] {
             let older = MetaRequest::Split(keys(b"a"));
             assert_eq!(next(MetaRequest::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));
             assert_eq!(next(older, &answer, None), None);

@@ -12,7 +12,7 @@
 //! Other threads reach a client poller through its [`PollerHandle`]. The gateway decides what a client's frames mean.
 
 use super::session::Session;
-use crate::codec::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
+use crate::access::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
 use crate::sys::poll::{Bell, Epoll};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -185,7 +185,7 @@ impl Guest {
                 (Ok(()), Ok(got)) if got == buffer.len() && self.session.takes_more() => continue,
                 (Ok(()), Ok(_)) => return,
                 (Ok(()), Err(FrameError::Closed | FrameError::Io(_))) => return self.session.close(),
-                (Ok(()), Err(FrameError::Codec(error))) => error.to_string(),
+                (Ok(()), Err(error @ (FrameError::Codec(_) | FrameError::Tls(_)))) => error.to_string(),
                 (Err(reason), _) => reason,
             };
             let from = self.session.socket.peer_addr().ok().map(tracing::field::display);

@@ -5,6 +5,8 @@ use super::mailbox::Slot;
 use super::routed_request::RoutedRequest;
 use super::routing_table::{Position, RoutingTable};
 use crate::clock;
+use crate::control::MetaResult;
+use crate::meta::MetaRequest;
 use floe_raft::Nanos;
 use floe_shard::{Answer, Refusal, Request};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -12,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Where a routed request's copies are sent: the local node, or a remote client's connections.
+/// Where a caller's requests go: a node's mailboxes, or a remote client's connections.
 pub(crate) trait RequestSink: Send + Sync + 'static {
     /// Whether a request that is aimed at a gap waits for [`RequestSink::look_up`]. A node's routing table fills its
     /// gaps by itself.
@@ -21,6 +23,8 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
     fn routing_table(&self) -> &RoutingTable;
     /// Sends one copy. Its answer goes into the slot.
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
+    /// Sends a request to the placement driver. What comes of it goes into the slot.
+    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>);
     /// Has the routing table learn what a node knows of the ranges at `position`. The slot then gets [`Answer::Done`],
     /// or else a refusal. A request of `bytes` waits for that.
     fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {

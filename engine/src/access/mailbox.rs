@@ -7,8 +7,10 @@
 use super::client_poller::PollerLoan;
 use super::load_shedder::LoadShedder;
 use crate::clock;
+use crate::config::core_tuning::CoreTuning;
+use crate::control::{ControlError, MetaResult};
+use crate::meta::MetaRequest;
 use crate::seam::CoreMessage;
-use crate::seam::tuning::CoreTuning;
 use crate::tls::Cipher;
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use floe_raft::Nanos;
@@ -37,6 +39,23 @@ pub struct Post {
     pub slot: Arc<Slot>,
 }
 
+/// The slot of a meta request in a core's hands. Dropping it tells the caller that the core has stopped, unless the
+/// slot has its reply.
+pub struct Asker(Arc<Slot<MetaResult>>);
+
+impl Asker {
+    /// Gives the caller its reply.
+    pub fn reply(self, reply: MetaResult) {
+        self.0.answer(reply);
+    }
+}
+
+impl Drop for Asker {
+    fn drop(&mut self) {
+        self.0.answer(Err(ControlError::Unavailable("the core has stopped".into())));
+    }
+}
+
 /// A connection with a core of another node, both hellos exchanged.
 #[derive(Debug)]
 pub struct PeerSocket {
@@ -52,9 +71,20 @@ pub struct PeerSocket {
     pub version: u16,
 }
 
-/// A message to a core that doesn't come from a caller. The queue has no bound of its own; the senders bound what they
+/// A message to a core that is no request to a shard. The queue has no bound of its own; the senders bound what they
 /// send.
 pub enum Control {
+    /// A caller's request to the placement driver.
+    Meta {
+        /// What is asked.
+        request: Arc<MetaRequest>,
+        /// As in a [`Post`].
+        deadline: Nanos,
+        /// As in a [`Post`].
+        park_until: Nanos,
+        /// Where the reply goes.
+        asker: Asker,
+    },
     /// Another core of this node.
     Core {
         /// The other core's number.
@@ -122,6 +152,20 @@ impl Mailbox {
             self.refuse_posts();
         }
         Ok(())
+    }
+
+    /// Hands a meta request in. As many of them may wait as requests to shards.
+    pub(crate) fn ask(
+        &self,
+        request: MetaRequest,
+        deadline: Nanos,
+        park_until: Nanos,
+        slot: Arc<Slot<MetaResult>>,
+    ) {
+        if self.control.len() >= self.posts.capacity() {
+            return slot.answer(Err(ControlError::Unanswered(BusyReason::Requests.to_string())));
+        }
+        self.control(Control::Meta { request: Arc::new(request), deadline, park_until, asker: Asker(slot) });
     }
 
     /// Whether a write would be refused for overload. Its caller can then spare the encoding.
@@ -225,34 +269,52 @@ impl Mailbox {
     }
 }
 
-enum SlotState {
+/// What can arrive in a [`Slot`].
+pub trait Outcome {
+    /// What a caller gets if nothing has arrived in time.
+    fn timed_out() -> Self;
+}
+
+impl Outcome for Answer {
+    fn timed_out() -> Self {
+        Self::Unknown(UnknownReason::DeadlinePassed)
+    }
+}
+
+impl Outcome for MetaResult {
+    fn timed_out() -> Self {
+        Err(ControlError::Unanswered(ControlError::NO_LEADER.into()))
+    }
+}
+
+enum SlotState<A> {
     Empty,
     Waiting(Waker),
     /// Nobody waits: this is called with the answer.
-    Calls(Box<dyn FnOnce(Answer) + Send>),
-    Answered(Answer),
+    Calls(Box<dyn FnOnce(A) + Send>),
+    Answered(A),
     Taken,
 }
 
 /// Where one answer arrives.
-pub struct Slot {
-    state: Mutex<SlotState>,
+pub struct Slot<A = Answer> {
+    state: Mutex<SlotState<A>>,
     arrived: Condvar,
 }
 
-impl Slot {
+impl<A: Outcome> Slot<A> {
     /// An empty slot.
     pub fn new() -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(SlotState::Empty), arrived: Condvar::new() })
     }
 
     /// A slot that nobody waits for. `call` gets the answer on the thread that brings it, so it must be quick.
-    pub fn calling(call: Box<dyn FnOnce(Answer) + Send>) -> Arc<Self> {
+    pub fn calling(call: Box<dyn FnOnce(A) + Send>) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(SlotState::Calls(call)), arrived: Condvar::new() })
     }
 
     /// Puts the answer in and wakes the waiter. Only the first answer counts.
-    pub fn answer(&self, answer: Answer) {
+    pub fn answer(&self, answer: A) {
         let mut state = self.state.lock();
         let waker = match std::mem::replace(&mut *state, SlotState::Taken) {
             before @ (SlotState::Answered(_) | SlotState::Taken) => {
@@ -275,8 +337,8 @@ impl Slot {
     }
 
     /// Waits on this thread, without an executor, until `until` by [`crate::clock::now`] at the latest. If no answer
-    /// has come by then, the outcome of the request isn't known, and this returns `Unknown`.
-    pub fn wait(&self, until: Nanos) -> Answer {
+    /// has come by then, the outcome of the request isn't known, and this returns [`Outcome::timed_out`].
+    pub fn wait(&self, until: Nanos) -> A {
         let mut state = self.state.lock();
         loop {
             match std::mem::replace(&mut *state, SlotState::Taken) {
@@ -285,13 +347,13 @@ impl Slot {
             }
             let left = until.saturating_sub(clock::now());
             if left == 0 {
-                return Answer::Unknown(UnknownReason::DeadlinePassed);
+                return A::timed_out();
             }
             self.arrived.wait_for(&mut state, Duration::from_nanos(left));
         }
     }
 
-    fn poll(&self, waker: &Waker) -> Poll<Answer> {
+    fn poll(&self, waker: &Waker) -> Poll<A> {
         let mut state = self.state.lock();
         match std::mem::replace(&mut *state, SlotState::Taken) {
             SlotState::Answered(answer) => Poll::Ready(answer),
@@ -315,24 +377,24 @@ impl Slot {
 const GRACE_NS: Nanos = 1_000_000_000;
 
 /// Waits for a slot's answer. Dropping it abandons the wait, not the command.
-pub struct Wait {
+pub struct Wait<A = Answer> {
     /// Where the answer arrives.
-    pub slot: Arc<Slot>,
+    pub slot: Arc<Slot<A>>,
     /// The request's deadline.
     pub deadline: Nanos,
 }
 
-impl Wait {
+impl<A: Outcome> Wait<A> {
     /// Waits on this thread: for the core's answer, or, should it never come, until a second after the deadline.
-    pub fn wait(&self) -> Answer {
+    pub fn wait(&self) -> A {
         self.slot.wait(self.deadline.saturating_add(GRACE_NS))
     }
 }
 
-impl Future for Wait {
-    type Output = Answer;
+impl<A: Outcome> Future for Wait<A> {
+    type Output = A;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Answer> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<A> {
         self.slot.poll(context.waker())
     }
 }

@@ -10,12 +10,13 @@
 //! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
 
 use super::client_poller::PollerHandle;
+use crate::access::frames::FrameWriter;
 use crate::clock;
-use crate::codec::frames::FrameWriter;
+use crate::control::{ControlError, ControlMessage, ControlReply, legacy};
 use crate::sys::{self, poll::Interest};
 use crate::tls::Cipher;
 use floe_raft::Nanos;
-use floe_shard::ShardId;
+
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use parking_lot::{Mutex, MutexGuard};
@@ -40,6 +41,8 @@ pub(crate) struct Session {
     /// It doesn't block.
     pub(super) socket: TcpStream,
     pub(crate) cipher: Option<Cipher>,
+    /// Whether the client speaks protocol 6 or a later one.
+    has_control_frames: bool,
     poller_handle: Arc<PollerHandle>,
     heard_at: AtomicU64,
     state: Mutex<State>,
@@ -49,7 +52,7 @@ struct State {
     answers: Vec<PeerMessage>,
     /// Encoded frames; `None` = one that was too long.
     replies: Vec<Option<Vec<u8>>>,
-    /// Bytes of rows in `answers`.
+    /// Bytes of rows in `answers`, and of control messages in `replies`.
     waiting_bytes: usize,
     /// Bytes of rows in `writer`.
     leaving_bytes: usize,
@@ -62,6 +65,8 @@ struct State {
     requests: usize,
     request_bytes: usize,
     questions: usize,
+    /// How many of `replies` are to `questions`.
+    questions_replied: usize,
     /// The session ends: nothing more is read, and what waits is still sent.
     is_closed: bool,
 }
@@ -90,9 +95,13 @@ impl State {
         if ticket.only_reads && size > 0 && held > 0 && held + size > ANSWER_BYTES_MAX {
             answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
         }
+        self.count_out(ticket);
+        self.push(ticket.id, answer);
+    }
+
+    fn count_out(&mut self, ticket: Ticket) {
         self.requests -= 1;
         self.request_bytes -= ticket.bytes;
-        self.push(ticket.id, answer);
     }
 
     fn takes_more(&self) -> bool {
@@ -105,6 +114,7 @@ impl Session {
         number: u64,
         socket: TcpStream,
         cipher: Option<Cipher>,
+        has_control_frames: bool,
         poller_handle: Arc<PollerHandle>,
     ) -> Arc<Self> {
         let state = Mutex::new(State {
@@ -118,12 +128,14 @@ impl Session {
             requests: 0,
             request_bytes: 0,
             questions: 0,
+            questions_replied: 0,
             is_closed: false,
         });
         Arc::new(Self {
             number,
             socket,
             cipher,
+            has_control_frames,
             poller_handle,
             heard_at: AtomicU64::new(clock::now()),
             state,
@@ -132,9 +144,19 @@ impl Session {
 
     /// Counts a request in, or says why not.
     pub(crate) fn begin(&self, id: u64, request: &Request) -> Result<Ticket, Refusal> {
-        // A read of the meta shard may carry a change of the registry.
-        let only_reads = matches!(request, Request::Read { shard, .. } if *shard != ShardId::META);
-        let bytes = request.size();
+        self.count_in(Ticket {
+            id,
+            bytes: request.size(),
+            only_reads: matches!(request, Request::Read { .. }),
+        })
+    }
+
+    /// Counts a control request in, or says why not.
+    pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
+        self.count_in(Ticket { id, bytes, only_reads: false })
+    }
+
+    fn count_in(&self, ticket @ Ticket { bytes, .. }: Ticket) -> Result<Ticket, Refusal> {
         let mut state = self.state.lock();
         if state.requests >= REQUESTS_MAX {
             return Err(Refusal::Busy(BusyReason::Requests));
@@ -144,7 +166,31 @@ impl Session {
         }
         state.requests += 1;
         state.request_bytes += bytes;
-        Ok(Ticket { id, bytes, only_reads })
+        Ok(ticket)
+    }
+
+    /// Replies to a control request that came in a control frame. The client poller sends the reply.
+    pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
+        self.state.lock().count_out(ticket);
+        self.send_control(&ControlMessage::Reply(ticket.id, reply));
+    }
+
+    /// Has the client poller send a control frame, behind all answers so far.
+    pub(crate) fn send_control(&self, message: &ControlMessage) {
+        let frame = message.encode();
+        self.call_poller(|state| {
+            state.waiting_bytes += frame.as_ref().map_or(0, Vec::len);
+            state.replies.push(frame);
+        });
+    }
+
+    /// Tells the client that all its requests without an answer are refused.
+    pub(crate) fn say_farewell(&self) {
+        if self.has_control_frames {
+            return self.send_control(&ControlMessage::Farewell);
+        }
+        let (id, answer) = legacy::farewell();
+        self.answer(id, answer);
     }
 
     /// Answers a request that was counted in. The client poller sends the answer.
@@ -184,7 +230,10 @@ impl Session {
 
     /// Sends the encoded reply to a question; `None` = it was too long for a frame.
     pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
-        self.state.lock().replies.push(frame);
+        let mut state = self.state.lock();
+        state.replies.push(frame);
+        state.questions_replied += 1;
+        drop(state);
         self.send();
     }
 
@@ -198,7 +247,7 @@ impl Session {
             if writer.is_empty() {
                 (answers, replies) = (std::mem::take(&mut state.answers), std::mem::take(&mut state.replies));
                 state.leaving_bytes = std::mem::take(&mut state.waiting_bytes);
-                state.questions -= replies.len();
+                state.questions -= std::mem::take(&mut state.questions_replied);
                 if answers.is_empty() && replies.is_empty() {
                     break;
                 }

@@ -1,6 +1,7 @@
 //! A call under way: a plain future, which can also be waited for without an executor.
 
 use crate::access::mailbox::Wait;
+use crate::control::MetaResult;
 use floe_shard::request::Answer;
 use std::cell::Cell;
 use std::future::Future;
@@ -11,14 +12,15 @@ use std::task::{Context, Poll};
 #[must_use = "a call does its work either way, but only awaiting it tells the outcome"]
 pub struct Call<T, E> {
     state: State<T, E>,
-    decide: fn(Answer) -> Result<T, E>,
 }
 
 enum State<T, E> {
     /// The outcome is known: the call could not even begin, or was done on this thread.
     Known(Result<T, E>),
-    /// A core will answer.
-    Waits(Wait),
+    /// A shard will answer.
+    Waits(Wait, fn(Answer) -> Result<T, E>),
+    /// The placement driver will reply.
+    Asks(Wait<MetaResult>, fn(MetaResult) -> Result<T, E>),
     /// The outcome was taken.
     Taken,
 }
@@ -26,14 +28,18 @@ enum State<T, E> {
 impl<T, E> Call<T, E> {
     pub(crate) fn new(started: Result<Wait, E>, decide: fn(Answer) -> Result<T, E>) -> Self {
         let state = match started {
-            Ok(wait) => State::Waits(wait),
+            Ok(wait) => State::Waits(wait, decide),
             Err(error) => State::Known(Err(error)),
         };
-        Self { state, decide }
+        Self { state }
     }
 
-    pub(crate) fn known(outcome: T, decide: fn(Answer) -> Result<T, E>) -> Self {
-        Self { state: State::Known(Ok(outcome)), decide }
+    pub(crate) fn asking(wait: Wait<MetaResult>, decide: fn(MetaResult) -> Result<T, E>) -> Self {
+        Self { state: State::Asks(wait, decide) }
+    }
+
+    pub(crate) fn known(outcome: T) -> Self {
+        Self { state: State::Known(Ok(outcome)) }
     }
 
     /// Waits on this thread, without an executor. The wait ends a second after the deadline even if the core hangs. The
@@ -47,7 +53,8 @@ impl<T, E> Call<T, E> {
     pub fn wait(self) -> Result<T, E> {
         match self.state {
             State::Known(outcome) => outcome,
-            State::Waits(wait) => (self.decide)(wait.wait()),
+            State::Waits(wait, decide) => decide(wait.wait()),
+            State::Asks(wait, decide) => decide(wait.wait()),
             State::Taken => panic!("a call is awaited again after it was done"),
         }
     }
@@ -72,9 +79,10 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
     type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let decide = self.decide;
-        if let State::Waits(wait) = &mut self.state {
-            return Pin::new(wait).poll(context).map(decide);
+        match &mut self.state {
+            State::Waits(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
+            State::Asks(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
+            State::Known(_) | State::Taken => {}
         }
         if others_are_due() {
             context.waker().wake_by_ref();
@@ -108,7 +116,7 @@ mod tests {
         let mut context = Context::from_waker(&waker);
         let mut waits = 0;
         for answer in 0..10 * (READY_MAX + 1) {
-            let mut call = Call::<u32, ReadError>::known(answer, |_| unreachable!("nobody was asked"));
+            let mut call = Call::<u32, ReadError>::known(answer);
             while let outcome = Pin::new(&mut call).poll(&mut context)
                 && outcome != Poll::Ready(Ok(answer))
             {

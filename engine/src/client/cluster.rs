@@ -3,16 +3,16 @@
 use super::{Backend, Call, Client};
 use crate::access::change;
 use crate::access::mailbox::{Slot, Wait};
-use crate::control::{ControlReply, legacy};
+use crate::control::{ControlError, MetaResult};
 use crate::error::ClusterError;
 use crate::meta::{Change, ClusterStatus, Explanation, MetaRequest, MoveStatus, Policy, Reply, StuckOrder};
-use floe_shard::request::Answer;
+
 use floe_shard::{NodeId, ShardId};
 
 impl Client {
     /// How the cluster stands: its nodes, its moves and its settings. [`Call::wait`] waits for it on this thread.
     pub fn cluster(&self) -> Call<ClusterStatus, ClusterError> {
-        self.ask(&MetaRequest::Status, |answer| match reply(answer)? {
+        self.ask(MetaRequest::Status, |reply| match reply? {
             Reply::Status(status) => Ok(status),
             _ => Err(misfit()),
         })
@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
-        self.ask(&MetaRequest::Stuck, |answer| match reply(answer)? {
+        self.ask(MetaRequest::Stuck, |reply| match reply? {
             Reply::Stuck(orders) => Ok(orders),
             _ => Err(misfit()),
         })
@@ -31,7 +31,7 @@ impl Client {
 
     /// Where a shard is, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
-        self.ask(&MetaRequest::Explain(shard.0), |answer| match reply(answer)? {
+        self.ask(MetaRequest::Explain(shard.0), |reply| match reply? {
             Reply::Explanation(explanation) => Ok(explanation),
             _ => Err(misfit()),
         })
@@ -39,7 +39,7 @@ impl Client {
 
     /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
-        self.ask(&MetaRequest::Plan, |answer| match reply(answer)? {
+        self.ask(MetaRequest::Plan, |reply| match reply? {
             Reply::Plan(moves) => Ok(moves),
             _ => Err(misfit()),
         })
@@ -114,53 +114,38 @@ impl Client {
     }
 
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        Call::new(Ok(self.order(MetaRequest::ChangeAt(None, change))), |answer| reply(answer).map(drop))
+        self.ask(MetaRequest::ChangeAt(None, change), |reply| Ok(reply.map(drop)?))
     }
 
-    /// Sends a question that changes the registry, so that a late copy of it has no effect.
-    pub(super) fn order(&self, meta_request: MetaRequest) -> Wait {
+    pub(super) fn ask<T>(
+        &self,
+        request: MetaRequest,
+        decide: fn(MetaResult) -> Result<T, ClusterError>,
+    ) -> Call<T, ClusterError> {
         let (slot, deadline) = (Slot::new(), self.deadline());
         match &self.backend {
-            Backend::Node(shared) => change::ask(shared, meta_request, deadline, slot.clone()),
-            Backend::Remote(remote) => change::ask(remote, meta_request, deadline, slot.clone()),
+            Backend::Node(shared) => change::ask(shared, request, deadline, slot.clone()),
+            Backend::Remote(remote) => change::ask(remote, request, deadline, slot.clone()),
         }
-        Wait { slot, deadline }
-    }
-
-    fn ask<T>(
-        &self,
-        meta_request: &MetaRequest,
-        decide: fn(Answer) -> Result<T, ClusterError>,
-    ) -> Call<T, ClusterError> {
-        let started = self
-            .post(meta_request.request())
-            .map_err(|why| error_of(legacy::decode_meta_reply(Answer::Refused(why))));
-        Call::new(started, decide)
+        Call::asking(Wait { slot, deadline }, decide)
     }
 }
 
-/// The reply in an answer.
-pub(super) fn reply(answer: Answer) -> Result<Reply, ClusterError> {
-    match legacy::decode_meta_reply(answer) {
-        ControlReply::Meta(reply) => Ok(reply),
-        other => Err(error_of(other)),
-    }
-}
-
-/// The error for a reply that isn't the meta shard's.
-pub(super) fn error_of(reply: ControlReply) -> ClusterError {
-    match reply {
-        ControlReply::Refused(reason) => ClusterError::Refused(reason),
-        ControlReply::Denied(reason) => ClusterError::Denied(reason),
-        ControlReply::NoMetaShard => {
-            ClusterError::NoMetaShard("a node runs an older release; upgrade all nodes".into())
+#[doc(hidden)]
+impl From<ControlError> for ClusterError {
+    fn from(error: ControlError) -> Self {
+        match error {
+            ControlError::Refused(reason) => Self::Refused(reason),
+            ControlError::Denied(reason) => Self::Denied(reason),
+            ControlError::Unsupported => {
+                Self::Refused("the meta shard's leader doesn't know this question: upgrade its node".into())
+            }
+            ControlError::NoMetaShard => {
+                Self::NoMetaShard("a node runs an older release; upgrade all nodes".into())
+            }
+            ControlError::NotLeader(_) => Self::Unanswered(ControlError::NO_LEADER.into()),
+            ControlError::Unavailable(reason) | ControlError::Unanswered(reason) => Self::Unanswered(reason),
         }
-        ControlReply::Unanswered(reason) => ClusterError::Unanswered(reason),
-        ControlReply::Notice(_)
-        | ControlReply::Tls(_)
-        | ControlReply::Driver(_)
-        | ControlReply::Settings(_)
-        | ControlReply::Meta(_) => misfit(),
     }
 }
 

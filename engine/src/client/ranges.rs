@@ -1,6 +1,6 @@
 //! Calls that say where shards end, and what holds for a range.
 
-use super::cluster::{misfit, reply};
+use super::cluster::misfit;
 use super::{Backend, Call, Client};
 use crate::error::ClusterError;
 use crate::meta::{Change, MetaRequest, RangePin, Reply};
@@ -44,8 +44,8 @@ impl Client {
     fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
         // Pages of the reply count the keys in their order.
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
-        Call::new(Ok(self.order(MetaRequest::SplitAt(None, Vec::from_iter(keys)))), |answer| {
-            match reply(answer) {
+        self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |reply| {
+            match reply.map_err(ClusterError::from) {
                 Ok(Reply::Ranges(..)) => Ok(()),
                 Ok(_) => Err(misfit()),
                 Err(ClusterError::Unanswered(why)) => {

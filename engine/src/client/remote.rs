@@ -21,6 +21,7 @@
 //! Invariants: every request in the table is answered exactly once, soon after its deadline at the latest; an answer
 //! counts only if it comes from where the request was sent last; callers are woken without any lock held.
 
+mod call;
 mod connector;
 mod identity;
 mod io_thread;
@@ -40,16 +41,19 @@ pub use plain::{
     connect_to_administer,
 };
 
+use self::call::{Call, deliver};
 use self::io_thread::IoThread;
 use self::link::MISFIT;
 use self::lookups::Waiter;
-use self::routes::{Pending, Place, Table};
+use self::routes::Table;
 use crate::access::dispatch::RequestSink;
 use crate::access::mailbox::{Slot, Wait};
 use crate::access::routing_table::{Position, RoutingTable};
 use crate::clock;
 use crate::codec::MapInfo;
 use crate::control::listing::{Listing, Page, span_of};
+use crate::control::{ControlError, MetaResult};
+use crate::meta::MetaRequest;
 use crate::sys::poll::Bell;
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -189,17 +193,14 @@ impl RequestSink for Remote {
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        self.admit(request.size(), |table| {
-            let id = table.insert(Pending {
-                request,
-                deadline,
-                slot,
-                place: Place::Parked,
-                avoid: None,
-                refusal: None,
-            });
-            table.route(id);
-        })
+        self.admit(request.size(), |table| table.start(Call::Shard(request, slot), deadline))
+    }
+
+    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
+        let call = Call::Meta(Box::new(request), slot.clone());
+        if let Err(refusal) = self.admit(call.size(), |table| table.start(call, deadline)) {
+            slot.answer(Err(ControlError::of_routing(Answer::Refused(refusal))));
+        }
     }
 
     fn look_up(
@@ -221,13 +222,6 @@ impl Drop for Remote {
         drop(table);
         self.0.bell.ring();
         deliver(left);
-    }
-}
-
-/// Gives callers their answers. No lock may be held here.
-fn deliver(answers: Vec<(Arc<Slot>, Answer)>) {
-    for (slot, answer) in answers {
-        slot.answer(answer);
     }
 }
 

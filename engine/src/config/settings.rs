@@ -5,7 +5,7 @@ use super::table::TABLE;
 use super::tls::TlsSettings;
 use super::value::{Value, nanos};
 use super::{Config, LsmSettings, Store, Unit, WalSettings};
-use crate::seam::tuning::CoreTuning;
+use crate::config::core_tuning::CoreTuning;
 use floe_raft::ConfigError;
 use std::ops::RangeInclusive;
 

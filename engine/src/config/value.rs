@@ -1,7 +1,7 @@
 //! Values of settings as text: `150ms`, `64 MiB`, `true`. The file and the command line use the same texts.
 
 use super::Store;
-use crate::seam::boot_record::cluster_text;
+use crate::boot_record::cluster_text;
 use crate::tls::Role;
 use floe_shard::NodeId;
 use std::path::PathBuf;

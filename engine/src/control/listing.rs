@@ -20,7 +20,7 @@ pub(crate) const LEADERS_MAX: usize = 4096;
 
 /// What a client asks for.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Lookup {
+pub enum Lookup {
     /// Which nodes are there?
     Members,
     /// Which shards lie between `start` and `end`? The page begins with the shard of the key `from` and goes up. With
@@ -34,7 +34,7 @@ pub(crate) enum Lookup {
 
 /// What a node replies.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Listing {
+pub enum Listing {
     Members(Members),
     /// Neighbouring shards or gaps, in order of their keys.
     Ranges(Page),
@@ -52,7 +52,7 @@ pub(crate) enum Listing {
 
 /// The nodes of a cluster, as one of them knows them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Members {
+pub struct Members {
     /// The version of that node's copy of the registry; 0 = it has none, or doesn't tell.
     pub version: u64,
     /// Ids and addresses.
@@ -63,7 +63,7 @@ pub(crate) struct Members {
 
 /// Some shards.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Page {
+pub struct Page {
     /// Each one's encoded descriptor, and its leading node; 0 = unknown.
     pub shards: Vec<(Vec<u8>, u64)>,
 }

@@ -6,6 +6,7 @@
 //!
 //! Long frames arrive cut, and others come between their pieces (`send_queue.rs`): two frames are under way at most.
 
+use crate::access::frames::FrameError;
 use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, PIECE_BYTES, PeerHead};
 use crate::tls::Cipher;
 use bytes::Bytes;
@@ -132,12 +133,12 @@ impl Assembler {
         landing: Landing,
         got: usize,
         each: &mut impl FnMut(FrameKind, Bytes),
-    ) -> Result<(), CodecError> {
+    ) -> Result<(), FrameError> {
         let Landing { mut buffer, from, whole } = landing;
         if !whole {
             let result = match self.cipher.clone() {
-                Some(cipher) => cipher.open(&buffer[..got], |opened| self.feed(opened, each)),
-                None => self.feed(&buffer[..got], each),
+                Some(cipher) => cipher.open(&buffer[..got], |opened| Ok(self.feed(opened, each)?)),
+                None => self.feed(&buffer[..got], each).map_err(FrameError::from),
             };
             self.buffer = buffer;
             return result;
@@ -209,7 +210,10 @@ mod tests {
             let got = piece.min(into.len()).min(stream.len());
             into[..got].copy_from_slice(&stream[..got]);
             stream = &stream[got..];
-            assembler.take_back(landing, got, &mut |_, body| bodies.push(body))?;
+            if let Err(error) = assembler.take_back(landing, got, &mut |_, body| bodies.push(body)) {
+                let FrameError::Codec(error) = error else { panic!("{error}") };
+                return Err(error);
+            }
         }
         Ok(bodies)
     }

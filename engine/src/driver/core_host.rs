@@ -11,16 +11,16 @@ use super::backlog::Backlog;
 use super::requests::Requests;
 use crate::access::client_poller::PollerLoan;
 use crate::access::load_shedder::AdmissionController;
-use crate::access::mailbox::{Control, Mailbox, PeerSocket, Post};
+use crate::access::mailbox::{Asker, Control, Mailbox, PeerSocket, Post};
 use crate::clock;
+use crate::config::core_tuning::CoreTuning;
 use crate::metrics::CoreMetrics;
-use crate::seam::tuning::CoreTuning;
 use crate::seam::{Effects, Event, Input};
 use crate::tls::Keyring;
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
 use crate::worker::Worker;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request};
+use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId};
 use floe_shard::{CoreAddr, NodeId, ShardStatus};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -47,6 +47,8 @@ pub(super) struct Collected {
 pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
+    /// The callers of meta requests. The worker bounds them.
+    askers: BTreeMap<RequestId, Asker>,
     admission: AdmissionController,
     backlog: Backlog,
     worker: Worker,
@@ -81,6 +83,7 @@ impl CoreHost {
         let worker = (setup.worker)(&mut effects, clock::now());
         Self {
             requests: Requests::new(setup.requests_max),
+            askers: BTreeMap::new(),
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
             worker,
@@ -113,6 +116,11 @@ impl CoreHost {
         }
         while let Some(control) = self.mailbox.take_control() {
             match control {
+                Control::Meta { request, deadline, park_until, asker } => {
+                    let id = RequestId(self.askers.last_key_value().map_or(0, |(last, _)| last.0 + 1));
+                    self.askers.insert(id, asker);
+                    self.inputs.push(Input::Meta { id, deadline, park_until, request });
+                }
                 Control::Core { from, message } => self.inputs.push(Input::Core { from, message }),
                 // This connection may have been agreed on before the node learned that it must stay away from its
                 // peers.
@@ -296,6 +304,11 @@ impl CoreHost {
         self.adjust_admission();
         for (id, answer) in self.effects.answers.drain(..) {
             self.requests.answer(id, answer);
+        }
+        for (id, reply) in self.effects.replies.drain(..) {
+            if let Some(asker) = self.askers.remove(&id) {
+                asker.reply(reply);
+            }
         }
         let from = self.me.core;
         for (core, message) in self.effects.to_cores.drain(..) {

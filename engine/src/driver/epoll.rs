@@ -6,8 +6,8 @@
 
 use super::CoreSetup;
 use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
+use crate::config::core_tuning::FRAMES_IN_FLIGHT_MAX;
 use crate::pool::{Pool, Priority};
-use crate::seam::tuning::FRAMES_IN_FLIGHT_MAX;
 use crate::sys;
 use crate::sys::poll::{self, Bell, Epoll, Interest};
 use crossbeam_queue::SegQueue;

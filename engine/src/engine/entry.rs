@@ -7,6 +7,7 @@
 
 use super::notes::{self, COPY, JOIN};
 use super::random;
+use crate::boot_record::{BootRecord, Founding};
 use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::{Config, Settings};
@@ -15,7 +16,6 @@ use crate::meta::{
     Balance, Change, ClusterState, ClusterStateSetup, MetaRequest, NodeInfo, Policy, Registry, Reply,
 };
 use crate::seam::Failure;
-use crate::seam::boot_record::{BootRecord, Founding};
 use crate::tls::Keyring;
 use floe_raft::ConfigError;
 use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
@@ -172,7 +172,7 @@ fn join(
             addresses.extend(others.into_iter().map(|address| (seed, address)));
         }
         for (seed, address) in addresses {
-            match connector.ask_question(&address, &meta_request, ASK_LIMIT) {
+            match connector.ask_meta(&address, &meta_request, ASK_LIMIT) {
                 Ok(Reply::Changed(registry)) => {
                     notes::write(&config.dir, COPY, &crate::meta::pack(&registry)).map_err(unwritable)?;
                     return Ok(registry);

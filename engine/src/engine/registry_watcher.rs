@@ -142,7 +142,7 @@ fn swap(
     for address in cluster_state.whom_to_ask(round, (!seeds.is_empty()).then_some(resolve)) {
         let (node_infos, copy) = cluster_state.show();
         if let Ok(Reply::Swap(node_infos, copy)) =
-            connector.ask_question(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)
+            connector.ask_meta(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)
         {
             cluster_state.see(node_infos, copy);
         }

@@ -9,7 +9,7 @@
 use super::meta_request::{NodeInfo, ShardReport};
 use super::registry::{MemberState, NodeRecord, Policy, Registry};
 use super::status::ClusterStatus;
-use crate::seam::boot_record::{BootRecord, Founding, Stage};
+use crate::boot_record::{BootRecord, Founding, Stage};
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos, ReplicaId};
 use floe_shard::{Descriptor, NodeId, ShardId};

@@ -81,7 +81,7 @@ pub enum MetaRequest {
     /// Shards are to begin at these keys, whatever has happened since this was sent. The reply comes when they do.
     /// Operators use it only with older releases.
     Split(Vec<Vec<u8>>),
-    /// A node asks another one what that has learned of splits, after the first so many descriptors.
+    /// Stands for `ControlRequest::Ranges` up to protocol 5.
     Ranges(u64),
     /// The registry is to change if it still has this version. `None` only asks for the version.
     ChangeAt(Option<u64>, Change),

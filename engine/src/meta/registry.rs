@@ -4,7 +4,7 @@ mod first;
 
 use super::meta_request::{NodeInfo, unpack, unpack_behind};
 use super::range_pin::RangePin;
-use crate::seam::boot_record::{FIRST_SHARDS_MAX, Founding};
+use crate::boot_record::{FIRST_SHARDS_MAX, Founding};
 use floe_raft::Nanos;
 use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};

@@ -4,7 +4,7 @@ mod cancels;
 mod scale;
 
 use super::*;
-use crate::seam::boot_record::{self, BootRecord, Founding, Stage};
+use crate::boot_record::{self, BootRecord, Founding, Stage};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,8 +7,8 @@ use super::{
     STACK_BYTES,
 };
 use crate::access::mailbox::{Control, Mailbox};
+use crate::boot_record::cluster_text;
 use crate::open_files;
-use crate::seam::boot_record::cluster_text;
 use crate::sys;
 use crate::sys::poll::{self, Interest};
 use crate::tls::{Holder, Keyring};

@@ -6,7 +6,7 @@ use super::{
     HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, Objection, PeerStores, RefusalCode, STACK_BYTES,
 };
 use crate::access::mailbox::{Control, Mailbox, PeerSocket};
-use crate::seam::boot_record::cluster_text;
+use crate::boot_record::cluster_text;
 use crate::tls::{Certificate, Holder, Keyring};
 use floe_shard::NodeId;
 use std::collections::BTreeMap;

@@ -35,8 +35,7 @@ use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
 use crate::tuning::Tuner;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
-use floe_shard::peer::ALL_OTHERS;
-use floe_shard::request::{Answer, Refusal};
+
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -208,7 +207,13 @@ impl Gateway {
             spare().min_by_key(|other| other.heard_at()).into_iter().for_each(|silent| silent.close());
         }
         sessions.opened += 1;
-        let session = Session::new(sessions.opened, socket, cipher, Arc::clone(&poller_handle));
+        let session = Session::new(
+            sessions.opened,
+            socket,
+            cipher,
+            hello.has_control_frames(),
+            Arc::clone(&poller_handle),
+        );
         let list = if is_spare { &mut sessions.spare } else { &mut sessions.full };
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
@@ -245,8 +250,7 @@ impl Gateway {
     /// what still comes is refused. Clients are told so and go by themselves; the connections of all others are closed.
     pub(crate) fn close(&self) {
         self.sessions.lock().is_closed = true;
-        let refusal = || Answer::Refused(Refusal::Unavailable { reason: "the node has shut down".into() });
-        self.all_sessions().iter().for_each(|session| session.answer(ALL_OTHERS, refusal()));
+        self.all_sessions().iter().for_each(|session| session.say_farewell());
         self.await_end(LEAVE_LIMIT);
         self.all_sessions().iter().for_each(|session| session.close());
         self.await_end(CLOSE_LIMIT);
@@ -267,8 +271,8 @@ impl Gateway {
     ///
     /// # Errors
     /// Why the client's connection is to be closed.
-    fn reply_to(&self, meta_request: Info) -> Result<Option<Vec<u8>>, &'static str> {
-        Ok(match meta_request {
+    fn reply_to(&self, question: Info) -> Result<Option<Vec<u8>>, &'static str> {
+        Ok(match question {
             Info::AskMap { known } => Some(self.map_frame(known).ok_or(listing::UPGRADE)?),
             Info::AskStatus => listing::status_frame(self.status()),
             Info::ForgetStore { node } => {

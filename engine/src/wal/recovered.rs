@@ -3,7 +3,7 @@
 use super::pins::Pins;
 use super::segment::SegmentFile;
 use super::{FrameSeq, ShardState, StreamEnd};
-use crate::seam::boot_record::WITHOUT_IT;
+use crate::boot_record::WITHOUT_IT;
 use crate::seam::disk::{DiskError, DiskPath};
 use floe_shard::ShardId;
 use std::collections::BTreeMap;

@@ -14,8 +14,8 @@
 use super::ops::{Ops, Purpose};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
 use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
+use crate::config::core_tuning::WalSettings;
 use crate::seam::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
-use crate::seam::tuning::WalSettings;
 use floe_raft::{Nanos, Planted, is_planted};
 use std::collections::VecDeque;
 

@@ -1,19 +1,18 @@
 //! A core's part in a cluster that changes (`meta.rs`). Each core carries out the moves and splits of the shards that
-//! it leads, and pins news of them to the node's cluster state. The core that owns the meta shard's id takes the news
+//! it leads, and posts news of them to the node's cluster state. The core that owns the meta shard's id takes the news
 //! to the placement driver.
 
+use crate::control::{ControlError, MetaResult};
 use crate::meta::{ClusterState, MetaRequest, Reply, Report, ShardReport};
 use crate::seam::Effects;
 use crate::space::Fill;
 use crate::worker::core::Core;
-use crate::worker::requests::Origin;
+use crate::worker::requests::{Origin, Task};
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, RequestId};
+
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The id of a core's own requests. No driver and no table of requests gives it out.
-pub(crate) const OWN_REQUEST: RequestId = RequestId(u64::MAX - 2);
 /// Shards in one report, and the bytes after which it takes no further one.
 const SHARDS_MAX: usize = 1024;
 const REPORT_BYTES_MAX: usize = 1 << 20;
@@ -46,7 +45,8 @@ pub(crate) struct Agent {
     refusal: Option<String>,
     /// The shards that the registry had moves for at the last look.
     moving: BTreeSet<ShardId>,
-    pub(crate) answer: Option<Answer>,
+    /// What came of that report.
+    pub(crate) reply: Option<MetaResult>,
     /// How many descriptors each peer has told since it was connected.
     pub(crate) ranges_heard: BTreeMap<NodeId, u64>,
     /// All nodes are known to apply commands of version 2.
@@ -214,20 +214,19 @@ impl Core {
         };
         drop(pins);
         self.agent.reporting = Some(shards);
-        let request = MetaRequest::Report(report).request();
-        self.admit(now, Origin::Local(OWN_REQUEST), now + interval, now + interval / 20, request, effects);
+        let task = Task::Meta(MetaRequest::Report(report).into());
+        self.admit(now, Origin::Agent, now + interval, now + interval / 20, task, effects);
     }
 
     fn take_reply(&mut self, now: Nanos, cluster_state: &ClusterState) {
-        let Some(answer) = self.agent.answer.take() else { return };
+        let Some(reply) = self.agent.reply.take() else { return };
         let (shards, mut pins) = (self.agent.reporting.take().unwrap_or_default(), cluster_state.pins());
-        let reply = Reply::of(&answer);
-        if let Some(Err(why)) = &reply
+        if let Err(ControlError::Refused(why)) = &reply
             && self.agent.refusal.replace(why.clone()).as_ref() != Some(why)
         {
             tracing::warn!("the meta shard refuses this node's reports, so the node counts as silent: {why}");
         }
-        let Some(Ok(Reply::Heard { term, registry, status, newer })) = reply else {
+        let Ok(Reply::Heard { term, registry, status, newer }) = reply else {
             for (shard, report) in shards {
                 pins.untold.entry(shard).or_insert(report);
             }

@@ -3,9 +3,7 @@
 //! Each start raises the boot epoch. Then `start.rs` reads the log streams, and `settle.rs` removes those of older core
 //! counts. Once a node has settled, a missing stream means a lost disk, never a new node.
 
-use crate::seam::boot_record::{
-    BootRecord, Founding, Stage, StreamSet, WITHOUT_IT, cluster_text, stream_name,
-};
+use crate::boot_record::{BootRecord, Founding, Stage, StreamSet, WITHOUT_IT, cluster_text, stream_name};
 use crate::seam::disk::{
     DirEntry, DiskCall, DiskCalls, DiskDone, DiskError, DiskErrorKind, DiskResult, OpId, OpOwner,
 };
@@ -257,7 +255,7 @@ fn lost(dir: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seam::boot_record::tests::record;
+    use crate::boot_record::tests::record;
 
     fn boot(change: impl Fn(&mut Identity)) -> Boot {
         let BootRecord { cluster, node, founding, store_uuid: new_store_uuid, .. } = record();

@@ -12,6 +12,7 @@
 //! Silence is measured in regular looks, not in time. A process that was stopped, or a thread that had no processor,
 //! has heard nothing for long either, but its sockets hold what was sent meanwhile.
 
+use crate::control::CONTROL_VERSION;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId, ShardId};
 use std::collections::BTreeMap;
@@ -27,6 +28,8 @@ pub(crate) struct Connections {
 struct Connection {
     /// How many cores the peer's node has.
     cores: u16,
+    /// The newest protocol version that the peer speaks.
+    version: u16,
     /// Whether a frame has come in. Until then the peer may still refuse this node.
     is_heard: bool,
     /// Looks since something came in.
@@ -64,8 +67,8 @@ impl Connections {
         }
     }
 
-    pub(crate) fn up(&mut self, peer: CoreAddr, cores: u16) {
-        self.up.insert(peer, Connection { cores, ..Connection::default() });
+    pub(crate) fn up(&mut self, peer: CoreAddr, cores: u16, version: u16) {
+        self.up.insert(peer, Connection { cores, version, ..Connection::default() });
     }
 
     pub(crate) fn down(&mut self, peer: CoreAddr) {
@@ -131,6 +134,10 @@ impl Connections {
         self.up.iter().filter(|(_, connection)| !connection.lacks).map(|(peer, _)| *peer)
     }
 
+    pub(crate) fn has_control_frames(&self, peer: CoreAddr) -> bool {
+        self.up.get(&peer).is_some_and(|connection| connection.version >= CONTROL_VERSION)
+    }
+
     pub(crate) fn is_up(&self, peer: CoreAddr) -> bool {
         self.up.contains_key(&peer)
     }
@@ -166,7 +173,7 @@ mod tests {
     #[test]
     fn a_connection_that_is_silent_beyond_a_lowered_timeout_is_still_found() {
         let (mut connections, peer) = (Connections::new(100, 1), CoreAddr { node: NodeId(2), core: 0 });
-        connections.up(peer, 1);
+        connections.up(peer, 1, CONTROL_VERSION);
         assert!((0..100).all(|_| connections.look().stuck.is_empty()));
         connections.set_timeout(2, 1);
         assert_eq!((1..1000).find(|_| connections.look().stuck == [peer]), Some(10));
@@ -176,9 +183,9 @@ mod tests {
     fn what_brings_nothing_is_stuck_and_what_gets_nothing_is_owed_something() {
         let [silent, working] = [(NodeId(2), 1), (NodeId(3), 0)].map(|(node, core)| CoreAddr { node, core });
         let mut connections = Connections::new(800, 500);
-        connections.up(silent, 4);
+        connections.up(silent, 4, CONTROL_VERSION);
         let hears = |connections: &Connections| connections.hears_of(working.node, ShardId(1));
-        connections.up(working, 1);
+        connections.up(working, 1, CONTROL_VERSION);
         assert!(!hears(&connections), "it may refuse this node yet");
         for look in 1..10 {
             connections.heard(working);

@@ -1,7 +1,7 @@
 //! A core that runs: one turn after another over its replicas, log and requests.
 
 use crate::codec;
-use crate::control::legacy;
+use crate::control::{ControlMessage, legacy};
 use crate::meta::PlacementDriver;
 use crate::metrics::{add, set};
 use crate::seam::disk::{DiskResult, OpId, OpOwner};
@@ -9,18 +9,20 @@ use crate::seam::{CoreMessage, DisconnectReason, Effects, Event, Failure, Input,
 use crate::wal::{FrameSeq, Record, Wal};
 use crate::worker::WorkerConfig;
 use crate::worker::agent::Agent;
+use crate::worker::backpressure::{self, Backpressure, lacks_segments};
 use crate::worker::connections::{self, Connections};
 use crate::worker::disk_watch::{Change, DiskWatch};
-use crate::worker::founding::{self, Founders};
+use crate::worker::founding::Founders;
+use crate::worker::outbox::Outbox;
 use crate::worker::promise::DurablePromise;
-use crate::worker::requests::{Origin, Place, Requests};
+use crate::worker::requests::{Origin, Place, Requests, Task};
 use crate::worker::settle::Settling;
 use crate::worker::snapshots::Snapshots;
-use crate::worker::splits::RANGES;
+
 use crate::worker::stopping::Stopping;
 use floe_raft::Nanos;
 use floe_shard::output::{LogWrite, Output, PersistToken, RefusedMessage};
-use floe_shard::peer::{ALL_OTHERS, PeerBatch, PeerMessage};
+use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Refusal, RequestId};
 use floe_shard::{CoreAddr, MultiRaft, NodeId, ShardId};
 use std::collections::{BTreeMap, VecDeque};
@@ -68,16 +70,10 @@ pub struct Core {
     pub(crate) disk_watch: DiskWatch,
     pub(crate) promise: DurablePromise,
     pub(crate) housekeeping_at: Nanos,
-    /// On a disk that is nearly full: when to flush next.
-    pub(crate) flush_at: Nanos,
-    /// When to look next after shards that nobody writes to.
-    pub(crate) look_around_at: Nanos,
-    pub(crate) round: Option<super::backpressure::Round>,
-    /// If the log has more bytes than this, the shards that keep its oldest segment are flushed or copied forward.
-    pub(crate) log_bytes_max: u64,
+    pub(crate) backpressure: Backpressure,
     pub(crate) stopping: Option<Stopping>,
     pub(crate) output: Output,
-    pub(crate) batches: BTreeMap<CoreAddr, PeerBatch>,
+    pub(crate) outbox: Outbox,
     pub(crate) expired: Vec<RequestId>,
     pub(crate) latencies: Vec<u64>,
 }
@@ -93,15 +89,25 @@ impl Core {
         match input {
             Input::Request { id, deadline, park_until, request } => {
                 add(&self.config.metrics.requests, 1);
-                self.admit(now, Origin::Local(id), deadline, park_until, request, effects);
+                self.admit(now, Origin::Local(id), deadline, park_until, Task::Shard(request), effects);
             }
-            Input::Frame { from, body } => self.on_frame(now, from, body, effects),
+            Input::Meta { id, deadline, park_until, request } => {
+                add(&self.config.metrics.requests, 1);
+                self.admit(now, Origin::Local(id), deadline, park_until, Task::Meta(request), effects);
+            }
+            Input::Frame { from, body } => {
+                if let Some(batch) = self.receive(from, codec::decode(body), effects) {
+                    self.on_batch(now, from, batch, effects);
+                }
+            }
             Input::Support { from, body } => {
-                add(&self.config.metrics.frames_received, 1);
-                self.connections.heard(from);
-                match codec::decode_support(&body) {
-                    Ok(message) => self.multi.receive_support(now, from, message),
-                    Err(error) => effects.disconnects.push((from, error.into())),
+                if let Some(message) = self.receive(from, codec::decode_support(&body), effects) {
+                    self.multi.receive_support(now, from, message);
+                }
+            }
+            Input::Control { from, body } => {
+                if let Some(message) = self.receive(from, ControlMessage::decode(&body), effects) {
+                    self.on_control(now, from, message, effects);
                 }
             }
             Input::Arriving { from } => {
@@ -119,32 +125,40 @@ impl Core {
         Ok(())
     }
 
-    fn on_frame(&mut self, now: Nanos, from: CoreAddr, body: bytes::Bytes, effects: &mut Effects) {
+    /// Counts a frame in. One that can't be decoded ends its connection.
+    fn receive<T>(
+        &mut self,
+        from: CoreAddr,
+        decoded: Result<T, codec::CodecError>,
+        effects: &mut Effects,
+    ) -> Option<T> {
         add(&self.config.metrics.frames_received, 1);
         self.connections.heard(from);
-        let mut batch = match codec::decode(body) {
-            Ok(batch) => batch,
-            Err(error) => return effects.disconnects.push((from, error.into())),
-        };
+        decoded.map_err(|error| effects.disconnects.push((from, error.into()))).ok()
+    }
+
+    fn on_batch(&mut self, now: Nanos, from: CoreAddr, mut batch: PeerBatch, effects: &mut Effects) {
+        let is_older = !self.connections.has_control_frames(from);
         let is_for_worker =
             |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
         for message in batch.messages.extract_if(.., is_for_worker) {
+            let is_meta = |id| self.requests.get_mut(RequestId(id)).is_some_and(|it| it.task.is_meta());
+            if is_older && let Some(control) = legacy::decode(&message, is_meta) {
+                self.on_control(now, from, control, effects);
+                continue;
+            }
             match message {
-                PeerMessage::Request { id, request, .. }
-                    if request.shard() == ShardId::META && !legacy::is_question(&request) =>
-                {
-                    self.say_word(from, id);
-                }
-                PeerMessage::Request { id: RANGES, request, .. } => self.tell_ranges(from, &request),
-                PeerMessage::Answer { id: RANGES, answer } => self.hear_ranges(from, &answer),
-                PeerMessage::Answer { id: founding::QUESTION, answer } => {
-                    self.founders.hear(from.node, &answer);
-                }
                 PeerMessage::Request { id, remaining_ns, request, .. } => {
                     let deadline = now.saturating_add(remaining_ns);
-                    self.admit(now, Origin::Peer(from, id), deadline, deadline, request, effects);
+                    self.admit(
+                        now,
+                        Origin::Peer(from, id),
+                        deadline,
+                        deadline,
+                        Task::Shard(request),
+                        effects,
+                    );
                 }
-                PeerMessage::Answer { id: ALL_OTHERS, .. } => self.peer_stops(from),
                 PeerMessage::Answer { id, answer } => {
                     self.on_answer(now, RequestId(id), answer, Some(from), effects);
                 }
@@ -179,7 +193,7 @@ impl Core {
 
     /// A connection is up.
     pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16, version: u16) {
-        self.connections.up(peer, cores);
+        self.connections.up(peer, cores, version);
         match version >= codec::SUPPORT_VERSION {
             true => self.multi.supporting_peer_up(now, peer, cores),
             false => self.multi.peer_up(now, peer.node, cores),
@@ -223,7 +237,7 @@ impl Core {
 
     /// Whether another turn would do something at once.
     pub fn has_work(&self) -> bool {
-        self.multi.has_work() || (self.stopping.is_some() && !self.batches.is_empty())
+        self.multi.has_work() || (self.stopping.is_some() && !self.outbox.is_empty())
     }
 
     /// Tells the replicas whether the log's disk stalls, and the operator whether it is stuck.
@@ -233,7 +247,7 @@ impl Core {
             None => {}
             Some(Change::Stuck) => {
                 add(&self.config.metrics.wal_stuck, 1);
-                let why = if self.lacks_segments() { "is full" } else { "doesn't answer" };
+                let why = if lacks_segments(&self.config, &self.wal) { "is full" } else { "doesn't answer" };
                 tracing::error!(%core, "the log's disk {why}: this core stops leading if other nodes do better");
             }
             Some(Change::Answers { after }) => {
@@ -251,7 +265,7 @@ impl Core {
             let held = self.held.pop_front().expect("looked at in the condition");
             self.multi.persisted(&held.persists);
             for (peer, message) in held.sends {
-                self.batches.entry(peer).or_default().messages.push(message);
+                self.outbox.send(peer, message);
             }
         }
     }
@@ -259,7 +273,7 @@ impl Core {
     fn collect(&mut self, now: Nanos, effects: &mut Effects) {
         let mut output = std::mem::take(&mut self.output);
         output.turned.clear();
-        self.refuse_what_is_too_much();
+        backpressure::refuse_proposals(&self.config, &mut self.wal, &mut self.multi);
         self.multi.collect(now, &mut output);
         output.persists.iter().for_each(|written| self.wal.prefetch(written.shard));
         for &shard in &output.turned {
@@ -275,7 +289,7 @@ impl Core {
             self.held.push_back(HeldBack { until: self.wal.barrier(), persists, sends });
         }
         for (peer, batch) in std::mem::take(&mut output.sends) {
-            merge(self.batches.entry(peer).or_default(), batch);
+            self.outbox.send_batch(peer, batch);
         }
         for (id, answer) in output.answers.drain(..) {
             self.on_answer(now, id, answer, None, effects);
@@ -313,26 +327,15 @@ impl Core {
         self.output = output;
     }
 
-    /// Sends each peer one frame per turn, and a second one for messages that must not wait behind the rest.
     fn send(&mut self, effects: &mut Effects) {
         self.multi.take_support(|peer, message| {
             self.connections.said(peer);
             effects.urgent_sends.push((peer, counted(&self.config, codec::encode_support(&message))));
         });
-        for (peer, mut batch) in std::mem::take(&mut self.batches) {
-            let is_due = !batch.is_empty() || self.connections.is_owed(peer);
-            if !is_due || !self.connections.is_up(peer) {
-                continue;
-            }
-            self.connections.said(peer);
-            let urgent = batch.take_urgent();
-            if !urgent.is_empty() || batch.is_empty() {
-                effects.urgent_sends.push((peer, counted(&self.config, codec::encode(&urgent))));
-            }
-            if !batch.is_empty() {
-                effects.sends.push((peer, counted(&self.config, codec::encode(&batch))));
-            }
-        }
+        self.outbox.flush(self.config.me.node, &mut self.connections, |peer, frame, is_urgent| {
+            let frames = if is_urgent { &mut effects.urgent_sends } else { &mut effects.sends };
+            frames.push((peer, counted(&self.config, frame)));
+        });
     }
 
     fn housekeep(&mut self, now: Nanos, effects: &mut Effects) {
@@ -350,27 +353,27 @@ impl Core {
             }
         }
         self.look_after_cluster(now, effects);
-        self.make_room(now);
+        self.backpressure.free_space(now, &self.config, &mut self.wal, &mut self.multi);
         let gone = self.config.cells.views.take_gone(now);
         if !gone.is_empty() {
             self.multi.free(gone);
         }
-        self.count_standing();
+        self.count_stalled();
     }
 
-    fn count_standing(&self) {
-        let (metric, standing) = (&self.config.metrics.replicas_standing, self.multi.standing_still() as u64);
-        if standing > metric.load(Ordering::Relaxed) {
-            tracing::error!(core = %self.config.me, standing, "replicas apply nothing; `floe status` names them");
+    fn count_stalled(&self) {
+        let (metric, stalled) = (&self.config.metrics.replicas_standing, self.multi.standing_still() as u64);
+        if stalled > metric.load(Ordering::Relaxed) {
+            tracing::error!(core = %self.config.me, stalled, "replicas apply nothing; `floe status` names them");
         }
-        set(metric, standing);
+        set(metric, stalled);
     }
 
     fn look_after_connections(&mut self, effects: &mut Effects) {
         let connections::Overdue { stuck, owed } = self.connections.look();
         effects.disconnects.extend(stuck.into_iter().map(|peer| (peer, DisconnectReason::Silent)));
         for peer in owed {
-            self.batches.entry(peer).or_default();
+            self.outbox.send_batch(peer, PeerBatch::default());
         }
     }
 
@@ -473,21 +476,6 @@ fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
     add(&config.metrics.frames_sent, 1);
     add(&config.metrics.bytes_sent, frame.len() as u64);
     frame
-}
-
-fn merge(into: &mut PeerBatch, mut from: PeerBatch) {
-    if from.beat.is_some() {
-        assert!(into.beat.is_none(), "one heartbeat per peer and turn");
-        into.beat = from.beat;
-    }
-    if from.beat_reply.is_some() {
-        assert!(into.beat_reply.is_none(), "one heartbeat reply per peer and turn");
-        into.beat_reply = from.beat_reply;
-    }
-    match into.messages.is_empty() {
-        true => into.messages = from.messages,
-        false => into.messages.append(&mut from.messages),
-    }
 }
 
 fn record(write: LogWrite) -> Record {

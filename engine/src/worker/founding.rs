@@ -2,7 +2,7 @@
 //! a second one beside it.
 //!
 //! As long as a node hasn't decided its founding, its core 0 asks core 0 of each other node for that node's stage. The
-//! answer is one of three words: "new", "ready" or "founded". A node's next stage is durable in its boot record
+//! answer is "new", "ready" or "founded". A node's next stage is durable in its boot record
 //! ([`Stage`]) before it tells anybody:
 //!
 //! ```text
@@ -17,30 +17,23 @@
 //!
 //! Only nodes with the same `members`, `shards` and `replication` found a cluster together, or join one. So each answer
 //! also carries a checksum of these settings.
-//!
-//! The question travels as a read of shard 0 under range epoch 0. The word is the value in the answer.
-//! Older builds answer that there is no such shard. They found at their first start, so this answer means "founded".
 
+use crate::boot_record::{BootRecord, Founding, Stage};
 use crate::codec::checksum;
-use crate::control::{ControlRequest, Notice, legacy};
-use crate::seam::boot_record::{BootRecord, Founding, Stage};
+use crate::control::{ControlReply, ControlRequest, Notice};
 use crate::seam::disk::{DiskCalls, DiskErrorKind, DiskResult};
 use crate::seam::{CoreMessage, Effects, Failure};
 use crate::worker::WorkerConfig;
 use crate::worker::boot::Boot;
 use crate::worker::core::Core;
 use crate::worker::settle::Settling;
-use bytes::Bytes;
+
 use floe_raft::Nanos;
-use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, Refusal, Versioned};
+
 use floe_shard::{CoreAddr, MultiRaft, NodeId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The request id of every question. No request under way has this id, and [`floe_shard::peer::ALL_OTHERS`] is another
-/// one.
-pub(crate) const QUESTION: u64 = u64::MAX - 1;
 /// How long a node waits for the others before it tells its operator, since nodes are often started one after another.
 const TELL_AFTER_NS: Nanos = 4_000_000_000;
 
@@ -69,7 +62,7 @@ impl Founders {
         !self.record.stage.is_open()
     }
 
-    /// Whether the node's number had another store before this one. A node that joins always gets a new number.
+    /// Whether the node's number had another directory before this one. A node that joins always gets a new number.
     pub(crate) fn has_lost_a_store(&self) -> bool {
         self.record.stage == Stage::Joined && self.record.founding.members.contains(&self.record.node)
     }
@@ -87,17 +80,14 @@ impl Founders {
     }
 
     /// Notes the stage that another node has answered.
-    pub(crate) fn hear(&mut self, from: NodeId, answer: &Answer) {
-        let stage = match answer {
-            Answer::Value(Some(said)) => {
-                let stages = [Stage::New, Stage::Ready, Stage::Founded];
-                let stage = stages.into_iter().find(|&stage| word(stage).as_bytes() == &*said.value);
-                stage.filter(|_| said.version == digest(&self.record.founding))
-            }
-            Answer::Refused(Refusal::NoSuchShard { .. }) => Some(Stage::Founded),
-            _ => return,
-        };
-        self.heard.insert(from, stage);
+    pub(crate) fn hear(&mut self, from: NodeId, stage: Stage, its_digest: Option<u64>) {
+        let agrees = its_digest.is_none_or(|it| it == digest(&self.record.founding));
+        self.heard.insert(from, agrees.then_some(stage));
+    }
+
+    /// What this node answers.
+    pub(crate) fn reply(&self) -> ControlReply {
+        ControlReply::Founding(self.record.stage, Some(digest(&self.record.founding)))
     }
 
     /// The stage that follows from what the others have said.
@@ -166,15 +156,6 @@ impl Founders {
     }
 }
 
-/// The word with which a node answers.
-fn word(stage: Stage) -> &'static str {
-    match stage {
-        Stage::New => "new",
-        Stage::Ready => "ready",
-        Stage::Founded | Stage::Joined => "founded",
-    }
-}
-
 /// A checksum of the settings that shards are made from.
 fn digest(founding: &Founding) -> u64 {
     let Founding { members, shards, replication, .. } = founding;
@@ -196,26 +177,9 @@ impl Core {
             return;
         }
         self.founders.maybe_save(&mut effects.disk);
-        for node in self.founders.others() {
-            let peer = CoreAddr { node, core: 0 };
-            if self.connections.is_up(peer) {
-                let question = PeerMessage::Request {
-                    id: QUESTION,
-                    origin: me.node,
-                    remaining_ns: TELL_AFTER_NS,
-                    request: legacy::encode_request(&ControlRequest::Notice),
-                };
-                self.batches.entry(peer).or_default().messages.push(question);
-            }
+        for node in Vec::from_iter(self.founders.others()) {
+            self.poll_peer(CoreAddr { node, core: 0 }, ControlRequest::Founding);
         }
-    }
-
-    /// Answers another node's question.
-    pub(crate) fn say_word(&mut self, to: CoreAddr, id: u64) {
-        let BootRecord { stage, founding, .. } = &*self.founders.record;
-        let value = Bytes::from_static(word(*stage).as_bytes());
-        let answer = Answer::Value(Some(Versioned { version: digest(founding), value }));
-        self.batches.entry(to).or_default().messages.push(PeerMessage::Answer { id, answer });
     }
 
     /// A call that concerns the boot record has come back.
@@ -293,7 +257,7 @@ pub(crate) fn found(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seam::boot_record::StreamSet;
+    use crate::boot_record::StreamSet;
 
     /// Node 1 of three, in this stage.
     fn founders(stage: Stage) -> Founders {
@@ -316,22 +280,23 @@ mod tests {
         Founders::new(0, Arc::new(record))
     }
 
-    fn said(stage: Stage, shards: u32) -> Answer {
+    type Said = (Stage, Option<u64>);
+
+    fn said(stage: Stage, shards: u32) -> Said {
         let founding = Founding {
             members: [1, 2, 3].map(NodeId).to_vec(),
             shards,
             replication: 3,
             boundaries: Vec::new(),
         };
-        let value = Bytes::from_static(word(stage).as_bytes());
-        Answer::Value(Some(Versioned { version: digest(&founding), value }))
+        (stage, Some(digest(&founding)))
     }
 
     /// The next stage of node 1 after these answers of nodes 2 and 3.
-    fn after(stage: Stage, answers: [Option<Answer>; 2]) -> Option<Stage> {
+    fn after(stage: Stage, answers: [Option<Said>; 2]) -> Option<Stage> {
         let mut founders = founders(stage);
         for (node, answer) in (2..).map(NodeId).zip(answers) {
-            answer.iter().for_each(|answer| founders.hear(node, answer));
+            answer.into_iter().for_each(|(stage, digest)| founders.hear(node, stage, digest));
         }
         founders.next()
     }
@@ -359,7 +324,7 @@ mod tests {
 
     #[test]
     fn an_older_build_has_founded_and_one_with_other_shards_founds_something_else() {
-        let older = Answer::Refused(Refusal::NoSuchShard { shard: ShardId::META });
+        let older = (Stage::Founded, None);
         assert_eq!(after(Stage::New, [None, Some(older)]), Some(Stage::Joined));
         let other = |stage| [Some(said(Stage::New, 1)), Some(said(stage, 2))];
         assert_eq!(after(Stage::New, other(Stage::New)), None);

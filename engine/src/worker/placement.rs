@@ -7,44 +7,49 @@
 //! A report is answered without such a read, so that the meta shard can stay quiet. A deposed placement driver can only
 //! tell a node what was committed once, and nothing that it proposes is committed.
 
-use crate::control::legacy;
+use crate::control::ControlError;
 use crate::key_text::escape;
 use crate::meta::{
     self, Change, DIRECTORY_END, DIRECTORY_START, MetaRequest, PlacementDriver, Registry, Reply,
 };
 use crate::seam::Effects;
-use crate::worker::agent::OWN_REQUEST;
+
 use crate::worker::core::Core;
-use crate::worker::requests::Place;
+use crate::worker::requests::{NOBODY, Task};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Query, Refusal, Request, RequestId, Row};
+use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, RequestId, Row};
 use floe_shard::{Descriptor, MultiRaft, ShardId, StateView, WriteBatch};
 
 const REGISTRY_KEY: &[u8] = b"registry";
+/// The meta shard never splits.
+const RANGE_EPOCH: u64 = 1;
 
 impl Core {
     /// Hands a meta request to the placement driver, or has the meta shard's replica say where that is.
-    pub(crate) fn try_question(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
+    pub(crate) fn try_meta(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        request: &MetaRequest,
+        effects: &mut Effects,
+    ) {
         let leads = self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader());
-        let Some(pending) = self.requests.get_mut(id) else { return };
-        pending.place = Place::Submitted;
-        if leads && matches!(MetaRequest::of(&pending.request), Some(MetaRequest::Report(_))) {
-            self.ask_placement_driver(now, id, effects);
-        } else if let Err(answer) = self.multi.submit(now, id, legacy::read_of(REGISTRY_KEY.into())) {
+        if leads && matches!(request, MetaRequest::Report(_)) {
+            return self.ask_placement_driver(now, id, effects);
+        }
+        let (query, consistency) = (Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable);
+        let read = Request::Read { shard: ShardId::META, range_epoch: RANGE_EPOCH, query, consistency };
+        if let Err(answer) = self.multi.submit(now, id, read) {
             self.on_answer(now, id, answer, None, effects);
         }
     }
 
-    /// Has the placement driver on this core answer a meta request, or parks the meta request.
+    /// Has the placement driver on this core answer a meta request, or parks the request.
     pub(crate) fn ask_placement_driver(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
-        let Some(pending) = self.requests.get_mut(id) else { return };
-        let reply = match MetaRequest::of(&pending.request) {
-            Some(meta_request) => self.placement_reply(now, &meta_request),
-            None => Some(Err(legacy::UNKNOWN_QUESTION.into())),
-        };
-        match reply {
-            Some(reply) => self.finish(now, id, Reply::answer(&reply), effects),
+        let Some(Task::Meta(request)) = self.requests.get_mut(id).map(|it| it.task.clone()) else { return };
+        match self.placement_reply(now, &request) {
+            Some(reply) => self.finish_meta(id, reply.map_err(ControlError::Refused), effects),
             None => self.park(id),
         }
     }
@@ -145,8 +150,8 @@ fn write_registry(
 
 /// Proposes a write. Once it has entered the log, it is committed or this term ends.
 fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
-    let command = floe_shard::encode(batch, 1).map_err(|error| error.to_string())?;
-    let submitted = multi.submit(now, OWN_REQUEST, Request::Write { shard: ShardId::META, command });
+    let command = floe_shard::encode(batch, RANGE_EPOCH).map_err(|error| error.to_string())?;
+    let submitted = multi.submit(now, NOBODY, Request::Write { shard: ShardId::META, command });
     submitted.map_err(|answer| match answer {
         Answer::Refused(Refusal::Busy(reason)) => reason.to_string(),
         Answer::Refused(Refusal::Unavailable { reason }) => reason,

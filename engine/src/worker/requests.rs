@@ -4,9 +4,42 @@
 //! leads (`Forwarded`), or waiting for a leader to be known (`Parked`). Each has a deadline; a lower
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
+use crate::meta::MetaRequest;
 use floe_raft::{Nanos, Planted, is_planted};
-use floe_shard::CoreAddr;
 use floe_shard::request::{Request, RequestId};
+use floe_shard::{CoreAddr, ShardId};
+use std::sync::Arc;
+
+/// An id that the table never gives out, for a proposal whose answer nobody waits for.
+pub(crate) const NOBODY: RequestId = RequestId(u64::MAX);
+
+/// What is asked. Both kinds are routed to a shard's leader.
+#[derive(Clone, Debug)]
+pub enum Task {
+    /// A request to a shard.
+    Shard(Request),
+    /// A request to the placement driver, which is the meta shard's leader.
+    Meta(Arc<MetaRequest>),
+}
+
+impl Task {
+    pub(crate) fn request(&self) -> Option<&Request> {
+        if let Self::Shard(request) = self { Some(request) } else { None }
+    }
+
+    pub(crate) fn is_meta(&self) -> bool {
+        matches!(self, Self::Meta(_))
+    }
+
+    pub(crate) fn shard(&self) -> ShardId {
+        self.request().map_or(ShardId::META, Request::shard)
+    }
+
+    /// Whether a second copy could have an effect of its own. That of a meta request has none.
+    pub(crate) fn changes_something(&self) -> bool {
+        self.request().is_some_and(|request| !matches!(request, Request::Read { .. }))
+    }
+}
 
 /// Where a request came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +48,15 @@ pub enum Origin {
     Local(RequestId),
     /// A core of another node, and the number that it gave the request.
     Peer(CoreAddr, u64),
+    /// This core, which reports to the placement driver.
+    Agent,
+}
+
+impl Origin {
+    /// Whether the request came in at this node, which alone may try it again.
+    pub(crate) fn is_local(self) -> bool {
+        !matches!(self, Self::Peer(..))
+    }
 }
 
 /// Where a request is.
@@ -44,7 +86,7 @@ pub struct Pending {
     /// How many nodes were asked because there is no replica of its shard here.
     pub asked: usize,
     /// The request itself, kept for another try.
-    pub request: Request,
+    pub task: Task,
 }
 
 #[allow(clippy::large_enum_variant, reason = "a place that was used once is there to be used again")]
@@ -167,12 +209,12 @@ fn parts(RequestId(id): RequestId) -> (u32, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use floe_shard::{NodeId, ShardId};
+    use floe_shard::NodeId;
 
     fn pending(deadline: Nanos) -> Pending {
-        let request = Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
+        let task = Task::Shard(Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) });
         let origin = Origin::Local(RequestId(0));
-        Pending { origin, deadline, park_until: deadline, since: 0, place: Place::Parked, asked: 0, request }
+        Pending { origin, deadline, park_until: deadline, since: 0, place: Place::Parked, asked: 0, task }
     }
 
     #[test]

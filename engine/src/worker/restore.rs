@@ -1,13 +1,14 @@
 //! Makes a running core from what was found at start: opens the core's log, and restores each shard's replica.
 
+use crate::boot_record::{BootRecord, WITHOUT_IT, stream_name};
 use crate::config::WalSettings;
+use crate::config::core_tuning::{CoreTuning, FRAMES_IN_FLIGHT_MAX};
 use crate::machine_kind;
 use crate::open_files;
-use crate::seam::boot_record::{BootRecord, WITHOUT_IT, stream_name};
-use crate::seam::tuning::{CoreTuning, FRAMES_IN_FLIGHT_MAX};
 use crate::seam::{Effects, Event, Failure, StartReport};
 use crate::wal::{Record, Wal, WalConfig};
 use crate::worker::WorkerConfig;
+use crate::worker::backpressure::Backpressure;
 use crate::worker::connections::Connections;
 use crate::worker::core::{Core, HOUSEKEEPING_NS, patience};
 use crate::worker::disk_watch::DiskWatch;
@@ -87,13 +88,10 @@ impl Core {
             disk_watch: DiskWatch::new(patience(config)),
             promise,
             housekeeping_at: now,
-            flush_at: now,
-            look_around_at: now,
-            round: None,
-            log_bytes_max: config.wal.bytes_max,
+            backpressure: Backpressure::new(now, config.wal.bytes_max),
             stopping: None,
             output: Output::default(),
-            batches: BTreeMap::new(),
+            outbox: Default::default(),
             expired: Vec::new(),
             latencies: Vec::new(),
         })

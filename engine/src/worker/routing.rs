@@ -3,20 +3,21 @@
 //! A request that was forwarded here is never forwarded on: its origin is told who leads and tries
 //! there. So no request travels in circles, and at most one copy of a write is ever under way.
 
+use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
 use crate::metrics::add;
 use crate::seam::Effects;
 use crate::worker::WorkerConfig;
-use crate::worker::agent::OWN_REQUEST;
+
 use crate::worker::core::Core;
-use crate::worker::requests::{Origin, Pending, Place};
+use crate::worker::requests::{Origin, Pending, Place, Task};
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId, ViewId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Questions to the placement driver that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
-const QUESTIONS_BEYOND: usize = 256;
+/// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
+const META_BEYOND: usize = 256;
 
 impl Core {
     /// A connection is gone. Writes that were forwarded to the peer have an unknown outcome; reads are tried again.
@@ -25,7 +26,7 @@ impl Core {
         self.founders.peer_down(peer);
         self.agent.ranges_heard.remove(&peer.node);
         // Messages for the peer must not reach its next process, which numbers its requests anew.
-        self.batches.remove(&peer);
+        self.outbox.forget(peer);
         self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));
         self.multi.peer_down(now, peer);
         for id in self.forwarded_to(peer) {
@@ -52,29 +53,37 @@ impl Core {
         origin: Origin,
         deadline: Nanos,
         park_until: Nanos,
-        request: Request,
+        task: Task,
         effects: &mut Effects,
     ) {
-        let beyond = if request.shard() == ShardId::META { QUESTIONS_BEYOND } else { 0 };
+        let beyond = if task.is_meta() { META_BEYOND } else { 0 };
         let refusal = if self.stopping.as_ref().is_some_and(|stopping| !stopping.serves()) {
             Some(match origin {
-                Origin::Local(_) => Refusal::Unavailable { reason: "the node is shutting down".into() },
+                Origin::Local(_) | Origin::Agent => {
+                    Refusal::Unavailable { reason: "the node is shutting down".into() }
+                }
                 Origin::Peer(..) => Refusal::NotLeader { leader: None },
+            })
+        } else if !task.is_meta() && task.shard() == ShardId::META {
+            Some(Refusal::BadCommand {
+                reason: "shard 0 is the meta shard, which serves only meta requests".into(),
             })
         } else if deadline <= now {
             Some(Refusal::DeadlinePassed)
         } else if self.requests.len().saturating_sub(beyond) >= self.config.requests_max {
             Some(Refusal::Busy(BusyReason::Requests))
-        } else if self.wal.queued_bytes() > self.config.wal.queued_bytes_max && is_write(&request) {
+        } else if self.wal.queued_bytes() > self.config.wal.queued_bytes_max
+            && matches!(task, Task::Shard(Request::Write { .. }))
+        {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))
         } else {
             None
         };
         if let Some(refusal) = refusal {
-            return self.deliver(origin, Answer::Refused(refusal), effects);
+            return self.deliver(origin, &task, Answer::Refused(refusal), effects);
         }
         let place = Place::Parked;
-        let pending = Pending { origin, deadline, park_until, since: now, place, asked: 0, request };
+        let pending = Pending { origin, deadline, park_until, since: now, place, asked: 0, task };
         let id = self.requests.insert(pending);
         self.try_once(now, id, effects);
     }
@@ -82,14 +91,14 @@ impl Core {
     /// Hands a request to the replicas here, or else to the node that leads, or else parks it.
     pub(crate) fn try_once(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
         let Some(pending) = self.requests.get_mut(id) else { return };
-        if let Some(view) = pending.request.view() {
+        if let Some(view) = pending.task.request().and_then(Request::view) {
             return self.go_on_in(now, id, view, effects);
         }
-        if pending.request.shard() == ShardId::META {
-            return self.try_question(now, id, effects);
-        }
         pending.place = Place::Submitted;
-        let request = pending.request.clone();
+        let request = match pending.task.clone() {
+            Task::Shard(request) => request,
+            Task::Meta(request) => return self.try_meta(now, id, &request, effects),
+        };
         if let Err(answer) = self.check_version(&request).and_then(|()| self.multi.submit(now, id, request)) {
             self.on_answer(now, id, answer, None, effects);
         }
@@ -99,12 +108,12 @@ impl Core {
     fn go_on_in(&mut self, now: Nanos, id: RequestId, view: ViewId, effects: &mut Effects) {
         let Some(pending) = self.requests.get_mut(id) else { return };
         if let Some(state) = self.config.cells.views.get(now, view)
-            && let Request::Read { query, .. } = &pending.request
+            && let Task::Shard(Request::Read { query, .. }) = &pending.task
         {
             pending.place = Place::Submitted;
             return self.multi.read_in(id, query.clone(), state);
         }
-        let is_local = matches!(pending.origin, Origin::Local(_));
+        let is_local = pending.origin.is_local();
         if is_local && view.node != self.config.me.node && self.connections.reaches(view.node) {
             return self.forward(now, id, Some(view.node));
         }
@@ -124,33 +133,34 @@ impl Core {
         if from.is_some_and(|from| pending.place != Place::Forwarded(from)) {
             return; // the answer to an earlier try
         }
+        let request = pending.task.request();
         if let Some(peer) = from
-            && !pending.request.accepts(&answer)
+            && !request.map_or(matches!(answer, Answer::Refused(_)), |request| request.accepts(&answer))
         {
-            let in_its_place = bad_answer(&self.config, peer, &pending.request, &answer);
+            let in_its_place = bad_answer(&self.config, peer, &pending.task, &answer);
             return self.finish(now, id, in_its_place, effects);
         }
         let answer = match from {
             Some(_) => answer,
-            None => self.config.cells.views.hold_rest(now, pending.request.view(), answer),
+            None => self.config.cells.views.hold_rest(now, request.and_then(Request::view), answer),
         };
-        let is_local = matches!(pending.origin, Origin::Local(_));
-        let is_transfer = matches!(pending.request, Request::TransferLeadership { .. });
+        let is_local = pending.origin.is_local();
+        let is_transfer = matches!(request, Some(Request::TransferLeadership { .. }));
         if let Some(from) = from
             && pending.asked > 0
         {
-            note_member(&mut self.members_found, pending.request.shard(), from.node, &answer);
+            note_member(&mut self.members_found, pending.task.shard(), from.node, &answer);
         }
-        let is_question = pending.request.shard() == ShardId::META;
+        let is_meta = pending.task.is_meta();
         match answer {
-            Answer::Value(_) if is_question && from.is_none() => self.ask_placement_driver(now, id, effects),
+            Answer::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
             // That replica may have been removed long ago, and only the placement driver can tell it.
-            Answer::Refused(Refusal::NotLeader { leader: None }) if is_local && is_question => {
+            Answer::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
                 self.seek(now, id, ShardId::META, from);
             }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
             Answer::Refused(Refusal::NotLeader { .. })
-                if is_local && pending.request.is_for_local_replica() =>
+                if is_local && request.is_some_and(Request::is_for_local_replica) =>
             {
                 self.park(id);
             }
@@ -175,12 +185,32 @@ impl Core {
         }
     }
 
+    /// Takes what came of a meta request that was forwarded to the core `from`.
+    pub(crate) fn on_reply(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        from: CoreAddr,
+        reply: MetaResult,
+        effects: &mut Effects,
+    ) {
+        let is_awaited = |it: &&mut Pending| it.task.is_meta() && it.place == Place::Forwarded(from);
+        let Some(pending) = self.requests.get_mut(id).filter(is_awaited) else { return };
+        if let Some(refusal) = reply.as_ref().err().and_then(ControlError::for_routing) {
+            return self.on_answer(now, id, Answer::Refused(refusal), Some(from), effects);
+        }
+        if pending.asked > 0 {
+            self.members_found.insert(ShardId::META, from.node);
+        }
+        self.finish_meta(id, reply, effects);
+    }
+
     fn forward(&mut self, now: Nanos, id: RequestId, leader: Option<NodeId>) {
         let me = self.config.me;
         let Some(pending) = self.requests.get_mut(id) else { return };
         let target = leader.filter(|&node| node != me.node).and_then(|node| {
             let cores = self.connections.cores_of(node)?;
-            let peer = CoreAddr { node, core: pending.request.shard().core(cores) };
+            let peer = CoreAddr { node, core: pending.task.shard().core(cores) };
             self.connections.takes_requests(peer).then_some(peer)
         });
         // The node that has just refused the request is still named as the leader: wait a little.
@@ -188,14 +218,17 @@ impl Core {
             return self.park(id);
         };
         pending.place = Place::Forwarded(peer);
-        let message = PeerMessage::Request {
-            id: id.0,
-            origin: me.node,
-            remaining_ns: pending.deadline.saturating_sub(now),
-            request: pending.request.clone(),
-        };
-        add(&self.config.metrics.forwarded, u64::from(pending.request.shard() != ShardId::META));
-        self.batches.entry(peer).or_default().messages.push(message);
+        let (id, remaining_ns) = (id.0, pending.deadline.saturating_sub(now));
+        match pending.task.clone() {
+            Task::Shard(request) => {
+                add(&self.config.metrics.forwarded, 1);
+                self.outbox.send(peer, PeerMessage::Request { id, origin: me.node, remaining_ns, request });
+            }
+            Task::Meta(request) => {
+                let request = ControlRequest::Meta((*request).clone());
+                self.outbox.send_control(peer, ControlMessage::Request { id, remaining_ns, request });
+            }
+        }
     }
 
     /// Whether the cluster has such a shard.
@@ -253,7 +286,7 @@ impl Core {
             return;
         }
         let is_due =
-            |pending: &mut Pending| pending.place == Place::Parked && led.contains(&pending.request.shard());
+            |pending: &mut Pending| pending.place == Place::Parked && led.contains(&pending.task.shard());
         let due = BTreeSet::from_iter(
             self.parked.extract_if(.., |id| self.requests.get_mut(*id).is_some_and(is_due)),
         );
@@ -264,9 +297,8 @@ impl Core {
     fn retry_or(&mut self, id: RequestId, answer: Answer, effects: &mut Effects, now: Nanos) {
         match self.requests.get_mut(id) {
             Some(pending)
-                if (matches!(pending.request, Request::Read { .. })
-                    || is_planted(Planted::DoubleForward))
-                    && matches!(pending.origin, Origin::Local(_)) =>
+                if (!pending.task.changes_something() || is_planted(Planted::DoubleForward))
+                    && pending.origin.is_local() =>
             {
                 self.park(id);
             }
@@ -277,23 +309,39 @@ impl Core {
 
     pub(crate) fn finish(&mut self, now: Nanos, id: RequestId, answer: Answer, effects: &mut Effects) {
         if let Some(pending) = self.requests.remove(id) {
-            if pending.request.shard() != ShardId::META {
+            if !pending.task.is_meta() {
                 self.latencies.push(now.saturating_sub(pending.since));
             }
-            self.deliver(pending.origin, answer, effects);
+            self.deliver(pending.origin, &pending.task, answer, effects);
         }
     }
 
-    pub(crate) fn deliver(&mut self, origin: Origin, answer: Answer, effects: &mut Effects) {
+    pub(crate) fn finish_meta(&mut self, id: RequestId, reply: MetaResult, effects: &mut Effects) {
+        if let Some(pending) = self.requests.remove(id) {
+            self.deliver_reply(pending.origin, reply, effects);
+        }
+    }
+
+    fn deliver(&mut self, origin: Origin, task: &Task, answer: Answer, effects: &mut Effects) {
         if matches!(answer, Answer::Refused(Refusal::Busy(_))) {
             add(&self.config.metrics.busy, 1);
         }
-        match origin {
-            Origin::Local(OWN_REQUEST) => self.agent.answer = Some(answer),
-            Origin::Local(id) => effects.answers.push((id, answer)),
-            Origin::Peer(peer, id) => {
-                self.batches.entry(peer).or_default().messages.push(PeerMessage::Answer { id, answer });
+        match (task, origin) {
+            (Task::Shard(_), Origin::Local(id)) => effects.answers.push((id, answer)),
+            (Task::Shard(_), Origin::Peer(peer, id)) => {
+                self.outbox.send(peer, PeerMessage::Answer { id, answer })
             }
+            _ => self.deliver_reply(origin, Err(ControlError::of_routing(answer)), effects),
+        }
+    }
+
+    fn deliver_reply(&mut self, origin: Origin, reply: MetaResult, effects: &mut Effects) {
+        match origin {
+            Origin::Local(id) => effects.replies.push((id, reply)),
+            Origin::Peer(peer, id) => {
+                self.outbox.send_control(peer, ControlMessage::Reply(id, reply.map(ControlReply::Meta)))
+            }
+            Origin::Agent => self.agent.reply = Some(reply),
         }
     }
 
@@ -302,7 +350,7 @@ impl Core {
         self.requests.expired(now, &mut expired);
         for id in expired.drain(..) {
             let Some(pending) = self.requests.get_mut(id) else { continue };
-            let executing = pending.place != Place::Parked && changes_something(&pending.request);
+            let executing = pending.place != Place::Parked && pending.task.changes_something();
             let answer = if executing {
                 Answer::Unknown(UnknownReason::DeadlinePassed)
             } else {
@@ -318,12 +366,12 @@ impl Core {
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
-            let answer = if changes_something(&pending.request) && pending.place != Place::Parked {
+            let answer = if pending.task.changes_something() && pending.place != Place::Parked {
                 Answer::Unknown(UnknownReason::ShuttingDown)
             } else {
                 Answer::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
             };
-            self.deliver(pending.origin, answer, effects);
+            self.deliver(pending.origin, &pending.task, answer, effects);
         }
     }
 }
@@ -342,22 +390,17 @@ fn note_member(found: &mut BTreeMap<ShardId, NodeId>, shard: ShardId, from: Node
 
 /// What the caller gets if a peer's answer doesn't fit the request. Nobody knows what the peer did with the request,
 /// and to ask it again would bring the same.
-fn bad_answer(config: &WorkerConfig, peer: CoreAddr, request: &Request, answer: &Answer) -> Answer {
+fn bad_answer(config: &WorkerConfig, peer: CoreAddr, task: &Task, answer: &Answer) -> Answer {
     add(&config.metrics.answers_refused, 1);
     tracing::warn!(
-        core = %config.me, %peer, shard = %request.shard(), answer = kind_of(answer),
+        core = %config.me, %peer, shard = %task.shard(), answer = kind_of(answer),
         "a peer's answer doesn't fit the request; is the peer faulty?"
     );
-    match request {
-        Request::Write { .. } | Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => {
-            Answer::Unknown(UnknownReason::BadAnswer)
-        }
-        Request::Read { .. } => {
-            let reason =
-                format!("the answer of node {} doesn't fit the request; look at that node's log", peer.node);
-            Answer::Refused(Refusal::Unavailable { reason })
-        }
+    if task.changes_something() {
+        return Answer::Unknown(UnknownReason::BadAnswer);
     }
+    let reason = format!("the answer of node {} doesn't fit the request; look at that node's log", peer.node);
+    Answer::Refused(Refusal::Unavailable { reason })
 }
 
 /// The kind of an answer, without a caller's data.
@@ -371,13 +414,4 @@ fn kind_of(answer: &Answer) -> &'static str {
         Answer::Refused(_) => "refused",
         Answer::Unknown(_) => "unknown",
     }
-}
-
-/// Whether the request may change something, so that its outcome is unknown if no answer comes.
-fn changes_something(request: &Request) -> bool {
-    !matches!(request, Request::Read { .. })
-}
-
-fn is_write(request: &Request) -> bool {
-    matches!(request, Request::Write { .. })
 }

@@ -4,8 +4,8 @@
 //! old streams. Only then are their files removed. So a crash at any moment leaves either the old streams or new ones
 //! with the same contents. If files of forgotten streams are left, the next start removes them.
 
+use crate::boot_record::{BootRecord, stream_name};
 use crate::seam::Failure;
-use crate::seam::boot_record::{BootRecord, stream_name};
 use crate::seam::disk::{DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
 use crate::worker::boot::Boot;
 use floe_raft::{Planted, is_planted};
@@ -102,7 +102,7 @@ impl Settling {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seam::boot_record::{Founding, Stage, StreamSet};
+    use crate::boot_record::{Founding, Stage, StreamSet};
     use crate::seam::disk::{DirEntry, DiskError};
     use floe_shard::NodeId;
 

@@ -1,21 +1,18 @@
-//! A core's part in splits: it passes halves between cores, keeps the node's routing table up to date, and creates
-//! voters that have missed their shard's birth.
+//! A core's part in splits: it passes split children between cores, keeps the node's routing table up to date, and
+//! creates voters that have missed their shard's birth.
 //!
 //! Nodes learn of each other's splits without the meta shard. A node whose routing table has a gap, or fewer shards
 //! than the placement driver counts, asks its peers what they have learned since it last asked.
 
 use super::core::Core;
-use crate::meta::{ClusterState, MetaRequest, Missed, Reply, ShardReport};
+use crate::control::ControlRequest;
+use crate::meta::{ClusterState, Missed, ShardReport};
 use crate::seam::{CoreMessage, Effects, SplitChildMessage};
 use floe_raft::{Bug, Nanos};
 use floe_shard::{
-    Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, PeerMessage, Refusal, Request, ShardId,
-    SplitEvent,
+    Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, Request, ShardId, SplitEvent,
 };
 use std::sync::Arc;
-
-/// The request id of every question for ranges.
-pub(crate) const RANGES: u64 = u64::MAX - 3;
 
 impl Core {
     /// Called in each turn, once the views are published.
@@ -39,7 +36,7 @@ impl Core {
         self.config.cells.routing_table.learn(&ranges);
     }
 
-    /// Takes the half that a parent's core has sent.
+    /// Takes the split child that a parent's core has sent.
     pub(crate) fn adopt(&mut self, now: Nanos, message: &SplitChildMessage) {
         let Some(half) = message.0.lock().take() else { return };
         let shard = half.shard();
@@ -104,31 +101,14 @@ impl Core {
         if !routing_table.has_gaps() && routing_table.map().len() as u64 >= shards {
             return;
         }
-        for node in self.connections.nodes().filter(|node| !cluster_state.pins().older.contains(node)) {
+        for node in
+            Vec::from_iter(self.connections.nodes().filter(|node| !cluster_state.pins().older.contains(node)))
+        {
             let Some(core) = self.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;
             };
-            let request =
-                MetaRequest::Ranges(self.agent.ranges_heard.get(&node).copied().unwrap_or(0)).request();
-            let question =
-                PeerMessage::Request { id: RANGES, origin: self.config.me.node, remaining_ns: 0, request };
-            self.batches.entry(CoreAddr { node, core }).or_default().messages.push(question);
-        }
-    }
-
-    pub(crate) fn tell_ranges(&mut self, to: CoreAddr, request: &Request) {
-        let Some(MetaRequest::Ranges(heard)) = MetaRequest::of(request) else { return };
-        let news = self.config.cells.routing_table.since(heard);
-        if !news.is_empty() {
-            let answer = Reply::answer(&Ok(Reply::Ranges(heard + news.len() as u64, news)));
-            self.batches.entry(to).or_default().messages.push(PeerMessage::Answer { id: RANGES, answer });
-        }
-    }
-
-    pub(crate) fn hear_ranges(&mut self, from: CoreAddr, answer: &Answer) {
-        if let Some(Ok(Reply::Ranges(heard, news))) = Reply::of(answer) {
-            self.agent.ranges_heard.insert(from.node, heard);
-            self.config.cells.routing_table.learn_encoded(&news);
+            let after = self.agent.ranges_heard.get(&node).copied().unwrap_or(0);
+            self.poll_peer(CoreAddr { node, core }, ControlRequest::Ranges(after));
         }
     }
 

@@ -5,9 +5,9 @@
 //! Snapshot files that no history names are removed, before a new snapshot can get the same name. Nothing else is
 //! written here.
 
+use crate::boot_record::WITHOUT_IT;
+use crate::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::Failure;
-use crate::seam::boot_record::WITHOUT_IT;
-use crate::seam::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskResult, OpId, OpOwner};
 use crate::wal::{Recovered, Recovery, RecoveryError};
 use crate::worker::snapshots::{SNAPSHOT_DIR, snapshot_name, snapshot_path, snapshot_shard};

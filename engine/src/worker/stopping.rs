@@ -5,18 +5,18 @@
 //!    the rest: the other nodes may stop as well.
 //! 2. The core takes no new requests, and waits for those under way, for [`DRAIN_NS`] at most. Its refusals make
 //!    callers and peers ask another node.
-//! 3. After its last answers the core sends each peer a farewell ([`ALL_OTHERS`]): all other requests of that peer were
+//! 3. After its last answers the core sends each peer a farewell : all other requests of that peer were
 //!    refused. So even a request that is on its way into a closing connection has an outcome. A peer for which a frame
 //!    was dropped may lack an answer. It gets no farewell, and the outcome of its requests stays unknown. Peers return
 //!    the farewell, since frames that a connection still holds when it is closed may get lost. Then the core seals its
 //!    log.
 
+use crate::control::ControlMessage;
 use crate::seam::Effects;
+use crate::worker::backpressure::lacks_segments;
 use crate::worker::core::{Core, Progress};
 use floe_raft::Nanos;
 use floe_shard::CoreAddr;
-use floe_shard::peer::{ALL_OTHERS, PeerMessage};
-use floe_shard::request::{Answer, Refusal};
 
 const MS: Nanos = 1_000_000;
 /// How long the core waits for requests under way, and again as long for the end of its log.
@@ -56,9 +56,9 @@ impl Core {
     /// Begins to stop the core.
     pub(crate) fn stop(&mut self, now: Nanos) {
         if self.stopping.is_none() {
-            if self.lacks_segments() {
+            if lacks_segments(&self.config, &self.wal) {
                 // The next start needs a segment of its own, however short this run was.
-                self.make_room(now);
+                self.backpressure.free_space(now, &self.config, &mut self.wal, &mut self.multi);
             }
             self.multi.retire(now);
             let (leads, next_until) = (self.multi.leaders(), now + self.patience_ns());
@@ -96,10 +96,10 @@ impl Core {
         let Some(stopping) = &mut self.stopping else { return Progress::Running };
         if stopping.seal_at.is_none() {
             stopping.seal_at = Some(now + FAREWELL_NS);
-            let peers: Vec<CoreAddr> = self.connections.complete().collect();
-            peers.into_iter().for_each(|peer| self.say_farewell(peer));
+            self.connections
+                .complete()
+                .for_each(|peer| self.outbox.send_control(peer, ControlMessage::Farewell));
         }
-        let Some(stopping) = &mut self.stopping else { return Progress::Running };
         let is_awaited = |peer| self.connections.takes_requests(peer);
         if stopping.seal_at.is_some_and(|at| now < at) && self.connections.complete().any(is_awaited) {
             return Progress::Running;
@@ -111,19 +111,11 @@ impl Core {
         if quiet || now >= until + DRAIN_NS { Progress::Stopped } else { Progress::Running }
     }
 
-    fn say_farewell(&mut self, peer: CoreAddr) {
-        let answer = Answer::Refused(Refusal::NotLeader { leader: None });
-        let farewell = PeerMessage::Answer { id: ALL_OTHERS, answer };
-        self.batches.entry(peer).or_default().messages.push(farewell);
-    }
-
     /// A frame for a peer was dropped, and with it perhaps answers. So a farewell that hasn't left yet is taken back:
     /// it would say that those requests were refused.
     pub(crate) fn frame_dropped(&mut self, peer: CoreAddr) {
         self.connections.lacks(peer);
-        if let Some(batch) = self.batches.get_mut(&peer) {
-            batch.messages.retain(|message| !matches!(message, PeerMessage::Answer { id: ALL_OTHERS, .. }));
-        }
+        self.outbox.withdraw_farewell(peer);
     }
 
     /// Takes a peer's farewell: the peer has answered the requests that it took, and has refused all others. Or the
@@ -131,7 +123,7 @@ impl Core {
     pub(crate) fn peer_stops(&mut self, peer: CoreAddr) {
         self.connections.stops(peer);
         if self.stopping.as_ref().is_none_or(|stopping| stopping.seal_at.is_none()) {
-            self.say_farewell(peer);
+            self.outbox.send_control(peer, ControlMessage::Farewell);
         }
         for id in self.forwarded_to(peer) {
             self.park(id);

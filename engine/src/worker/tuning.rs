@@ -1,6 +1,6 @@
 //! A running core takes new settings.
 
-use crate::seam::tuning::CoreTuning;
+use crate::config::core_tuning::CoreTuning;
 use crate::worker::core::{Core, HOUSEKEEPING_NS, patience};
 use crate::worker::promise::wanted_promise_ns;
 use floe_raft::Nanos;
@@ -16,7 +16,6 @@ impl Core {
         self.wal.tune(tuning);
         self.connections.set_timeout(shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);
         self.disk_watch.set_patience(patience(&self.config));
-        // The next look around works out how long the log may be.
-        self.look_around_at = now;
+        self.backpressure.on_tune(now);
     }
 }

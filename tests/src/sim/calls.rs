@@ -7,7 +7,8 @@ use crate::sim::cluster::{Cluster, Event};
 use crate::sim::node::Node;
 use floe::read_cell::Open;
 use floe::seam::Input;
-use floe_shard::{Answer, Refusal, Request, RequestId};
+use floe_raft::Nanos;
+use floe_shard::{Answer, Refusal, Request, RequestId, ShardId};
 use std::sync::Arc;
 
 impl Cluster {
@@ -69,19 +70,35 @@ impl Cluster {
 
     /// Puts a client's request into the inbox of the core that owns the shard.
     pub(crate) fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
+        let Call { request, patience_ns } = call;
+        self.post(client, node, request.shard(), patience_ns, |id, deadline| Input::Request {
+            id,
+            deadline,
+            park_until: deadline,
+            request,
+        });
+    }
+
+    /// Gives the core that owns the shard an input, which `make` builds from an id and a deadline.
+    pub(crate) fn post(
+        &mut self,
+        client: ClientId,
+        node: usize,
+        shard: ShardId,
+        patience_ns: Nanos,
+        make: impl FnOnce(RequestId, Nanos) -> Input,
+    ) {
         let now = self.queue.now();
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
         let Some(process) = process else {
             let refusal = Refusal::Unavailable { reason: "nobody is there".to_owned() };
             return self.queue.after(MS, Event::Answer(client, Some(Answer::Refused(refusal))));
         };
-        let core = call.request.shard().core(process.cores.len() as u16);
+        let core = shard.core(process.cores.len() as u16);
         let state = &mut process.cores[usize::from(core)];
         let id = RequestId(state.request_next);
         state.request_next += 1;
         state.clients.insert(id, client);
-        let deadline = clock.local(now) + call.patience_ns;
-        let input = Input::Request { id, deadline, park_until: deadline, request: call.request };
-        self.input(node, incarnation, core, input);
+        self.input(node, incarnation, core, make(id, clock.local(now) + patience_ns));
     }
 }

@@ -27,6 +27,7 @@ use crate::sim::run::FAULTS_MIN;
 use crate::sim::splits::Splits;
 use crate::sim::trace::Trace;
 use crate::sim::wipe::Wipes;
+use floe::control::MetaResult;
 use floe::read_cell::Open;
 use floe::seam::{DisconnectReason, Input};
 use floe_raft::{Index, Nanos};
@@ -54,6 +55,8 @@ pub enum Event {
     Client(ClientId),
     /// A client's answer arrives.
     Answer(ClientId, Option<Answer>),
+    /// What came of a meta request reaches its sender.
+    Reply(ClientId, Box<MetaResult>),
     /// A client on this node in this incarnation, which has loaded what may be read, looks at the clock.
     ReadHere(usize, u64, ClientId, Box<(Arc<Open>, Call)>),
     /// Shards get their first learners.
@@ -324,7 +327,8 @@ impl Cluster {
             Event::AskToJoin => self.ask_to_join(),
             Event::RemoveGuests => self.remove_guests(),
             Event::Round(node, incarnation, round) => self.look_for_peers(node, incarnation, round),
-            Event::Answer(client @ JOINER.., answer) => self.on_reply(client, answer.as_ref()),
+            Event::Reply(client, reply) => self.on_reply(client, Some(*reply)),
+            Event::Answer(client @ JOINER.., _) => self.on_reply(client, None),
             Event::Answer(client, answer) => self.on_copy_answered(client, answer),
             Event::RoutedRequest(client) => self.route(client),
             Event::AskForSplits => self.ask_for_splits(),
@@ -478,14 +482,27 @@ impl Cluster {
             self.network.disconnect(now, me, peer);
         }
         let answers: Vec<_> = effects.answers.drain(..).collect();
+        let replies: Vec<_> = effects.replies.drain(..).collect();
         let events: Vec<_> = effects.events.drain(..).collect();
         state.effects = effects;
         self.pump_network();
-        answers.into_iter().for_each(|(id, answer)| self.on_answer(node, core, id, answer));
+        for (id, answer) in answers {
+            self.on_answer(node, core, id, answer, |client, answer| Event::Answer(client, Some(answer)));
+        }
+        for (id, reply) in replies {
+            self.on_answer(node, core, id, Box::new(reply), Event::Reply);
+        }
         events.into_iter().for_each(|event| self.on_event(node, core, event));
     }
 
-    fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Answer) {
+    fn on_answer<A: std::fmt::Debug>(
+        &mut self,
+        node: usize,
+        core: u16,
+        id: RequestId,
+        answer: A,
+        event: fn(ClientId, A) -> Event,
+    ) {
         let now = self.queue.now();
         let me = CoreAddr { node: self.nodes[node].id, core };
         self.trace.core(now, me, &[6, id.0], || format!("-> answer {} {answer:?}", id.0));
@@ -493,7 +510,7 @@ impl Cluster {
         match process.cores[usize::from(core)].clients.remove(&id) {
             Some(client) => {
                 let after = self.random.skewed(10 * US);
-                self.queue.after(after, Event::Answer(client, Some(answer)));
+                self.queue.after(after, event(client, answer));
             }
             None => self.break_promise(Violation::new(
                 "one answer",

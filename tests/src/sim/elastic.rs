@@ -10,16 +10,18 @@ mod demands;
 use crate::checker::Violation;
 use crate::checker::moves::Moves;
 use crate::sim::addresses::first_address;
-use crate::sim::client::{Call, ClientId};
+use crate::sim::client::ClientId;
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event, index};
 use crate::sim::disk::{Crash, Disk};
 use crate::sim::hellos::store_of;
 use crate::sim::node::Node;
 use crate::sim::plan::{FaultKind, Meta};
+use floe::control::MetaResult;
 use floe::meta::{Change, MemberState, MetaRequest, NodeInfo, Registry, Reply};
+use floe::seam::Input;
 use floe_raft::Nanos;
-use floe_shard::{Answer, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
+use floe_shard::{MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 use std::sync::Arc;
 
 /// The client that asks for a newcomer's number, and the one that asks for everything else.
@@ -175,7 +177,13 @@ impl Cluster {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
         let (now, node) = (self.now(), *self.random.pick(&nodes));
         self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
-        self.send_call(client, node, Call { request: meta_request.request(), patience_ns: SEC });
+        let request = Arc::new(meta_request);
+        self.post(client, node, ShardId::META, SEC, |id, deadline| Input::Meta {
+            id,
+            deadline,
+            park_until: deadline,
+            request,
+        });
     }
 
     /// Lets one more node join, unless one is at it.
@@ -192,9 +200,10 @@ impl Cluster {
         self.ask_placement_driver(JOINER, MetaRequest::Change(Change::Join(node_info, String::new())));
     }
 
-    /// Takes the answer to a question. A newcomer may crash before it has noted its number, and then asks again.
-    pub(crate) fn on_reply(&mut self, client: ClientId, answer: Option<&Answer>) {
-        match answer.and_then(Reply::of) {
+    /// Takes what came of a meta request, if anything. A newcomer may crash before it has noted its number, and then
+    /// asks again.
+    pub(crate) fn on_reply(&mut self, client: ClientId, reply: Option<MetaResult>) {
+        match reply {
             _ if client == OPERATOR => {}
             Some(Ok(Reply::Changed(registry))) if self.random.percent(70) => {
                 let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);

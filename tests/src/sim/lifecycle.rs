@@ -118,7 +118,7 @@ impl Cluster {
         let Some(process) = &mut self.nodes[node].process else { return };
         for core in &mut process.cores {
             for input in core.inbox.drain(..) {
-                if let Input::Request { id, .. } = input
+                if let Input::Request { id, .. } | Input::Meta { id, .. } = input
                     && let Some(client) = core.clients.remove(&id)
                 {
                     let reason = "the core has stopped".to_owned();

@@ -430,6 +430,7 @@ impl Network {
             return body;
         }
         let (again, rest) = match body.0 {
+            FrameKind::Control => return body,
             FrameKind::Support => (Some(body.clone()), PeerBatch::default()),
             _ => {
                 let whole = codec::decode(body.1.clone()).expect("own frames decode");
@@ -453,7 +454,8 @@ pub fn receive(frame: &OutFrame) -> Bytes {
     receive_any(frame).1
 }
 
-fn receive_any(frame: &OutFrame) -> Frame {
+/// As [`receive`], with the kind of the frame.
+pub fn receive_any(frame: &OutFrame) -> Frame {
     let mut header = [0; codec::HEADER_LEN];
     let mut filled = 0;
     let mut body = AlignedVec::<16>::with_capacity(frame.len());

@@ -26,11 +26,13 @@ impl Trace {
     /// Notes what came in at a core.
     pub(crate) fn input(&mut self, now: Nanos, me: CoreAddr, input: &Input) {
         let words: [u64; 3] = match input {
-            Input::Request { id, .. } => [10, id.0, 0],
+            Input::Request { id, .. } | Input::Meta { id, .. } => [10, id.0, 0],
             Input::PeerUp { peer, cores, .. } => [11, peer.node.0, u64::from(*cores)],
             Input::PeerDown { peer } => [12, peer.node.0, u64::from(peer.core)],
             Input::FrameDropped { peer } => [17, peer.node.0, u64::from(peer.core)],
-            Input::Frame { from, body } => [13, from.node.0, hash_bytes(body)],
+            Input::Frame { from, body } | Input::Control { from, body } => {
+                [13, from.node.0, hash_bytes(body)]
+            }
             Input::Support { from, body } => [29, from.node.0, hash_bytes(body)],
             Input::Arriving { from } => [17, from.node.0, u64::from(from.core)],
             Input::Disk { op, result } => [14, op_number(*op), u64::from(result.is_ok())],
@@ -44,6 +46,9 @@ impl Trace {
                 Err(error) => format!("<- {from} {error}"),
             },
             Input::Support { from, body } => format!("<- {from} {:?}", floe::codec::decode_support(body)),
+            Input::Control { from, body } => {
+                format!("<- {from} {:?}", floe::control::ControlMessage::decode(body))
+            }
             Input::Disk { op, result: Ok(_) } => format!("<- {op:?} done"),
             other => format!("<- {other:?}"),
         });

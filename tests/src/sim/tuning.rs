@@ -7,8 +7,8 @@ mod tests;
 use crate::random::Random;
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event};
+use floe::config::core_tuning::CoreTuning;
 use floe::seam::Input;
-use floe::seam::tuning::CoreTuning;
 use std::sync::Arc;
 
 impl Cluster {

@@ -1,8 +1,9 @@
 //! What a core says to its peers as it stops, and what it makes of such a word: a real core, and a peer that is only
 //! played.
 
-use floe::boot::Founding;
-use floe::codec;
+use floe::boot::{Founding, Stage};
+use floe::codec::{self, FrameKind, OutFrame};
+use floe::control::{ControlMessage, ControlReply, ControlRequest};
 use floe::read_cell::ReadCells;
 use floe::seam::{Effects, Event, Input};
 use floe::worker::{Worker, WorkerConfig};
@@ -14,7 +15,7 @@ use floe_shard::{Answer, CoreAddr, MemoryStore, Refusal, Request, RequestId, Sha
 use floe_tests::random::Random;
 use floe_tests::sim::clock::{MS, SEC};
 use floe_tests::sim::disk::{Disk, DiskProfile};
-use floe_tests::sim::network::receive;
+use floe_tests::sim::network::receive_any;
 use std::sync::Arc;
 
 const SHARD: ShardId = ShardId(1);
@@ -33,11 +34,13 @@ struct Core {
     now: Nanos,
     answers: Vec<(RequestId, Answer)>,
     has_stopped: bool,
+    /// The peer's protocol version. From 6 on, a farewell is a control message.
+    version: u16,
 }
 
 impl Core {
     /// Connected to the peer. The only shard is on one of the two nodes.
-    fn start(members: &[NodeId], holder: NodeId) -> Self {
+    fn start(members: &[NodeId], holder: NodeId, version: u16) -> Self {
         let shards = Arc::new(pre_split(&[holder], 1, 1));
         let config = WorkerConfig {
             cluster_state: None,
@@ -63,9 +66,9 @@ impl Core {
         let mut effects = Effects::default();
         let worker = Worker::new(config, 1, SEC, &mut effects);
         let disk = Disk::new(Random::new(1), DiskProfile::default());
-        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1, version: 5 }];
+        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1, version }];
         let (calls, answers) = (Vec::new(), Vec::new());
-        let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false };
+        let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false, version };
         core.carry_out(&mut effects);
         while core.worker.multi().is_none() {
             core.turn();
@@ -92,8 +95,8 @@ impl Core {
         self.calls.extend(effects.disk.drain(..).map(|(op, call)| self.disk.issue(0, op, call).0));
         self.answers.append(&mut effects.answers);
         self.has_stopped |= effects.events.iter().any(|event| matches!(event, Event::Stopped));
-        let sent = effects.sends.drain(..).map(|(_, frame)| codec::decode(receive(&frame)).unwrap());
-        let (questions, said): (Vec<_>, _) = sent.flat_map(|batch| batch.messages).partition(
+        let sent: Vec<_> = effects.sends.drain(..).flat_map(|(_, frame)| self.messages_in(&frame)).collect();
+        let (questions, said): (Vec<_>, _) = sent.into_iter().partition(
             |message| matches!(message, PeerMessage::Request { request, .. } if request.shard() == NODE),
         );
         for question in questions {
@@ -107,6 +110,28 @@ impl Core {
         said
     }
 
+    fn messages_in(&mut self, frame: &OutFrame) -> Vec<PeerMessage> {
+        let (kind, body) = receive_any(frame);
+        if kind == FrameKind::Batch {
+            let messages = codec::decode(body).unwrap().messages;
+            assert!(self.version < 6 || !messages.contains(&farewell()), "a farewell in the older encoding");
+            return messages;
+        }
+        assert!(self.version >= 6, "a control frame for an older peer");
+        match ControlMessage::decode(&body).unwrap() {
+            ControlMessage::Farewell => return vec![farewell()],
+            ControlMessage::Request { id, request: ControlRequest::Founding, .. } => self
+                .hear_control(&ControlMessage::Reply(id, Ok(ControlReply::Founding(Stage::Founded, None)))),
+            other => panic!("{other:?}"),
+        }
+        Vec::new()
+    }
+
+    fn hear_control(&mut self, message: &ControlMessage) {
+        let (kind, body) = receive_any(&OutFrame { parts: vec![message.encode().unwrap().into()] });
+        self.inputs.push(Input::of_frame(PEER, kind, body));
+    }
+
     /// Goes on until it says something that `is_awaited`.
     fn await_word(&mut self, is_awaited: impl Fn(&PeerMessage) -> bool) -> PeerMessage {
         let mut turns = (0..1000).flat_map(|_| self.turn());
@@ -115,8 +140,11 @@ impl Core {
 
     /// The peer says something.
     fn hear(&mut self, message: PeerMessage) {
+        if self.version >= 6 && message == farewell() {
+            return self.hear_control(&ControlMessage::Farewell);
+        }
         let frame = codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() });
-        self.inputs.push(Input::Frame { from: PEER, body: receive(&frame) });
+        self.inputs.push(Input::Frame { from: PEER, body: receive_any(&frame).1 });
     }
 }
 
@@ -134,8 +162,8 @@ fn farewell() -> PeerMessage {
 }
 
 /// A core that was told to stop while a write that its peer has forwarded is on its way to the disk.
-fn stopping() -> Core {
-    let mut core = Core::start(&[ME], ME);
+fn stopping(version: u16) -> Core {
+    let mut core = Core::start(&[ME], ME, version);
     while core.worker.multi().is_some_and(|multi| multi.leaders() == 0) {
         core.turn();
     }
@@ -151,61 +179,78 @@ fn stopping() -> Core {
 
 #[test]
 fn a_core_that_stops_says_farewell_behind_its_last_answer_and_waits_for_the_reply() {
-    let mut core = stopping();
-    core.disk.profile.stuck = false;
-    let said: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
-    assert!(matches!(said[0], PeerMessage::Answer { id: 7, answer: Answer::Written { .. } }), "{said:?}");
-    assert_eq!(said[1..], [farewell()]);
-    // What the peer had sent before it heard that.
-    core.hear(forwarded(8));
-    let refused =
-        |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) });
-    assert!(core.turn().iter().all(refused));
-    assert!(!core.has_stopped, "the peer may not have read it yet");
-    core.hear(farewell());
-    for _ in 0..10 {
-        assert_eq!(core.turn(), [], "once is enough");
+    for version in [5, 6] {
+        let mut core = stopping(version);
+        core.disk.profile.stuck = false;
+        let said: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
+        assert!(matches!(said[0], PeerMessage::Answer { id: 7, answer: Answer::Written { .. } }), "{said:?}");
+        assert_eq!(said[1..], [farewell()]);
+        // What the peer had sent before it heard that.
+        core.hear(forwarded(8));
+        let refused = |message: &PeerMessage| {
+            matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) })
+        };
+        assert!(core.turn().iter().all(refused));
+        assert!(!core.has_stopped, "the peer may not have read it yet");
+        core.hear(farewell());
+        for _ in 0..10 {
+            assert_eq!(core.turn(), [], "once is enough");
+        }
+        assert!(core.has_stopped);
     }
-    assert!(core.has_stopped);
 }
 
 #[test]
 fn a_peer_that_may_lack_an_answer_hears_no_farewell() {
-    for is_last in [false, true] {
-        let mut core = stopping();
-        core.disk.profile.stuck = false;
-        if !is_last {
-            core.inputs.push(Input::FrameDropped { peer: PEER });
-        }
-        core.await_word(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
-        if is_last {
-            core.inputs.push(Input::FrameDropped { peer: PEER });
-        }
-        while !core.has_stopped {
-            assert_eq!(core.turn(), [], "it would take its write for refused: {is_last}");
+    for version in [5, 6] {
+        for is_last in [false, true] {
+            let mut core = stopping(version);
+            core.disk.profile.stuck = false;
+            if !is_last {
+                core.inputs.push(Input::FrameDropped { peer: PEER });
+            }
+            core.await_word(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
+            if is_last {
+                core.inputs.push(Input::FrameDropped { peer: PEER });
+            }
+            while !core.has_stopped {
+                assert_eq!(core.turn(), [], "it would take its write for refused: {is_last}");
+            }
         }
     }
 }
 
 #[test]
 fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
-    let mut core = Core::start(&[ME, PEER.node], PEER.node);
-    let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
-    let id = RequestId(3);
-    let deadline = core.now + 10 * SEC;
-    core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write() });
-    core.await_word(is_request);
-    core.hear(farewell());
-    assert_eq!(core.turn(), [farewell()], "the peer waits for it");
-    for _ in 0..100 {
-        assert_eq!(core.turn(), [], "it takes nothing any more");
+    for version in [5, 6] {
+        let mut core = Core::start(&[ME, PEER.node], PEER.node, version);
+        let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
+        let id = RequestId(3);
+        let deadline = core.now + 10 * SEC;
+        core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write() });
+        core.await_word(is_request);
+        core.hear(farewell());
+        assert_eq!(core.turn(), [farewell()], "the peer waits for it");
+        for _ in 0..100 {
+            assert_eq!(core.turn(), [], "it takes nothing any more");
+        }
+        core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1, version }]);
+        core.turn();
+        assert_eq!(core.answers, [], "nothing is in doubt");
+        core.inputs.push(Input::Arriving { from: PEER });
+        let PeerMessage::Request { id: again, .. } = core.await_word(is_request) else { unreachable!() };
+        core.hear(PeerMessage::Answer { id: again, answer: WRITTEN });
+        core.turn();
+        assert_eq!(core.answers, [(id, WRITTEN)]);
     }
-    core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1, version: 5 }]);
-    core.turn();
-    assert_eq!(core.answers, [], "nothing is in doubt");
-    core.inputs.push(Input::Arriving { from: PEER });
-    let PeerMessage::Request { id: again, .. } = core.await_word(is_request) else { unreachable!() };
-    core.hear(PeerMessage::Answer { id: again, answer: WRITTEN });
-    core.turn();
-    assert_eq!(core.answers, [(id, WRITTEN)]);
+}
+
+/// The driver may drop a long frame with answers and still take the short one behind it.
+#[test]
+fn a_farewell_never_leaves_in_the_turn_of_an_answer() {
+    let mut core = stopping(6);
+    let is_given_up =
+        |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 7, answer: Answer::Unknown(_) });
+    let turn = (0..10_000).map(|_| core.turn()).find(|said| said.iter().any(is_given_up)).unwrap();
+    assert_eq!((turn.len(), core.turn()), (1, vec![farewell()]));
 }

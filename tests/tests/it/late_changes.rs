@@ -2,8 +2,9 @@
 
 use crate::elastic::{address, await_cluster, await_rest, join, small};
 use crate::processes::{GUARD, temp_dir};
-use bytes::Bytes;
+
 use floe::codec::{self, FrameKind, HEADER_LEN};
+use floe::control::ControlMessage;
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe::{Balance, Client, Config, Engine, NodeState, RangePin, ShardId};
 use std::io::{self, Read, Write};
@@ -31,18 +32,15 @@ fn record(node: &Engine, calls: impl FnOnce(&Client)) -> Vec<u8> {
     recorder.join().unwrap()
 }
 
-/// The number of requests or answers in the next frame; `None` at the end.
+/// The number of control requests or replies in the next frame; `None` at the end.
 fn messages_in(from: &mut impl Read) -> Option<usize> {
     let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
     from.read_exact(&mut header).ok()?;
     let (head, kind) = codec::parse_client_header(&header).unwrap();
     body.resize(head.body_len(), 0);
     from.read_exact(&mut body).unwrap();
-    Some(if kind == FrameKind::Batch {
-        codec::decode(Bytes::from_owner(body)).unwrap().messages.len()
-    } else {
-        0
-    })
+    let is_call = |message| matches!(message, ControlMessage::Request { .. } | ControlMessage::Reply(..));
+    Some(usize::from(kind == FrameKind::Control && is_call(ControlMessage::decode(&body).unwrap())))
 }
 
 /// Sends a client's bytes again, and waits until the node has answered each request.

@@ -8,8 +8,6 @@ use floe::{
     Client, Config, Engine, Member, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError,
     WriteOutcome,
 };
-use floe_shard::peer::{ALL_OTHERS, PeerBatch, PeerMessage};
-use floe_shard::{Answer, Refusal};
 use floe_tests::ports::free_ports;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -263,9 +261,7 @@ fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
     let engine = open(dir.path(), &members, 0, |_| {});
     let mut socket = greeted(&members[0].address);
     let stops = thread::spawn(move || engine.shutdown());
-    let answer = Answer::Refused(Refusal::Unavailable { reason: "the node has shut down".into() });
-    let messages = vec![PeerMessage::Answer { id: ALL_OTHERS, answer }];
-    let farewell = floe::codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat();
+    let farewell = floe::control::ControlMessage::Farewell.encode().unwrap();
     let mut said = vec![0; farewell.len()];
     socket.read_exact(&mut said).expect("it says something before it closes the connection");
     assert_eq!(said, farewell);

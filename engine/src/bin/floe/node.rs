@@ -2,8 +2,8 @@
 
 use crate::signals::StopSignals;
 use clap::Args;
+use floe::boot_record::BootRecord;
 use floe::config_file;
-use floe::seam::boot_record::BootRecord;
 use floe::{Config, Engine, Settings, StartReport};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -3,11 +3,11 @@
 use super::Remote;
 use super::identity::Expected;
 use super::link::{ConnectError, no_answer};
-use crate::client::cluster::error_of;
+use crate::client::cluster::misfit;
 use crate::client::{Backend, Client};
 use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::config::DriverKind;
-use crate::control::{ControlReply, ControlRequest, Notice, SettingStatus, Tune};
+use crate::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
 use crate::meta::{ClusterStatus, MetaRequest, Reply, StuckOrder};
 use crate::tls::{Keyring, Tls, TlsStatus};
@@ -91,7 +91,7 @@ impl Connector {
     /// As [`Connector::ask_status`].
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
         let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
-        let ControlReply::Tls(status) = reply else { return Err(no_answer(endpoint)) };
+        let Ok(ControlReply::Tls(status)) = reply else { return Err(no_answer(endpoint)) };
         Ok(status.map(|(status, trust)| TlsStatus { trust, ..status }))
     }
 
@@ -100,9 +100,11 @@ impl Connector {
     /// # Errors
     /// As [`Connector::ask_status`].
     pub fn ask_driver(&self, endpoint: &str, limit: Duration) -> Result<Option<DriverKind>, ConnectError> {
-        let reply = self.ask_node(endpoint, ControlRequest::Driver, limit)?;
-        let ControlReply::Driver(driver) = reply else { return Err(no_answer(endpoint)) };
-        Ok(driver)
+        match self.ask_node(endpoint, ControlRequest::Driver, limit)? {
+            Ok(ControlReply::Driver(driver)) => Ok(Some(driver)),
+            Err(ControlError::Unsupported) => Ok(None),
+            _ => Err(no_answer(endpoint)),
+        }
     }
 
     /// Asks one node what its operator should know while it has no replicas
@@ -112,7 +114,7 @@ impl Connector {
     /// As [`Connector::ask_status`].
     pub fn ask_notice(&self, endpoint: &str, limit: Duration) -> Result<Option<Notice>, ConnectError> {
         let reply = self.ask_node(endpoint, ControlRequest::Notice, limit)?;
-        let ControlReply::Notice(notice) = reply else { return Err(no_answer(endpoint)) };
+        let Ok(ControlReply::Notice(notice)) = reply else { return Err(no_answer(endpoint)) };
         Ok(notice)
     }
 
@@ -138,7 +140,7 @@ impl Connector {
     /// # Errors
     /// The node can't be reached, or gets no answer from the meta shard.
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
-        match self.ask_question(endpoint, &MetaRequest::Status, limit)? {
+        match self.ask_meta(endpoint, &MetaRequest::Status, limit)? {
             Reply::Status(status) => Ok(status),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
@@ -149,23 +151,23 @@ impl Connector {
     /// # Errors
     /// As there, and as [`Connector::ask_cluster`].
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
-        match self.ask_question(endpoint, &MetaRequest::Stuck, limit)? {
+        match self.ask_meta(endpoint, &MetaRequest::Stuck, limit)? {
             Reply::Stuck(orders) => Ok(orders),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
     }
 
     /// Asks a question about the cluster.
-    pub(crate) fn ask_question(
+    pub(crate) fn ask_meta(
         &self,
         endpoint: &str,
         meta_request: &MetaRequest,
         limit: Duration,
     ) -> Result<Reply, ClusterError> {
-        match self.ask_node(endpoint, ControlRequest::Meta(meta_request.clone()), limit) {
-            Ok(ControlReply::Meta(reply)) => Ok(reply),
-            Ok(other) => Err(error_of(other)),
-            Err(error) => Err(ClusterError::Unanswered(error.reason())),
+        let reply = self.ask_node(endpoint, ControlRequest::Meta(meta_request.clone()), limit);
+        match reply.map_err(|error| ClusterError::Unanswered(error.reason()))?? {
+            ControlReply::Meta(reply) => Ok(reply),
+            _ => Err(misfit()),
         }
     }
 
@@ -203,9 +205,14 @@ fn tune(changes: &[(&str, &str)], is_trial: bool) -> ControlRequest {
     ControlRequest::Tune(Tune { changes, is_trial })
 }
 
-fn settings_in(reply: ControlReply) -> Result<Vec<SettingStatus>, String> {
-    match reply {
-        ControlReply::Settings(settings) => Ok(settings),
-        other => Err(error_of(other).to_string()),
-    }
+fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, String> {
+    const TOO_OLD: &str = "the node runs an older release, which can't show or change its settings while it runs: \
+                           upgrade it, or change its configuration and restart it";
+    let settings = match reply {
+        Ok(ControlReply::Tune(settings)) => settings.map_err(ClusterError::Refused),
+        Ok(_) => Err(misfit()),
+        Err(ControlError::Unsupported) => Err(ClusterError::Refused(TOO_OLD.into())),
+        Err(error) => Err(error.into()),
+    };
+    settings.map_err(|error| error.to_string())
 }

@@ -6,21 +6,22 @@
 //!
 //! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
 
+use super::Inner;
+use super::call::deliver;
 use super::identity::{Choice, choose};
 use super::link::MISFIT;
 use super::pool::State;
 use super::routes::Table;
-use super::{Inner, deliver};
+use crate::access::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
 use crate::clock;
 use crate::codec::Info;
-use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
 use crate::control::ControlMessage;
 use crate::sys;
 use crate::sys::poll::{self, Interest};
 use crate::tls::Cipher;
 use crate::transport::{Channel, Hello};
 use floe_raft::Nanos;
-use floe_shard::peer::PeerMessage;
+
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -69,7 +70,7 @@ struct Line {
     backoff: Nanos,
 }
 
-/// See the head of this file.
+/// The state of a remote client's I/O thread.
 pub(super) struct IoThread {
     inner: Arc<Inner>,
     /// In the order of the table's links.
@@ -271,13 +272,13 @@ impl IoThread {
             let Some(wire) = &mut line.wire else { continue };
             if is_due && wire.writer.is_empty() {
                 let mut table = self.inner.table.lock();
-                let requests = table.take_requests(at, now);
-                let questions = table.take_questions(at, &self.inner.routing_table.map());
+                let (requests, mut frames) = table.take_requests(at, now);
+                frames.extend(table.take_questions(at, &self.inner.routing_table.map()));
                 if !requests.is_empty() && table.requests.len() >= GATHER_FROM {
                     self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }
                 drop(table);
-                wire.writer.push(requests, questions);
+                wire.writer.push(requests, frames);
             }
             if wire.writer.write(&wire.socket) {
                 wire.moved_at = now;
@@ -326,17 +327,17 @@ impl IoThread {
         for frame in frames {
             match frame {
                 Frame::Batch(batch) => {
-                    let answers = batch.messages.into_iter().filter_map(|message| match message {
-                        PeerMessage::Answer { id, answer } => Some((id, answer)),
-                        _ => None,
-                    });
-                    let done = self.inner.table.lock().on_answers(at, answers);
+                    let done = self.inner.table.lock().on_answers(at, batch.messages);
                     deliver(done);
                 }
                 Frame::Info(Info::Map(info)) => self.inner.on_map(at, info)?,
-                Frame::Control(body) => match ControlMessage::decode(&body) {
-                    Ok(ControlMessage::Listing(listing)) => self.inner.on_listing(at, listing)?,
-                    _ => return Err(MISFIT.into()),
+                Frame::Control(message, _) => match *message {
+                    ControlMessage::Listing(listing) => self.inner.on_listing(at, listing)?,
+                    message @ (ControlMessage::Reply(..) | ControlMessage::Farewell) => {
+                        let done = self.inner.table.lock().on_control(at, message);
+                        deliver(done);
+                    }
+                    ControlMessage::Request { .. } | ControlMessage::Lookup(_) => return Err(MISFIT.into()),
                 },
                 Frame::Info(_) => return Err(MISFIT.into()),
             }

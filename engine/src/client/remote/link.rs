@@ -1,10 +1,10 @@
 //! How a client connects to one node, and how it asks a question over a connection of its own.
 
 use super::Connector;
-use crate::codec::frames::{BUFFER_BYTES, Frame, FrameReader};
+use crate::access::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::codec::{self, Info, MapInfo, NodeStatus};
 use crate::control::listing::{Listing, Lookup, span_of};
-use crate::control::{ControlMessage, ControlReply, ControlRequest, legacy};
+use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use crate::tls::{Cipher, TlsError};
 use crate::transport::{self, Channel, DialError, Hello, HelloKind, RefusalCode};
 use bytes::Bytes;
@@ -116,41 +116,29 @@ impl Connector {
         endpoint: &str,
         request: ControlRequest,
         limit: Duration,
-    ) -> Result<ControlReply, ConnectError> {
-        let (id, remaining_ns) = (1, u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
-        let encode = |node: &Hello| {
-            if node.has_control_frames() {
-                return ControlMessage::Request { id, remaining_ns, request: request.clone() }.encode();
-            }
-            let request = legacy::encode_request(&request);
-            let messages = vec![PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request }];
-            Some(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat())
+    ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
+        let (mut node, remaining_ns) =
+            (self.converse(endpoint, limit)?, limit.as_nanos().try_into().unwrap_or(u64::MAX));
+        let message = ControlMessage::Request { id: 1, remaining_ns, request: request.clone() };
+        if node.hello.has_control_frames() {
+            node.send(message.encode())?;
+            let ControlMessage::Reply(_, reply) = node.receive_control()? else {
+                return Err(no_answer(endpoint));
+            };
+            return Ok(reply);
+        }
+        let Some(message) = legacy::encode(message, NodeId(0)) else {
+            return Ok(Err(ControlError::Unsupported));
         };
-        let reply = match self.exchange(endpoint, encode, limit)? {
-            Frame::Control(body) => match ControlMessage::decode(&body) {
-                Ok(ControlMessage::Reply { reply, .. }) => Some(reply),
-                Ok(_) | Err(_) => None,
-            },
-            Frame::Batch(mut batch) => match batch.messages.pop() {
-                Some(PeerMessage::Answer { answer, .. }) => Some(legacy::decode_reply(&request, answer)),
-                _ => None,
-            },
-            Frame::Info(_) => None,
-        };
-        reply.ok_or_else(|| no_answer(endpoint))
-    }
-
-    /// Sends one frame over a connection of its own, and waits for the one that answers it. `encode` gets the node's
-    /// hello.
-    fn exchange(
-        &self,
-        endpoint: &str,
-        encode: impl FnOnce(&Hello) -> Option<Vec<u8>>,
-        limit: Duration,
-    ) -> Result<Frame, ConnectError> {
-        let mut conversation = self.converse(endpoint, limit)?;
-        conversation.send(encode(&conversation.hello))?;
-        conversation.receive()
+        node.send(Some(
+            codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat(),
+        ))?;
+        if let Frame::Batch(batch) = node.receive()?
+            && let [PeerMessage::Answer { answer, .. }, ..] = &batch.messages[..]
+        {
+            return Ok(legacy::decode_reply(&request, answer));
+        }
+        Err(no_answer(endpoint))
     }
 
     /// Opens a connection for questions to one node. Each answer may keep the caller waiting for `limit`.
@@ -209,18 +197,22 @@ impl Conversation<'_> {
         Ok(self.frames.remove(0))
     }
 
-    pub(super) fn ask(&mut self, meta_request: &Info) -> Result<Info, ConnectError> {
-        self.send(codec::encode_info(meta_request))?;
+    pub(super) fn ask(&mut self, question: &Info) -> Result<Info, ConnectError> {
+        self.send(codec::encode_info(question))?;
         let Frame::Info(info) = self.receive()? else { return Err(no_answer(self.endpoint)) };
         Ok(info)
     }
 
+    fn receive_control(&mut self) -> Result<ControlMessage, ConnectError> {
+        let Frame::Control(message, _) = self.receive()? else { return Err(no_answer(self.endpoint)) };
+        Ok(*message)
+    }
+
     fn receive_listing(&mut self) -> Result<Listing, ConnectError> {
-        let Frame::Control(body) = self.receive()? else { return Err(no_answer(self.endpoint)) };
-        match ControlMessage::decode(&body) {
-            Ok(ControlMessage::Listing(listing)) => Ok(listing),
-            _ => Err(no_answer(self.endpoint)),
-        }
+        let ControlMessage::Listing(listing) = self.receive_control()? else {
+            return Err(no_answer(self.endpoint));
+        };
+        Ok(listing)
     }
 
     /// The node's status, from its pages.

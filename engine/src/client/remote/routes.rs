@@ -1,16 +1,18 @@
 //! The requests of a remote client, and where each of them goes. Plain data: time is an argument, and nothing here
 //! touches a socket.
 
-use super::link::is_turned_away;
+use super::call::{Call, Done};
+use super::link::{MISFIT, is_turned_away};
 use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
-use crate::access::mailbox::Slot;
+
 use crate::access::routing_table::Position;
 use crate::codec::{Info, MapInfo, encode_info};
 use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
+use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::peer::{ALL_OTHERS, PeerMessage};
+use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, Refusal, Request, UnknownReason};
 use floe_shard::{Descriptor, KeyRange, NodeId, ShardId, ShardMap};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,20 +47,13 @@ pub(super) enum Place {
 
 /// A request without an answer.
 pub(super) struct Pending {
-    pub(super) request: Request,
-    pub(super) deadline: Nanos,
-    pub(super) slot: Arc<Slot>,
-    pub(super) place: Place,
+    call: Call,
+    deadline: Nanos,
+    place: Place,
     /// The connection where it was refused or lost last.
-    pub(super) avoid: Option<usize>,
+    avoid: Option<usize>,
     /// Why it was refused last: it surely had no effect there.
-    pub(super) refusal: Option<Refusal>,
-}
-
-impl Pending {
-    fn changes_something(&self) -> bool {
-        !matches!(self.request, Request::Read { .. })
-    }
+    refusal: Option<Refusal>,
 }
 
 /// Everything that a client knows and waits for.
@@ -89,31 +84,34 @@ pub(super) struct Table {
     has_parked: bool,
 }
 
-type Done = (Arc<Slot>, Answer);
-
 impl Table {
-    pub(super) fn insert(&mut self, pending: Pending) -> u64 {
-        self.bytes += pending.request.size();
-        self.earliest =
-            if self.requests.is_empty() { pending.deadline } else { self.earliest.min(pending.deadline) };
+    /// Takes a new call, and routes it.
+    pub(super) fn start(&mut self, call: Call, deadline: Nanos) {
+        self.bytes += call.size();
+        self.earliest = if self.requests.is_empty() { deadline } else { self.earliest.min(deadline) };
         self.next_id += 1;
-        self.requests.insert(self.next_id, pending);
-        self.next_id
+        self.requests.insert(
+            self.next_id,
+            Pending { call, deadline, place: Place::Parked, avoid: None, refusal: None },
+        );
+        self.route(self.next_id);
     }
 
     fn remove(&mut self, id: u64) -> Option<Pending> {
         let pending = self.requests.remove(&id)?;
-        self.bytes -= pending.request.size();
+        self.bytes -= pending.call.size();
         Some(pending)
     }
 
     /// Puts a request into the queue that suits, or parks it.
-    pub(super) fn route(&mut self, id: u64) {
+    fn route(&mut self, id: u64) {
         let Some(pending) = self.requests.get(&id) else { return };
-        let (shard, avoid) = (pending.request.shard(), pending.avoid);
-        let best = pending.request.view().map(|view| view.node).or_else(|| self.leaders.get(&shard).copied());
-        let target = self.links.choose(self.now, best, avoid);
-        if best.is_none() && shard != ShardId::META {
+        let request = pending.call.request();
+        let best = request.and_then(|it| {
+            it.view().map(|view| view.node).or_else(|| self.leaders.get(&it.shard()).copied())
+        });
+        let target = self.links.choose(self.now, best, pending.avoid);
+        if best.is_none() && request.is_some() {
             self.links.want_another();
         }
         let pending = self.requests.get_mut(&id).expect("looked up right above");
@@ -125,24 +123,44 @@ impl Table {
         }
     }
 
-    /// Takes the requests that a connection sends next. From now on they count as sent.
-    pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Vec<PeerMessage> {
+    /// Takes what a connection sends next: the messages of a batch, and control frames. From now on it counts as sent.
+    pub(super) fn take_requests(
+        &mut self,
+        at: usize,
+        now: Nanos,
+    ) -> (Vec<PeerMessage>, Vec<Option<Vec<u8>>>) {
         let link = &mut self.links[at];
         let ids = link.queue.drain(..link.queue.len().min(FRAME_REQUESTS_MAX));
-        let mut messages = Vec::with_capacity(ids.len());
+        let (mut messages, mut frames) = (Vec::with_capacity(ids.len()), Vec::new());
         for id in ids {
-            if let Some(pending) =
-                self.requests.get_mut(&id).filter(|pending| pending.place == Place::Queued(at))
-            {
-                pending.place = Place::Sent(at);
-                let (remaining_ns, request) = (pending.deadline.saturating_sub(now), pending.request.clone());
-                if link.used.len() < LEADERS_MAX && link.used.last() != Some(&request.shard()) {
-                    link.used.push(request.shard());
+            let Some(pending) = self.requests.get_mut(&id).filter(|it| it.place == Place::Queued(at)) else {
+                continue;
+            };
+            pending.place = Place::Sent(at);
+            let (origin, remaining_ns) = (NodeId(0), pending.deadline.saturating_sub(now));
+            match &pending.call {
+                Call::Shard(request, _) => {
+                    if link.used.len() < LEADERS_MAX && link.used.last() != Some(&request.shard()) {
+                        link.used.push(request.shard());
+                    }
+                    messages.push(PeerMessage::Request {
+                        id,
+                        origin,
+                        remaining_ns,
+                        request: request.clone(),
+                    });
                 }
-                messages.push(PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request });
+                Call::Meta(request, _) => {
+                    let request = ControlRequest::Meta((**request).clone());
+                    let message = ControlMessage::Request { id, remaining_ns, request };
+                    match link.has_pages {
+                        true => frames.push(message.encode()),
+                        false => messages.extend(legacy::encode(message, origin)),
+                    }
+                }
             }
         }
-        messages
+        (messages, frames)
     }
 
     /// Takes the frames with a connection's heartbeat and its lookup of ranges, as far as they are due.
@@ -219,9 +237,8 @@ impl Table {
 
     fn lose(&mut self, id: u64, at: usize) -> Option<Done> {
         let pending = self.requests.get_mut(&id)?;
-        if pending.place == Place::Sent(at) && pending.changes_something() {
-            let Pending { slot, .. } = self.remove(id)?;
-            return Some((slot, Answer::Unknown(UnknownReason::Disconnected)));
+        if pending.place == Place::Sent(at) && pending.call.changes_something() {
+            return Some(self.remove(id)?.call.end(Answer::Unknown(UnknownReason::Disconnected)));
         }
         pending.avoid = Some(at);
         self.route(id);
@@ -242,26 +259,46 @@ impl Table {
     }
 
     /// Takes in the answers of a frame. Returns what callers get.
-    pub(super) fn on_answers(
-        &mut self,
-        at: usize,
-        answers: impl Iterator<Item = (u64, Answer)>,
-    ) -> Vec<Done> {
-        let mut done = Vec::with_capacity(answers.size_hint().1.unwrap_or(0));
-        for (id, answer) in answers {
-            match id {
-                ALL_OTHERS => self.stops(at),
-                id => done.extend(self.on_answer(at, id, answer)),
+    pub(super) fn on_answers(&mut self, at: usize, messages: Vec<PeerMessage>) -> Vec<Done> {
+        let mut done = Vec::with_capacity(messages.len());
+        for message in messages {
+            let is_meta = |id| self.requests.get(&id).is_some_and(|pending| pending.call.request().is_none());
+            if !self.links[at].has_pages
+                && let Some(control) = legacy::decode(&message, is_meta)
+            {
+                done.extend(self.on_control(at, control));
+            } else if let PeerMessage::Answer { id, answer } = message {
+                done.extend(self.on_answer(at, id, answer));
             }
         }
         done
+    }
+
+    /// Takes in a farewell, or the reply to a meta request. Returns what its caller gets.
+    pub(super) fn on_control(&mut self, at: usize, message: ControlMessage) -> Option<Done> {
+        if message == ControlMessage::Farewell {
+            self.stops(at);
+        }
+        let ControlMessage::Reply(id, reply) = message else { return None };
+        let pending = self.requests.get(&id).filter(|pending| pending.place == Place::Sent(at))?;
+        let Call::Meta(_, slot) = &pending.call else { return None };
+        let reply = match reply {
+            Ok(ControlReply::Meta(reply)) => Ok(reply),
+            Ok(_) => Err(ControlError::Unanswered(MISFIT.into())),
+            Err(error) => match error.for_routing() {
+                Some(refusal) => return self.on_answer(at, id, Answer::Refused(refusal)),
+                None => Err(error),
+            },
+        };
+        let done = Done::Reply(slot.clone(), Box::new(reply));
+        self.remove(id).map(|_| done)
     }
 
     /// Takes in an answer. Returns what the caller gets, or `None` if the request is tried elsewhere.
     fn on_answer(&mut self, at: usize, id: u64, answer: Answer) -> Option<Done> {
         let pending = self.requests.get_mut(&id).filter(|pending| pending.place == Place::Sent(at))?;
         let answer = match answer {
-            answer if !pending.request.accepts(&answer) => bad_answer(pending),
+            answer if pending.call.request().is_some_and(|it| !it.accepts(&answer)) => bad_answer(pending),
             Answer::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
                 pending.avoid = Some(at);
                 // `NotLeader` isn't kept: if no node finds a leader, the request ends as timed out.
@@ -271,7 +308,7 @@ impl Table {
                 self.has_parked = true;
                 return None;
             }
-            Answer::Unknown(_) if !pending.changes_something() => {
+            Answer::Unknown(_) if !pending.call.changes_something() => {
                 (pending.avoid, pending.place) = (Some(at), Place::Parked);
                 self.has_parked = true;
                 return None;
@@ -281,7 +318,7 @@ impl Table {
         if let Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
             self.links[at].asks |= !self.links[at].has_pages;
         }
-        self.remove(id).map(|pending| (pending.slot, answer))
+        self.remove(id).map(|pending| pending.call.end(answer))
     }
 
     fn is_idle(&self) -> bool {
@@ -326,7 +363,7 @@ impl Table {
             self.links[at].queue.clear();
             for id in self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)) {
                 let pending = self.requests.get_mut(&id).expect("listed right above");
-                if pending.place == Place::Queued(at) || !pending.changes_something() {
+                if pending.place == Place::Queued(at) || !pending.call.changes_something() {
                     (pending.place, pending.avoid) = (Place::Parked, Some(at));
                     self.has_parked = true;
                 }
@@ -358,7 +395,7 @@ impl Table {
     fn expire_lookups(&mut self, now: Nanos) -> Vec<Done> {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
-            (waiter.slot, Answer::Refused(self.turned_away().unwrap_or(Refusal::DeadlinePassed)))
+            Done::Answer(waiter.slot, Answer::Refused(self.turned_away().unwrap_or(Refusal::DeadlinePassed)))
         })
         .collect()
     }
@@ -434,7 +471,7 @@ impl Table {
         self.has_ranges = true;
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
-        Ok(done.into_iter().map(|slot| (slot, Answer::Done)).collect())
+        Ok(done.into_iter().map(|slot| Done::Answer(slot, Answer::Done)).collect())
     }
 
     /// Takes in from an older node which nodes there are, and who leads the shards of `map`. What a node says of shards
@@ -459,19 +496,19 @@ impl Table {
 
 /// The answer to a request whose time is over.
 fn unanswered(pending: Pending) -> Done {
-    let may_be_done = matches!(pending.place, Place::Sent(_)) && pending.changes_something();
+    let may_be_done = matches!(pending.place, Place::Sent(_)) && pending.call.changes_something();
     let answer = match pending.refusal {
         _ if may_be_done => Answer::Unknown(UnknownReason::DeadlinePassed),
         Some(refusal) => Answer::Refused(refusal),
         None => Answer::Refused(Refusal::DeadlinePassed),
     };
-    (pending.slot, answer)
+    pending.call.end(answer)
 }
 
 /// What the caller gets if a node's answer doesn't fit the request. Nobody knows what the node did with it.
 fn bad_answer(pending: &Pending) -> Answer {
-    tracing::warn!(shard = %pending.request.shard(), "a node's answer doesn't fit the request; is it faulty?");
-    match pending.changes_something() {
+    tracing::warn!(shard = ?pending.call.request().map(Request::shard), "a node's answer doesn't fit the request; is it faulty?");
+    match pending.call.changes_something() {
         true => Answer::Unknown(UnknownReason::BadAnswer),
         false => Answer::Refused(Refusal::Unavailable {
             reason: "the node's answer doesn't fit the request".into(),
@@ -500,70 +537,4 @@ pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, Str
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::transport::RefusalCode;
-    use floe_shard::request::{Consistency, Query};
-
-    const SEC: Nanos = 1_000 * MS;
-
-    fn write() -> Request {
-        Request::Write { shard: ShardId(1), command: "c".into() }
-    }
-
-    /// A request that has left at second 100, on the first of two connections. The second one is always alive.
-    fn sent(request: Request) -> Table {
-        let mut table = Table::default();
-        for (at, node) in [(0, 1), (1, 2)] {
-            table.links.add_endpoint(format!("{node}"));
-            table.up(at, NodeId(node), true);
-        }
-        table.links[1].moved_at = Nanos::MAX;
-        let (deadline, slot, place) = (Nanos::MAX, Slot::new(), Place::Sent(0));
-        table.insert(Pending { request, deadline, slot, place, avoid: None, refusal: None });
-        table.tick(100 * SEC);
-        table
-    }
-
-    fn places(table: &Table) -> Vec<Place> {
-        table.requests.values().map(|pending| pending.place).collect()
-    }
-
-    #[test]
-    fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
-        let (query, consistency) = (Query::Get { key: "k".into() }, Consistency::Linearizable);
-        let mut table = sent(Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency });
-        for second in 101..160 {
-            table.links[0].moved_at = second * SEC - SEC / 2;
-            table.tick(second * SEC);
-            assert_eq!(places(&table), [Place::Sent(0)], "second {second}");
-        }
-        table.tick(162 * SEC);
-        assert_eq!(places(&table), [Place::Queued(1)], "it has fallen silent");
-        assert_eq!(table.links[0].given_up, None);
-        table.tick(171 * SEC);
-        assert!(table.links[0].given_up.is_some());
-    }
-
-    #[test]
-    fn a_write_that_a_stopping_node_leaves_unanswered_goes_to_another_one() {
-        let mut table = sent(write());
-        let refusal = Answer::Refused(Refusal::NotLeader { leader: None });
-        table.on_answers(0, std::iter::once((ALL_OTHERS, refusal)));
-        table.down(0, "closed".into());
-        table.tick(100 * SEC);
-        assert_eq!(places(&table), [Place::Queued(1)], "its outcome isn't unknown");
-    }
-
-    #[test]
-    fn a_request_that_no_node_has_room_for_is_told_so() {
-        let mut table = Table::default();
-        table.links.add_endpoint("1".into());
-        let full = format!("{:?}: too many clients", RefusalCode::ManyClients);
-        assert!(table.down(0, full.clone()).is_empty());
-        let (deadline, slot, place) = (100 * SEC, Slot::new(), Place::Parked);
-        table.insert(Pending { request: write(), deadline, slot, place, avoid: None, refusal: None });
-        let (_, answer) = table.tick(deadline).remove(0);
-        assert_eq!(answer, Answer::Refused(Refusal::Unavailable { reason: full }));
-    }
-}
+mod tests;

@@ -8,7 +8,7 @@ use super::super::assembler::Assembler;
 use super::super::links::{self, ConnectionId, Opened};
 use super::super::send_queue::SendQueue;
 use super::inbox::{EndedConnection, Inbox};
-use crate::codec::CodecError;
+use crate::access::frames::FrameError;
 use crate::seam::{Input, OutFrame};
 use crate::sys;
 use ::glommio::net::TcpStream;
@@ -208,7 +208,7 @@ enum ReadError {
     #[error("receiving: {0}")]
     Io(#[from] io::Error),
     #[error("bad frame: {0}")]
-    Frame(#[from] CodecError),
+    Frame(#[from] FrameError),
 }
 
 async fn read(link: Rc<Link>, mut assembler: Assembler) {

@@ -8,7 +8,7 @@ use super::super::assembler::{Assembler, Landing};
 use super::super::links::{ConnectionId, Link, Opened};
 use super::super::send_queue::SendQueue;
 use super::{Proactor, Work};
-use crate::codec::CodecError;
+use crate::access::frames::FrameError;
 use crate::seam::OutFrame;
 use crate::sys;
 use bytes::Bytes;
@@ -37,7 +37,7 @@ pub(super) enum ConnectionError {
     #[error("sending: {0}")]
     Send(io::Error),
     #[error(transparent)]
-    Frame(#[from] CodecError),
+    Frame(#[from] FrameError),
 }
 
 impl Connection {

@@ -5,7 +5,7 @@ use crate::access::change;
 use crate::access::mailbox::{Control, Slot, Wait};
 use crate::clock;
 use crate::control::listing::Listing;
-use crate::control::{ControlReply, Notice};
+use crate::control::{ControlError, MetaResult, Notice};
 use crate::meta::{Balance, Change, MemberState, MetaRequest, Reply};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
@@ -46,11 +46,7 @@ impl Gateway {
 
     /// Answers a client's question that isn't to reach the placement driver. `sender` is the node that its certificate
     /// names.
-    pub(super) fn intercept(
-        &self,
-        meta_request: &MetaRequest,
-        sender: Option<NodeId>,
-    ) -> Option<ControlReply> {
+    pub(super) fn intercept(&self, meta_request: &MetaRequest, sender: Option<NodeId>) -> Option<MetaResult> {
         let cluster_state = self.shared.cluster_state.as_ref()?;
         match meta_request {
             MetaRequest::Swap(node_infos, copy) => {
@@ -62,13 +58,13 @@ impl Gateway {
                     cluster_state.see(node_infos.clone(), copy.clone());
                 }
                 let (node_infos, copy) = cluster_state.show();
-                Some(ControlReply::Meta(Reply::Swap(node_infos, copy)))
+                Some(Ok(Reply::Swap(node_infos, copy)))
             }
-            MetaRequest::Report(_) => Some(ControlReply::Refused("only nodes report".into())),
+            MetaRequest::Report(_) => Some(Err(ControlError::Refused("only nodes report".into()))),
             _ => {
                 let pins = cluster_state.pins();
                 let is_unborn = pins.registry.is_none() && !pins.older.is_disjoint(&pins.connected);
-                is_unborn.then_some(ControlReply::NoMetaShard)
+                is_unborn.then_some(Err(ControlError::NoMetaShard))
             }
         }
     }
@@ -88,13 +84,14 @@ impl Gateway {
         loop {
             let (slot, evict) = (Slot::new(), MetaRequest::ChangeAt(None, Change::Evict(node.0)));
             change::ask(&self.shared, evict, deadline, slot.clone());
-            let answer = Wait { slot, deadline }.wait();
-            let Some(Reply::Changed(registry)) = Reply::of(&answer).transpose()? else {
-                if cluster_state.status(clock::now()).is_none() {
+            let registry = match (Wait { slot, deadline }).wait() {
+                Ok(Reply::Changed(registry)) => registry,
+                Err(ControlError::Refused(reason)) => return Err(reason),
+                _ if cluster_state.status(clock::now()).is_none() => {
                     cluster_state.forget_store(node);
                     return Ok(());
                 }
-                return Err("the meta shard doesn't answer; it needs a majority of its nodes".into());
+                _ => return Err("the meta shard doesn't answer; it needs a majority of its nodes".into()),
             };
             cluster_state.offer(registry);
             if cluster_state.record_of(node).is_some_and(|record| record.standing == MemberState::Evicted) {

@@ -171,7 +171,7 @@ pub(super) fn status_frame(status: NodeStatus) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::frames::{Frame, FrameReader};
+    use crate::access::frames::{Frame, FrameReader};
     use crate::control::ControlMessage;
 
     fn frames_in(mut bytes: &[u8]) -> Vec<Frame> {
@@ -193,11 +193,9 @@ mod tests {
         assert_eq!(encode_info(&Info::Status(status.clone())), None, "it fits into a frame");
         let mut replicas = Vec::new();
         for frame in frames_in(&status_pages(status.clone()).unwrap()) {
-            let Frame::Control(body) = frame else { panic!("no control frame") };
-            assert!(body.len() < 2 * PAGE_BYTES, "{}", body.len());
-            let Ok(ControlMessage::Listing(Listing::Status { page, is_last })) =
-                ControlMessage::decode(&body)
-            else {
+            let Frame::Control(message, bytes) = frame else { panic!("no control frame") };
+            assert!(bytes < 2 * PAGE_BYTES, "{bytes}");
+            let ControlMessage::Listing(Listing::Status { page, is_last }) = *message else {
                 panic!("no page of a status")
             };
             replicas.extend(page.shards);

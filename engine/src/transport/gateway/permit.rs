@@ -11,7 +11,7 @@
 //! | anything else | `admin` on all keys |
 
 use crate::access::routing_table::RoutingTable;
-use crate::control::ControlRequest;
+
 use crate::key_text::escape;
 use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
@@ -23,7 +23,7 @@ use floe_shard::{CommandHead, KeyRange, NodeId, ShardId, with_batch};
 /// Bytes of a key that a refusal quotes.
 const QUOTED_BYTES_MAX: usize = 64;
 
-/// See the head of this file.
+/// The rights of one session: the holder of its certificate, and that holder's role.
 pub(crate) struct Permit {
     holder: Holder,
     role: Role,
@@ -82,14 +82,9 @@ impl Permit {
         }
     }
 
-    /// Says what is missing for a control request.
-    pub(super) fn check_control(&self, request: &ControlRequest) -> Result<(), String> {
-        let meta_request = match request {
-            ControlRequest::Notice | ControlRequest::Tls | ControlRequest::Driver => return Ok(()),
-            ControlRequest::Tune(_) => return self.check_admin(),
-            ControlRequest::Meta(meta_request) => meta_request,
-        };
-        match meta_request {
+    /// Says what is missing for a meta request.
+    pub(super) fn check_meta(&self, request: &MetaRequest) -> Result<(), String> {
+        match request {
             MetaRequest::Status | MetaRequest::Explain(_) | MetaRequest::Plan | MetaRequest::Stuck => Ok(()),
             MetaRequest::Split(keys) | MetaRequest::SplitAt(_, keys) => {
                 keys.iter().try_for_each(|key| self.check_key(Right::Admin, key))

@@ -5,13 +5,15 @@
 
 use super::{Gateway, Visit};
 use crate::access::dispatch::{self, RequestSink};
+use crate::access::frames::Frame;
 use crate::access::mailbox::Slot;
 use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
 use crate::access::session::{Session, Ticket};
 use crate::clock;
-use crate::codec::frames::Frame;
 use crate::codec::{Info, encode_info};
+use crate::control::{MetaResult, legacy};
+use crate::meta::MetaRequest;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
@@ -33,7 +35,7 @@ struct Taken {
     ticket: Ticket,
     request: Request,
     deadline: Nanos,
-    /// Whether its client does.
+    /// Whether its client can follow a split.
     knows_splits: bool,
 }
 
@@ -41,30 +43,30 @@ impl Visit {
     pub(super) fn on_frame(&mut self, frame: Frame) -> Result<(), String> {
         match frame {
             Frame::Batch(batch) => self.on_batch(batch),
-            Frame::Info(meta_request) => self.on_question(meta_request),
-            Frame::Control(body) => self.on_control(&body),
+            Frame::Info(question) => self.on_question(question),
+            Frame::Control(message, bytes) => self.on_control(*message, bytes),
         }
     }
 
-    fn on_question(&self, mut meta_request: Info) -> Result<(), String> {
-        if let Info::AskMap { known } = &mut meta_request
+    fn on_question(&self, mut question: Info) -> Result<(), String> {
+        if let Info::AskMap { known } = &mut question
             && !self.knows_splits
         {
             // An older client takes it for a fault if the shards are left out and it has got another map meanwhile.
             *known = 0;
         }
         self.session.begin_question()?;
-        if let (Info::ForgetStore { .. }, Some(permit)) = (&meta_request, &self.permit)
+        if let (Info::ForgetStore { .. }, Some(permit)) = (&question, &self.permit)
             && let Err(refusal) = permit.check_admin()
         {
             self.session.reply(encode_info(&Info::Forgotten { refusal }));
             return Ok(());
         }
         // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
-        let is_quick = matches!(meta_request, Info::AskMap { .. });
+        let is_quick = matches!(question, Info::AskMap { .. });
         let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
-        pool.run(move || match gateway.reply_to(meta_request) {
+        pool.run(move || match gateway.reply_to(question) {
             Ok(reply) => {
                 session.reply(reply);
                 let mut sessions = gateway.sessions.lock();
@@ -90,7 +92,19 @@ impl Visit {
                 PeerMessage::Answer { .. } => return Err("a client sent an answer".into()),
                 _ => return Err("a client sent a message of a replica".into()),
             };
-            match self.take(id, request, now + remaining_ns.min(REMAINING_MAX_NS)) {
+            let deadline = now + remaining_ns.min(REMAINING_MAX_NS);
+            if let Some(control) = legacy::decode_request(&request) {
+                let session = Arc::clone(&self.session);
+                match (session.begin_control(id, request.size()), control) {
+                    (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
+                    (Ok(ticket), Err(error)) => session.finish(ticket, legacy::encode_reply(Err(error))),
+                    (Ok(ticket), Ok(control)) => self.serve(control, deadline, move |reply| {
+                        session.finish(ticket, legacy::encode_reply(reply))
+                    }),
+                }
+                continue;
+            }
+            match self.take(id, request, deadline) {
                 Ok(read @ Taken { request: Request::Read { .. }, .. }) => reads.push(read),
                 Ok(other) => self.gateway.post(&self.session, other),
                 Err(answer) => self.session.answer(id, answer),
@@ -101,25 +115,17 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
-        let is_question = request.shard() == ShardId::META;
-        if is_question {
-            self.answer_legacy_control(&request).map_or(Ok(()), Err)?;
-        } else if let Some(permit) = &self.permit {
+        if let Some(permit) = &self.permit {
             let checked = permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches);
             checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
         }
-        if !is_question
-            && matches!(request, Request::TransferLeadership { .. } | Request::ChangeMembers { .. })
-        {
+        if matches!(request, Request::TransferLeadership { .. } | Request::ChangeMembers { .. }) {
             self.gateway.routing_table().check_shard(request.shard()).map_err(Answer::Refused)?;
         }
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
-        if matches!(request, Request::Read { .. } | Request::Write { .. })
-            && !is_question
-            && !self.may_have_rows()
-        {
+        if matches!(request, Request::Read { .. } | Request::Write { .. }) && !self.may_have_rows() {
             return Err(Answer::Refused(Refusal::Unavailable { reason: self.gateway.too_many() }));
         }
         let ticket = self.session.begin(id, &request).map_err(Answer::Refused)?;
@@ -136,6 +142,10 @@ impl RequestSink for Gateway {
 
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         self.shared.post(request, deadline, clock::now() + PARK_NS, slot)
+    }
+
+    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
+        self.shared.mailbox_of(ShardId::META).ask(request, deadline, clock::now() + PARK_NS, slot);
     }
 }
 
@@ -168,7 +178,7 @@ impl Gateway {
         let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
         let done = move |answer| asker.finish(ticket, unmended(answer, knows_splits, &gateway));
         let shows_keys = match &request {
-            Request::Read { query: Query::Get { .. }, .. } => request.shard() != ShardId::META,
+            Request::Read { query: Query::Get { .. }, .. } => true,
             Request::Write { .. } => self.takes_batches,
             _ => false,
         };

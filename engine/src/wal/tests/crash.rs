@@ -2,8 +2,8 @@
 
 use super::disk::{Disk, Pending, Rng, take};
 use super::model::{Model, append, entries, random_record, state};
+use crate::config::core_tuning::CoreTuning;
 use crate::seam::disk::{DiskCall, DiskErrorKind};
-use crate::seam::tuning::CoreTuning;
 use crate::wal::{Record, Recovered, Recovery, RecoveryError, Wal, WalConfig};
 use bytes::Bytes;
 use floe_shard::ShardId;

@@ -262,7 +262,7 @@ fn another_k_and_other_sizes_at_the_next_boot_change_nothing() {
 fn segments_follow_new_settings() {
     let mut node = Node::boot(Disk::default(), config);
     for bytes in [512 << 10, 64 << 10] {
-        let mut tuning = crate::seam::tuning::CoreTuning::default();
+        let mut tuning = crate::config::core_tuning::CoreTuning::default();
         (tuning.wal.segment_bytes_min, tuning.wal.segment_bytes_max) = (bytes, bytes);
         node.wal.tune(&tuning);
         write_much(&mut node, 1500, 4 * bytes);

@@ -6,11 +6,12 @@ use crate::elastic::{address, await_rest, drain, small};
 use crate::processes::GUARD;
 use crate::splits::Plain;
 use floe::codec::{self, HEADER_LEN};
+use floe::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
-    Answer, Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, Refusal,
+    Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, Refusal,
     ScanOptions, Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
 use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
@@ -124,20 +125,22 @@ fn the_default_role_can_be_narrowed() {
     connect(&engine, &ca.client("named", Some("write"))).put_blocking("a", "").unwrap();
 }
 
-/// Asks what no call of a client asks.
-fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Answer {
+/// Asks what no call of a client asks, in the encoding of older clients.
+fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlReply, ControlError> {
     let mut stream = dial(engine.address().unwrap(), "floe-node", &files.ca, Some(files));
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
     stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
-    let (remaining_ns, request) = (GUARD.as_nanos() as u64, question.request());
-    let messages = vec![PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request }];
+    let asked = ControlRequest::Meta(question.clone());
+    let request =
+        ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
+    let messages = vec![legacy::encode(request, NodeId(0)).unwrap()];
     stream.write_all(&codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat()).unwrap();
     let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
     stream.read_exact(&mut header).unwrap();
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
     match codec::decode(Bytes::from_owner(body)).unwrap().messages.remove(0) {
-        PeerMessage::Answer { answer, .. } => answer,
+        PeerMessage::Answer { answer, .. } => legacy::decode_reply(&asked, &answer),
         other => panic!("{other:?}"),
     }
 }
@@ -156,20 +159,17 @@ fn only_members_tell_a_node_where_its_peers_are() {
     policy.replication = 1;
     first.client().set_policy(policy).wait().unwrap();
     drain(&first.client(), third);
-    let node_infos = |files: &Tls, shown: Vec<NodeInfo>| match Reply::of(&ask(
-        &first,
-        files,
-        &MetaRequest::Swap(shown, None),
-    )) {
-        Some(Ok(Reply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
-        other => panic!("{other:?}"),
-    };
+    let node_infos =
+        |files: &Tls, shown: Vec<NodeInfo>| match ask(&first, files, &MetaRequest::Swap(shown, None)) {
+            Ok(ControlReply::Meta(Reply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
+            other => panic!("{other:?}"),
+        };
     let is_gone = |(_, registry): &(_, floe::meta::Registry)| {
         registry.nodes[2].standing == floe::meta::MemberState::Gone
     };
     let registry = eventually(|| holds(node_infos(&files[2], Vec::new()), is_gone)).1;
     let moved = NodeInfo { labels: vec!["told=so".into()], ..registry.nodes[1].node_info.clone() };
-    let is_denied = |answer| matches!(answer, Answer::Refused(Refusal::Denied { .. }));
+    let is_denied = |answer| matches!(answer, Err(ControlError::Denied(_)));
     assert!(is_denied(ask(&first, &admin, &MetaRequest::Swap(vec![moved.clone()], None))));
     for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
         let join = Change::Join(NodeInfo { node, store: 77, ..NodeInfo::default() }, String::new());

@@ -2,8 +2,9 @@
 //! without waiting.
 
 use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, Info};
+use crate::control::ControlMessage;
 use crate::sys;
-use crate::tls::Cipher;
+use crate::tls::{Cipher, TlsError};
 use bytes::{Buf, Bytes};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use rkyv::util::AlignedVec;
@@ -21,19 +22,25 @@ pub(crate) enum Frame {
     Batch(PeerBatch),
     /// Something about a node.
     Info(Info),
-    /// The body of a control frame, for `ControlMessage::decode`.
-    Control(AlignedVec),
+    /// A control message, and the bytes that it took.
+    Control(Box<ControlMessage>, usize),
 }
 
 /// Why no more frames can be read.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FrameError {
+pub enum FrameError {
+    /// The other end has closed the connection.
     #[error("closed by the other end")]
     Closed,
+    /// The socket has failed.
     #[error("{0}")]
     Io(io::Error),
+    /// The bytes are no frame.
     #[error(transparent)]
     Codec(#[from] CodecError),
+    /// The records around the frames are damaged, or the other end isn't trusted any more.
+    #[error("TLS: {0}")]
+    Tls(#[from] TlsError),
 }
 
 /// What was received of the next frame.
@@ -62,7 +69,7 @@ impl FrameReader {
         loop {
             return match socket.read(buffer) {
                 Ok(0) => Err(FrameError::Closed),
-                Ok(got) => Ok(self.open(&buffer[..got], frames).map(|()| got)?),
+                Ok(got) => self.open(&buffer[..got], frames).map(|()| got),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
                 Err(error) => Err(FrameError::Io(error)),
@@ -70,10 +77,10 @@ impl FrameReader {
         }
     }
 
-    fn open(&mut self, received: &[u8], frames: &mut Vec<Frame>) -> Result<(), CodecError> {
+    fn open(&mut self, received: &[u8], frames: &mut Vec<Frame>) -> Result<(), FrameError> {
         match self.cipher.clone() {
-            Some(cipher) => cipher.open(received, |opened| self.feed(opened, frames)),
-            None => self.feed(received, frames),
+            Some(cipher) => cipher.open(received, |opened| Ok(self.feed(opened, frames)?)),
+            None => Ok(self.feed(received, frames)?),
         }
     }
 
@@ -93,7 +100,9 @@ impl FrameReader {
                 frames.push(match kind {
                     FrameKind::Batch => Frame::Batch(codec::decode(Bytes::from_owner(body))?),
                     FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
-                    FrameKind::Control => Frame::Control(body),
+                    FrameKind::Control => {
+                        Frame::Control(Box::new(ControlMessage::decode(&body)?), body.len())
+                    }
                     FrameKind::Support => return Err(CodecError::Kind(kind as u8)),
                 });
             }

@@ -109,7 +109,7 @@ impl fmt::Display for Founding {
 }
 
 /// How far a node is with the founding of its cluster (`founding.rs`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[repr(u32)]
 pub enum Stage {
     /// The node creates its part of the first shards, or has done so.
