@@ -2,6 +2,9 @@
 //!
 //! A request that was forwarded here is never forwarded on: its origin is told who leads and tries
 //! there. So no request travels in circles, and at most one copy of a write is ever under way.
+//!
+//! A node without a replica of a shard asks its peers in turn, and remembers where it found one. A meta request is
+//! routed as a read of the meta shard is, and may be repeated as a read may.
 
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
 use crate::metrics::add;

@@ -2,7 +2,8 @@
 //! the clock. It waits in one place only, for all of that at once.
 //!
 //! A caller wakes the thread only if it sleeps. While many requests are under way, the thread lets a short time pass
-//! between two frames, and nobody wakes it: callers fill the next frame meanwhile. A lone request leaves at once.
+//! between two frames, and nobody wakes it: callers fill the next frame meanwhile. A wake-up per request would cost
+//! more than the request. A lone request leaves at once.
 //!
 //! To resolve a name and to connect can take seconds. So each attempt has a thread for as long as it lasts.
 

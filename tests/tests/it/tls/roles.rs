@@ -11,7 +11,7 @@ use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
-    Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, Refusal,
+    Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError,
     ScanOptions, Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
 use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
