@@ -12,12 +12,14 @@
 mod call;
 mod cluster;
 mod counting;
+mod execute;
 mod ranges;
 pub mod remote;
 pub mod scan;
 
 pub use self::call::Call;
 pub use self::counting::Receipt;
+pub use self::execute::Executed;
 use self::remote::{ConnectError, Connector, Remote};
 use self::scan::{Collected, Pages, ScanOptions};
 use crate::access::NodeAccess;
@@ -31,7 +33,7 @@ use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
 use crate::tls::Tls;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES};
+use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{
     Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
@@ -154,7 +156,7 @@ impl Client {
     /// Replicates a command of your own state machine ([`crate::Engine::open_with`]): `payload` is what its `apply`
     /// gets, on the shard that owns `key`. At most 16 MiB.
     pub fn command(&self, key: impl AsRef<[u8]>, payload: &[u8]) -> Call<WriteOutcome, WriteError> {
-        Call::new(self.start_command(key.as_ref(), payload), decide_write)
+        Call::new(self.start_command(key.as_ref(), payload, false), decide_write)
     }
 
     /// [`Client::command`] on this thread.
@@ -358,14 +360,14 @@ impl Client {
         })
     }
 
-    fn start_command(&self, key: &[u8], payload: &[u8]) -> Result<Wait, WriteError> {
+    fn start_command(&self, key: &[u8], payload: &[u8], wants_reply: bool) -> Result<Wait, WriteError> {
         let len = payload.len() + COMMAND_HEAD_BYTES;
         if len > BATCH_BYTES_MAX {
             return Err(CommandError::BatchTooLarge(len).into());
         }
         let (shard, range_epoch) = self.locate(key);
         self.start_write(shard, RoutingKey::Key(Bytes::copy_from_slice(key)), || {
-            Ok([&range_epoch.to_le_bytes()[..], payload].concat().into())
+            Ok(CommandHead { range_epoch, wants_reply, stamp: None }.join(payload))
         })
     }
 

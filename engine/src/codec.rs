@@ -52,6 +52,7 @@ pub use support::{SUPPORT_VERSION, decode_support, encode_support};
 use bytes::Bytes;
 #[cfg(doc)]
 use floe_shard::peer::PeerBatch;
+use floe_shard::{CommandHead, NodeId, Refusal, Request};
 
 /// Bytes of a frame's header.
 pub const HEADER_LEN: usize = 32;
@@ -61,8 +62,8 @@ pub const FRAME_BYTES_MAX: usize = 24 << 20;
 pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
-/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, and
-/// hellos that name the cluster's identity.
+/// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, queries
+/// of own state machines, and hellos that name the cluster's identity.
 pub const PROTOCOL_VERSION: u16 = 6;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
@@ -188,6 +189,20 @@ impl FrameHead {
     pub fn body_len(&self) -> usize {
         PROLOGUE_LEN + self.meta_len as usize + self.payload_len as usize
     }
+}
+
+/// Refuses a request that a node of this protocol version doesn't know. That node would close the connection, or
+/// misread the request.
+pub(crate) fn check_protocol(request: &Request, node: NodeId, version: u16) -> Result<(), Refusal> {
+    let unknown = match request {
+        Request::Read { query, .. } if version < 6 && query.as_custom().is_some() => "queries",
+        Request::Write { command, .. } if version < 4 && CommandHead::version_of(command) > 1 => {
+            "replies, additions or exactly-once writes"
+        }
+        _ => return Ok(()),
+    };
+    let reason = format!("node {} runs an older release, which has no {unknown}: upgrade it", node.0);
+    Err(Refusal::Unavailable { reason })
 }
 
 /// CRC-32C, the checksum of everything on the wire.

@@ -224,6 +224,12 @@ pub enum WriteError {
     /// Not known: the write may have been done, or may yet be.
     #[error("the outcome is unknown ({0}): the write may have been done, or may yet be")]
     OutcomeUnknown(UnknownReason),
+    /// Surely done, but the state machine's reply had more than 8 KiB and was dropped.
+    #[error("the command was applied as version {version}, but its reply is over the limit of 8 KiB")]
+    ReplyTooLong {
+        /// The command's index in its shard's log.
+        version: u64,
+    },
 }
 
 impl WriteError {
@@ -240,14 +246,15 @@ impl WriteError {
             | Self::Rerouted
             | Self::Refused(_)
             | Self::Denied(_)
-            | Self::OutcomeUnknown(_) => false,
+            | Self::OutcomeUnknown(_)
+            | Self::ReplyTooLong { .. } => false,
         }
     }
 
     /// Whether the write surely didn't happen. That includes permanent errors, so a retry loop should ask
     /// [`WriteError::is_retryable`] instead.
     pub fn is_surely_not_done(&self) -> bool {
-        !matches!(self, Self::OutcomeUnknown(_))
+        !matches!(self, Self::OutcomeUnknown(_) | Self::ReplyTooLong { .. })
     }
 
     pub(crate) fn from_refusal(refusal: Refusal) -> Self {
@@ -320,6 +327,9 @@ pub enum ReadError {
     /// The node can't serve.
     #[error("unavailable: {0}")]
     Unavailable(String),
+    /// Trying again won't help: the state machine refuses the read.
+    #[error("refused: {0}")]
+    Refused(String),
 }
 
 impl ReadError {
@@ -328,7 +338,7 @@ impl ReadError {
         match self {
             Self::Busy(_) | Self::TimedOut | Self::TooStale(_) | Self::SnapshotGone => true,
             Self::Unavailable(reason) => reason != NODE_STOPPED,
-            Self::Invalid(_) | Self::Rerouted | Self::Denied(_) => false,
+            Self::Invalid(_) | Self::Rerouted | Self::Denied(_) | Self::Refused(_) => false,
         }
     }
 
@@ -350,6 +360,7 @@ impl ReadError {
             Refusal::Denied { reason } => Self::Denied(reason),
             Refusal::TooStale { age } => Self::TooStale(age),
             Refusal::ViewGone => Self::SnapshotGone,
+            Refusal::BadCommand { reason } => Self::Refused(reason),
             Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
             other => Self::Unavailable(explain(&other)),
         }

@@ -97,7 +97,7 @@ pub use any_error::Error;
 pub use cli::config_file;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
-pub use client::{Call, Client, Receipt};
+pub use client::{Call, Client, Executed, Receipt};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use config::{
     Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,

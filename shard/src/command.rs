@@ -8,7 +8,7 @@
 //! encoded once ([`encode`]), copying each key and value once. From then on every replica reads it in place, validated.
 //! `archive` has its layout, and `data` what may be a key or a value.
 //!
-//! Version 2 has a longer head for writes that count once (`head`), and additions (`batch`).
+//! Version 2 has a longer head for exactly-once writes (`head`), and additions (`batch`).
 
 mod archive;
 mod batch;

@@ -7,7 +7,7 @@
 //! - `fetched`: what a command's conditions look at, for machines whose rows may lie on a disk.
 //!
 //! Each replica owns one machine and calls it on the core; a driver runs its jobs and writes its snapshots on threads
-//! of their own. The room knows neither Raft groups nor cores.
+//! of their own. This module knows neither Raft groups nor cores.
 //!
 //! Invariants: a state is a function of the commands applied so far; nothing that is called on the core waits for a
 //! disk.

@@ -30,7 +30,7 @@ pub enum Query {
         /// At most so many rows; 0 = no limit.
         limit: u32,
         /// At most so many bytes of keys and values; one row is always admitted. An odd number says that the last row
-        /// of a page may be a place: see [`Row::place`].
+        /// of a page may be a resume marker: see [`Row::place`].
         bytes_max: u32,
         /// From the end of the range towards its start.
         reverse: bool,
@@ -39,9 +39,31 @@ pub enum Query {
     },
 }
 
+/// Marks a [custom](Query::custom) query. No view has the number 0.
+const CUSTOM: ViewId = ViewId { node: NodeId(0), number: 0 };
+
 impl Query {
-    /// Whether the asker knows what a place is. Clients that don't ask for pages of an even number of bytes. They get
-    /// no page without a row before the last one.
+    /// A query for [`StateMachine::query`](crate::StateMachine::query) of the shard that owns `key`.
+    ///
+    /// Released programs match on this enum exhaustively, so it can't get a variant. Within a process the query is
+    /// therefore held in a `Scan` that names an impossible view. Only this function and [`Query::as_custom`] know that.
+    /// On the wire the query has a form of its own, and it never reaches a machine's `read` or a view.
+    #[doc(hidden)]
+    pub fn custom(key: Bytes, payload: Bytes) -> Self {
+        Self::Scan { start: key, end: payload, limit: 0, bytes_max: 0, reverse: false, view: Some(CUSTOM) }
+    }
+
+    /// The key and the payload of a [custom](Query::custom) query.
+    #[doc(hidden)]
+    pub fn as_custom(&self) -> Option<(&Bytes, &Bytes)> {
+        match self {
+            Self::Scan { start, end, view: Some(CUSTOM), .. } => Some((start, end)),
+            _ => None,
+        }
+    }
+
+    /// Whether the client understands [resume markers](Row::place). Older clients don't, and ask for pages of an even
+    /// number of bytes. Each of their pages, except the last one, has at least one row.
     pub fn takes_places(&self) -> bool {
         matches!(self, Self::Scan { bytes_max, .. } if bytes_max % 2 == 1)
     }
@@ -71,17 +93,19 @@ pub struct Row {
     pub value: Versioned,
 }
 
-/// The version of a place; no log gets so long.
+/// The version of a resume marker. No log gets so long.
 const PLACE: u64 = u64::MAX;
 
 impl Row {
-    /// A place: no row, but the key up to which, inclusive, a page got that met too many deleted rows. Only the last
-    /// row of a page can be a place, and only if more may follow and [`Query::takes_places`].
+    /// A resume marker. It is no real row: it ends a page that met too many deleted rows, and `key` is the last key
+    /// that the page has looked at. Only the last row of a page can be one, and only if more rows may follow and
+    /// [`Query::takes_places`].
+    #[doc(alias = "resume marker")]
     pub fn place(key: Bytes) -> Self {
         Self { key, value: Versioned { version: PLACE, value: Bytes::new() } }
     }
 
-    /// Whether it is a place.
+    /// Whether it is a [resume marker](Row::place).
     pub fn is_place(&self) -> bool {
         self.value.version == PLACE && self.value.value.is_empty()
     }

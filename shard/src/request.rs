@@ -3,7 +3,7 @@
 //!
 //! A new field of an answer also has to be written and read by the wire codec.
 
-use crate::command::CommandHead;
+use crate::command::{CommandHead, VALUE_BYTES_MAX};
 use crate::descriptor::Descriptor;
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{QueryResult, StateView};
@@ -94,19 +94,19 @@ pub enum Request {
     },
 }
 
-/// Changes in one request.
+/// Most changes of members in one request.
 pub const MEMBER_CHANGES_MAX: usize = 16;
 
-/// What is to become of a node's replica of a shard.
+/// A change of one node's replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberChange {
     /// The node.
     pub node: NodeId,
-    /// Its seat in the shard from now on.
+    /// The kind of replica that it has from now on.
     pub to: Seat,
 }
 
-/// What a node can have in a shard.
+/// The kind of replica that a node has in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Seat {
@@ -141,11 +141,12 @@ impl Request {
         }
     }
 
-    /// Whether `answer` is one to this request. A peer's may not be, and nothing after this check expects
-    /// that: an answer of another kind, or rows that would let a scan jump or never end.
+    /// Whether `answer` fits this request. A faulty peer may send an answer of another kind, or rows that would make a
+    /// scan jump or never end. Later code relies on this check.
     pub fn accepts(&self, answer: &Answer) -> bool {
         match answer {
             Answer::Refused(_) | Answer::Unknown(_) => true,
+            _ if self.is_custom_query() => matches!(answer, Answer::Value(Some(_))),
             Answer::Written { .. } | Answer::ConditionFailed { .. } => matches!(self, Self::Write { .. }),
             Answer::Value(value) => match self {
                 Self::Write { command, .. } => {
@@ -166,9 +167,13 @@ impl Request {
     /// The view that a scan goes on in. The node that holds it serves the request, whoever leads.
     pub fn view(&self) -> Option<ViewId> {
         match self {
-            Self::Read { query: Query::Scan { view, .. }, .. } => *view,
+            Self::Read { query: Query::Scan { view, .. }, .. } if !self.is_custom_query() => *view,
             _ => None,
         }
+    }
+
+    fn is_custom_query(&self) -> bool {
+        matches!(self, Self::Read { query, .. } if query.as_custom().is_some())
     }
 
     /// Whether it is to be served by the replica that is asked, whoever leads.
@@ -223,6 +228,13 @@ impl QueryResult {
     /// The answer to the query. `state` is what it was read from, if a scan can go on in it.
     pub fn into_answer(self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> Answer {
         match self {
+            Self::Value(Some(found))
+                if found.value.len() > VALUE_BYTES_MAX && query.as_custom().is_some() =>
+            {
+                let len = found.value.len();
+                let reason = format!("the answer has {len} bytes, over the limit of {VALUE_BYTES_MAX}");
+                Answer::Refused(Refusal::BadCommand { reason })
+            }
             Self::Value(value) => Answer::Value(value),
             Self::Rows(rows, false) => Answer::Rows { rows, rest: Rest::Nothing },
             Self::Rows(rows, true) => {
@@ -233,7 +245,7 @@ impl QueryResult {
     }
 }
 
-/// What came of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The command was applied and all of its conditions held; its index is the new version of every
@@ -247,7 +259,8 @@ pub enum Answer {
         /// Which condition, counted from 0.
         condition: u32,
     },
-    /// A get's value. Or the version and the reply of a command that was written and [wants one](CommandHead).
+    /// A get's value, or a state machine's answer to a query of its own. Also the version and the reply of a command
+    /// that was written and [wants a reply](CommandHead); if that reply is too long, the answer is `Written`.
     Value(Option<Versioned>),
     /// A scan's rows.
     Rows {
@@ -256,12 +269,28 @@ pub enum Answer {
         /// What follows.
         rest: Rest,
     },
-    /// Something without a result of its own was done.
+    /// A leadership transfer or a change of members was done.
     Done,
     /// The request surely had no effect.
     Refused(Refusal),
     /// It isn't known whether the command has been, or will be, applied.
     Unknown(UnknownReason),
+}
+
+/// Most bytes of a command's reply. A node can't refuse a write after it has applied it, so only this limit bounds the
+/// replies that wait for a slow client.
+pub(crate) const REPLY_BYTES_MAX: usize = 8 << 10;
+
+impl Answer {
+    /// The answer to a command, without its reply if that is over [`REPLY_BYTES_MAX`].
+    pub(crate) fn without_long_reply(self) -> Self {
+        match self {
+            Self::Value(Some(Versioned { version, value })) if value.len() > REPLY_BYTES_MAX => {
+                Self::Written { version }
+            }
+            answer => answer,
+        }
+    }
 }
 
 /// Why a request surely had no effect.

@@ -1,12 +1,16 @@
-//! [`Results`]: the session table. It has what came of the writes that count once, so that a copy of such a write gets
-//! the first one's result.
+//! [`Results`]: the session table. It keeps the results of exactly-once writes, so that a repeated write gets
+//! the result of its first execution.
 //!
-//! The table is a part of a shard's replicated state. Snapshots hold it, and both halves of a split keep all of it. It
-//! has one session for each handle that writes to the shard.
+//! The table is a part of a shard's replicated state. Snapshots hold it, and both shards of a split keep all of it. It
+//! has one session for each exactly-once client that writes to the shard.
 //!
 //! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
 //! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is
 //! refused, and beyond 64 KiB the session with the lowest numbers is dropped.
+//!
+//! Only "written" and "condition failed" are kept. That is why an addition fails as a condition. Sessions end by a log
+//! index and never by a time, so all replicas refuse the same writes. An ended session raises the horizon, so none of
+//! its writes is executed again.
 //!
 //! Invariant: of a write that was executed, the table has the result, or the write's number is below its session's
 //! lowest open one, or it isn't above the *horizon*. Clocks make the numbers, but they never decide what is executed.
@@ -16,7 +20,7 @@
 //! since:             horizon u64 | 20 zeros | bound u32 | 0xFFFFFFFF | sessions  no session has that count
 //!
 //! session:  handle u128 | lowest open number u64 | count u32 | since an Expiry: index of its last use u64 | results
-//! result:   number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed, 3 reply too long to keep
+//! result:   number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed
 //!           | version or condition u64 | length u32 | reply
 //! ```
 
@@ -35,8 +39,8 @@ use floe_raft::{Index, Part, Planted, is_planted};
 
 use crate::command::Stamp;
 use crate::cursor::Cursor;
-use crate::request::{Answer, Refusal};
-use session::{Noted, REPLY_BYTES_MAX, Session, Size};
+use crate::request::{Answer, REPLY_BYTES_MAX, Refusal};
+use session::{Noted, Session, Size};
 
 /// Most bytes of the encoded sessions before the first [`Expiry`].
 const UNEXPIRING_BYTES_MAX: usize = 64 << 10;
@@ -47,6 +51,7 @@ pub(crate) const ENCODED_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX
 const HEAD_BYTES: usize = 36;
 
 /// A shard's session table: the results of its exactly-once writes.
+#[doc(alias = "session table")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Results {
     sessions: BTreeMap<u128, Session>,
@@ -67,7 +72,7 @@ impl Part for Results {
 }
 
 impl Results {
-    /// What came of an earlier copy of the write.
+    /// The result of an earlier copy of the write.
     pub fn get(&self, stamp: Stamp) -> Option<Answer> {
         self.sessions.get(&stamp.handle)?.get(stamp.number)
     }
@@ -85,7 +90,7 @@ impl Results {
     }
 
     /// Whether there is room for the result of a write that [`Results::recall`] had no answer for. If not, the write
-    /// must not be executed, and the results that its handle no longer waits for are dropped.
+    /// must not be executed, and the results that its client no longer waits for are dropped.
     ///
     /// If there is room, nothing changes: the write may still have to wait for the disk.
     pub fn admit(&mut self, stamp: Stamp) -> bool {

@@ -159,6 +159,9 @@ impl ReadCells {
     /// The answer to a read on this thread; `None` = ask the core. `clock` is called once, after the view was taken.
     pub fn read(&self, request: &Request, clock: impl FnOnce() -> Nanos) -> Option<Answer> {
         let Request::Read { shard, range_epoch, query, consistency } = request else { return None };
+        if query.as_custom().is_some() {
+            return None; // only the state machine can answer it, not its view
+        }
         if let Some(view) = request.view() {
             return (view.node == self.views.node()).then(|| self.go_on_in(*shard, view, query, clock()));
         }

@@ -292,6 +292,12 @@ impl<'a> Columns<'a> {
                 },
                 consistency: consistency_of(consistency),
             },
+            Row::Query { shard, range_epoch, consistency } => Request::Read {
+                shard: ShardId(shard.to_native()),
+                range_epoch: range_epoch.to_native(),
+                query: Query::custom(self.payload()?, self.payload()?),
+                consistency: consistency_of(consistency),
+            },
             Row::TransferLeadership { shard, to } => {
                 Request::TransferLeadership { shard: ShardId(shard.to_native()), to: NodeId(to.to_native()) }
             }

@@ -302,6 +302,11 @@ impl<'a> Gather<'a> {
             Request::Read { shard, range_epoch, query, consistency } => {
                 let (shard, range_epoch, consistency) =
                     (shard.0, *range_epoch, wire_consistency(*consistency));
+                if let Some((key, payload)) = query.as_custom() {
+                    self.shared(key);
+                    self.shared(payload);
+                    return WireRequest::Query { shard, range_epoch, consistency };
+                }
                 match query {
                     Query::Get { key } => {
                         self.shared(key);

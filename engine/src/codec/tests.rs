@@ -134,8 +134,14 @@ impl Prng {
             _ => Consistency::Stale { max: Duration::from_nanos(self.number().min(u64::MAX - 1)) },
         };
         let (shard, range_epoch) = (self.shard(), self.number());
-        match self.below(5) {
+        match self.below(6) {
             0 => Request::Write { shard, command: self.bytes() },
+            5 => Request::Read {
+                shard,
+                range_epoch,
+                query: Query::custom(self.bytes(), self.bytes()),
+                consistency,
+            },
             1 => Request::Read { shard, range_epoch, query: Query::Get { key: self.bytes() }, consistency },
             2 => Request::Read {
                 shard,

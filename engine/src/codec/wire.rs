@@ -222,6 +222,12 @@ pub(super) enum WireRequest {
         changes: u32,
         force: bool,
     },
+    /// A query of a program's own state machine; from protocol 6 on. Takes two payloads: the key and the query.
+    Query {
+        shard: u64,
+        range_epoch: u64,
+        consistency: WireConsistency,
+    },
 }
 
 #[derive(Archive, Serialize)]

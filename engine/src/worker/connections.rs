@@ -134,8 +134,13 @@ impl Connections {
         self.up.iter().filter(|(_, connection)| !connection.lacks).map(|(peer, _)| *peer)
     }
 
+    /// The newest protocol version that the peer speaks; 0 if it isn't connected.
+    pub(crate) fn version(&self, peer: CoreAddr) -> u16 {
+        self.up.get(&peer).map_or(0, |connection| connection.version)
+    }
+
     pub(crate) fn has_control_frames(&self, peer: CoreAddr) -> bool {
-        self.up.get(&peer).is_some_and(|connection| connection.version >= CONTROL_VERSION)
+        self.version(peer) >= CONTROL_VERSION
     }
 
     pub(crate) fn is_up(&self, peer: CoreAddr) -> bool {

@@ -6,6 +6,7 @@
 //! A node without a replica of a shard asks its peers in turn, and remembers where it found one. A meta request is
 //! routed as a read of the meta shard is, and may be repeated as a read may.
 
+use crate::codec::check_protocol;
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
 use crate::metrics::add;
 use crate::seam::Effects;
@@ -118,7 +119,7 @@ impl Core {
         }
         let is_local = pending.origin.is_local();
         if is_local && view.node != self.config.me.node && self.connections.reaches(view.node) {
-            return self.forward(now, id, Some(view.node));
+            return self.forward(now, id, Some(view.node), effects);
         }
         self.finish(now, id, Answer::Refused(Refusal::ViewGone), effects);
     }
@@ -159,7 +160,7 @@ impl Core {
             Answer::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
             // That replica may have been removed long ago, and only the placement driver can tell it.
             Answer::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
-                self.seek(now, id, ShardId::META, from);
+                self.seek(now, id, ShardId::META, from, effects);
             }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
             Answer::Refused(Refusal::NotLeader { .. })
@@ -167,9 +168,11 @@ impl Core {
             {
                 self.park(id);
             }
-            Answer::Refused(Refusal::NotLeader { leader }) if is_local => self.forward(now, id, leader),
+            Answer::Refused(Refusal::NotLeader { leader }) if is_local => {
+                self.forward(now, id, leader, effects)
+            }
             Answer::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
-                self.seek(now, id, shard, from);
+                self.seek(now, id, shard, from, effects);
             }
             Answer::Refused(Refusal::WrongEpoch { ref descriptor }) => {
                 self.config.cells.routing_table.learn([&**descriptor]);
@@ -208,7 +211,7 @@ impl Core {
         self.finish_meta(id, reply, effects);
     }
 
-    fn forward(&mut self, now: Nanos, id: RequestId, leader: Option<NodeId>) {
+    fn forward(&mut self, now: Nanos, id: RequestId, leader: Option<NodeId>, effects: &mut Effects) {
         let me = self.config.me;
         let Some(pending) = self.requests.get_mut(id) else { return };
         let target = leader.filter(|&node| node != me.node).and_then(|node| {
@@ -220,6 +223,11 @@ impl Core {
         let Some(peer) = target.filter(|&peer| pending.place != Place::Forwarded(peer)) else {
             return self.park(id);
         };
+        if let Some(request) = pending.task.request()
+            && let Err(refusal) = check_protocol(request, peer.node, self.connections.version(peer))
+        {
+            return self.finish(now, id, Answer::Refused(refusal), effects);
+        }
         pending.place = Place::Forwarded(peer);
         let (id, remaining_ns) = (id.0, pending.deadline.saturating_sub(now));
         match pending.task.clone() {
@@ -243,7 +251,14 @@ impl Core {
 
     /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
     /// other nodes in turn. Members change, and nodes without a replica aren't told.
-    fn seek(&mut self, now: Nanos, id: RequestId, shard: ShardId, from: Option<CoreAddr>) {
+    fn seek(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        shard: ShardId,
+        from: Option<CoreAddr>,
+        effects: &mut Effects,
+    ) {
         let cluster_state = self.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
         let is_too_old = |node: &NodeId| {
             cluster_state.is_some_and(|cluster_state| cluster_state.pins().older.contains(node))
@@ -263,7 +278,7 @@ impl Core {
             }
         };
         pending.asked += usize::from(next.is_some());
-        self.forward(now, id, next);
+        self.forward(now, id, next, effects);
     }
 
     pub(crate) fn park(&mut self, id: RequestId) {

@@ -133,7 +133,7 @@ impl Core {
             |&(node, is_older): &_| is_older || led.is_some_and(|led| led.replica_on(node).is_some());
         let Some((NodeId(node), _)) = stragglers.into_iter().find(matters) else { return Ok(()) };
         let reason = format!(
-            "additions and exactly-once writes need node {node} to run this release, or to be drained"
+            "replies, additions and exactly-once writes need node {node} to run this release, or to be drained"
         );
         Err(Answer::Refused(Refusal::Unavailable { reason }))
     }

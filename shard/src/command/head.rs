@@ -1,4 +1,4 @@
-//! What stands in front of a state machine's payload. Numbers are little-endian.
+//! The head in front of a state machine's payload. Numbers are little-endian.
 //!
 //! ```text
 //! 0  u64: bits 0 to 61 the range epoch | bit 62: the caller wants a reply | bit 63: a stamp follows
@@ -13,14 +13,14 @@ use crate::cursor::Cursor;
 const WANTS_REPLY: u64 = 1 << 62;
 const STAMPED: u64 = 1 << 63;
 
-/// Marks all copies of a write that counts once.
+/// Identifies an exactly-once write. All copies of the write have the same stamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// The random id of the handle that sends the write.
+    /// The random id of the client session that sends the write.
     pub handle: u128,
-    /// Rises with each write of the handle, and keeps up with its clock.
+    /// Rises with each write of the session, and keeps up with the client's clock.
     pub number: u64,
-    /// The handle waits for no write with a lower number.
+    /// The session waits for no write with a lower number.
     pub lowest_open: u64,
 }
 
@@ -31,7 +31,7 @@ pub struct CommandHead {
     pub range_epoch: u64,
     /// Whether the answer is to carry [`StateMachine::reply`](crate::StateMachine::reply).
     pub wants_reply: bool,
-    /// Is there if the write counts once.
+    /// Only exactly-once writes have one.
     pub stamp: Option<Stamp>,
 }
 

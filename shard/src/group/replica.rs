@@ -408,13 +408,17 @@ impl Replica {
             Applied::Command(CommandResult::Written) if head.wants_reply => {
                 Answer::Value(Some(Versioned { version, value: self.machine.reply() }))
             }
+            Applied::Command(CommandResult::Malformed) => match self.machine.refusal() {
+                Some(reason) => Answer::Refused(Refusal::BadCommand { reason }),
+                None => self.answer_for(&applied, version),
+            },
             Applied::Command(_) | Applied::WrongEpoch if head.stamp.is_some() => {
                 self.answer_for(&applied, version)
             }
             _ => return applied,
         };
         head.stamp.into_iter().for_each(|stamp| self.results.note_at(version, stamp, &answer));
-        Applied::Answered(Box::new(answer))
+        Applied::Answered(Box::new(answer.without_long_reply()))
     }
 
     fn execute(&mut self, at: Mark, range_epoch: u64, payload: &[u8]) -> Applied {

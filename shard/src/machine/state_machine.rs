@@ -16,6 +16,8 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 /// A shard's state. Everything it does must be a function of the commands applied so far.
+///
+/// This is the full interface. Most programs need only the four methods of `floe::machine::Machine`.
 pub trait StateMachine: Send {
     /// Names this kind of machine. A node notes the name in its directory at its first start, and refuses a later
     /// start with a machine of another name: that would take the directory's state for damaged, or its commands for
@@ -26,7 +28,7 @@ pub trait StateMachine: Send {
     }
 
     /// Checks a command's payload where it enters a node: it must be well-formed, within the limits and within
-    /// `range`. What passes here is applied without further doubt on every replica of the same version.
+    /// `range`. A payload that passes is applied on every replica of the same version.
     ///
     /// # Errors
     /// Says what is wrong; the caller gets it as `BadCommand` or `OutOfRange`.
@@ -66,7 +68,8 @@ pub trait StateMachine: Send {
         None
     }
 
-    /// The whole state as it is now, to be written elsewhere. Taken quickly, and unchanged by later commands.
+    /// A snapshot of the whole state, to be written on another thread. Taken quickly, and unchanged by later commands.
+    #[doc(alias = "snapshot")]
     fn dump(&self) -> Box<dyn Dump>;
 
     /// Whether the machine keeps its state in files of its own. Never changes.
@@ -82,13 +85,13 @@ pub trait StateMachine: Send {
         panic!("a machine with files flushes into them")
     }
 
-    /// A leader's snapshot is about to come. The returned [`Stage`] puts it, chunk by chunk, into files that
+    /// Called before a leader's snapshot arrives. The returned [`Stage`] puts it, chunk by chunk, into files that
     /// [`StateMachine::restore`] only has to swap in. Asked for only if there are files.
     fn stage(&mut self) -> Box<dyn Stage> {
         panic!("a machine with files puts snapshots into them")
     }
 
-    /// What was staged last isn't going to be restored. Its files may go, even while they are being written.
+    /// Called when the staged snapshot won't be restored. Its files may be deleted, even while they are being written.
     fn unstage(&mut self) {}
 
     /// Memory that a flush would free, for choosing what to flush. 0 for a machine without files.
@@ -105,7 +108,7 @@ pub trait StateMachine: Send {
     /// its files hold. It can't leave that to the next command: where memory is short, none is taken before.
     fn flush_ended(&mut self) {}
 
-    /// How short memory for what isn't flushed runs, on this node as a whole.
+    /// How full the memory for unflushed data is, on this node as a whole.
     fn pressure(&self) -> Pressure {
         Pressure::None
     }
@@ -117,7 +120,7 @@ pub trait StateMachine: Send {
     /// The bytes are not a snapshot, or name files that don't hold what they should; the state is then empty.
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload>;
 
-    /// A durable record names the leader's snapshot that was restored last. Files of the states before it may go.
+    /// Called when the installed snapshot is durable in the log. Older files may now be deleted.
     fn installed(&mut self) {}
 
     /// The head of the state that was found in the machine's files, if that is *ahead* of the snapshot restored from: a
@@ -126,7 +129,7 @@ pub trait StateMachine: Send {
         None
     }
 
-    /// The replica is gone for good: its files may go, too.
+    /// Called when the replica is removed for good. Its files may be deleted.
     fn destroy(&mut self) {}
 
     /// Rough size of the state in bytes.
@@ -163,26 +166,25 @@ pub trait StateMachine: Send {
         None
     }
 
-    /// What the caller of the command that was just written is told besides its version, if the caller asks for that.
-    /// At most 8 KiB.
+    /// The reply to the command that was just written, which `Client::execute` returns. A reply over 8 KiB is dropped.
     fn reply(&self) -> Bytes {
         Bytes::new()
     }
 
-    /// [`StateMachine::flush`] that makes `results` durable together with `head`. They are what the shard remembers of
-    /// writes that count once: at most 65 KiB, unless the machine [takes more](StateMachine::takes_long_results).
+    /// [`StateMachine::flush`] that makes `results` durable together with `head`. They are the shard's encoded session
+    /// table: at most 65 KiB, unless the machine [takes more](StateMachine::takes_long_results).
     fn flush_with(&mut self, head: &DumpHead, _results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush(head)
     }
 
     /// Whether [`StateMachine::flush_with`] may be given results up to about `sessions.shard_bytes_max`, and always
-    /// less than 34 MiB. If not, the shard's sessions don't expire, and beyond 64 KiB the one that has rested longest
+    /// less than 34 MiB. If not, the shard's sessions don't expire, and beyond 64 KiB the one that has been idle longest
     /// is forgotten. It must be the same on all nodes.
     fn takes_long_results(&self) -> bool {
         !self.has_files()
     }
 
-    /// A cheaper way than a flush to let the log go, asked for when only that is wanted. The snapshot names the
+    /// A cheaper alternative to a flush, asked for when only the log is to be truncated. The snapshot names the
     /// machine's files as they are, and itself holds what they lack up to `head`. No memory need be freed. After
     /// [`StateMachine::restore`] from such a snapshot, [`StateMachine::newer`] is `None` unless the files have reached
     /// `head` since. `None` = the machine is flushed instead.
@@ -191,31 +193,55 @@ pub trait StateMachine: Send {
     }
 
     /// The results that were flushed with [`StateMachine::newer`]; empty if there are none. `None` = the machine
-    /// doesn't keep results. If it has files, its shards then refuse writes that are to count once.
+    /// doesn't keep results. If it has files, its shards then refuse exactly-once writes.
     fn newer_results(&self) -> Option<Bytes> {
+        None
+    }
+
+    /// Answers a read-only query of `Client::query`. `key` lies in `range`. The answer may have up to 8 MiB.
+    ///
+    /// # Errors
+    /// The machine refuses the query, and the caller gets the reason. By default it refuses all.
+    fn query(&self, _key: &[u8], _payload: &[u8], _range: &KeyRange) -> Result<Bytes, BadPayload> {
+        Err(BadPayload::Malformed("the state machine answers no queries".into()))
+    }
+
+    /// A query that may have to wait for the disk, for a background thread. The job brings the answer as a
+    /// [`QueryResult::Value`], whose version is ignored. `None` = [`StateMachine::query`] answers from memory.
+    fn query_job(&self, _key: &[u8], _payload: &[u8], _range: &KeyRange) -> Option<Job> {
+        None
+    }
+
+    /// Whether the machine serves gets and scans. If not, they are refused, and `read` is never called.
+    fn has_rows(&self) -> bool {
+        true
+    }
+
+    /// Why the command that was just applied was [`CommandResult::Malformed`]. Its caller gets this text.
+    fn refusal(&self) -> Option<String> {
         None
     }
 }
 
-/// Shows keys, in any order, each with the bytes that it takes. A key may stand for its neighbours, too. Runs on a
+/// Visits keys, in any order, each with its size in bytes. A key may stand for its neighbours, too. Runs on a
 /// background thread, and may wait for the disk.
 pub type Rows = Box<dyn FnOnce(&mut dyn FnMut(&[u8], u64)) -> Result<(), String> + Send>;
 
-/// How short memory for what isn't flushed runs.
+/// How full the memory for unflushed data is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// It doesn't.
+    /// There is enough memory.
     None,
     /// The machines that hold the most are to be flushed.
     Tight,
-    /// As when it is tight; and no commands are to be taken meanwhile.
+    /// As `Tight`, and commands are refused meanwhile.
     Full,
 }
 
 /// Work for a background thread; it may wait for the disk. An error says which file is to blame.
 pub type Job = Box<dyn FnOnce() -> Result<JobDone, String> + Send>;
 
-/// What a [`Job`] brings.
+/// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobDone {
     /// The job has done what it was to do: what a command needs is in memory, or a chunk is staged.
@@ -259,12 +285,13 @@ pub trait Stage: Send {
     fn finish(&mut self, head: &DumpHead) -> Job;
 }
 
-/// What a snapshot says about itself.
+/// A snapshot's metadata.
+#[doc(alias = "snapshot")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DumpHead {
-    /// Whose state it is.
+    /// The shard.
     pub shard: ShardId,
-    /// Where the state stands: everything up to this mark is in it.
+    /// The last log entry that the snapshot includes.
     pub mark: Mark,
     /// The descriptor in force there.
     pub descriptor: Descriptor,
@@ -272,9 +299,10 @@ pub struct DumpHead {
     pub membership: Membership,
 }
 
-/// A shard's state as of one mark, to be written on another thread.
+/// A snapshot: a shard's state as of one log entry, to be written on another thread.
+#[doc(alias = "snapshot")]
 pub trait Dump: Send {
-    /// Makes durable what has to be before the snapshot is, then writes the snapshot in pieces of any length. Takes
+    /// Makes durable any files that the snapshot names, then writes the snapshot in pieces of any length. Takes
     /// memory for a few pieces, however large the state is.
     ///
     /// # Errors
@@ -307,7 +335,7 @@ impl fmt::Display for BadPayload {
     }
 }
 
-/// What came of a command.
+/// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandResult {
     /// Its effects are in the state.

@@ -7,8 +7,8 @@ use crate::group::{
     ADMIN_VERSION, AskedChange, HeldCommand, KEEPS_NO_RESULTS, Lifecycle, PendingRead, Replica,
 };
 use crate::ids::{NodeId, ShardId};
-use crate::machine::{BadPayload, Job, StateView};
-use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
+use crate::machine::{BadPayload, Job, QueryResult, StateView};
+use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId, Versioned};
 use bytes::Bytes;
 use floe_raft::{ChangeError, EntryKind, Nanos, Planted, Refused, is_planted};
 use std::time::Duration;
@@ -210,7 +210,7 @@ impl Replica {
             return Err(malformed("shorter than a command's head".to_owned()));
         };
         if head.stamp.is_some() && !self.keeps_results() {
-            return Err(malformed(format!("no write can count once here: {KEEPS_NO_RESULTS}")));
+            return Err(malformed(format!("exactly-once writes aren't possible here: {KEEPS_NO_RESULTS}")));
         }
         if head.range_epoch != self.descriptor.epoch.range {
             return Err(self.wrong_epoch());
@@ -288,7 +288,13 @@ impl Replica {
         if range_epoch != self.descriptor.epoch.range {
             return Err(self.wrong_epoch());
         }
+        if let Some((key, _)) = query.as_custom() {
+            return if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.out_of_range()) };
+        }
         match query {
+            _ if !self.machine.has_rows() => Err(Refusal::BadCommand {
+                reason: "the state machine has no rows to get or scan: use `Client::query`".into(),
+            }),
             Query::Get { key } if !self.descriptor.range.contains(key) => Err(self.out_of_range()),
             _ => Ok(()),
         }
@@ -302,6 +308,18 @@ impl Replica {
             return Served::Now(Answer::Refused(refusal));
         }
         let range = &self.descriptor.range;
+        if let Some((key, payload)) = query.as_custom() {
+            if let Some(job) = self.machine.query_job(key, payload, range) {
+                return Served::Later(job, None);
+            }
+            return Served::Now(match self.machine.query(key, payload, range) {
+                Ok(value) => {
+                    QueryResult::Value(Some(Versioned { version: 0, value })).into_answer(query, || None)
+                }
+                Err(BadPayload::OutOfRange) => Answer::Refused(self.out_of_range()),
+                Err(BadPayload::Malformed(reason)) => Answer::Refused(Refusal::BadCommand { reason }),
+            });
+        }
         match self.machine.read_job(query, range) {
             Some(job) => {
                 let goes_on = query.goes_on_after(&[]);

@@ -1,4 +1,4 @@
-//! [`Session`]: what a shard keeps of one handle's writes, and the [`Size`] of that.
+//! [`Session`]: what a shard keeps of one client session's writes, and the [`Size`] of that.
 
 use std::collections::VecDeque;
 use std::ops::{AddAssign, SubAssign};
@@ -8,10 +8,7 @@ use floe_raft::{Index, Planted, is_planted};
 
 use crate::cursor::Cursor;
 use crate::query::Versioned;
-use crate::request::{Answer, Refusal};
-
-/// A longer reply isn't kept.
-pub(super) const REPLY_BYTES_MAX: usize = 1 << 20;
+use crate::request::{Answer, REPLY_BYTES_MAX};
 
 /// How much a table, or a part of one, holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,11 +70,13 @@ pub(super) struct Noted {
 }
 
 impl Noted {
-    /// `None` for a refusal. A table that doesn't expire drops the whole session for a long reply.
+    /// `None` for a refusal. A table that doesn't expire keeps even a reply that is too long, as older releases do.
     pub(super) fn of(number: u64, answer: &Answer, expires: bool) -> Option<Self> {
         let (kind, detail, reply): (_, _, &[u8]) = match answer {
             Answer::Written { version } => (0, *version, &[]),
-            Answer::Value(Some(reply)) if expires && reply.value.len() > REPLY_BYTES_MAX => (3, 0, &[]),
+            Answer::Value(Some(reply)) if expires && reply.value.len() > REPLY_BYTES_MAX => {
+                (0, reply.version, &[])
+            }
             Answer::Value(Some(Versioned { version, value })) => (1, *version, value),
             Answer::ConditionFailed { condition } => (2, u64::from(*condition), &[]),
             _ if is_planted(Planted::RefusalNoted) => (2, 0, &[]),
@@ -92,15 +91,14 @@ impl Noted {
             1 if floe_raft::Bug::SumNotRepeated.is_planted() => Answer::Written { version: self.detail },
             1 => {
                 let value = Bytes::copy_from_slice(&self.reply);
-                Answer::Value(Some(Versioned { version: self.detail, value }))
+                Answer::Value(Some(Versioned { version: self.detail, value })).without_long_reply()
             }
-            2 => Answer::ConditionFailed { condition: self.detail as u32 },
-            _ => Answer::Refused(Refusal::Forgotten { horizon: self.number }),
+            _ => Answer::ConditionFailed { condition: self.detail as u32 },
         }
     }
 }
 
-/// The results of one handle's writes.
+/// The results of one client session's writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Session {
     /// No write with a lower number is executed any more.
@@ -151,7 +149,7 @@ impl Session {
         Size::of(self.results.iter().take_while(|noted| noted.number < lowest_open))
     }
 
-    /// Drops the results that the handle no longer waits for. Returns what was dropped.
+    /// Drops the results that the client no longer waits for. Returns what was dropped.
     pub(super) fn advance(&mut self, lowest_open: u64) -> Size {
         let answered = self.answered(lowest_open);
         self.lowest_open = self.lowest_open.max(lowest_open);
@@ -182,7 +180,7 @@ impl Session {
         session.used_at = if expires { cursor.u64()? } else { 0 };
         for _ in 0..count {
             let (number, kind, detail, len) = (cursor.u64()?, cursor.u8()?, cursor.u64()?, cursor.len32()?);
-            if session.results.back().is_some_and(|last| last.number >= number) {
+            if kind > 2 || session.results.back().is_some_and(|last| last.number >= number) {
                 return None;
             }
             session.results.push_back(Noted { number, kind, detail, reply: cursor.take(len)?.into() });

@@ -90,11 +90,14 @@ fn the_first_expiry_keeps_the_results_and_the_horizon_of_the_older_rules() {
 
 #[test]
 fn a_write_whose_reply_is_too_long_to_keep_is_not_executed_again() {
-    let mut table = bounded(1 << 20);
-    let reply = Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() };
-    table.note_at(2, stamp(1, 5, 5), &Answer::Value(Some(reply)));
+    let (mut table, mut unexpiring) = (bounded(1 << 20), Results::default());
+    let reply = Answer::Value(Some(Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() }));
+    table.note_at(2, stamp(1, 5, 5), &reply);
+    unexpiring.note_at(2, stamp(1, 5, 5), &reply);
     assert!(table.memory_bytes() < 1000 && !write(&mut table, 3, stamp(1, 5, 5)));
-    assert_eq!(table.recall(stamp(1, 5, 5)), Some(Answer::Refused(Refusal::Forgotten { horizon: 5 })));
+    for table in [table, unexpiring] {
+        assert_eq!(table.recall(stamp(1, 5, 5)), Some(Answer::Written { version: 2 }));
+    }
 }
 
 #[test]

@@ -245,6 +245,7 @@ impl IoThread {
         }
         self.inner.connector.recognise(hello, self.inner.for_rows)?;
         table.cluster = hello.cluster;
+        table.links[at].protocol = hello.protocol_max;
         table.up(at, hello.node, hello.has_control_frames());
         let (reader, writer) = (FrameReader::new(cipher.clone()), FrameWriter::new(cipher.clone()));
         self.lines[at].wire =

@@ -29,6 +29,8 @@ pub(super) struct Link {
     is_gone: bool,
     /// Whether the node answers lookups. An older one tells its whole map.
     pub(super) has_pages: bool,
+    /// The newest protocol version that the node speaks.
+    pub(super) protocol: u16,
     /// Why there is no connection; `None` while it is up, and until the first attempt has failed.
     pub(super) failure: Option<String>,
     pub(super) queue: VecDeque<u64>,

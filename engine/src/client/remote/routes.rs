@@ -7,7 +7,7 @@ use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
 
 use crate::access::routing_table::Position;
-use crate::codec::{Info, MapInfo, encode_info};
+use crate::codec::{Info, MapInfo, check_protocol, encode_info};
 use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use bytes::Bytes;
@@ -110,11 +110,18 @@ impl Table {
         let best = request.and_then(|it| {
             it.view().map(|view| view.node).or_else(|| self.leaders.get(&it.shard()).copied())
         });
-        let target = self.links.choose(self.now, best, pending.avoid);
+        let mut target = self.links.choose(self.now, best, pending.avoid);
         if best.is_none() && request.is_some() {
             self.links.want_another();
         }
         let pending = self.requests.get_mut(&id).expect("looked up right above");
+        if let (Some(at), Some(request)) = (target, pending.call.request())
+            && let Some(node) = self.links[at].node
+            && let Err(refusal) = check_protocol(request, node, self.links[at].protocol)
+        {
+            (pending.refusal, pending.avoid, target) = (Some(refusal), Some(at), None);
+            self.links.want_all();
+        }
         pending.place = Place::Parked;
         self.has_parked |= target.is_none();
         if let Some(at) = target {

@@ -6,6 +6,7 @@
 //! | get, scan | `read` on its keys |
 //! | batch | `write` on the keys of all its conditions and effects |
 //! | command of a custom machine, whose keys can't be read here | `write` on its whole shard |
+//! | query of a custom machine | `read` on its whole shard |
 //! | split | `admin` on its keys |
 //! | join, swap of registries | a node's certificate, which is good for nothing else here |
 //! | anything else | `admin` on all keys |
@@ -62,6 +63,9 @@ impl Permit {
         takes_batches: bool,
     ) -> Result<(), String> {
         match request {
+            Request::Read { shard, query, .. } if query.as_custom().is_some() => {
+                self.check_range(Right::Read, &range_of(*shard, routing_table))
+            }
             Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
             Request::Read { query: Query::Scan { start, end, .. }, .. } => {

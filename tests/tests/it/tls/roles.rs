@@ -11,8 +11,8 @@ use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
-    Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError,
-    ScanOptions, Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
+    Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
+    Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
 use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};
