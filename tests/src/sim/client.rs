@@ -108,6 +108,8 @@ pub struct Counts {
     pub refused: u64,
     /// Of these, because whoever was asked had too much to do.
     pub busy: u64,
+    /// Of these, because the disk was full.
+    pub disk_full: u64,
     /// Writes and other changes without an outcome.
     pub unknown: u64,
     /// Of these, writes and changes of members by clients that had a second or more.

@@ -6,6 +6,7 @@ use floe::seam::Input;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CoreAddr, NodeId, PeerMessage, Rest, ShardConfig};
 use floe_tests::checker::Violation;
+use floe_tests::sim::client::{Call, ClientId, Clients};
 use floe_tests::sim::clock::{MS, SEC};
 use floe_tests::sim::cluster::{Cluster, PROBES};
 use floe_tests::sim::disk::{CallKind, Crash};
@@ -66,25 +67,48 @@ fn acknowledged_writes_survive_a_power_cut_of_all_nodes() {
     });
 }
 
+/// Runs one call on a cluster without other load. Returns whether it was carried out.
+fn is_served(
+    cluster: &mut Cluster,
+    node: usize,
+    call: impl FnOnce(&mut Clients, Nanos, ClientId) -> Call,
+) -> Result<bool, Violation> {
+    let (now, before) = (cluster.now(), cluster.clients.counts);
+    let client = PROBES + 50_000 + before.begun as ClientId;
+    let call = call(&mut cluster.clients, now, client);
+    cluster.ask(client, node, call);
+    assert!(cluster.run_until(10 * SEC, |cluster| !cluster.clients.is_waiting(client))?);
+    let after = cluster.clients.counts;
+    Ok(after.read + after.written > before.read + before.written)
+}
+
+/// The old leader is asked all the time while it is cut off, and again after the others have overwritten the key.
 #[test]
 fn isolated_leader_serves_no_stale_read() {
-    on_seeds(3, |cluster| {
-        for round in 0..cluster.shards.len() {
-            load(cluster, 200 * (round as u64 + 1))?;
-            let shard = cluster.shards[round].shard;
-            let Some(leader) = cluster.leader(shard) else { continue };
-            // It neither hears nor is heard, but its clients still ask it.
-            cluster.isolate(leader, false, false, SEC);
-            for key in 0..cluster.clients.keys() {
-                let client = PROBES + 50_000 + 1_000 * round as u32 + key;
-                let now = cluster.now();
-                let call = cluster.clients.get(now, client, key);
-                cluster.ask(client, leader, call);
-            }
-            cluster.run_for(2 * SEC)?;
+    let scenario = |cluster: &mut Cluster| {
+        cluster.wait_until_started()?;
+        cluster.demand_fresh_writes()?;
+        let (shard, get) = (cluster.clients.shard_of(0), |it: &mut Clients, now, id| it.get(now, id, 0));
+        let old = cluster.leader(shard).unwrap();
+        assert!(is_served(cluster, old, get)?);
+        cluster.isolate(old, false, false, 600 * SEC);
+        let until = cluster.now() + 60 * SEC;
+        while is_served(cluster, old, get)? {
+            let next = cluster.leader(shard).filter(|&next| next != old);
+            assert!(next.is_none() && cluster.now() < until, "{old} still serves reads, and {next:?} leads");
+            cluster.run_for(MS)?;
         }
-        heal_and_judge(cluster).map(|_| ())
-    });
+        assert!(cluster.run_until(60 * SEC, |cluster| cluster.leader(shard).is_some_and(|it| it != old))?);
+        let next = cluster.leader(shard).unwrap();
+        assert!(is_served(cluster, next, |it, now, id| it.put(now, id, 0))?);
+        assert!(!is_served(cluster, old, get)?, "{old} has served a read after {next} wrote");
+        heal_and_judge(cluster).map(drop)
+    };
+    for seed in 1..=3 {
+        if let Err(violation) = scenario(&mut Cluster::new(Plan::quiet(seed, 3))) {
+            panic!("seed {seed}: {violation}");
+        }
+    }
 }
 
 #[test]
@@ -319,15 +343,35 @@ fn five_replicas_survive_two_crashes() {
     });
 }
 
+/// Once the logs have no space left, writes are refused for that reason and reads go on. No restart is needed after it.
 #[test]
 fn a_full_disk_refuses_and_recovers() {
-    on_seeds(3, |cluster| {
+    let plan = |seed| {
+        let mut plan = Plan::quiet(seed, 3);
+        plan.load.value_bytes_max = 16 << 10;
+        plan
+    };
+    on_plans(plan, |cluster| {
         load(cluster, 100)?;
-        for _ in 0..3 {
-            cluster.strike(FaultKind::FullDisk);
+        let processes = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.node(node).incarnation);
+        let before_fault = processes(cluster);
+        (0..3).for_each(|node| cluster.fill_disk(node, 600 * SEC));
+        loop {
+            let before = cluster.clients.counts;
+            load(cluster, before.begun + 200)?;
+            let after = cluster.clients.counts;
+            if after.written == before.written {
+                assert!(
+                    after.disk_full > before.disk_full && after.read > before.read,
+                    "{before:?}, {after:?}"
+                );
+                break;
+            }
+            assert!(after.begun < 10_000, "full disks still take writes: {after:?}");
         }
-        load(cluster, 600)?;
-        heal_and_judge(cluster).map(|_| ())
+        heal_and_judge(cluster)?;
+        assert_eq!(processes(cluster), before_fault, "a node has stopped");
+        Ok(())
     });
 }
 

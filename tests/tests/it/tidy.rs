@@ -1,7 +1,7 @@
 //! What can be counted about the source code: lengths of functions and files, where glommio and
 //! `unsafe` may be, and what must not be there.
 
-mod rooms;
+mod modules;
 
 use std::fs;
 use std::path::{Path, PathBuf};

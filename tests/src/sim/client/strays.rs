@@ -104,6 +104,7 @@ impl Clients {
             Some(Answer::Refused(refusal)) => {
                 self.counts.refused += 1;
                 self.counts.busy += u64::from(matches!(refusal, Refusal::Busy(_)));
+                self.counts.disk_full += u64::from(refusal == &Refusal::Busy(floe::BusyReason::DiskFull));
                 // Members that others have changed meanwhile may be what they were to become.
                 let odd = match refusal {
                     Refusal::BadCommand { .. } => !matches!(pending.doing, Doing::Members),
