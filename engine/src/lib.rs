@@ -68,6 +68,7 @@ pub mod engine;
 pub mod error;
 mod fit;
 mod key_text;
+pub mod machine;
 mod machine_kind;
 #[doc(hidden)]
 pub mod meta;

@@ -18,7 +18,7 @@ pub struct Executed {
 }
 
 impl Client {
-    /// Replicates a command of your own state machine, and returns the machine's reply.
+    /// Replicates a command of your own [state machine](crate::machine), and returns the machine's reply.
     ///
     /// `key` only picks the shard. The machine gets `command`, which may have up to 16 MiB. With an
     /// [exactly-once](Client::exactly_once) client, a command that is sent again returns its first reply. Over TLS the
@@ -48,7 +48,7 @@ impl Client {
         self.execute(key, command).wait()
     }
 
-    /// Sends a read-only query to your own state machine, and returns the machine's answer.
+    /// Sends a read-only query to your own [state machine](crate::machine), and returns the machine's answer.
     ///
     /// The shard that owns `key` answers, with this client's [consistency](Client::with_consistency). Nothing is
     /// logged. The query and its answer may each have up to 8 MiB. Over TLS the client needs `read` on the whole shard.

@@ -29,6 +29,7 @@ mod late_changes;
 mod log_space;
 mod loop_disk;
 mod lost_store;
+mod machines;
 mod many_clients;
 mod many_groups;
 mod members;

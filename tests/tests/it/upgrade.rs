@@ -7,8 +7,9 @@ use crate::elastic::{address, await_rest, join_at, next_round};
 use crate::elastic_commands::said;
 use crate::processes::{GUARD, Process, floe, temp_dir};
 use crate::tls::Ca;
-use floe::{Client, Consistency, Tls};
+use floe::{Client, Consistency, ReadError, Tls, WriteError};
 use std::process::Command;
+use std::time::Duration;
 
 #[test]
 #[ignore = "needs an earlier build: FLOE_BEFORE=PATH cargo test --workspace upgrade -- --ignored"]
@@ -107,4 +108,31 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
     }
     said(&addresses[2], "split P");
     next_round(&client, 4);
+}
+
+#[test]
+#[ignore = "needs both releases: FLOE_BEFORE=PATH FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
+fn an_older_node_is_sent_no_request_that_it_does_not_know() {
+    let is_named = |why: &str| why.starts_with("node 1 runs an older release");
+    for release in ["FLOE_BEFORE", "FLOE_LAST"] {
+        let (dir, at) = (temp_dir(), address());
+        let members = format!("[[members]]\nnode = 1\naddress = \"{at}\"\n");
+        std::fs::write(dir.path().join("1.toml"), format!("node = 1\nshards = 1\ndir = \"1\"\n{members}"))
+            .unwrap();
+        let mut command = Command::new(std::env::var_os(release).expect(release));
+        let mut old = Process::start(command.current_dir(dir.path()).args(["node", "--config", "1.toml"]));
+        old.await_line("serves on");
+        let remote = Client::connect(&[&at]).unwrap().with_timeout(GUARD);
+        remote.put_blocking("a", "1").unwrap();
+        let hasty = remote.with_timeout(Duration::from_secs(1));
+        let read = hasty.query_blocking("a", "b");
+        assert!(matches!(&read, Err(ReadError::Unavailable(why)) if is_named(why)), "{read:?}");
+        if release == "FLOE_BEFORE" {
+            let written = hasty.execute_blocking("a", "b");
+            assert!(matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why)), "{written:?}");
+        } else {
+            let forwarded = join_at(dir.path(), "2", &at).client().query_blocking("a", "b");
+            assert!(matches!(&forwarded, Err(ReadError::Unavailable(why)) if is_named(why)), "{forwarded:?}");
+        }
+    }
 }

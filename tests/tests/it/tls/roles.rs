@@ -3,10 +3,12 @@
 use super::wrong_ways::dial;
 use super::{Ca, connect, eventually, holds};
 use crate::elastic::{address, await_rest, drain, small};
+use crate::machines::Tally;
 use crate::processes::GUARD;
 use crate::splits::Plain;
 use floe::codec::{self, HEADER_LEN};
 use floe::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
+use floe::machine::Machines;
 use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
@@ -67,6 +69,20 @@ fn a_command_of_a_custom_machine_needs_its_whole_shard() {
     let client = connect(&engine, &ca.client("shop", Some("write:a/,write:b/")));
     client.put_blocking("b/1", "").unwrap();
     denied(client.put_blocking("a/1", ""), "`write` on keys \"\"..\"b/\"");
+}
+
+#[test]
+fn a_query_needs_read_and_a_command_needs_write_on_the_whole_shard() {
+    let ca = Ca::new();
+    let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0", "c/", "c0"]);
+    let machines = Machines::new(|_| Tally::default()).build();
+    let engine = Engine::open_tuned_with(settings, Arc::new(machines)).unwrap();
+    let client = connect(&engine, &ca.client("shop", Some("write:a/,write:b/,read:c/")));
+    assert_eq!(client.execute_blocking("b/1", "b/1").unwrap().reply, "1");
+    assert_eq!(client.query_blocking("b/1", "").unwrap(), "1");
+    assert_eq!(client.query_blocking("c/1", "").unwrap(), "0");
+    denied(client.execute_blocking("c/1", "c/1"), "`write` on keys \"c/\"..\"c0\"");
+    denied(client.query_blocking("a/1", "a/2"), "`read` on keys \"\"..\"b/\"");
 }
 
 #[test]

@@ -1,0 +1,328 @@
+//! The directories of machines with [`Files`], and what keeps them consistent through a crash.
+//!
+//! ```text
+//! <dir>/<shard>/<history>/CURRENT     a snapshot file: log position, session table, and the name of a flush as its body
+//! <dir>/<shard>/<history>/<flush>/    the machine's files
+//! ```
+//!
+//! A *history* is a state and all flushes of it. A replica begins one when it is created, and with each snapshot of a
+//! leader. The shard's log names the history, and `CURRENT` names its newest flush. So after a crash the files may be
+//! ahead of the log's record, and the replica then skips the entries that they hold.
+//!
+//! Invariants: a flush is durable before `CURRENT` names it. A history that a durable record may name is never deleted.
+//! Cores do no I/O here, except to open the files at start.
+
+use super::adapter::Make;
+use super::{Files, Machine, Result, Task};
+use crate::clock::random;
+use crate::pool::{Pool, Priority};
+use bytes::Bytes;
+use floe_shard::{Dump, DumpHead, Job, JobDone, ShardId, Stage, encode_dump_with, open_dump_with};
+use parking_lot::Mutex;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+const CURRENT: &str = "CURRENT";
+/// The file in which a leader's snapshot is gathered.
+const RECEIVED: &str = "snapshot";
+
+type ReadFromDisk<M> = fn(&M, &[u8], &[u8]) -> Option<Task<Bytes>>;
+
+/// A node's directory for machines, and the methods of [`Files`].
+pub(super) struct FileStore<M> {
+    root: Arc<Root>,
+    flush: fn(&mut M, &Path) -> Task<()>,
+    open: fn(&mut M, &Path) -> Result<()>,
+    flushed: fn(&mut M, &Path),
+    import: fn(&mut M, &Path, &Path) -> Result<()>,
+    pub(super) fetch: fn(&mut M, &[u8]) -> Option<Task<()>>,
+    pub(super) read_from_disk: ReadFromDisk<M>,
+}
+
+struct Root {
+    dir: PathBuf,
+    /// The names of the histories that this process begins start with this.
+    prefix: String,
+    deleter: Arc<Pool>,
+}
+
+impl<M: Files> FileStore<M> {
+    pub(super) fn new(dir: PathBuf) -> Arc<Self> {
+        let (prefix, deleter) = (random_name(), Pool::new("floe-files", 1, Priority::Low));
+        Arc::new(Self {
+            root: Arc::new(Root { dir: std::path::absolute(&dir).unwrap_or(dir), prefix, deleter }),
+            flush: M::flush,
+            open: M::open,
+            flushed: M::flushed,
+            import: M::import,
+            fetch: M::fetch,
+            read_from_disk: M::read_from_disk,
+        })
+    }
+}
+
+fn random_name() -> String {
+    format!("{:016x}", random())
+}
+
+/// The directory of one history. Unless it is kept, it is deleted once neither its replica nor a job uses it.
+struct History {
+    root: Arc<Root>,
+    name: String,
+    dir: PathBuf,
+    is_kept: AtomicBool,
+    /// The size of the newest flush.
+    bytes: AtomicU64,
+    /// A durable flush that the machine hasn't been told of.
+    flushed: Mutex<Option<PathBuf>>,
+}
+
+impl History {
+    fn named(root: &Arc<Root>, shard: ShardId, name: String, is_kept: bool) -> Arc<Self> {
+        let dir = root.dir.join(shard.0.to_string()).join(&name);
+        let (bytes, flushed) = Default::default();
+        Arc::new(Self { root: root.clone(), name, dir, is_kept: is_kept.into(), bytes, flushed })
+    }
+
+    fn begin(root: &Arc<Root>, shard: ShardId, is_kept: bool) -> Arc<Self> {
+        Self::named(root, shard, format!("{}-{}", root.prefix, random_name()), is_kept)
+    }
+
+    fn keep(&self, is_kept: bool) {
+        self.is_kept.store(is_kept, Ordering::Relaxed);
+    }
+
+    /// Has `write` fill the directory `flush`, makes that the current one, and deletes all else in the history.
+    fn commit(&self, flush: &str, head: &DumpHead, results: &[u8], write: Task<()>) -> Result<()> {
+        let (dir, next) = (self.dir.join(flush), self.dir.join("CURRENT.new"));
+        let prepare = || -> Result<u64> {
+            fs::create_dir_all(&dir)?;
+            write()?;
+            let bytes = visit(&dir, &sync)?;
+            fs::write(&next, encode_dump_with(head, results, &Bytes::copy_from_slice(flush.as_bytes())))?;
+            // The file, its history, the shard's directory, the root, and the directory that holds the root.
+            next.ancestors().take(5).try_for_each(sync)?;
+            Ok(bytes)
+        };
+        let bytes = prepare().inspect_err(|_| delete(&dir))?;
+        fs::rename(&next, self.dir.join(CURRENT))?;
+        sync(&self.dir)?;
+        self.bytes.store(bytes, Ordering::Relaxed);
+        delete_within(&self.dir, |name| name != CURRENT && name != flush);
+        Ok(())
+    }
+
+    /// Deletes the shard's other histories that earlier processes have left behind.
+    fn delete_leftovers(&self) {
+        if let Some(shard_dir) = self.dir.parent() {
+            delete_within(shard_dir, |name| name != self.name && !name.starts_with(&self.root.prefix));
+        }
+    }
+
+    fn explain(&self, error: impl std::fmt::Display) -> String {
+        format!("{}: {error}", self.dir.display())
+    }
+}
+
+impl Drop for History {
+    fn drop(&mut self) {
+        if !*self.is_kept.get_mut() {
+            let dir = std::mem::take(&mut self.dir);
+            self.root.deleter.run_anyway(move || delete(&dir));
+        }
+    }
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Calls `each` for a path and for everything below it. Returns the size of the files.
+fn visit(path: &Path, each: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<u64> {
+    each(path)?;
+    let metadata = fs::symlink_metadata(path)?;
+    if !metadata.is_dir() {
+        return Ok(metadata.len());
+    }
+    fs::read_dir(path)?.map(|entry| visit(&entry?.path(), each)).sum()
+}
+
+fn delete(path: &Path) {
+    let deleted = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    if let Some(error) = deleted.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        tracing::warn!("{} is no longer needed, but can't be deleted: {error}", path.display());
+    }
+}
+
+fn delete_within(dir: &Path, is_unused: impl Fn(&str) -> bool) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(&is_unused) {
+            delete(&entry.path());
+        }
+    }
+}
+
+/// The histories of one replica.
+pub(super) struct ShardFiles<M> {
+    store: Arc<FileStore<M>>,
+    make: Make<M>,
+    shard: ShardId,
+    history: Arc<History>,
+    /// Histories that a leader's snapshot has replaced. The log names one of them until that snapshot is installed.
+    replaced: Vec<Arc<History>>,
+    incoming: Option<Arc<Incoming<M>>>,
+    /// The log position and the encoded session table of the flush that was opened at start.
+    pub(super) opened: Option<(DumpHead, Bytes)>,
+}
+
+impl<M: Machine> ShardFiles<M> {
+    pub(super) fn new(store: &Arc<FileStore<M>>, make: &Make<M>, shard: ShardId) -> Self {
+        let (store, make, history) = (store.clone(), make.clone(), History::begin(&store.root, shard, true));
+        Self { store, make, shard, history, replaced: Vec::new(), incoming: None, opened: None }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.history.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn flush(&mut self, machine: &mut M, head: &DumpHead, results: Bytes) -> Box<dyn Dump> {
+        self.opened = None;
+        let (history, name) = (self.history.clone(), random_name());
+        let write = (self.store.flush)(machine, &history.dir.join(&name));
+        Box::new(Flush { history, name, head: head.clone(), results, write })
+    }
+
+    pub(super) fn flush_ended(&self, machine: &mut M) {
+        let flushed = self.history.flushed.lock().take();
+        flushed.into_iter().for_each(|dir| (self.store.flushed)(machine, &dir));
+    }
+
+    /// The machine of the history with this name: the one that was just staged, or at start one from the disk.
+    pub(super) fn restore(&mut self, name: &[u8]) -> Result<M> {
+        self.opened = None;
+        if let Some(incoming) = self.incoming.take().filter(|it| it.history.name.as_bytes() == name) {
+            let machine = incoming.machine.lock().take().ok_or("the snapshot isn't staged yet")?;
+            incoming.history.keep(true);
+            self.replaced.push(std::mem::replace(&mut self.history, incoming.history.clone()));
+            return Ok(machine);
+        }
+        self.history = History::named(&self.store.root, self.shard, parse_name(name)?.into(), true);
+        self.open().map_err(|error| self.history.explain(error).into())
+    }
+
+    fn open(&mut self) -> Result<M> {
+        let current = fs::read(self.history.dir.join(CURRENT))?.into();
+        let (head, results, flush) =
+            open_dump_with(&current).map_err(|error| format!("{CURRENT}: {error}"))?;
+        let (dir, mut machine) = (self.history.dir.join(parse_name(&flush)?), (self.make)(self.shard));
+        self.history.bytes.store(visit(&dir, &|_| Ok(()))?, Ordering::Relaxed);
+        (self.store.open)(&mut machine, &dir)?;
+        self.opened = Some((head, results.encode()));
+        Ok(machine)
+    }
+
+    pub(super) fn stage(&mut self) -> Box<dyn Stage> {
+        let (store, make, shard) = (self.store.clone(), self.make.clone(), self.shard);
+        let history = History::begin(&store.root, shard, false);
+        let incoming = Arc::new(Incoming { store, make, shard, history, machine: Mutex::new(None) });
+        Box::new(Staging(self.incoming.insert(incoming).clone()))
+    }
+
+    pub(super) fn unstage(&mut self) {
+        self.incoming = None;
+    }
+
+    pub(super) fn installed(&mut self) {
+        self.replaced.drain(..).for_each(|history| history.keep(false));
+    }
+
+    pub(super) fn destroy(&mut self) {
+        self.installed();
+        self.history.keep(false);
+    }
+}
+
+fn parse_name(name: &[u8]) -> Result<&str> {
+    let is_name = !name.is_empty() && name.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+    if is_name {
+        Ok(std::str::from_utf8(name)?)
+    } else {
+        Err("it names no directory of a machine with files".into())
+    }
+}
+
+/// A flush as a snapshot. The snapshot's body is the name of the history.
+struct Flush {
+    history: Arc<History>,
+    name: String,
+    head: DumpHead,
+    results: Bytes,
+    write: Task<()>,
+}
+
+impl Dump for Flush {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let Self { history, name, head, results, write } = *self;
+        history
+            .commit(&name, &head, &results, write)
+            .map_err(|error| io::Error::other(history.explain(error)))?;
+        *history.flushed.lock() = Some(history.dir.join(name));
+        history.delete_leftovers();
+        out.write_all(history.name.as_bytes())
+    }
+}
+
+/// A leader's snapshot on its way into a new history.
+struct Incoming<M> {
+    store: Arc<FileStore<M>>,
+    make: Make<M>,
+    shard: ShardId,
+    history: Arc<History>,
+    /// The machine with the snapshot's state, once all chunks are staged.
+    machine: Mutex<Option<M>>,
+}
+
+impl<M: Machine> Incoming<M> {
+    fn append(&self, chunk: &[u8]) -> io::Result<()> {
+        fs::create_dir_all(&self.history.dir)?;
+        File::options().create(true).append(true).open(self.history.dir.join(RECEIVED))?.write_all(chunk)
+    }
+
+    fn import(&self, head: &DumpHead) -> Result<JobDone> {
+        // An empty snapshot has no chunk.
+        self.append(&[])?;
+        let (flush, import) = (random_name(), self.store.import);
+        let (received, dir) = (self.history.dir.join(RECEIVED), self.history.dir.join(&flush));
+        let (mut importer, target) = ((self.make)(self.shard), dir.clone());
+        // The log's record of this snapshot has the session table.
+        self.history.commit(
+            &flush,
+            head,
+            &[],
+            Box::new(move || import(&mut importer, &received, &target)),
+        )?;
+        let mut machine = (self.make)(self.shard);
+        (self.store.open)(&mut machine, &dir)?;
+        *self.machine.lock() = Some(machine);
+        Ok(JobDone::Staged(self.history.name.clone().into()))
+    }
+}
+
+struct Staging<M>(Arc<Incoming<M>>);
+
+impl<M: Machine> Stage for Staging<M> {
+    fn take(&mut self, part: Bytes) -> Job {
+        let incoming = self.0.clone();
+        Box::new(move || {
+            incoming.append(&part).map(|()| JobDone::Done).map_err(|error| incoming.history.explain(error))
+        })
+    }
+
+    fn finish(&mut self, head: &DumpHead) -> Job {
+        let (incoming, head) = (self.0.clone(), head.clone());
+        Box::new(move || incoming.import(&head).map_err(|error| incoming.history.explain(error)))
+    }
+}

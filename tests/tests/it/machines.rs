@@ -1,0 +1,378 @@
+//! A program's own state machine on real nodes: `floe::machine`, `Client::execute` and `Client::query`.
+
+use crate::elastic::{address, await_rest};
+use crate::processes::{GUARD, temp_dir};
+use floe::codec::{self, HEADER_LEN};
+use floe::machine::{Files, Machine, Machines, Result, Snapshot, Split, Task};
+use floe::transport::{Hello, REPLY_LEN};
+use floe::{
+    Answer, Bytes, Client, Consistency, Engine, EngineBuilder, KeyRange, NodeId, ReadError, ScanOptions,
+    ShardId, VALUE_BYTES_MAX, WriteError,
+};
+use floe_shard::{CommandHead, PeerBatch, PeerMessage, Request, Stamp};
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// Counters. The command `NAME [OPTION]` adds 1 and replies with the sum. A query returns the counter of its key.
+#[derive(Default)]
+pub struct Tally {
+    counts: BTreeMap<String, u64>,
+    /// The directory that was flushed or opened last.
+    dir: Option<PathBuf>,
+    is_fetched: Arc<AtomicBool>,
+}
+
+impl Tally {
+    fn text(&self) -> String {
+        self.counts.iter().map(|(name, count)| format!("{name} {count}\n")).collect()
+    }
+}
+
+impl Machine for Tally {
+    const NAME: &'static str = "tally";
+
+    fn apply(&mut self, _version: u64, command: &[u8]) -> Result<Bytes> {
+        let command = str::from_utf8(command)?;
+        let (name, option) = command.split_once(' ').unwrap_or((command, ""));
+        match option {
+            "bad" => return Err("a bad command".into()),
+            "cold" if !self.is_fetched.swap(false, Ordering::SeqCst) => return Err("not fetched".into()),
+            // An exactly-once client sends its second copy after a second.
+            "slow" => std::thread::sleep(Duration::from_millis(1500)),
+            _ => {}
+        }
+        let count = self.counts.entry(name.into()).or_default();
+        *count += 1;
+        Ok(option.parse().map_or(count.to_string().into(), |len| vec![0; len].into()))
+    }
+
+    fn read(&self, key: &[u8], query: &[u8]) -> Result<Bytes> {
+        match str::from_utf8(query)? {
+            "" => Ok(self.counts.get(str::from_utf8(key)?).unwrap_or(&0).to_string().into()),
+            "all" => Ok(self.text().into()),
+            len => Ok(vec![0; len.parse()?].into()),
+        }
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        Box::new(Bytes::from(self.text()))
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<()> {
+        assert!(self.counts.is_empty());
+        for line in str::from_utf8(snapshot)?.lines() {
+            let (name, count) = line.split_once(' ').ok_or("no counter")?;
+            self.counts.insert(name.into(), count.parse()?);
+        }
+        Ok(())
+    }
+}
+
+impl Split for Tally {
+    fn split(&self, _shard: ShardId, range: &KeyRange) -> Self {
+        let mut part = Self { counts: self.counts.clone(), ..Self::default() };
+        part.shrink(range);
+        part
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.counts.retain(|name, _| range.contains(name.as_bytes()));
+    }
+
+    fn keys<'a>(&self, command: &'a [u8]) -> Vec<&'a [u8]> {
+        command.split(|byte| *byte == b' ').take(1).collect()
+    }
+}
+
+impl Files for Tally {
+    fn flush(&mut self, dir: &Path) -> Task<()> {
+        let (file, text) = (dir.join("counts"), self.text());
+        Box::new(|| Ok(std::fs::write(file, text)?))
+    }
+
+    fn open(&mut self, dir: &Path) -> Result<()> {
+        self.flushed(dir);
+        self.restore(&std::fs::read(dir.join("counts"))?)
+    }
+
+    fn flushed(&mut self, dir: &Path) {
+        self.dir = Some(dir.into());
+    }
+
+    fn fetch(&mut self, command: &[u8]) -> Option<Task<()>> {
+        let is_fetched = self.is_fetched.clone();
+        let lacks = command.ends_with(b" cold") && !is_fetched.load(Ordering::SeqCst);
+        let task = move || {
+            is_fetched.store(true, Ordering::SeqCst);
+            Ok(())
+        };
+        lacks.then(|| Box::new(task) as Task<()>)
+    }
+
+    fn read_from_disk(&self, _key: &[u8], query: &[u8]) -> Option<Task<Bytes>> {
+        let dir = self.dir.clone();
+        let task = || Ok(std::fs::read(dir.ok_or("nothing is flushed")?.join("counts"))?.into());
+        (query == b"flushed").then(|| Box::new(task) as Task<Bytes>)
+    }
+}
+
+/// A node in `dir` whose shards are saved after 64 KiB of commands.
+fn node(dir: &Path, has_files: bool) -> EngineBuilder {
+    let machines = Machines::new(|_| Tally::default()).with_splits();
+    let machines = if has_files { machines.with_files(dir.join("tally")) } else { machines };
+    let builder = Engine::builder(dir).state_machine(machines.build()).set("shards", 1).set("cores", 1);
+    builder.configure(|config| {
+        *config = crate::elastic::small(config.clone());
+        (config.flush_log_bytes, config.log_bytes_max) = (64 << 10, 128 << 10);
+    })
+}
+
+/// Opens the founder with this index, of three.
+fn founder(dir: &Path, addresses: &[String; 3], at: usize, has_files: bool) -> Engine {
+    node(&dir.join(at.to_string()), has_files).founders(at as u64 + 1, (1..).zip(addresses)).open().unwrap()
+}
+
+fn connect(engine: &Engine) -> Client {
+    Client::connect(&[engine.address().unwrap()]).unwrap().with_timeout(GUARD)
+}
+
+fn add(client: &Client, name: &str) -> Bytes {
+    client.exactly_once().execute_blocking(name, name).unwrap().reply
+}
+
+/// Adds so often, with commands of 16 KiB.
+fn fill_log(client: &Client, name: &str, commands: u32) {
+    let (client, command) = (client.exactly_once(), format!("{name} {}", "x".repeat(16 << 10)));
+    (0..commands).for_each(|_| _ = client.execute_blocking(name, &command).unwrap());
+}
+
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let until = Instant::now() + GUARD;
+    while !holds() {
+        assert!(Instant::now() < until, "{what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+#[test]
+fn commands_and_queries_work_through_every_node_and_follow_a_split() {
+    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
+    let nodes = [0, 1, 2].map(|at| founder(dir.path(), &addresses, at, false));
+    await_rest(&nodes[0].client(), 3);
+    let clients = Vec::from_iter(nodes.iter().flat_map(|node| [node.client(), connect(node)]));
+    let mut versions = Vec::new();
+    for (count, client) in (1..).zip(&clients) {
+        let executed = client.execute_blocking("z", "z").unwrap();
+        assert_eq!(executed.reply, count.to_string());
+        versions.push(executed.version);
+        for consistency in [Consistency::Linearizable, Consistency::LinearizableLocal] {
+            let reads = clients.iter().map(|it| it.with_consistency(consistency).query_blocking("z", ""));
+            reads.for_each(|read| assert_eq!(read.unwrap(), count.to_string()));
+        }
+    }
+    assert!(versions.is_sorted_by(|one, next| one < next), "{versions:?}");
+    assert!(nodes.iter().filter(|node| node.metrics().forwarded > 0).count() >= 2);
+
+    add(&clients[0], "a");
+    clients[0].split_blocking("m").unwrap();
+    // The remote clients still have the route from before the split.
+    for client in &clients {
+        assert_eq!(client.query_blocking("z", "all").unwrap(), "z 6\n");
+        assert_eq!(client.query_blocking("a", "all").unwrap(), "a 1\n");
+        assert_eq!(client.execute_blocking("a", "z"), Err(WriteError::Rerouted));
+    }
+    assert_eq!(add(&clients[5], "z"), "7");
+
+    let [alone, others @ ..] = nodes;
+    let local = alone.client().with_consistency(Consistency::LinearizableLocal);
+    assert_eq!(local.query_blocking("z", "").unwrap(), "7");
+    drop(others);
+    let hasty = alone.client().with_timeout(Duration::from_millis(200));
+    eventually("without a majority, linearizable queries end", || hasty.query_blocking("z", "").is_err());
+    assert_eq!(alone.client().with_consistency(Consistency::ANY_AGE).query_blocking("z", "").unwrap(), "7");
+}
+
+#[test]
+fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
+    let dir = temp_dir();
+    let engine = node(dir.path(), false).listen(address()).open().unwrap();
+    for client in [engine.client(), connect(&engine), connect(&engine).exactly_once()] {
+        let is_refused =
+            |read: ReadError, why: &str| matches!(read, ReadError::Refused(it) if it.contains(why));
+        assert_eq!(client.execute_blocking("a", "a bad"), Err(WriteError::Refused("a bad command".into())));
+        assert!(is_refused(client.query_blocking("a", "x").unwrap_err(), "invalid digit"));
+        assert!(is_refused(client.get_blocking("a").unwrap_err(), "no rows"));
+        assert!(is_refused(client.scan_blocking(ScanOptions::default()).unwrap_err(), "no rows"));
+
+        assert_eq!(client.execute_blocking("a", "a 8192").unwrap().reply.len(), 8192);
+        for command in ["a 8193", "a 30000000"] {
+            let error = client.execute_blocking("a", command).unwrap_err();
+            assert!(matches!(error, WriteError::ReplyTooLong { .. }), "{error}");
+            assert!(!error.is_surely_not_done() && !error.is_retryable());
+        }
+        assert_eq!(client.query_blocking("a", VALUE_BYTES_MAX.to_string()).unwrap().len(), VALUE_BYTES_MAX);
+        assert!(is_refused(client.query_blocking("a", "30000000").unwrap_err(), "over the limit"));
+        assert!(matches!(
+            client.query_blocking("a", vec![0; VALUE_BYTES_MAX + 1]),
+            Err(ReadError::Invalid(_))
+        ));
+    }
+    assert_eq!(engine.client().query_blocking("a", "").unwrap(), "9");
+}
+
+#[test]
+fn the_built_in_store_refuses_queries() {
+    let dir = temp_dir();
+    let engine = Engine::open(crate::elastic::small(floe::Config::embedded(dir.path()))).unwrap();
+    engine.client().put_blocking("a", "1").unwrap();
+    // The get leaves a view that callers' threads read by themselves.
+    engine.client().get_blocking("a").unwrap();
+    let refusal = ReadError::Refused("the state machine answers no queries".into());
+    assert_eq!(engine.client().query_blocking("a", "b"), Err(refusal));
+}
+
+/// Sends the same exactly-once command each time, as a client does whose answer got lost.
+fn send_copy(engine: &Engine) -> Answer {
+    let stamp = Some(Stamp { handle: 7, number: u64::MAX / 2, lowest_open: u64::MAX / 2 });
+    let command = CommandHead { range_epoch: 1, wants_reply: true, stamp }.join(b"once");
+    let (request, remaining_ns) = (Request::Write { shard: ShardId(1), command }, GUARD.as_nanos() as u64);
+    let messages = vec![PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request }];
+    let mut stream = std::net::TcpStream::connect(engine.address().unwrap()).unwrap();
+    stream.write_all(&Hello::of_client(0).encode()).unwrap();
+    stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
+    stream.write_all(&codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat()).unwrap();
+    let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
+    stream.read_exact(&mut header).unwrap();
+    body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
+    stream.read_exact(&mut body).unwrap();
+    match codec::decode(Bytes::from_owner(body)).unwrap().messages.remove(0) {
+        PeerMessage::Answer { answer, .. } => answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_repeated_command_returns_its_first_reply_also_after_a_snapshot_and_a_restart() {
+    for has_files in [false, true] {
+        let dir = temp_dir();
+        let open = || node(dir.path(), has_files).listen(address()).open().unwrap();
+        let engine = open();
+        assert_eq!(connect(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
+        let first = send_copy(&engine);
+        assert!(matches!(&first, Answer::Value(Some(reply)) if reply.value == "1"), "{first:?}");
+        assert_eq!(add(&engine.client(), "once"), "2");
+        assert_eq!(send_copy(&engine), first);
+        fill_log(&engine.client(), "b", 20);
+        eventually("the shard is saved", || engine.status().shards[0].flushed > 10);
+        drop(engine);
+        let engine = open();
+        assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 1\nb 20\nonce 2\n");
+        assert_eq!(send_copy(&engine), first);
+    }
+}
+
+#[test]
+fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restart() {
+    for has_files in [false, true] {
+        let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
+        let open = |at| founder(dir.path(), &addresses, at, has_files);
+        let [first, second, third] = [0, 1, 2].map(open);
+        await_rest(&first.client(), 3);
+        let read = |engine: &Engine, key: &str| {
+            engine
+                .client()
+                .with_consistency(Consistency::LinearizableLocal)
+                .query_blocking(key, "all")
+                .unwrap()
+        };
+        fill_log(&first.client(), "a", 10);
+        eventually("the follower has a state of its own", || third.status().shards[0].flushed > 3);
+        drop(third);
+        fill_log(&first.client(), "z", 60);
+        let third = open(2);
+        assert_eq!(read(&third, "a"), "a 10\nz 60\n");
+        eventually("a snapshot is installed", || third.metrics().snapshots_installed > 0);
+        if has_files {
+            eventually("the replaced files are deleted", || {
+                entries(&dir.path().join("2/tally/1")).len() == 1
+            });
+        }
+        first.client().split_blocking("m").unwrap();
+        assert_eq!(add(&third.client(), "z"), "61");
+        drop((first, second, third));
+        for engine in &[0, 1, 2].map(open) {
+            assert_eq!([read(engine, "a"), read(engine, "z")], ["a 10\n", "z 61\n"]);
+        }
+    }
+}
+
+#[test]
+fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted() {
+    let dir = temp_dir();
+    let (open, shard_dir) = (|| node(dir.path(), true).open(), dir.path().join("tally/1"));
+    let leftover = shard_dir.join("0-0");
+    std::fs::create_dir_all(&leftover).unwrap();
+    let engine = open().unwrap();
+    let client = engine.client();
+    assert_eq!(
+        client.query_blocking("a", "flushed"),
+        Err(ReadError::Unavailable("nothing is flushed".into()))
+    );
+    assert_eq!([(); 2].map(|()| client.execute_blocking("a", "a cold").unwrap().reply), ["1", "2"]);
+    fill_log(&client, "b", 30);
+    eventually("a flush is read", || {
+        client.query_blocking("a", "flushed").is_ok_and(|it| it.starts_with(b"a 2"))
+    });
+    eventually(
+        "one flush and `CURRENT` are left",
+        || matches!(&entries(&shard_dir)[..], [history] if *history != leftover && entries(history).len() == 2),
+    );
+    drop(engine);
+
+    let history = entries(&shard_dir).into_iter().find(|history| history.join("CURRENT").exists()).unwrap();
+    std::fs::write(history.join("CURRENT"), "damaged").unwrap();
+    let error = open().map(drop).unwrap_err().to_string();
+    assert!(error.contains(&format!("{}: CURRENT", history.display())), "{error}");
+}
+
+/// A flush becomes the current one before the log has its record. A crash may come in between.
+#[test]
+fn files_that_are_ahead_of_the_log_get_no_command_twice() {
+    let dir = temp_dir();
+    let open = || node(dir.path(), true).listen(address()).open().unwrap();
+    let engine = open();
+    fill_log(&engine.client(), "a", 5);
+    eventually("the shard is saved", || engine.status().shards[0].flushed > 3);
+    drop(engine);
+    let (older, newer) = (temp_dir(), dir.path().join("tally"));
+
+    // The log and the snapshots of a run without flushes, with the files of a run that has flushed the same commands.
+    let lazy =
+        |config: &mut floe::Config| (config.flush_log_bytes, config.log_bytes_max) = (64 << 20, 128 << 20);
+    let engine = node(dir.path(), true).listen(address()).configure(lazy).open().unwrap();
+    fill_log(&engine.client(), "a", 10);
+    let first = send_copy(&engine);
+    let saved = engine.status().shards[0].flushed;
+    drop(engine);
+    let copy = |from: &Path, to: &Path| {
+        assert!(std::process::Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
+    };
+    copy(dir.path(), older.path());
+    let engine = open();
+    eventually("the shard is saved again", || engine.status().shards[0].flushed > saved);
+    drop(engine);
+    std::fs::remove_dir_all(older.path().join("tally")).unwrap();
+    copy(&newer, &older.path().join("tally"));
+
+    let engine = node(older.path(), true).listen(address()).open().unwrap();
+    assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 15\nonce 1\n");
+    assert_eq!(send_copy(&engine), first);
+}
