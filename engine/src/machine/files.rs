@@ -1,7 +1,7 @@
 //! The directories of machines with [`Files`], and what keeps them consistent through a crash.
 //!
 //! ```text
-//! <dir>/<shard>/<history>/CURRENT     a snapshot file: log position, session table, and the name of a flush as its body
+//! <dir>/<shard>/<history>/CURRENT     a snapshot file: log position, session table, and a flush's name as its body
 //! <dir>/<shard>/<history>/<flush>/    the machine's files
 //! ```
 //!

@@ -178,8 +178,8 @@ pub trait StateMachine: Send {
     }
 
     /// Whether [`StateMachine::flush_with`] may be given results up to about `sessions.shard_bytes_max`, and always
-    /// less than 34 MiB. If not, the shard's sessions don't expire, and beyond 64 KiB the one that has been idle longest
-    /// is forgotten. It must be the same on all nodes.
+    /// less than 34 MiB. If not, the shard's sessions don't expire, and beyond 64 KiB the one that has been idle
+    /// longest is forgotten. It must be the same on all nodes.
     fn takes_long_results(&self) -> bool {
         !self.has_files()
     }

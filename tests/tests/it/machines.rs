@@ -91,7 +91,12 @@ impl Split for Tally {
 impl Files for Tally {
     fn flush(&mut self, dir: &Path) -> Task<()> {
         let (file, text) = (dir.join("counts"), self.text());
-        Box::new(|| Ok(std::fs::write(file, text)?))
+        let node = dir.ancestors().nth(4).unwrap().to_owned();
+        Box::new(move || {
+            // Once a test has made `hidden`, the snapshot that names this flush can't be saved.
+            _ = std::fs::rename(node.join("dump"), node.join("hidden/dump"));
+            Ok(std::fs::write(file, text)?)
+        })
     }
 
     fn open(&mut self, dir: &Path) -> Result<()> {
@@ -351,28 +356,18 @@ fn files_that_are_ahead_of_the_log_get_no_command_twice() {
     let engine = open();
     fill_log(&engine.client(), "a", 5);
     eventually("the shard is saved", || engine.status().shards[0].flushed > 3);
-    drop(engine);
-    let (older, newer) = (temp_dir(), dir.path().join("tally"));
-
-    // The log and the snapshots of a run without flushes, with the files of a run that has flushed the same commands.
-    let lazy =
-        |config: &mut floe::Config| (config.flush_log_bytes, config.log_bytes_max) = (64 << 20, 128 << 20);
-    let engine = node(dir.path(), true).listen(address()).configure(lazy).open().unwrap();
-    fill_log(&engine.client(), "a", 10);
+    let (saved, hidden) = (engine.status().shards[0].flushed, dir.path().join("hidden"));
+    std::fs::create_dir(&hidden).unwrap();
     let first = send_copy(&engine);
-    let saved = engine.status().shards[0].flushed;
+    fill_log(&engine.client(), "a", 10);
+    let flushed = || engine.client().query_blocking("a", "flushed");
+    eventually("the files have the command", || flushed().is_ok_and(|it| it.ends_with(b"once 1\n")));
+    assert_eq!(engine.status().shards[0].flushed, saved);
     drop(engine);
-    let copy = |from: &Path, to: &Path| {
-        assert!(std::process::Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
-    };
-    copy(dir.path(), older.path());
-    let engine = open();
-    eventually("the shard is saved again", || engine.status().shards[0].flushed > saved);
-    drop(engine);
-    std::fs::remove_dir_all(older.path().join("tally")).unwrap();
-    copy(&newer, &older.path().join("tally"));
+    std::fs::rename(hidden.join("dump"), dir.path().join("dump")).unwrap();
+    std::fs::remove_dir(hidden).unwrap();
 
-    let engine = node(older.path(), true).listen(address()).open().unwrap();
+    let engine = open();
     assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 15\nonce 1\n");
     assert_eq!(send_copy(&engine), first);
 }
