@@ -1,6 +1,6 @@
 //! A program's own state machine on real nodes: `floe::machine`, `Client::execute` and `Client::query`.
 
-use crate::elastic::{address, await_rest};
+use crate::elastic::{address, await_rest, small};
 use crate::processes::{GUARD, temp_dir};
 use floe::codec::{self, HEADER_LEN};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Split, Task};
@@ -131,7 +131,7 @@ fn node(dir: &Path, has_files: bool) -> EngineBuilder {
     let machines = if has_files { machines.with_files(dir.join("tally")) } else { machines };
     let builder = Engine::builder(dir).state_machine(machines.build()).set("shards", 1).set("cores", 1);
     builder.configure(|config| {
-        *config = crate::elastic::small(config.clone());
+        *config = small(config.clone());
         (config.flush_log_bytes, config.log_bytes_max) = (64 << 10, 128 << 10);
     })
 }
@@ -236,12 +236,15 @@ fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
 #[test]
 fn the_built_in_store_refuses_queries() {
     let dir = temp_dir();
-    let engine = Engine::open(crate::elastic::small(floe::Config::embedded(dir.path()))).unwrap();
+    let engine = Engine::builder(dir.path()).listen(address()).configure(|it| *it = small(it.clone()));
+    let engine = engine.open().unwrap();
     engine.client().put_blocking("a", "1").unwrap();
-    // The get leaves a view that callers' threads read by themselves.
-    engine.client().get_blocking("a").unwrap();
-    let refusal = ReadError::Refused("the state machine answers no queries".into());
-    assert_eq!(engine.client().query_blocking("a", "b"), Err(refusal));
+    for client in [engine.client(), connect(&engine)] {
+        // The get leaves a view, from which other threads than the core serve reads.
+        client.get_blocking("a").unwrap();
+        let refusal = ReadError::Refused("the state machine answers no queries".into());
+        assert_eq!(client.query_blocking("a", "b"), Err(refusal));
+    }
 }
 
 /// Sends the same exactly-once command each time, as a client does whose answer got lost.
