@@ -1,25 +1,25 @@
-//! The modules of `engine/src`: a folder each, with a file of its name beside it. They depend on each other in one
-//! direction.
+//! The modules of `engine/src` and `bench/src`: a folder each, with a file of its name beside it. They depend on each
+//! other in one direction.
 
 use super::{Source, offenders, sources};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ENGINE: &str = "engine/src/";
 
-/// The module that a file of production code is in.
-fn module(source: &Source) -> Option<&str> {
-    let path = source.path.strip_prefix(ENGINE).filter(|_| !source.is_test)?;
+/// The module below `root` that a file of production code is in.
+fn module<'a>(root: &str, source: &'a Source) -> Option<&'a str> {
+    let path = source.path.strip_prefix(root).filter(|_| !source.is_test)?;
     let module = path.split('/').next()?.trim_end_matches(".rs");
     (!["lib", "bin"].contains(&module)).then_some(module)
 }
 
 /// The modules that each module imports.
-fn named() -> BTreeMap<String, BTreeSet<String>> {
+fn named(root: &str) -> BTreeMap<String, BTreeSet<String>> {
     let sources = sources();
-    let modules: BTreeSet<&str> = sources.iter().filter_map(module).collect();
+    let modules: BTreeSet<&str> = sources.iter().filter_map(|source| module(root, source)).collect();
     let mut named = BTreeMap::<String, BTreeSet<String>>::new();
     for source in &sources {
-        let Some(from) = module(source) else { continue };
+        let Some(from) = module(root, source) else { continue };
         for (_, line) in &source.lines {
             let code = line.split("//").next().unwrap_or(line);
             for rest in code.split("crate::").skip(1) {
@@ -36,8 +36,13 @@ fn named() -> BTreeMap<String, BTreeSet<String>> {
 
 #[test]
 fn modules_depend_on_each_other_in_one_direction() {
-    let mut named = named();
-    assert!(named["driver"].contains("worker"), "imports are found: {named:?}");
+    assert_no_circle(named(ENGINE), "driver", "worker");
+    assert_no_circle(named("bench/src/"), "cluster", "load");
+}
+
+/// `from` is known to import `to`.
+fn assert_no_circle(mut named: BTreeMap<String, BTreeSet<String>>, from: &str, to: &str) {
+    assert!(named[from].contains(to), "imports are found: {named:?}");
     // Removes each module that names none of the remaining ones, until only cycles remain.
     while let Some(module) = named
         .iter()
@@ -65,7 +70,7 @@ fn a_core_knows_no_clock_thread_or_unordered_map() {
     ];
     let found = offenders(|source, code| {
         let is_pure =
-            module(source).is_some_and(|module| ["worker", "meta", "wal", "seam"].contains(&module));
+            module(ENGINE, source).is_some_and(|module| ["worker", "meta", "wal", "seam"].contains(&module));
         is_pure && words.iter().any(|word| code.contains(word))
     });
     assert!(found.is_empty(), "the core's own code gets time and I/O through the seam: {found:#?}");
