@@ -74,6 +74,7 @@ mod machine_kind;
 pub mod meta;
 pub mod metrics;
 pub mod offline;
+mod old_paths;
 pub mod open_files;
 mod pool;
 #[doc(hidden)]
@@ -118,38 +119,8 @@ pub use seam::StartReport;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
 pub use worker::MachineFactory;
 
-// Paths of the first release, kept for programs that use them.
 #[doc(hidden)]
-pub mod boot {
-    pub use crate::boot_record::*;
-    pub use crate::worker::boot::*;
-}
-#[doc(hidden)]
-pub use access::{held_views, mailbox, read_cell};
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use cli::rows;
-#[doc(hidden)]
-pub use client::scan;
-#[doc(hidden)]
-pub use driver::probe;
-#[doc(hidden)]
-pub use seam::disk;
-#[doc(hidden)]
-pub use transport::gateway;
-#[doc(hidden)]
-pub use worker::{requests, routing, settle, start};
-#[doc(hidden)]
-pub mod dumps {
-    pub use crate::worker::snapshots::{
-        SNAPSHOT_DIR as DUMP_DIR, Snapshots as Dumps, snapshot_name as dump_name, snapshot_path as dump_path,
-        snapshot_shard as dump_shard,
-    };
-}
-#[doc(hidden)]
-pub mod running {
-    pub use crate::worker::core::Core as Running;
-}
+pub use old_paths::*;
 
 pub use bytes::Bytes;
 pub use floe_raft::{ConfigError, Mark, Membership, ReplicaId};

@@ -5,6 +5,7 @@ use floe_shard::{NodeId, ShardId};
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -19,7 +20,10 @@ macro_rules! is_gauge {
 }
 
 macro_rules! numbers {
-    ($($(#[doc = $doc:literal])* $kind:ident $name:ident,)*) => {
+    (
+        released { $($(#[doc = $doc:literal])* $kind:ident $name:ident,)* }
+        added { $($(#[doc = $added_doc:literal])* $added_kind:ident $added:ident,)* }
+    ) => {
         /// One core's numbers: counters, which only grow, and gauges.
         #[derive(Default)]
         pub struct CoreMetrics {
@@ -32,14 +36,37 @@ macro_rules! numbers {
             pub turn_lengths: TurnLengths,
             /// The leading node of each shard, as far as this core knows it.
             pub leaders: Mutex<BTreeMap<ShardId, Option<NodeId>>>,
-            /// Rises with every change of `leaders`.
-            pub leader_changes: AtomicU64,
             /// Why the core has failed, if it has.
             pub failure: OnceLock<String>,
             /// What the node's operator should know while the node has no replicas. Core 0 writes it.
             pub notice: Mutex<Option<Notice>>,
         }
 
+        /// A core's numbers that were added after release 0.2.0. [`CoreMetrics`] dereferences to them.
+        #[derive(Default)]
+        #[non_exhaustive]
+        pub struct AddedMetrics {
+            $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
+            /// Rises with every change of [`CoreMetrics::leaders`].
+            pub leader_changes: AtomicU64,
+        }
+
+        totals! { $($(#[doc = $doc])* $kind $name,)* $($(#[doc = $added_doc])* $added_kind $added,)* }
+    };
+}
+
+/// Programs may build a [`CoreMetrics`] by a literal, so it can't get new fields. The new ones are therefore kept in
+/// the private part of one of its fields.
+impl Deref for CoreMetrics {
+    type Target = AddedMetrics;
+
+    fn deref(&self) -> &AddedMetrics {
+        &self.turn_lengths.added
+    }
+}
+
+macro_rules! totals {
+    ($($(#[doc = $doc:literal])* $kind:ident $name:ident,)*) => {
         /// The numbers of all cores of a node added up at one moment.
         #[derive(Clone, Debug)]
         #[non_exhaustive]
@@ -90,84 +117,90 @@ macro_rules! numbers {
 }
 
 numbers! {
-    /// Requests accepted from this node's clients.
-    counter requests,
-    /// Requests under way now.
-    gauge requests_pending,
-    /// Requests refused because a bound was reached.
-    counter busy,
-    /// Requests forwarded to another node.
-    counter forwarded,
-    /// Commands proposed to the replicas that lead here.
-    counter proposals,
-    /// Entries that became committed on this node's replicas.
-    counter commits,
-    /// Entries applied to this node's state machines.
-    counter applied,
-    /// Replicas that are stalled: they apply nothing although entries are committed, or can't go on before a restart.
-    gauge replicas_standing,
-    /// Elections that replicas of this node began.
-    counter elections,
-    /// Elections that replicas of this node began because their leader asked them to, to stop its node or to spread
-    /// leaders.
-    counter hand_overs,
-    /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
-    /// support.
-    counter support_lapses,
-    /// Epochs of other cores' support. One begins when a core starts, or has voted against a leader of this node.
-    counter support_epochs,
-    /// Shards that are led here and have heartbeats of their own: somebody waits for their followers, or a member
-    /// runs an older release.
-    gauge groups_retrying,
-    /// Shards that are led here and have a follower that is still to be brought up to date.
-    gauge groups_settling,
-    /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
-    counter snapshots_installed,
-    /// Flushes put off by a second because tables waited for compaction.
-    counter flushes_postponed,
-    /// Linearizable reads served.
-    counter reads,
-    /// ReadIndex rounds that confirmed linearizable reads.
-    counter read_rounds,
-    /// How often a core stopped leading because its log's disk didn't answer.
-    counter wal_stuck,
-    /// WAL frames written: each is one synced write.
-    counter wal_writes,
-    /// Bytes of WAL frames written.
-    counter wal_bytes,
-    /// Log entries in WAL frames written.
-    counter wal_entries,
-    /// Bytes that wait for their WAL write.
-    gauge wal_queued_bytes,
-    /// Bytes that the disk of the data directory has left.
-    gauge disk_free_bytes,
-    /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
-    /// accepted.
-    gauge disk_full,
-    /// Bytes of the log's segment files.
-    gauge wal_disk_bytes,
-    /// Bytes of shards' logs in memory.
-    gauge log_memory_bytes,
-    /// Bytes in memory of the results that shards keep of exactly-once writes.
-    gauge session_bytes,
-    /// Bytes in memory that aren't in tables yet, or that readers of an older state still hold.
-    gauge write_buffer_bytes,
-    /// Frames sent to peers.
-    counter frames_sent,
-    /// Bytes of frames sent to peers.
-    counter bytes_sent,
-    /// Frames received from peers.
-    counter frames_received,
-    /// Raft messages that were refused because no working replica sends them: one of the peers is faulty.
-    counter messages_refused,
-    /// Answers to forwarded requests that were refused because they don't fit the request: one of the peers is faulty.
-    counter answers_refused,
-    /// Frames dropped because a peer's send queue was full.
-    counter frames_dropped,
-    /// How often a file or connection had to wait because this process had no file descriptor left.
-    counter descriptors_lacked,
-    /// Turns that the cores have made.
-    counter turns,
+    released {
+        /// Requests accepted from this node's clients.
+        counter requests,
+        /// Requests under way now.
+        gauge requests_pending,
+        /// Requests refused because a bound was reached.
+        counter busy,
+        /// Requests forwarded to another node.
+        counter forwarded,
+        /// Commands proposed to the replicas that lead here.
+        counter proposals,
+        /// Entries that became committed on this node's replicas.
+        counter commits,
+        /// Entries applied to this node's state machines.
+        counter applied,
+        /// Replicas that are stalled: they apply nothing although entries are committed, or can't go on before a
+        /// restart.
+        gauge replicas_standing,
+        /// Elections that replicas of this node began.
+        counter elections,
+        /// Elections that replicas of this node began because their leader asked them to, to stop its node or to spread
+        /// leaders.
+        counter hand_overs,
+        /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
+        counter dumps_installed,
+        /// Flushes put off by a second because tables waited for compaction.
+        counter flushes_postponed,
+        /// Linearizable reads served.
+        counter reads,
+        /// ReadIndex rounds that confirmed linearizable reads.
+        counter read_rounds,
+        /// How often a core stopped leading because its log's disk didn't answer.
+        counter wal_stuck,
+        /// WAL frames written: each is one synced write.
+        counter wal_writes,
+        /// Bytes of WAL frames written.
+        counter wal_bytes,
+        /// Log entries in WAL frames written.
+        counter wal_entries,
+        /// Bytes that wait for their WAL write.
+        gauge wal_queued_bytes,
+        /// Bytes that the disk of the data directory has left.
+        gauge disk_free_bytes,
+        /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
+        /// accepted.
+        gauge disk_full,
+        /// Bytes of the log's segment files.
+        gauge wal_disk_bytes,
+        /// Bytes of shards' logs in memory.
+        gauge log_memory_bytes,
+        /// Bytes in memory that aren't in tables yet, or that readers of an older state still hold.
+        gauge write_buffer_bytes,
+        /// Frames sent to peers.
+        counter frames_sent,
+        /// Bytes of frames sent to peers.
+        counter bytes_sent,
+        /// Frames received from peers.
+        counter frames_received,
+        /// Raft messages that were refused because no working replica sends them: one of the peers is faulty.
+        counter messages_refused,
+        /// Answers to forwarded requests that were refused because they don't fit the request: one of the peers is
+        /// faulty.
+        counter answers_refused,
+        /// Frames dropped because a peer's send queue was full.
+        counter frames_dropped,
+        /// How often a file or connection had to wait because this process had no file descriptor left.
+        counter descriptors_lacked,
+        /// Turns that the cores have made.
+        counter turns,
+    }
+    added {
+        /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
+        /// support.
+        counter support_lapses,
+        /// Epochs of other cores' support. One begins when a core starts, or has voted against a leader of this node.
+        counter support_epochs,
+        /// Shards that are led here and have heartbeats of their own: somebody waits for their followers, or a member
+        /// runs an older release.
+        gauge groups_retrying,
+        /// Shards that are led here and have a follower that is still to be brought up to date.
+        gauge groups_settling,
+        /// Bytes in memory of the results that shards keep of exactly-once writes.
+        gauge session_bytes,
+    }
 }
 
 /// Upper bounds of the buckets in which turns are counted, in nanoseconds. One more bucket holds longer ones. For
@@ -191,6 +224,8 @@ const TURN_BUCKETS: usize = TURN_BOUNDS_NS.len() + 1;
 pub struct TurnLengths {
     counts: [AtomicU64; TURN_BUCKETS],
     sum_ns: AtomicU64,
+    /// Unrelated to turns; see the `Deref` of [`CoreMetrics`].
+    added: AddedMetrics,
 }
 
 /// A reading of [`TurnLengths`].

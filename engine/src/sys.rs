@@ -9,7 +9,7 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sockopt};
 use rustix::process::{Resource, Rlimit, getrlimit};
 use rustix::thread::CpuSet;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::Path;
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
 
 /// Hands a descriptor to a runtime's type.
 #[cfg(feature = "glommio")]
-pub(crate) fn adopt<T: std::os::fd::FromRawFd>(descriptor: OwnedFd) -> T {
+pub(crate) fn adopt<T: std::os::fd::FromRawFd>(descriptor: std::os::fd::OwnedFd) -> T {
     // SAFETY: the descriptor is open and nobody else's: `into_raw_fd` gave up its ownership.
     unsafe { T::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(descriptor)) }
 }

@@ -67,6 +67,7 @@ fn a_program_of_the_first_release_works() {
         (engine.start_report(), engine.metrics(), engine.status());
     assert_eq!((report.boot_epoch, report.torn_bytes), (1, 0));
     assert!(metrics.commits > 0 && !metrics.request_latency.is_empty() && !metrics.counters().is_empty());
+    assert_eq!(metrics.dumps_installed, 0);
     let (cores, replicas): (&[CoreStatus], &[ReplicaStatus]) = (&status.cores, &status.shards);
     assert!(cores.iter().all(|core| core.runs) && replicas.iter().all(|replica| replica.fault.is_empty()));
     let leaders: BTreeMap<ShardId, Option<NodeId>> = engine.leaders();

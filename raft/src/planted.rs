@@ -102,17 +102,17 @@ pub enum Planted {
     /// What was read for a command's conditions answers later ones, too.
     FetchedOutlivesCommand,
     /// A snapshot lacks the last row.
-    SnapshotLosesRow,
+    DumpLosesRow,
     /// A snapshot says that it is older than it is: what it holds is applied again.
-    SnapshotMarkTooOld,
+    DumpMarkTooOld,
     /// The log is cut before the snapshot's name is durable.
-    SnapshotNameNotSynced,
+    DumpNameNotSynced,
     /// A transferred snapshot counts before its record is durable.
     InstallBeforeRecord,
     /// Nobody checks a snapshot's checksums.
-    SnapshotNotChecked,
+    DumpNotChecked,
     /// Snapshots that nothing names stay for ever.
-    StraySnapshotsKept,
+    StrayDumpsKept,
     /// What a machine's files hold is applied again, if they are ahead of the snapshot that names them.
     FilesAheadReplayed,
     /// Files of the state that a transferred one replaces go before the record of that is durable.
@@ -162,9 +162,9 @@ pub enum Planted {
     /// A data directory that asks to join once more gets another number.
     JoinedTwice,
     /// A replica names a snapshot from after a split before the new shard has committed anything.
-    SnapshotBeforeSplitEnds,
+    DumpBeforeSplitEnds,
     /// A follower gets a snapshot from after a split before the new shard has committed anything.
-    SnapshotSkipsSplit,
+    DumpSkipsSplit,
     /// A split that is replayed brings back a replica that was destroyed.
     HalfIgnoresTombstone,
     /// A split that is replayed takes the place of a living replica.
@@ -180,7 +180,7 @@ pub enum Planted {
     /// A shard that was split off doesn't get the results of exactly-once writes.
     ResultsNotInherited,
     /// Snapshots lack the results of exactly-once writes.
-    ResultsNotSaved,
+    ResultsNotDumped,
     /// The horizon doesn't rise when a client session's results are dropped.
     HorizonStays,
     /// An exactly-once write with the wrong range epoch is noted as if it had a result.
@@ -236,12 +236,12 @@ impl Planted {
         Self::PageOfCurrentState,
         Self::FetchedPushedOut,
         Self::FetchedOutlivesCommand,
-        Self::SnapshotLosesRow,
-        Self::SnapshotMarkTooOld,
-        Self::SnapshotNameNotSynced,
+        Self::DumpLosesRow,
+        Self::DumpMarkTooOld,
+        Self::DumpNameNotSynced,
         Self::InstallBeforeRecord,
-        Self::SnapshotNotChecked,
-        Self::StraySnapshotsKept,
+        Self::DumpNotChecked,
+        Self::StrayDumpsKept,
         Self::FilesAheadReplayed,
         Self::FormerFilesGone,
         Self::FilesGoneBeforeTombstone,
@@ -265,8 +265,8 @@ impl Planted {
         Self::MetaBornTwice,
         Self::MetaTombstoneIgnored,
         Self::JoinedTwice,
-        Self::SnapshotBeforeSplitEnds,
-        Self::SnapshotSkipsSplit,
+        Self::DumpBeforeSplitEnds,
+        Self::DumpSkipsSplit,
         Self::HalfIgnoresTombstone,
         Self::HalfReplacesReplica,
         Self::SplitKeepsEpoch,
@@ -274,7 +274,7 @@ impl Planted {
         Self::CommitToldEarly,
         Self::VersionsBeginAnew,
         Self::ResultsNotInherited,
-        Self::ResultsNotSaved,
+        Self::ResultsNotDumped,
         Self::HorizonStays,
         Self::RefusalNoted,
         Self::DoubtForgotten,

@@ -419,7 +419,7 @@ impl Core {
         set(&metrics.applied, shard.applied);
         set(&metrics.elections, shard.elections);
         set(&metrics.hand_overs, shard.hand_overs);
-        set(&metrics.snapshots_installed, shard.installs);
+        set(&metrics.dumps_installed, shard.installs);
         set(&metrics.flushes_postponed, shard.flushes_postponed);
         set(&metrics.reads, shard.reads);
         set(&metrics.read_rounds, shard.read_rounds);

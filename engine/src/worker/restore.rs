@@ -149,7 +149,7 @@ pub(crate) fn restore(
     found: FoundShard,
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
-    let FoundShard { mut state, snapshot, moved } = found;
+    let FoundShard { mut state, dump: snapshot, moved } = found;
     let (shard, mut machine, mut results) = (state.shard, config.machine(state.shard), Results::default());
     if let Some(snapshot) = snapshot {
         let name = crate::worker::snapshots::snapshot_name(state.shard, state.replica, state.generation);

@@ -133,7 +133,7 @@ impl Snapshots {
                     (temporary(shard, replica, generation), snapshot_path(shard, replica, generation));
                 (Step::Rename(len), DiskCall::Rename { from, to })
             }
-            (Step::Rename(len), _) if is_planted(Planted::SnapshotNameNotSynced) => {
+            (Step::Rename(len), _) if is_planted(Planted::DumpNameNotSynced) => {
                 return multi.dump_saved(shard, replica, generation, Ok(len));
             }
             (Step::Rename(len), _) => (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() }),

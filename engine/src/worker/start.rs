@@ -23,7 +23,7 @@ pub struct FoundShard {
     /// The shard's state in the log.
     pub state: ShardState,
     /// The snapshot that the log names, if it names one.
-    pub snapshot: Option<Bytes>,
+    pub dump: Option<Bytes>,
     /// Whether the state comes from another stream than this core's.
     pub moved: bool,
 }
@@ -145,10 +145,7 @@ impl Start {
                 });
                 if state.replica.get() >= lowest && newer {
                     let state = ShardState { lowest_replica: lowest, ..state.clone() };
-                    best.insert(
-                        shard,
-                        FoundShard { state, snapshot: None, moved: stream != self.own_stream },
-                    );
+                    best.insert(shard, FoundShard { state, dump: None, moved: stream != self.own_stream });
                 }
             }
         }
@@ -179,7 +176,7 @@ impl Start {
         match (load, done) {
             (Load::List, DiskDone::Listed(entries)) => self.load_snapshots(&entries, calls),
             (Load::Dump { at, len }, DiskDone::Read(bytes)) if bytes.len() == len => {
-                self.found[at].snapshot = Some(bytes);
+                self.found[at].dump = Some(bytes);
                 Ok(())
             }
             (Load::Dump { at, len }, DiskDone::Read(bytes)) => Err(Failure::Disk(format!(
@@ -206,7 +203,7 @@ impl Start {
                     let len = usize::try_from(entry.len).expect("files fit the address space");
                     self.issue(Load::Dump { at, len }, DiskCall::Read { path, offset: 0, len }, calls);
                 }
-                None if is_planted(Planted::StraySnapshotsKept) => {}
+                None if is_planted(Planted::StrayDumpsKept) => {}
                 None if snapshot_shard(&entry.name)
                     .is_some_and(|shard| shard.core(self.cores) == self.core) =>
                 {

@@ -157,7 +157,7 @@ impl StateMachine for MemoryStore {
     /// Shares the rows. What is put before the snapshot is written copies what it touches.
     fn dump(&self) -> Box<dyn Dump> {
         let mut rows = self.rows.clone();
-        if is_planted(Planted::SnapshotLosesRow)
+        if is_planted(Planted::DumpLosesRow)
             && let Some((key, _)) = self.rows.last()
         {
             rows.remove(key);

@@ -47,7 +47,8 @@ fn head_bytes_max(version: u32) -> usize {
 #[non_exhaustive]
 pub enum DumpError {
     /// It doesn't begin as a snapshot does.
-    NotASnapshot,
+    #[doc(alias = "NotASnapshot")]
+    NotADump,
     /// Written by another version.
     Version(u32),
     /// It ends within its head, or before its checksum.
@@ -69,7 +70,7 @@ pub enum DumpError {
 impl fmt::Display for DumpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotASnapshot => write!(f, "not a snapshot"),
+            Self::NotADump => write!(f, "not a snapshot"),
             Self::Version(version) => write!(f, "a snapshot of version {version}, not known here"),
             Self::Length { is } => write!(f, "{is} bytes are too few for a snapshot"),
             Self::Checksum { is, should } => write!(f, "checksum {is:016x} instead of {should:016x}"),
@@ -274,7 +275,7 @@ impl SnapshotReader {
         };
         let head = self.head.as_ref().ok_or(DumpError::Length { is: self.read })?;
         let (is, should) = (self.digest.finalize(), u64::from_le_bytes(*should));
-        if is != should && !is_planted(Planted::SnapshotNotChecked) {
+        if is != should && !is_planted(Planted::DumpNotChecked) {
             return Err(DumpError::Checksum { is, should });
         }
         Ok(head)
@@ -284,7 +285,7 @@ impl SnapshotReader {
 /// Length of the head that begins so; `None` = its first bytes aren't there yet.
 fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
     if !MAGIC.starts_with(&bytes[..bytes.len().min(MAGIC.len())]) {
-        return Err(DumpError::NotASnapshot);
+        return Err(DumpError::NotADump);
     }
     let mut cursor = Cursor::new(bytes);
     let (Some(_), Some(version), Some(len)) = (cursor.take(MAGIC.len()), cursor.u32(), cursor.len32()) else {
@@ -373,7 +374,7 @@ mod tests {
         assert!(matches!(open_dump(&longer), Err(DumpError::Checksum { .. })));
         assert_eq!(open_dump(&Bytes::new()), Err(DumpError::Length { is: 0 }));
         assert_eq!(open_dump(&bytes.slice(..50)), Err(DumpError::Length { is: 50 }));
-        assert_eq!(open_dump(&Bytes::from_static(b"something else")), Err(DumpError::NotASnapshot));
+        assert_eq!(open_dump(&Bytes::from_static(b"something else")), Err(DumpError::NotADump));
     }
 
     #[test]

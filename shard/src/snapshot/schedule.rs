@@ -307,7 +307,7 @@ impl Replica {
 
     /// Until a split is finished, the log is all that can make the new shard's replicas.
     fn may_name_snapshot(&self) -> bool {
-        self.work.splitting.is_none() || is_planted(Planted::SnapshotBeforeSplitEnds)
+        self.work.splitting.is_none() || is_planted(Planted::DumpBeforeSplitEnds)
     }
 
     /// Most of what the replica's snapshot holds was deleted since.
@@ -330,10 +330,10 @@ impl Replica {
         );
         let splitting = self.work.splitting.as_ref().filter(|_| kind == SnapshotKind::ForFollower);
         let before =
-            splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::SnapshotSkipsSplit));
+            splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
         let (mark, descriptor, results) = before
             .map_or((mark, &self.descriptor, &*self.results), |it| (it.mark, &it.descriptor, &it.results));
-        let results = if is_planted(Planted::ResultsNotSaved) { Bytes::new() } else { results.encode() };
+        let results = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { results.encode() };
         let head = DumpHead {
             shard: self.shard,
             mark,
@@ -371,7 +371,7 @@ impl Replica {
     fn snapshot_mark(&self) -> Mark {
         let before = self.applied.index - 1;
         match self.raft.term_at(before) {
-            Some(term) if is_planted(Planted::SnapshotMarkTooOld) => Mark::new(term, before),
+            Some(term) if is_planted(Planted::DumpMarkTooOld) => Mark::new(term, before),
             _ => self.applied,
         }
     }

@@ -269,7 +269,7 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
     // Nodes 1 to 3 have the only shard.
     change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
     let (begun, mut buffered_max) = (Instant::now(), 0);
-    while engines[3].metrics().snapshots_installed == 0 {
+    while engines[3].metrics().dumps_installed == 0 {
         buffered_max = buffered_max.max(engines[3].metrics().write_buffer_bytes);
         assert!(begun.elapsed() < Duration::from_secs(60), "no snapshot came");
         std::thread::sleep(Duration::from_millis(1));

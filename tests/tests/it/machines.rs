@@ -307,7 +307,7 @@ fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restar
         fill_log(&first.client(), "z", 60);
         let third = open(2);
         assert_eq!(read(&third, "a"), "a 10\nz 60\n");
-        eventually("a snapshot is installed", || third.metrics().snapshots_installed > 0);
+        eventually("a snapshot is installed", || third.metrics().dumps_installed > 0);
         if has_files {
             eventually("the replaced files are deleted", || {
                 entries(&dir.path().join("2/tally/1")).len() == 1

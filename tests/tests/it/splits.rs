@@ -180,7 +180,7 @@ fn miss_a_birth(is_needed: bool) {
     let _second = (!is_needed).then_some(second);
     std::thread::sleep(Duration::from_millis(500));
     let third = Engine::open(away).unwrap();
-    await_cluster(&first.client(), |_| third.metrics().snapshots_installed >= 2);
+    await_cluster(&first.client(), |_| third.metrics().dumps_installed >= 2);
     third.client().put_blocking(key(299), "needs a majority").unwrap();
     assert_whole(&third.client().with_consistency(floe::Consistency::LinearizableLocal), 300);
 }

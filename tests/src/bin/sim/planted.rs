@@ -27,15 +27,15 @@ const ELASTIC: &[Bug] = &[
 
 /// Bugs that only splits or exactly-once writes can show.
 const SPLITS: &[Bug] = &[
-    Bug::Released(Planted::SnapshotBeforeSplitEnds),
-    Bug::Released(Planted::SnapshotSkipsSplit),
+    Bug::Released(Planted::DumpBeforeSplitEnds),
+    Bug::Released(Planted::DumpSkipsSplit),
     Bug::Released(Planted::HalfIgnoresTombstone),
     Bug::Released(Planted::HalfReplacesReplica),
     Bug::Released(Planted::SplitKeepsEpoch),
     Bug::Released(Planted::EpochCheckedOnEntry),
     Bug::Released(Planted::VersionsBeginAnew),
     Bug::Released(Planted::ResultsNotInherited),
-    Bug::Released(Planted::ResultsNotSaved),
+    Bug::Released(Planted::ResultsNotDumped),
     Bug::Released(Planted::HorizonStays),
     Bug::Released(Planted::RefusalNoted),
     Bug::Released(Planted::DoubtForgotten),
