@@ -2,7 +2,8 @@
 
 use floe_raft::{ConfigError, Nanos};
 
-/// Most bytes that one `DumpPull` may ask for.
+/// Most bytes that a follower may ask for in one pull of a snapshot.
+#[doc(alias = "SNAPSHOT_PULL_BYTES_MAX")]
 pub const DUMP_PULL_BYTES_MAX: u32 = 4 << 20;
 
 /// Settings of one core's [`crate::MultiRaft`].
@@ -76,12 +77,12 @@ impl Default for BatchLimits {
     }
 }
 
-/// For how long, and up to which size, the results of exactly-once writes are kept.
+/// For how long, and up to which size, session tables keep the outcomes of exactly-once writes.
 /// [`crate::MultiRaft::limit_sessions`] takes them. Sizes are those of [`crate::Results::memory_bytes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SessionLimits {
-    /// A handle's results are kept for at least this long after its last write to the shard. Default 60 s.
+    /// A client session is kept for at least this long after its last write to the shard. Default 60 s.
     pub expire_after_ns: Nanos,
     /// The bound of the table of each shard that is led here; more than 32 MiB count as that much. New writes are
     /// refused from three quarters of it on. Default 8 MiB.

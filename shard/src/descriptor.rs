@@ -109,7 +109,7 @@ pub struct ReplicaPlace {
     pub role: ReplicaRole,
 }
 
-/// What a shard is.
+/// A shard's range, epoch and members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Descriptor {
     /// Its id.

@@ -1,12 +1,13 @@
 //! One shard's copy on this core: its Raft group, its state machine, and what waits for either.
 //!
 //! - `replica`: the copy itself, and how it applies an entry;
+//! - `requests`: what it does with callers' requests;
 //! - `proposals`, `reads`: which request waits for which entry, and which read for which index;
 //! - `members`: who belongs to the shard, and how that changes;
 //! - `work`: what a replica has under way, of which an idle one has nothing;
 //! - `interner`: what replicas of one core have in common and hold once.
 //!
-//! `multi_raft` owns the replicas and gives each its turn. Nothing here sends, writes or answers by itself.
+//! The core's `Table` owns the replicas. Nothing here knows of another replica.
 //!
 //! Invariant: flushed <= applied <= min(commit, own durable index).
 
@@ -15,14 +16,12 @@ mod members;
 mod proposals;
 mod reads;
 mod replica;
+mod requests;
 mod work;
 
 pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
-pub(crate) use members::{Asked, AskedChange, MEMBERSHIP_ASKS};
-pub(crate) use proposals::Fate;
+pub(crate) use members::{Asked, AskedChange};
 pub(crate) use reads::PendingRead;
-pub(crate) use replica::{
-    ADMIN_VERSION, Applied, Base, HeldCommand, KEEPS_NO_RESULTS, Lifecycle, OnDurable, Replica,
-};
+pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OnDurable, Replica};
 pub(crate) use work::Fetching;

@@ -30,7 +30,7 @@ pub struct Epoch {
 }
 
 impl Epoch {
-    /// Neither half of an epoch ever falls.
+    /// Neither part of an epoch ever falls.
     pub(crate) fn is_newer_than(self, other: Self) -> bool {
         self != other && self.range >= other.range && self.membership >= other.membership
     }

@@ -10,14 +10,14 @@
 //! - `peers`: which cores can be reached, and when each was last heard;
 //! - `spreading`: leaders of a node that stops go elsewhere, and afterwards spread again;
 //! - `stall`: a core whose disk doesn't answer gives up leading, if others do better;
-//! - `standstill`: a replica that can't apply what is committed leaves leading to others;
+//! - `apply_stall`: a replica that can't apply what is committed leaves leading to others;
 //! - `older`: groups with a member on a node that takes no part in support.
 //!
 //! Leases depend on the rules of `support` and `passes`. Only liveness depends on the rest.
 //!
-//! The core tells its `Leadership` what happens, and lends it the replicas as a [`Table`]. What is called for each
-//! message or turn borrows just one replica, and returns what the core has to do for it.
+//! The core tells its `Leadership` what happens, and lends it the [`Table`] of replicas.
 
+mod apply_stall;
 mod elections;
 mod heartbeat;
 mod lists;
@@ -27,16 +27,14 @@ mod pauses;
 mod peers;
 mod spreading;
 mod stall;
-mod standstill;
 pub mod support;
 
 pub(crate) use heartbeat::post;
 pub(crate) use peers::Peers;
 
-use crate::config::ShardConfig;
-use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId};
-use crate::multi_raft::Table;
+use crate::table::Table;
+use apply_stall::ApplyStalls;
 use elections::Elections;
 use floe_raft::{Entry, Nanos, ReplicaId};
 use lists::Lists;
@@ -44,10 +42,9 @@ use older::Older;
 use pauses::Pauses;
 use spreading::Spreading;
 use stall::Stall;
-use standstill::Standstills;
 use support::{Boot, Supports};
 
-/// How liveness stands on a core.
+/// Counters of a core's support, and the lengths of its leaders' lists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Liveness {
@@ -63,6 +60,7 @@ pub struct Liveness {
 
 /// What one core knows of its peers, its leaders and its elections.
 pub(crate) struct Leadership {
+    boot_epoch: u64,
     peers: Peers,
     supports: Supports,
     /// When the next heartbeat is due.
@@ -75,7 +73,7 @@ pub(crate) struct Leadership {
     elections: Elections,
     pauses: Pauses,
     spreading: Spreading,
-    standstills: Standstills,
+    apply_stalls: ApplyStalls,
     older: Older,
     /// Is there while the log's disk doesn't answer.
     stall: Option<Stall>,
@@ -86,6 +84,7 @@ pub(crate) struct Leadership {
 impl Leadership {
     pub(crate) fn new(me: CoreAddr, cores: u16, boot: Boot) -> Self {
         Self {
+            boot_epoch: boot.epoch,
             peers: Peers::new(me, cores),
             supports: Supports::new(boot),
             heartbeat_at: 0,
@@ -95,7 +94,7 @@ impl Leadership {
             elections: Elections::default(),
             pauses: Pauses::default(),
             spreading: Spreading::default(),
-            standstills: Standstills::default(),
+            apply_stalls: ApplyStalls::default(),
             older: Older::default(),
             stall: None,
             is_wedged: false,
@@ -112,8 +111,12 @@ impl Leadership {
         &self.supports
     }
 
-    pub(crate) fn standstills(&self) -> &Standstills {
-        &self.standstills
+    pub(crate) fn apply_stalls(&self) -> &ApplyStalls {
+        &self.apply_stalls
+    }
+
+    pub(crate) fn boot_epoch(&self) -> u64 {
+        self.boot_epoch
     }
 
     pub(crate) fn leading(&self) -> usize {
@@ -162,14 +165,25 @@ impl Leadership {
 
     // --- one replica
 
-    /// The replica is new, and may have head starts.
+    /// The replica has just come to this core.
+    pub(crate) fn on_added(&mut self, slot: usize, table: &mut Table) {
+        let (now, replica) = (table.now(), &mut table[slot]);
+        replica.raft.set_wedged(now, self.is_wedged || replica.has_missed_split());
+        if replica.head_starts > 0 {
+            self.add_starter(slot);
+        }
+    }
+
+    /// The replica may have head starts.
     pub(crate) fn add_starter(&mut self, slot: usize) {
         self.elections.add_starter(slot);
     }
 
-    /// The replica is to campaign as soon as there is room.
-    pub(crate) fn queue_election(&mut self, slot: usize) {
-        self.elections.on_due(slot);
+    /// Queues the replica's election, if it has a head start to use.
+    pub(crate) fn maybe_start_ahead(&mut self, slot: usize, table: &Table) {
+        if table[slot].may_start_ahead() {
+            self.elections.on_due(slot);
+        }
     }
 
     /// The replica is no candidate any more, or was refused.
@@ -177,14 +191,14 @@ impl Leadership {
         self.elections.on_settled(slot);
     }
 
-    /// A request has come for the replica. Returns whether that needs a turn.
-    pub(crate) fn on_request(&mut self, now: Nanos, slot: usize, replica: &mut Replica) -> bool {
-        self.elections.hurry(now, slot, replica)
+    /// A request has come for the replica.
+    pub(crate) fn on_request(&mut self, slot: usize, table: &mut Table) {
+        self.elections.hurry(slot, table);
     }
 
-    /// The replica is about to get a message of `from`, or a read. Returns whether that has woken it.
-    pub(crate) fn wake_by(&self, now: Nanos, slot: usize, replica: &mut Replica, from: ReplicaId) -> bool {
-        self.older.wake_by(now, slot, replica, from, &self.peers)
+    /// Wakes a quiet replica before it gets a message of `from`, or a read.
+    pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, table: &mut Table) {
+        self.older.wake_by(slot, from, &self.peers, table);
     }
 
     /// The replica is awake, or gone.
@@ -193,19 +207,19 @@ impl Leadership {
     }
 
     /// A peer has told the replica to go quiet, in a heartbeat under `boot_epoch`.
-    pub(crate) fn on_quiesce(&mut self, slot: usize, peer: CoreAddr, boot_epoch: u64, table: &mut Table<'_>) {
+    pub(crate) fn on_quiesce(&mut self, slot: usize, peer: CoreAddr, boot_epoch: u64, table: &mut Table) {
         self.older.depend_on(slot, (peer, boot_epoch), &self.peers, table);
     }
 
     /// The group of a leader was written or read.
-    pub(crate) fn note_use(&mut self, now: Nanos, slot: usize, is_write: bool, config: &ShardConfig) {
-        self.older.note_use(slot, now, is_write, config.quiet_after_ns);
+    pub(crate) fn note_use(&mut self, slot: usize, is_write: bool, table: &Table) {
+        self.older.note_use(slot, table.now(), is_write, table.config().quiet_after_ns);
     }
 
     /// These entries have entered the replica's log.
-    pub(crate) fn on_appended(&mut self, slot: usize, entries: &[Entry], replicas: &[Box<Replica>]) {
+    pub(crate) fn on_appended(&mut self, slot: usize, entries: &[Entry], table: &Table) {
         if self.pauses.note(slot, entries) {
-            self.supports.announce_pause(self.pauses.longest_ahead(replicas));
+            self.supports.announce_pause(self.pauses.longest_ahead(table));
         }
     }
 
@@ -214,9 +228,11 @@ impl Leadership {
         self.spreading.on_change();
     }
 
-    /// The replica has had its turn. Returns whether it has stood still, and gets on again.
-    pub(crate) fn note_progress(&mut self, now: Nanos, slot: usize, replica: &Replica) -> bool {
-        self.standstills.note_progress(now, slot, replica)
+    /// The replica has had its turn. If it was stalled and applies again, it may lead again.
+    pub(crate) fn note_progress(&mut self, slot: usize, table: &mut Table) {
+        if self.apply_stalls.note_progress(table.now(), slot, &table[slot]) {
+            set_wedged(slot, self.is_wedged, table);
+        }
     }
 
     // --- giving up leading
@@ -227,7 +243,7 @@ impl Leadership {
     }
 
     /// The node is about to stop.
-    pub(crate) fn retire(&mut self, table: &mut Table<'_>) {
+    pub(crate) fn retire(&mut self, table: &Table) {
         self.spreading.retire(table);
     }
 
@@ -237,8 +253,10 @@ impl Leadership {
     }
 
     /// Sees what has come of hand-overs, and begins the next ones if this node stops.
-    pub(crate) fn hand_over_next(&mut self, table: &mut Table<'_>) {
-        self.spreading.hand_over_next(&self.peers, table);
+    pub(crate) fn hand_over_next(&mut self, table: &mut Table) {
+        if self.is_handing_over() {
+            self.spreading.hand_over_next(&self.peers, table);
+        }
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
@@ -246,8 +264,8 @@ impl Leadership {
     }
 
     /// A stall of the log's disk begins or ends.
-    pub(crate) fn set_stalled(&mut self, is_stalled: bool, patience_ns: Nanos, table: &mut Table<'_>) {
-        self.stall = is_stalled.then(|| Stall::new(table.now, patience_ns));
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool, patience_ns: Nanos, table: &mut Table) {
+        self.stall = is_stalled.then(|| Stall::new(table.now(), patience_ns));
         if self.is_wedged && !is_stalled {
             self.set_wedged(false, table);
         }
@@ -258,20 +276,33 @@ impl Leadership {
     }
 
     /// The core gives up leading, or may lead again. O(shards of this core).
-    pub(crate) fn set_wedged(&mut self, is_wedged: bool, table: &mut Table<'_>) {
+    pub(crate) fn set_wedged(&mut self, is_wedged: bool, table: &mut Table) {
         self.is_wedged = is_wedged;
-        for slot in 0..table.replicas.len() {
-            table.set_wedged(slot, !self.may_lead(slot));
+        for slot in 0..table.slot_count() {
+            set_wedged(slot, !self.may_lead(slot), table);
         }
     }
 
-    /// Whether neither the core nor the replica has given up leading.
-    pub(crate) fn may_lead(&self, slot: usize) -> bool {
-        !self.is_wedged && !self.standstills.is_benched(slot)
+    /// Lets the replica campaign, unless it or the core has given up leading.
+    pub(crate) fn maybe_let_lead(&self, slot: usize, table: &mut Table) {
+        if self.may_lead(slot) {
+            set_wedged(slot, false, table);
+        }
     }
 
-    /// Replicas that stand still leave leading to others. Called with each heartbeat.
-    pub(crate) fn look_after_standstills(&mut self, table: &mut Table<'_>) {
-        self.standstills.look_after(self.stall.is_some(), table);
+    fn may_lead(&self, slot: usize) -> bool {
+        !self.is_wedged && !self.apply_stalls.is_benched(slot)
     }
+
+    /// Stalled replicas leave leading to others. Called with each heartbeat.
+    pub(crate) fn check_apply_stalls(&mut self, table: &mut Table) {
+        self.apply_stalls.look_after(self.stall.is_some(), table);
+    }
+}
+
+/// Has the replica leave leading to others, or lets it lead again.
+fn set_wedged(slot: usize, is_wedged: bool, table: &mut Table) {
+    let (now, replica) = (table.now(), &mut table[slot]);
+    replica.raft.set_wedged(now, is_wedged || replica.has_missed_split());
+    table.touch(slot);
 }

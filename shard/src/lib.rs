@@ -5,21 +5,26 @@
 //! It does no I/O, reads no clock and starts no thread: inputs are method calls with `now`, outputs
 //! are plain data in [`Output`], which the core's worker carries out.
 //!
-//! # Where to look
+//! # Who owns what
 //!
-//! | room | its job |
-//! |---|---|
-//! | `multi_raft/` | what comes in, a turn of the core, what goes out |
-//! | `group/` | one replica: its Raft group, what waits in it, its members |
-//! | `leadership/` | who leads which shard, and whether that node lives |
-//! | `snapshot/` | a shard's state in one file: when it is made, how it gets to a follower |
-//! | `split/` | a shard becomes two |
-//! | `machine/` | the state machine behind a replica, and the one in memory |
-//! | `descriptor/` | which shard owns which keys, and who its members are |
+//! A `MultiRaft` has little state of its own. It passes each input to the owners that it concerns:
 //!
-//! The files beside these folders are the words that the crate and its callers share: `request` and `query`,
-//! `command`, `results`, `output`, `peer`, `ids`, `config`. They, `descriptor/` and `machine/` know nothing of the
-//! other rooms. Those five know each other, because a `MultiRaft` is made of their parts.
+//! | owner | module | its state |
+//! |---|---|---|
+//! | `Table` | `table` | the replicas, their ready queue and timers; the time and the settings |
+//! | `Outbox` | `outbox` | what leaves with the next turn; open requests and background jobs |
+//! | `Leadership` | `leadership` | heartbeats between cores, elections, and the balance of leaders |
+//! | `Snapshots` | `snapshot` | `Schedule`, `Sender`, `Receiver`, and the `LogBudget` for logs in memory |
+//! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
+//! | `Placement` | `placement` | tombstones; changes of members, and moves |
+//! | `Sessions` | `sessions` | the memory and the expiry of session tables, for exactly-once writes |
+//!
+//! The last five borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
+//! under way for a single replica lies in that `Replica` (`group`), and takes memory only while it lasts.
+//!
+//! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
+//! callers: requests, commands, state machines, descriptors, messages, output and settings. They know nothing of the
+//! owners.
 //!
 //! # A turn
 //!
@@ -42,7 +47,7 @@
 //! # The way of a read
 //!
 //! A leader with a lease answers at once. Otherwise all reads that come in between two turns share one ReadIndex round
-//! (thesis §6.4): `group/reads.rs`. Its heartbeats leave with the turn's [`Beat`]; the reads are served once the
+//! (thesis §6.4): `group/reads.rs`. Its heartbeats leave with the turn's [`PeerBatch`]; the reads are served once the
 //! index is confirmed and applied. A follower or learner asks its leader for the index, once for all of them
 //! ([`Consistency::LinearizableLocal`]). Stale reads are served at once, on any replica.
 //!
@@ -69,13 +74,18 @@ pub mod ids;
 mod leadership;
 mod machine;
 mod multi_raft;
+mod outbox;
 pub mod output;
 pub mod peer;
+mod placement;
 mod query;
 pub mod request;
 mod results;
+mod sessions;
 mod snapshot;
 mod split;
+mod status;
+mod table;
 
 pub use command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Batch, COMMAND_HEAD_BYTES, COMMAND_VERSION, Command, CommandError,
@@ -95,13 +105,12 @@ pub use machine::{
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
     check_command, is_within, only_deletes,
 };
-#[doc(hidden)]
-pub use multi_raft::LeaseSupports;
-pub use multi_raft::{Glance, Move, MultiRaft, Readable, ShardStatus, Stats};
+pub use multi_raft::MultiRaft;
 pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,
 };
 pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+pub use placement::Move;
 pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
@@ -109,3 +118,6 @@ pub use request::{
 pub use results::{Expiry, Results};
 pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use split::{Half, Split, SplitEvent, SplitLimits};
+#[doc(hidden)]
+pub use status::LeaseSupports;
+pub use status::{Glance, Readable, ShardStatus, Stats};

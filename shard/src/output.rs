@@ -37,7 +37,7 @@ pub enum LogWrite {
         shard: ShardId,
         /// Its replica here.
         replica: ReplicaId,
-        /// Where the snapshot stands.
+        /// The last entry that the snapshot covers.
         flushed: Mark,
         /// The snapshot's number.
         generation: u64,
@@ -49,7 +49,7 @@ pub enum LogWrite {
         shard: ShardId,
         /// Its replica here.
         replica: ReplicaId,
-        /// Where the snapshot stands.
+        /// The last entry that the snapshot covers.
         mark: Mark,
         /// The snapshot's number here.
         generation: u64,
@@ -92,6 +92,23 @@ pub struct ShardState {
     pub lowest_replica: u64,
 }
 
+impl ShardState {
+    /// A new replica whose log begins after `flushed`, and that has no snapshot yet.
+    pub(crate) fn first(descriptor: &Descriptor, replica: ReplicaId, flushed: Mark) -> Self {
+        Self {
+            shard: descriptor.shard,
+            replica,
+            home_epoch: 1,
+            descriptor: descriptor.encode(),
+            hard_state: HardState { term: flushed.term, ..HardState::default() },
+            flushed,
+            generation: 0,
+            entries: Vec::new(),
+            lowest_replica: replica.get(),
+        }
+    }
+}
+
 /// Names a write that a replica waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PersistToken {
@@ -102,6 +119,7 @@ pub struct PersistToken {
 }
 
 /// A snapshot to be saved as a file, in the background.
+#[doc(alias = "SnapshotSave")]
 pub struct DumpSave {
     /// The shard.
     pub shard: ShardId,
@@ -117,6 +135,7 @@ pub struct DumpSave {
 
 /// A chunk of a saved snapshot to be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "SnapshotRead")]
 pub struct DumpRead {
     /// The caller's number for it.
     pub token: u64,
@@ -134,6 +153,7 @@ pub struct DumpRead {
 
 /// A snapshot whose file is to be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "SnapshotRemove")]
 pub struct DumpRemove {
     /// The shard.
     pub shard: ShardId,

@@ -27,14 +27,13 @@ impl PeerBatch {
         self.beat.is_none() && self.beat_reply.is_none() && self.messages.is_empty()
     }
 
-    /// Takes out signs of life and messages of elections. Leaderships depend on them, so they mustn't wait behind
-    /// long messages. A group's last word before it goes quiet stays in its place: what comes after it would wake the
-    /// group.
+    /// Takes out heartbeats and messages of elections. Leaderships depend on them, so they mustn't wait behind
+    /// long messages. A [`GroupQuiet`] stays in its place, because a message that it overtook would wake the group.
     pub fn take_urgent(&mut self) -> Self {
         let mut beat = self.beat.take();
-        if let Some(beat) = beat.as_mut().filter(|beat| !beat.quiet.is_empty()) {
-            let quiet = std::mem::take(&mut beat.quiet);
-            self.beat = Some(Beat { quiet, ..Beat::of(beat.boot_epoch) });
+        if let Some(heartbeat) = beat.as_mut().filter(|it| !it.quiet.is_empty()) {
+            let quiet = std::mem::take(&mut heartbeat.quiet);
+            self.beat = Some(Beat { quiet, ..Beat::of(heartbeat.boot_epoch) });
         }
         let is_urgent = |message: &mut PeerMessage| match message {
             PeerMessage::Raft { message, .. } => message.body.is_of_election(),
@@ -47,6 +46,7 @@ impl PeerBatch {
 
 /// One heartbeat per core pair and interval, whatever the number of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "Heartbeat")]
 pub struct Beat {
     /// Boot epoch of the sending node.
     pub boot_epoch: u64,
@@ -58,13 +58,13 @@ pub struct Beat {
 }
 
 impl Beat {
-    /// A heartbeat without a word about any group.
+    /// A heartbeat without rows.
     pub fn of(boot_epoch: u64) -> Self {
         Self { boot_epoch, groups: Vec::new(), quiet: Vec::new() }
     }
 }
 
-/// A leader's last word to one follower ([`floe_raft::Body::Quiesce`]).
+/// A leader tells one follower that the group goes quiet ([`floe_raft::Body::Quiesce`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupQuiet {
     /// The group.
@@ -81,6 +81,7 @@ pub struct GroupQuiet {
 
 /// A leader's heartbeat to one follower ([`floe_raft::Body::Heartbeat`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "GroupHeartbeat")]
 pub struct GroupBeat {
     /// The group.
     pub shard: ShardId,
@@ -100,6 +101,7 @@ pub struct GroupBeat {
 
 /// Answers to the groups of one or several heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "HeartbeatReply")]
 pub struct BeatReply {
     /// Boot epoch of the answering node.
     pub boot_epoch: u64,
@@ -109,6 +111,7 @@ pub struct BeatReply {
 
 /// A follower's answer ([`floe_raft::Body::HeartbeatReply`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "GroupHeartbeatReply")]
 pub struct GroupBeatReply {
     /// The group.
     pub shard: ShardId,
@@ -127,7 +130,7 @@ pub struct GroupBeatReply {
 /// One message between cores of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// A message of one group (never a heartbeat or its reply: those travel in heartbeats).
+    /// A message of one group (never a heartbeat or its reply: those travel in [`Beat`] and [`BeatReply`]).
     Raft {
         /// The group.
         shard: ShardId,
@@ -137,6 +140,7 @@ pub enum PeerMessage {
         message: Message,
     },
     /// Leader to follower: your next entry is no longer in my log; pull this snapshot.
+    #[doc(alias = "SnapshotOffer")]
     DumpOffer {
         /// The group.
         shard: ShardId,
@@ -148,13 +152,14 @@ pub enum PeerMessage {
         term: Term,
         /// Which snapshot of the leader's.
         generation: u64,
-        /// Where its state stands.
+        /// The last entry that it covers.
         mark: Mark,
         /// Its length in bytes.
         len: u64,
     },
     /// Follower to leader: send me this chunk of the snapshot. With `len` 0: I am still at it; or, if `offset` is the
     /// snapshot's length, I have it.
+    #[doc(alias = "SnapshotPull")]
     DumpPull {
         /// The group.
         shard: ShardId,
@@ -171,6 +176,7 @@ pub enum PeerMessage {
     },
     /// Leader to follower: a chunk of the snapshot. If `data` is empty, the snapshot is gone, and the follower has to
     /// wait for a new offer.
+    #[doc(alias = "SnapshotChunk")]
     DumpChunk {
         /// The group.
         shard: ShardId,

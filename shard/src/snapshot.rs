@@ -1,18 +1,37 @@
-//! Snapshots: a shard's state as of one mark, in one file. They let the log be cut, and they are what a follower gets
-//! whose next entry is gone.
+//! [`Snapshots`]: a shard's state as of one mark, in one file. The log is the only journal, and a snapshot lets it be
+//! cut. A follower whose next entry is gone gets a snapshot instead.
 //!
-//! - `schedule`: when a shard is saved, and how many at a time;
-//! - `saved`: what becomes of a snapshot that was saved;
+//! - `schedule`: when a shard is saved, and how many at a time; `saved`: what becomes of the file;
 //! - `log_cut`: how the log becomes shorter then;
 //! - `log_budget`: what the logs in memory of all shards of a core may take, and which is saved or cut first;
-//! - `transfer`, with `sender` and `receiver`: how a leader's snapshot gets to a follower;
+//! - `sender`, `receiver`: the two sides of a transfer;
 //! - `file`: the format of a snapshot's file.
 //!
-//! Each turn of the core starts the snapshots that are due ([`MultiRaft::collect`](crate::MultiRaft::collect)), each
-//! heartbeat looks after transfers, and the worker reports what was saved and read.
+//! # A transfer
 //!
-//! Invariants: a snapshot counts once a durable record names it. A shard makes one snapshot at a time. A snapshot's
-//! file is removed only when no record names it and no follower is sent it.
+//! ```text
+//! leader                                    follower
+//!   DumpOffer {generation, mark, len}  ->     accepts it if it has a place free
+//!                                      <-     else DumpPull {offset: 0, len: 0}: later. Each heartbeat offers it again
+//!                                      <-     DumpPull {offset, len}, a few in flight
+//!   reads the file, DumpChunk          ->     joins the chunks in memory, or stages each in the machine's files
+//!                                      <-     DumpPull {offset: 0, len: 0}: still at it (each heartbeat)
+//!                                             checks the whole, and saves it under a generation of its own
+//!                                             InstallSnapshot into its own Raft, restore,
+//!                                             SnapshotInstall record durable: the commit point
+//!                                      <-     DumpPull {offset: len, len: 0}: I have it
+//!   report_snapshot(delivered)
+//! ```
+//!
+//! Either side gives up after [`PATIENCE`] election timeouts of silence; the leader's Raft then asks again. An empty
+//! chunk says that the snapshot is gone.
+//!
+//! # Invariants
+//!
+//! - A snapshot is the shard's base as soon as a durable record names it.
+//! - A snapshot's file is removed only when no record names it and no follower is sent it.
+//! - A shard saves one snapshot at a time. Own and received ones share one counter, and none is begun while a received
+//!   one has its generation. So what is installed is always the newest.
 
 mod file;
 mod log_budget;
@@ -21,42 +40,104 @@ mod receiver;
 mod saved;
 mod schedule;
 mod sender;
-mod transfer;
 
 pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
-pub(crate) use schedule::{Dumping, RETRY_AFTER_NS};
-pub(crate) use transfer::{Incoming, Install, Offer, Outgoing};
+pub(crate) use receiver::{Incoming, Install};
+pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};
+pub(crate) use sender::{Outgoing, end_transfers};
 
-use floe_raft::Nanos;
+use crate::config::ShardConfig;
+use crate::ids::CoreAddr;
+use crate::outbox::Outbox;
+use crate::peer::PeerMessage;
+use crate::table::Table;
+use floe_raft::ReplicaId;
 use log_budget::LogBudget;
-use schedule::{SnapshotKind, SnapshotQueue};
-use std::collections::BTreeMap;
-use transfer::ChunkRead;
+use receiver::{Offer, Receiver};
+use schedule::Schedule;
+use sender::{Chunk, Sender};
 
-/// What a core has under way with snapshots.
-#[derive(Default)]
+/// Silence, in election timeouts, after which a transfer is given up.
+const PATIENCE: u64 = 4;
+
+/// The four owners of a core's snapshots and logs. Its methods are the events that concern more than one of them.
 pub(crate) struct Snapshots {
-    /// Shards whose log is to be cut.
-    for_log: SnapshotQueue,
-    /// Shards whose machines have files, and of which a follower needs the whole state.
-    for_followers: SnapshotQueue,
-    /// When machines are asked next whether most of their files is deleted.
-    look_for_deleted_at: Nanos,
-    /// The shard at which the round of such looks goes on.
-    look_for_deleted_from: Option<crate::ids::ShardId>,
-    /// Chunks that are being read for followers, by the number that the worker reports.
-    reads: BTreeMap<u64, ChunkRead>,
-    read_next: u64,
-    /// Snapshots that replicas of this core receive.
-    incoming: usize,
+    pub(crate) schedule: Schedule,
+    pub(crate) sender: Sender,
+    pub(crate) receiver: Receiver,
     pub(crate) log_budget: LogBudget,
 }
 
 impl Snapshots {
-    fn queue_of(&mut self, kind: SnapshotKind) -> &mut SnapshotQueue {
-        match kind {
-            SnapshotKind::ForFollower => &mut self.for_followers,
-            SnapshotKind::WholeState | SnapshotKind::FileNames => &mut self.for_log,
+    pub(crate) fn new(config: &ShardConfig) -> Self {
+        let (receiver, log_budget) = (Receiver::new(config.dump_chunk_bytes), LogBudget::default());
+        Self { schedule: Schedule::default(), sender: Sender::default(), receiver, log_budget }
+    }
+
+    /// Takes a message of a transfer.
+    pub(crate) fn on_message(
+        &mut self,
+        slot: usize,
+        peer: CoreAddr,
+        message: PeerMessage,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        let now = table.now();
+        match message {
+            PeerMessage::DumpOffer { from, term, generation, mark, len, .. }
+                if table[slot].route(from) == Some(peer) =>
+            {
+                let offer = Offer { from, term, generation, mark, len };
+                self.receiver.on_offer(slot, offer, table, outbox);
+            }
+            PeerMessage::DumpPull { from, generation, offset, len, .. } => {
+                self.sender.on_pull(slot, Chunk { peer: from, generation, offset }, len, table, outbox);
+            }
+            PeerMessage::DumpChunk { from, generation, offset, data, .. } => {
+                let chunk = Chunk { peer: from, generation, offset };
+                self.receiver.on_chunk(now, &mut table[slot], chunk, data, outbox);
+            }
+            _ => {}
         }
+    }
+
+    /// Raft asks for a snapshot for a follower. One is made, unless the newest will do.
+    pub(crate) fn begin_transfer(
+        &mut self,
+        slot: usize,
+        to: ReplicaId,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        if sender::begin(slot, to, table, outbox) {
+            self.schedule.want(slot, table);
+        }
+    }
+
+    /// Once per heartbeat: gives up transfers that are silent, and keeps alive those that take long.
+    pub(crate) fn check_transfers(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let silent_since = table.now().saturating_sub(PATIENCE * table.config().raft.election_timeout_max_ns);
+        sender::check(slot, silent_since, table, outbox);
+        self.receiver.check(&mut table[slot], silent_since, outbox);
+    }
+
+    /// The connection to `peer` is gone, and with it what was under way.
+    pub(crate) fn on_unreachable(
+        &mut self,
+        slot: usize,
+        peer: ReplicaId,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        sender::fail(slot, |outgoing| outgoing.to() == peer, table, outbox);
+        self.receiver.on_unreachable(&mut table[slot], peer, outbox);
+    }
+
+    /// The replica is about to be destroyed.
+    pub(crate) fn on_leaving(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        end_transfers(slot, table, outbox);
+        self.receiver.abort(&mut table[slot], outbox);
+        self.schedule.forget(&mut table[slot]);
     }
 }

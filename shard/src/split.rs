@@ -1,28 +1,28 @@
-//! Splits: a shard, the *parent*, keeps the keys below some key, and a new shard, the *child*, gets the others.
+//! [`Splits`]: a shard, the *parent*, keeps the keys below some key, and a new shard, the *child*, gets the others.
 //!
 //! ```text
 //! leader:        Prepare ......... own flush is done: Split
-//! each replica:     flushes                             applies: hands a Half to the child's core
-//! child's core:                                            first dump, first record; election; applies an entry
-//! each replica:                                         names no dump until ........................ Finished
+//! each replica:     flushes                             applies: sends the child's state to its core
+//! child's core:                                            first snapshot, first record; election; applies an entry
+//! each replica:                                         names no snapshot until .................... Finished
 //! ```
 //!
 //! - `finder`: where a shard should split that is too large or too busy;
 //! - `order`: the entries, and when a leader proposes them;
-//! - `parting`: what the parent's replica does;
-//! - `birth`: how the child's replica comes to be.
+//! - `parent`: what the parent's replica does;
+//! - `child`: how the child's replica comes to be.
 //!
 //! The child has the parent's members and replica ids, and its log goes on behind the `Split`, so versions go on
-//! rising. Both get the next range epoch.
+//! rising without a base in the descriptor. Both get the next range epoch.
 //!
 //! Invariants: a split is *finished* on a node when the child's replica there has applied an entry, or was destroyed.
 //! A majority holds the child's state then. Until that, a restart replays the `Split`, no follower gets past it by a
 //! snapshot, and the parent's members stay as they are.
 
-mod birth;
+mod child;
 mod finder;
 mod order;
-mod parting;
+mod parent;
 
 use std::collections::BTreeMap;
 
@@ -31,28 +31,28 @@ use floe_raft::Index;
 use crate::descriptor::Descriptor;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::multi_raft::MultiRaft;
 
+pub use child::Half;
+pub(crate) use child::NewChild;
 pub use finder::SplitLimits;
 pub use order::Split;
-pub(crate) use order::SplitOrder;
-pub use parting::Half;
-pub(crate) use parting::Splitting;
+pub(crate) use order::{SplitOrder, advance_order};
+pub(crate) use parent::Splitting;
 
 /// What splits ask of a core's worker.
 pub enum SplitEvent {
     /// A range has changed: maps are to learn this descriptor.
     Range(Descriptor),
-    /// For [`MultiRaft::adopt`] on the child's core, once that has read its log.
+    /// A split child's state, for [`crate::MultiRaft::adopt`] on the child's core, once that has read its log.
     Half(Box<Half>),
-    /// For [`MultiRaft::finish_split`] on the parent's core.
+    /// For [`crate::MultiRaft::finish_split`] on the parent's core.
     Finished {
         /// The shard that has split.
         parent: ShardId,
         /// The shard that was split off.
         child: ShardId,
     },
-    /// A shard has a voter on this node that doesn't exist: see [`MultiRaft::create_missed`].
+    /// A shard has a voter on this node that doesn't exist: see [`crate::MultiRaft::create_missed`].
     Missed {
         /// The descriptor that names the voter.
         descriptor: Descriptor,
@@ -73,6 +73,21 @@ pub(crate) struct Splits {
 }
 
 impl Splits {
+    pub(crate) fn take_events(&mut self) -> Vec<SplitEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// The replica has had its turn. Returns whether it is to flush ahead of a split.
+    pub(crate) fn after_turn(&mut self, replica: &Replica) -> bool {
+        self.on_progress(replica.shard, replica.applied.index);
+        std::mem::take(&mut self.is_to_flush)
+    }
+
+    /// Whether the shard is a child whose split isn't finished here.
+    pub(crate) fn is_new_child(&self, shard: ShardId) -> bool {
+        self.awaited.contains_key(&shard)
+    }
+
     /// A descriptor is in force here.
     pub(crate) fn on_descriptor(&mut self, descriptor: &Descriptor) {
         self.events.extend((descriptor.epoch.range > 1).then(|| SplitEvent::Range(descriptor.clone())));
@@ -97,20 +112,5 @@ impl Replica {
     /// Whether the shard has split, or was split off.
     pub(crate) fn has_split(&self) -> bool {
         self.descriptor.epoch.range > 1
-    }
-}
-
-impl MultiRaft {
-    /// What has come up since the last call. Call it after each [`MultiRaft::collect`].
-    pub fn take_split_events(&mut self) -> Vec<SplitEvent> {
-        std::mem::take(&mut self.splits.events)
-    }
-
-    /// Called at the end of each replica's turn.
-    pub(crate) fn go_on_splitting(&mut self, slot: usize) {
-        self.splits.on_progress(self.replicas[slot].shard, self.replicas[slot].applied.index);
-        if std::mem::take(&mut self.splits.is_to_flush) {
-            self.want_snapshot(slot);
-        }
     }
 }

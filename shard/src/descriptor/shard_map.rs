@@ -1,5 +1,7 @@
 //! [`ShardMap`]: which shard owns which key. A map is a hint. Every request carries the epoch by which its shard was
 //! chosen, and an outdated one gets the new descriptor back, with which [`ShardMap::update`] corrects the map.
+//!
+//! Ranges only nest, so the descriptor of a split lies within one known entry ([`ShardMap::learn`]).
 
 mod tree;
 

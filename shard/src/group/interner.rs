@@ -19,11 +19,13 @@ struct Pool<T: ?Sized> {
     sweep_at: usize,
 }
 
-impl<T: ?Sized + Ord> Pool<T> {
-    fn new() -> Self {
+impl<T: ?Sized> Default for Pool<T> {
+    fn default() -> Self {
         Self { held: BTreeSet::new(), sweep_at: SWEEP_MIN }
     }
+}
 
+impl<T: ?Sized + Ord> Pool<T> {
     /// The held value that is equal to `value`; that is `value` itself, if it is the first. O(log values).
     fn one(&mut self, value: &Arc<T>) -> Arc<T> {
         if let Some(one) = self.held.get(&**value) {
@@ -39,6 +41,7 @@ impl<T: ?Sized + Ord> Pool<T> {
 }
 
 /// The pools of one core.
+#[derive(Default)]
 pub(crate) struct Interner {
     memberships: Pool<Membership>,
     places: Pool<[ReplicaPlace]>,
@@ -46,10 +49,6 @@ pub(crate) struct Interner {
 }
 
 impl Interner {
-    pub(crate) fn new() -> Self {
-        Self { memberships: Pool::new(), places: Pool::new(), routes: Pool::new() }
-    }
-
     /// Makes the replica use the held values. To be called when its members, their places or the ways to them may
     /// have changed.
     pub(crate) fn share(&mut self, replica: &mut Replica) {
@@ -66,7 +65,7 @@ mod tests {
 
     #[test]
     fn equal_values_are_held_once() {
-        let mut pool = Pool::<[u64]>::new();
+        let mut pool = Pool::<[u64]>::default();
         let first = pool.one(&Arc::from([1, 2]));
         assert!(Arc::ptr_eq(&first, &pool.one(&Arc::from([1, 2]))));
         assert_eq!(*pool.one(&Arc::from([1, 3])), [1, 3]);
@@ -74,7 +73,7 @@ mod tests {
 
     #[test]
     fn values_that_nobody_uses_go_and_the_others_stay() {
-        let mut pool = Pool::<u64>::new();
+        let mut pool = Pool::<u64>::default();
         let used: Vec<_> = (0..100).map(|value| pool.one(&Arc::new(value))).collect();
         (100..1000).for_each(|value| drop(pool.one(&Arc::new(value))));
         assert!(pool.held.len() <= 200, "{} of 100 in use", pool.held.len());

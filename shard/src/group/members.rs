@@ -30,8 +30,6 @@ pub const FOUNDED_AT: Mark = Mark::new(0, 1);
 const FAREWELLS: u8 = 32;
 /// Removed replicas that are remembered. The oldest is forgotten first.
 const FAREWELLS_MAX: usize = 16;
-/// Times that a replica asks whether it is a member, if it may have been removed.
-pub(crate) const MEMBERSHIP_ASKS: u8 = 32;
 const NEWCOMER_BYTES: usize = 16;
 
 /// Replicas that a change brings, and where they are to live.
@@ -78,9 +76,7 @@ fn decode_newcomers(bytes: &[u8]) -> Option<Newcomers> {
 impl Replica {
     /// Proposes a change of the members.
     pub(crate) fn change_members(&mut self, now: Nanos, asked: &AskedChange) -> Result<Asked, Refusal> {
-        if !self.raft.is_leader() {
-            return Err(self.not_leader(self.raft.leader()));
-        }
+        self.check_leads()?;
         let may_be_second = is_planted(Planted::SecondChangeUncommitted);
         if self.raft.membership_index() > self.applied.index && !may_be_second {
             // The descriptor is behind, and with it the next replica id.
@@ -183,13 +179,20 @@ impl Replica {
     /// reach all members: it has no vote; or there are learners, who aren't asked and may be the only members left;
     /// or a change in its log, which may never be committed, decides who is asked.
     ///
-    /// After a split, members may also have to be told that the shard exists: see `split/birth.rs`.
+    /// After a split, members may also have to be told that the shard exists: see `split/child.rs`.
     pub(crate) fn is_unled(&self) -> bool {
         let membership = self.raft.membership();
         let asks_all = membership.is_voter(self.id)
             && membership.learners.is_empty()
             && self.raft.membership_index() <= self.applied.index;
         self.raft.leader().is_none() && (!asks_all || self.has_split())
+    }
+
+    /// Whether no entry in the log is going to change the members.
+    pub(crate) fn has_final_members(&self) -> bool {
+        self.applied.term == self.raft.term()
+            && self.raft.membership_index() <= self.applied.index
+            && !self.descriptor.is_joint()
     }
 
     /// Whether the replica is to be destroyed: the applied descriptor has removed it, and it leads nothing. A

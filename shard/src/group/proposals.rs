@@ -19,8 +19,6 @@ pub(crate) enum Fate {
     Applied,
     /// Another leader's entry took its index.
     Overwritten,
-    /// A leader's snapshot has passed its index, so it can't be told.
-    Unknown,
 }
 
 /// Proposals without an answer, in order of index.
@@ -79,8 +77,8 @@ impl Proposals {
 
     /// A leader's snapshot has brought the state to `to`. Returns the next proposal that was passed over; call until
     /// `None`.
-    pub(crate) fn skip(&mut self, to: Index) -> Option<(RequestId, Fate)> {
-        self.waiting.pop_if(|(mark, _)| mark.index <= to).map(|(_, id)| (id, Fate::Unknown))
+    pub(crate) fn skip(&mut self, to: Index) -> Option<RequestId> {
+        self.waiting.pop_if(|(mark, _)| mark.index <= to).map(|(_, id)| id)
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -6,18 +6,17 @@
 //!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`].
 
-use super::interner::Interner;
 use super::proposals::Proposals;
 use super::work::Work;
 use crate::command::CommandHead;
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Peers;
-use crate::machine::{CommandResult, StateMachine};
-use crate::output::{LogWrite, ShardState};
+use crate::machine::{CommandResult, MemoryStore, StateMachine};
+use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{EXPIRY_VERSION, Expiry, Results};
-use crate::snapshot::{Dumping, Incoming, Install};
+use crate::snapshot::{Incoming, Install, SaveState};
 use bytes::Bytes;
 use floe_raft::{
     Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, is_planted,
@@ -35,10 +34,10 @@ const HEAD_STARTS: u8 = 5;
 /// Version byte of entries of kind `Admin` that hold an encoded descriptor.
 pub(crate) const ADMIN_VERSION: u8 = 1;
 
-pub(crate) const KEEPS_NO_RESULTS: &str =
+pub(crate) const LACKS_SESSIONS: &str =
     "the state machine has files and lacks `flush_with` and `newer_results`";
 
-/// Where a replica stands between its creation and its end. Only a running one hears or says anything.
+/// The stages between a replica's creation and its end. Only a running one hears or says anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
     /// Its first record is not durable yet.
@@ -88,11 +87,11 @@ pub(crate) struct Replica {
     pub(crate) id: ReplicaId,
     pub(crate) raft: Raft,
     pub(crate) machine: Box<dyn StateMachine>,
-    /// The part of the state that the machine knows nothing of.
-    pub(crate) results: Lazy<Results>,
+    /// The session table: the part of the state that the machine knows nothing of.
+    pub(crate) sessions: Lazy<Results>,
     /// The descriptor that is in force at `applied`.
     pub(crate) descriptor: Descriptor,
-    /// Where the machine's state stands.
+    /// The last entry that is applied.
     pub(crate) applied: Mark,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
@@ -120,7 +119,7 @@ pub(crate) struct Replica {
     /// Raft has handed out the committed entries up to here. They are beyond `applied` only while a command waits for
     /// the disk.
     pub(crate) apply_to: Index,
-    pub(crate) dumping: Dumping,
+    pub(crate) save: SaveState,
     /// Bytes that count for this replica in the core's budget: see `snapshot/log_budget.rs`.
     pub(crate) log_bytes_counted: usize,
     pub(crate) incoming: Option<Box<Incoming>>,
@@ -131,7 +130,7 @@ pub(crate) struct Replica {
 pub(crate) enum Applied {
     Command(CommandResult),
     WrongEpoch,
-    /// The command counts once or has a reply, and this is its answer.
+    /// The command is exactly-once or has a reply, and this is its answer.
     Answered(Box<Answer>),
     /// Entries without a result.
     Nothing,
@@ -164,7 +163,7 @@ impl Replica {
             generation_next: state.generation + 1,
             raft,
             machine,
-            results: Lazy::default(),
+            sessions: Lazy::default(),
             descriptor,
             lifecycle: Lifecycle::Running,
             own_write_next: 0,
@@ -177,7 +176,7 @@ impl Replica {
             led_term: 0,
             owes_releases: false,
             apply_to: state.flushed.index,
-            dumping: Dumping::default(),
+            save: SaveState::default(),
             log_bytes_counted: 0,
             incoming: None,
             install: None,
@@ -189,9 +188,18 @@ impl Replica {
         !self.work.held.is_empty()
             || self.work.reads.len() > 0
             || self.work.fetching.is_some()
-            || !self.work.outgoing.is_empty()
-            || self.incoming.is_some()
             || self.install.is_some()
+            || self.has_transfer_or_change()
+    }
+
+    /// Whether something is under way that each heartbeat has to check.
+    pub(crate) fn needs_watching(&self) -> bool {
+        self.has_transfer_or_change() || self.work.split_order.is_some() || self.work.is_unborn
+    }
+
+    fn has_transfer_or_change(&self) -> bool {
+        !self.work.outgoing.is_empty()
+            || self.incoming.is_some()
             || self.work.handing_over.is_some()
             || self.work.asked_change.is_some()
             || self.work.moving.is_some()
@@ -201,13 +209,30 @@ impl Replica {
     pub(crate) fn shrink(&mut self) {
         self.proposals.give_back();
         self.work.give_back();
-        self.results.give_back();
+        self.sessions.give_back();
         self.raft.shrink();
     }
 
     pub(crate) fn break_down(&mut self, why: String) {
         self.lifecycle = Lifecycle::Broken;
         self.work.broken = why;
+    }
+
+    /// The replica says nothing more, and writes its tombstone. Its files go once that is durable.
+    pub(crate) fn begin_leave(&mut self) {
+        assert!(self.install.is_none(), "{}: leaves while a snapshot is installed", self.shard);
+        (self.lifecycle, self.work.splitting) = (Lifecycle::Leaving, None);
+        if is_planted(Planted::FilesGoneBeforeTombstone) {
+            self.machine.destroy();
+        }
+        self.work.own_records.clear();
+        let record = LogWrite::Tombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
+        self.write_own(record, Some(OnDurable::Leave));
+    }
+
+    pub(crate) fn destroy_state(&mut self) {
+        self.machine.destroy();
+        (self.machine, self.sessions) = (Box::new(MemoryStore::new()), Lazy::default());
     }
 
     pub(crate) fn takes_part(&self) -> bool {
@@ -246,15 +271,18 @@ impl Replica {
             ));
         }
         let is_stamped = || CommandHead::split(&entry.data).is_some_and(|(head, _)| head.stamp.is_some());
-        if entry.kind == EntryKind::Command && entry.version == known && is_stamped() && !self.keeps_results()
+        if entry.kind == EntryKind::Command
+            && entry.version == known
+            && is_stamped()
+            && !self.keeps_sessions()
         {
-            self.break_down(format!("entry {} counts once, but {KEEPS_NO_RESULTS}", entry.mark));
+            self.break_down(format!("entry {} is an exactly-once write, but {LACKS_SESSIONS}", entry.mark));
         }
         self.lifecycle == Lifecycle::Broken
     }
 
-    /// Whether [`Results`] outlast a crash between a flush and its record.
-    pub(crate) fn keeps_results(&self) -> bool {
+    /// Whether the session table outlasts a crash between a flush and its record.
+    pub(crate) fn keeps_sessions(&self) -> bool {
         !self.machine.has_files() || self.machine.newer_results().is_some()
     }
 
@@ -267,7 +295,7 @@ impl Replica {
     }
 
     /// Everything durable of the shard, as of now, to be written as one record.
-    pub(crate) fn state(&self) -> ShardState {
+    fn state(&self) -> ShardState {
         assert!(self.install.is_none(), "{}: no complete state while a snapshot is installed", self.shard);
         let from = self.base.flushed.index + 1;
         let last = self.raft.last_mark().index;
@@ -281,7 +309,7 @@ impl Replica {
             shard: self.shard,
             replica: self.id,
             home_epoch: self.base.home_epoch,
-            descriptor: self.base_descriptor(),
+            descriptor: self.base.descriptor.as_deref().cloned().unwrap_or_else(|| self.descriptor.encode()),
             hard_state: self.raft.hard_state(),
             flushed: self.base.flushed,
             generation: self.base.generation,
@@ -296,6 +324,20 @@ impl Replica {
         if let Some(what) = on_durable {
             self.work.own_writes.push_back((WriteId(OWN_WRITE | self.own_write_next), what));
             self.own_write_next += 1;
+        }
+    }
+
+    /// Writes all that is durable of the shard anew.
+    pub(crate) fn write_reset(&mut self, on_durable: Option<OnDurable>) {
+        self.write_own(LogWrite::Reset(Box::new(self.state())), on_durable);
+    }
+
+    /// Hands out the records of this crate's own, in the order in which they came up.
+    pub(crate) fn take_own_records(&mut self, out: &mut Output) {
+        if !self.work.own_records.is_empty() {
+            out.writes.append(&mut self.work.own_records);
+            let last = self.work.own_writes.back();
+            out.persists.extend(last.map(|&(write, _)| PersistToken { shard: self.shard, write }));
         }
     }
 
@@ -319,15 +361,12 @@ impl Replica {
         self.members().any(|(_, home)| home == node)
     }
 
-    /// To be called when members, or cores that can be reached, have changed.
-    pub(crate) fn refresh_routes(&mut self, peers: &Peers, interner: &mut Interner) {
+    pub(crate) fn refresh_routes(&mut self, peers: &Peers) {
         let (me, shard) = (self.id, self.shard);
         let others = self.members().filter(|(replica, _)| *replica != me);
         let routes = others.filter_map(|(replica, node)| Some((replica, peers.route(node, shard)?)));
-        let routes = routes.collect();
-        self.routes = routes;
+        self.routes = routes.collect();
         self.routes_since = self.raft.membership_index();
-        interner.share(self);
     }
 
     /// A message of `replica` came from `addr`. A replica that isn't in the descriptor may lead all the same: the
@@ -345,6 +384,11 @@ impl Replica {
     /// Where `replica` can be reached, if it can.
     pub(crate) fn route(&self, replica: ReplicaId) -> Option<CoreAddr> {
         self.routes.iter().find(|(id, _)| *id == replica).map(|&(_, addr)| addr)
+    }
+
+    /// The replica that is reached at `peer`, if any.
+    pub(crate) fn member_at(&self, peer: CoreAddr) -> Option<ReplicaId> {
+        self.routes.iter().find(|(_, addr)| *addr == peer).map(|&(id, _)| id)
     }
 
     /// Whether, with this replica, a majority of the voters can be reached.
@@ -369,38 +413,27 @@ impl Replica {
             return Applied::Pending;
         }
         self.applied = entry.mark;
-        self.dumping.undumped_bytes += entry.size();
-        if let Some(applied) = command {
-            return applied;
-        }
+        self.save.unsaved_bytes += entry.size();
         match entry.kind {
-            EntryKind::Admin if entry.version <= ADMIN_VERSION => {
-                self.apply_admin(entry);
-                Applied::Nothing
-            }
+            EntryKind::Admin if entry.version <= ADMIN_VERSION => self.apply_admin(entry),
             EntryKind::Admin => {
-                Expiry::of(entry)
-                    .into_iter()
-                    .for_each(|expiry| self.results.expire(entry.mark.index, expiry));
-                Applied::Nothing
+                Expiry::of(entry).into_iter().for_each(|it| self.sessions.expire(entry.mark.index, it));
             }
-            EntryKind::Noop | EntryKind::Command => Applied::Nothing,
-            EntryKind::Membership => {
-                self.apply_membership(entry);
-                Applied::Nothing
-            }
+            EntryKind::Membership => self.apply_membership(entry),
+            EntryKind::Noop | EntryKind::Command => {}
         }
+        command.unwrap_or(Applied::Nothing)
     }
 
     fn apply_command(&mut self, entry: &Entry) -> Applied {
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
             return Applied::Command(CommandResult::Malformed);
         };
-        if let Some(answer) = head.stamp.and_then(|stamp| self.results.recall(stamp)) {
+        if let Some(answer) = head.stamp.and_then(|stamp| self.sessions.recall(stamp)) {
             return Applied::Answered(Box::new(answer));
         }
         let is_routed_right = head.range_epoch == self.descriptor.epoch.range;
-        if is_routed_right && head.stamp.is_some_and(|stamp| !self.results.admit(stamp)) {
+        if is_routed_right && head.stamp.is_some_and(|stamp| !self.sessions.admit(stamp)) {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
         let (applied, version) = (self.execute(entry.mark, head.range_epoch, payload), entry.mark.index);
@@ -417,7 +450,7 @@ impl Replica {
             }
             _ => return applied,
         };
-        head.stamp.into_iter().for_each(|stamp| self.results.note_at(version, stamp, &answer));
+        head.stamp.into_iter().for_each(|stamp| self.sessions.note_at(version, stamp, &answer));
         Applied::Answered(Box::new(answer.without_long_reply()))
     }
 
@@ -449,13 +482,17 @@ impl Replica {
         self.base.descriptor.get_or_insert_with(|| Box::new(before.encode()));
     }
 
-    /// Notes the encoded descriptor as of the new base.
-    pub(crate) fn set_base_descriptor(&mut self, flushed: Bytes) {
-        self.base.descriptor = (flushed != self.descriptor.encode()).then(|| Box::new(flushed));
-    }
-
-    fn base_descriptor(&self) -> Bytes {
-        self.base.descriptor.as_deref().cloned().unwrap_or_else(|| self.descriptor.encode())
+    /// The log goes on from another snapshot. Returns the generation of the one before.
+    pub(crate) fn set_base(
+        &mut self,
+        generation: u64,
+        mark: Mark,
+        descriptor: Bytes,
+        len: Option<NonZeroU64>,
+    ) -> u64 {
+        self.base.descriptor = (descriptor != self.descriptor.encode()).then(|| Box::new(descriptor));
+        (self.base.flushed, self.base.snapshot_len) = (mark, len);
+        std::mem::replace(&mut self.base.generation, generation)
     }
 
     /// The answer for whoever proposed the entry at `version`.

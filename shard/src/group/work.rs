@@ -4,8 +4,8 @@
 use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
 use super::replica::{HeldCommand, OnDurable};
-use crate::multi_raft::Move;
 use crate::output::LogWrite;
+use crate::placement::Move;
 use crate::request::RequestId;
 use crate::snapshot::Outgoing;
 use crate::split::{SplitOrder, Splitting};

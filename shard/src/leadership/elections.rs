@@ -1,6 +1,6 @@
 //! Elections are rationed: there is a bound on the campaigns that begin in one turn, and on those that are under way.
 //!
-//! Thousands of replicas want to campaign at once when a node dies, when a core has stood still, or when a node of
+//! Thousands of replicas want to campaign at once when a node dies, when a core has stalled, or when a node of
 //! ten thousand shards starts. At most [`ShardConfig::campaigns_per_turn_max`](crate::ShardConfig) of them begin in
 //! one turn, so that they fill neither this turn nor the peers'. As many may be *in flight*, without a result.
 //!
@@ -9,17 +9,17 @@
 //! groups campaign again, without end. With both bounds new campaigns begin as fast as the peers settle those before.
 //!
 //! A campaign is in flight until the replica is no candidate any more, or its timer has run out again. A campaign
-//! that reaches no majority floods nobody and doesn't count: shards that can't elect take no room from those that
-//! can.
+//! that reaches no majority floods nobody and doesn't count: shards that can't elect don't hold up those that can.
 //!
 //! When a support lapses, the voters of each group *rank* themselves by a hash of shard and term. The first campaigns
 //! one interval later, and each next one a minimum election timeout after that. So votes seldom split, and the new
 //! leaders are spread evenly. A tied replica that hears no majority campaigns once, and then waits for the next pass.
+//! That one pre-vote makes it forget its leader, and lets a replica that was removed learn so.
 //! Shards with a waiting request go first.
 
 use super::Peers;
 use crate::group::Replica;
-use crate::multi_raft::{Lap, ReadyQueue, Table};
+use crate::table::{Lap, ReadyQueue, Table};
 use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind};
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ const ELECTED_PER_INTERVAL: usize = 256;
 /// Slots whose replicas campaign, or want to.
 #[derive(Default)]
 pub(super) struct Elections {
-    /// Their replicas want to campaign, and wait for room.
+    /// Their replicas want to campaign, and wait for the ration to allow it.
     waiting: ReadyQueue,
     /// Those of them for which a request waits.
     urgent: ReadyQueue,
@@ -67,46 +67,45 @@ impl Elections {
         !self.waiting.is_empty() && self.in_flight.len() < ration
     }
 
-    /// A request has come for the replica, so its election goes first. Returns whether it has lost its leader, and
-    /// looks for it.
-    pub(super) fn hurry(&mut self, now: Nanos, slot: usize, replica: &mut Replica) -> bool {
+    /// A request has come for the replica, so its election goes first. If it has lost its leader, it looks for that.
+    pub(super) fn hurry(&mut self, slot: usize, table: &mut Table) {
         if self.waiting.contains(slot) {
             self.urgent.push(slot);
         }
-        let is_lost = replica.raft.leader().is_none() && replica.raft.is_supporting();
-        if is_lost {
-            replica.raft.rejoin(now);
+        let (now, raft) = (table.now(), &mut table[slot].raft);
+        if raft.leader().is_none() && raft.is_supporting() {
+            raft.rejoin(now);
+            table.touch(slot);
         }
-        is_lost
     }
 
-    /// Lets waiting replicas campaign, in order, until `ration` are in flight or have begun.
-    pub(super) fn hold(&mut self, ration: usize, peers: &Peers, table: &mut Table<'_>) {
-        let mut left = ration.saturating_sub(self.in_flight.len());
-        while left > 0
+    /// Lets waiting replicas campaign, in order, until `ration` are in flight or have begun. Returns how many began.
+    pub(super) fn hold(&mut self, ration: usize, peers: &Peers, table: &mut Table) -> u64 {
+        let (now, free, mut begun) = (table.now(), ration.saturating_sub(self.in_flight.len()), 0);
+        while begun < free
             && let Some(slot) = self.urgent.pop().or_else(|| self.waiting.pop())
         {
-            if table.replicas[slot].maybe_campaign(table.now) {
-                left -= 1;
-                table.stats.campaigns += 1;
-                let replica = &table.replicas[slot];
+            if table[slot].maybe_campaign(now) {
+                begun += 1;
+                let replica = &table[slot];
                 if replica.raft.tied_to().is_some() && !hears_quorum(replica, peers, table) {
-                    table.replicas[slot].raft.plan_campaign(Nanos::MAX);
+                    table[slot].raft.plan_campaign(Nanos::MAX);
                 } else if replica.reaches_quorum() {
                     self.in_flight.insert(slot);
                 }
             }
             table.touch(slot);
         }
+        begun as u64
     }
 
     /// Queues head starts. The replica with the lowest id of each group campaigns ahead of the others as soon as it
     /// reaches a majority, so that the first leaders are where the descriptors put them. Such campaigns ask first
     /// (PreVote) and disturb no leader. They are tried with each heartbeat until a leader is known, somebody else
     /// campaigns, or the head starts are used up.
-    pub(super) fn queue_head_starts(&mut self, table: &Table<'_>) {
+    pub(super) fn queue_head_starts(&mut self, table: &Table) {
         for slot in self.starters_lap.next(|from| self.starters.range(from..).copied()) {
-            let replica = &table.replicas[slot];
+            let replica = &table[slot];
             if replica.may_start_ahead() {
                 self.waiting.push(slot);
             } else if replica.head_starts == 0 {
@@ -118,27 +117,27 @@ impl Elections {
 
 /// Plans the election of a tied replica whose support doesn't run. Unless it has only just lapsed, that may make the
 /// election earlier, but not later.
-pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut Table<'_>) {
-    let replica = &table.replicas[slot];
-    let (raft, config) = (&replica.raft, &table.config.raft);
+pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut Table) {
+    let replica = &table[slot];
+    let (raft, config) = (&replica.raft, &table.config().raft);
     let lot = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
     let is_ahead = |id: &ReplicaId| {
         let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
         !is_leader && lot(*id) < lot(replica.id) && hears(replica, *id, peers, table)
     };
     let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
-    let at = table.now.saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
+    let at = table.now().saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
     if has_just_lapsed || at < raft.deadline() {
-        table.replicas[slot].raft.plan_campaign(at);
+        table[slot].raft.plan_campaign(at);
         table.arm(slot);
     }
 }
 
-fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &Table<'_>) -> bool {
+fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &Table) -> bool {
     id == replica.id || replica.route(id).is_some_and(|core| peers.hears(core, table))
 }
 
-fn hears_quorum(replica: &Replica, peers: &Peers, table: &Table<'_>) -> bool {
+fn hears_quorum(replica: &Replica, peers: &Peers, table: &Table) -> bool {
     let voters = &replica.raft.membership().voters;
     voters.iter().filter(|&&id| hears(replica, id, peers, table)).count() > voters.len() / 2
 }

@@ -7,10 +7,12 @@ use super::Leadership;
 use super::support::SupportMessage;
 use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::multi_raft::Table;
+use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_raft::{Body, Config, Message, Nanos, Planted, is_planted};
+use crate::status::Stats;
+use crate::table::Table;
+use floe_raft::{Body, Message, Nanos, Planted, is_planted};
 use std::sync::Arc;
 
 /// Puts one message of a group into a batch. Heartbeats and their answers become rows of one [`Beat`].
@@ -18,12 +20,12 @@ pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch
     let Message { from, to, term, body } = message;
     match body {
         Body::Heartbeat { commit, read_round, stamp } => {
-            let beat = batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
-            beat.groups.push(GroupBeat { shard, from, to, term, commit, read_round, stamp });
+            let heartbeat = batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
+            heartbeat.groups.push(GroupBeat { shard, from, to, term, commit, read_round, stamp });
         }
         Body::Quiesce { last } => {
-            let beat = batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
-            beat.quiet.push(GroupQuiet { shard, from, to, term, last });
+            let heartbeat = batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
+            heartbeat.quiet.push(GroupQuiet { shard, from, to, term, last });
         }
         Body::HeartbeatReply { read_round, stamp } => {
             let reply = batch.beat_reply.get_or_insert_with(|| BeatReply { boot_epoch, groups: Vec::new() });
@@ -38,23 +40,24 @@ pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch
 
 impl Leadership {
     /// When something is due next, apart from the replicas' timers and elections.
-    pub(crate) fn deadline(&self, now: Nanos, config: &Config) -> Nanos {
+    pub(crate) fn deadline(&self, table: &Table) -> Nanos {
+        let (now, config) = (table.now(), &table.config().raft);
         self.heartbeat_at.min(self.older.silence_at(&self.peers, config)).min(self.pass_at(now, config))
     }
 
     /// Notices peers that have fallen silent, and queues the elections of replicas whose timers have run out.
-    pub(crate) fn fire_timers(&mut self, table: &mut Table<'_>) {
-        if table.now >= self.older.silence_at(&self.peers, &table.config.raft) {
+    pub(crate) fn fire_timers(&mut self, table: &mut Table) {
+        if table.now() >= self.older.silence_at(&self.peers, &table.config().raft) {
             self.older.wake_orphans(&self.peers, table);
         }
-        if table.now >= self.pass_at(table.now, &table.config.raft) {
+        if table.now() >= self.pass_at(table.now(), &table.config().raft) {
             self.pass(table);
         }
         while let Some(slot) = table.pop_timer() {
-            if table.replicas[slot].timer_at() <= table.now {
+            if table[slot].timer_at() <= table.now() {
                 self.vouch(slot, table);
             }
-            if table.replicas[slot].timer_at() <= table.now {
+            if table[slot].timer_at() <= table.now() {
                 self.elections.on_due(slot);
             } else {
                 table.arm(slot);
@@ -68,8 +71,8 @@ impl Leadership {
     }
 
     /// Lets waiting replicas campaign, as many as may.
-    pub(crate) fn hold_elections(&mut self, table: &mut Table<'_>) {
-        self.elections.hold(self.ration(table.config), &self.peers, table);
+    pub(crate) fn hold_elections(&mut self, table: &mut Table, stats: &mut Stats) {
+        stats.campaigns += self.elections.hold(self.ration(table.config()), &self.peers, table);
     }
 
     /// How many campaigns may be in flight.
@@ -87,71 +90,61 @@ impl Leadership {
     }
 
     /// An interval has passed: peers get heartbeats, and so do the groups on the lists.
-    pub(crate) fn heartbeat(&mut self, table: &mut Table<'_>) {
-        self.heartbeat_at = table.now + table.config.raft.heartbeat_interval_ns;
-        self.supports.on_interval(table.now, &table.config.raft);
-        self.supports.announce_pause(self.pauses.longest_ahead(table.replicas));
+    pub(crate) fn heartbeat(&mut self, table: &mut Table, outbox: &mut Outbox) {
+        self.heartbeat_at = table.now() + table.config().raft.heartbeat_interval_ns;
+        self.supports.on_interval(table.now(), &table.config().raft);
+        self.supports.announce_pause(self.pauses.longest_ahead(table));
         if !self.is_wedged && self.stall.as_mut().is_some_and(|stall| stall.gives_up(&self.lists, table)) {
             self.set_wedged(true, table);
         }
         if !self.is_wedged {
             self.older.on_interval();
-            self.serve_lists(table);
+            self.serve_lists(table, outbox);
         }
     }
 
     /// Sees to it that leaders are where they should be. Called with each heartbeat.
-    pub(crate) fn place_leaders(&mut self, table: &mut Table<'_>) {
+    pub(crate) fn place_leaders(&mut self, table: &mut Table) {
         self.elections.queue_head_starts(table);
         self.elections.shrink();
         self.spreading.spread(self.stall.is_some(), &self.peers, &self.supports, table);
     }
 
     /// Hands out the heartbeats and answers for cores that take part in support.
-    pub(crate) fn take_support(
-        &mut self,
-        now: Nanos,
-        config: &Config,
-        send: impl FnMut(CoreAddr, SupportMessage),
-    ) {
-        self.supports.take_messages(now, !self.is_wedged, config, send);
+    pub(crate) fn take_support(&mut self, table: &Table, send: impl FnMut(CoreAddr, SupportMessage)) {
+        self.supports.take_messages(table.now(), !self.is_wedged, &table.config().raft, send);
     }
 
     /// Hands out the heartbeats for the cores of older nodes.
-    pub(crate) fn post_older_heartbeats(&mut self, boot_epoch: u64, out: &mut Output) {
-        self.older.post_heartbeats(boot_epoch, &self.peers, out);
+    pub(crate) fn post_older_heartbeats(&mut self, out: &mut Output) {
+        self.older.post_heartbeats(self.boot_epoch, &self.peers, out);
     }
 
-    /// Takes a peer's heartbeat or answer, apart from its releases. Promises up to `allowed_ns`.
-    pub(crate) fn on_support(
-        &mut self,
-        peer: CoreAddr,
-        message: &SupportMessage,
-        allowed_ns: Nanos,
-        table: &mut Table<'_>,
-    ) {
+    /// Takes a peer's heartbeat or answer, apart from its releases.
+    pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut Table) {
         self.hear(peer, message.boot.epoch, table);
-        let (now, sender, config) = (table.now, (peer, message.boot), &table.config.raft);
+        let (now, sender, config) = (table.now(), (peer, message.boot), &table.config().raft);
         if let Some(answer) = message.answer {
             self.is_pass_due |= self.supports.on_answer(now, sender, answer, config);
         }
         if let Some(heartbeat) = &message.heartbeat {
+            let allowed_ns = table.promise_allowed_ns();
             self.is_pass_due |= self.supports.on_heartbeat(now, sender, heartbeat, allowed_ns, config);
         }
     }
 
     /// A core of another node has said that it lives, and under which boot epoch.
-    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut Table<'_>) {
-        let before = self.peers.heard(core, boot_epoch, table.now);
+    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut Table) {
+        let before = self.peers.heard(core, boot_epoch, table.now());
         let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
         if let Some(before) = before.filter(|_| is_new_boot && !is_planted(Planted::LeaderRestartIgnored)) {
             self.older.wake_led_from(core, before.heard_at, table);
         }
         if is_new_boot {
-            self.spreading.on_unrest(table.now);
+            self.spreading.on_unrest(table.now());
         }
         if is_new_boot
-            || before.is_some_and(|it| table.now >= self.peers.silent_at(it.heard_at, &table.config.raft))
+            || before.is_some_and(|it| table.now() >= self.peers.silent_at(it.heard_at, &table.config().raft))
         {
             self.is_pass_due = true;
             self.older.wake_for(core, &self.peers, table);
@@ -159,7 +152,7 @@ impl Leadership {
     }
 
     /// A timer of the replica has run out. That doesn't mean yet that its leader is dead
-    /// ([`floe_raft::Raft::vouch`]). The leader's word may be late, and as long as the leader's core lives it isn't
+    /// ([`floe_raft::Raft::vouch`]). In these cases a late message of a leader whose core lives doesn't count as
     /// lost:
     /// - This core had no turn for a while, so what was sent meanwhile still has to be read.
     /// - More replicas are here than one turn steps, as after a restart.
@@ -168,13 +161,13 @@ impl Leadership {
     /// - The replica has just been woken and has called its leader, on whose core thousands may be awake.
     ///
     /// Nobody vouches for a leader whose node has a new process: that has forgotten what the old one led.
-    pub(super) fn vouch(&self, slot: usize, table: &mut Table<'_>) {
-        let is_crowded = table.slots.len() - self.older.quiet_len() > table.limits.turn_replicas_max;
-        let (peers, now, replica) = (&self.peers, table.now, &mut table.replicas[slot]);
+    pub(super) fn vouch(&self, slot: usize, table: &mut Table) {
+        let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
+        let (peers, now, (replica, config)) = (&self.peers, table.now(), table.with_config(slot));
         let is_late = is_crowded || replica.raft.has_called_leader();
         let led_at =
             replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);
-        let not_before = peers.deaf_until().saturating_sub(table.config.raft.election_timeout_min_ns);
+        let not_before = peers.deaf_until().saturating_sub(config.raft.election_timeout_min_ns);
         let routes = Arc::clone(&replica.routes);
         replica.raft.vouch(now, |id| match routes.iter().find(|(other, _)| *other == id) {
             Some((_, core)) if peers.booted_at(*core) > led_at => 0,

@@ -7,11 +7,15 @@
 //!   waits for that, so only some of them are served in each interval. A group that was written again meanwhile goes
 //!   round once more, since its next append may make the message needless.
 //!
+//! The commit index travels with the next append, or by the settle list. It is told at once only for entries that
+//! aren't commands, and to a follower that reads.
+//!
 //! A leader on neither list costs nothing.
 
 use super::Leadership;
 use crate::group::Replica;
-use crate::multi_raft::{ReadyQueue, Table};
+use crate::outbox::Outbox;
+use crate::table::{ReadyQueue, Table};
 use floe_raft::Nanos;
 
 /// Groups that each interval settles at least.
@@ -28,6 +32,8 @@ pub(super) struct Lists {
     settle_peak: usize,
     /// By slot.
     marks: Vec<Marks>,
+    /// Leaders that have left both lists in a tick, and can give back their spare memory.
+    idle: Vec<usize>,
 }
 
 /// What the lists know of a leader without looking at it.
@@ -59,13 +65,27 @@ impl Lists {
 }
 
 impl Leadership {
-    pub(crate) fn is_listed(&self, slot: usize) -> bool {
-        self.lists.retry.contains(slot) || self.lists.settle.contains(slot)
+    /// Whether the replica takes part, is on no list and has no timer.
+    pub(crate) fn is_quiet(&self, slot: usize, replica: &Replica) -> bool {
+        let (raft, is_listed) =
+            (&replica.raft, self.lists.retry.contains(slot) || self.lists.settle.contains(slot));
+        let is_idle = if raft.is_leader() {
+            replica.leads && !is_listed
+        } else {
+            raft.is_supporting() && raft.leader().is_some()
+        };
+        replica.takes_part() && (raft.is_quiet() || is_idle)
+    }
+
+    /// The leaders that timers and heartbeats have found idle since the last call.
+    pub(crate) fn take_idle(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.lists.idle)
     }
 
     /// Puts a leader on the list that it needs. Returns whether it is idle, and can give back its spare memory.
     #[must_use]
-    pub(crate) fn list(&mut self, now: Nanos, slot: usize, replica: &mut Replica) -> bool {
+    pub(crate) fn list(&mut self, slot: usize, table: &mut Table) -> bool {
+        let (now, replica) = (table.now(), &mut table[slot]);
         if !replica.leads_awake() {
             return false;
         }
@@ -89,36 +109,36 @@ impl Leadership {
         false
     }
 
-    /// [`Leadership::list`] for a replica of the table.
-    pub(super) fn list_in(&mut self, slot: usize, table: &mut Table<'_>) {
-        if self.list(table.now, slot, &mut table.replicas[slot]) {
-            table.note_idle(slot);
+    /// [`Leadership::list`] within a tick.
+    pub(super) fn list_in(&mut self, slot: usize, table: &mut Table) {
+        if self.list(slot, table) {
+            self.lists.idle.push(slot);
         }
     }
 
     /// Serves both lists. Called with each heartbeat.
-    pub(super) fn serve_lists(&mut self, table: &mut Table<'_>) {
+    pub(super) fn serve_lists(&mut self, table: &mut Table, outbox: &mut Outbox) {
         for _ in 0..self.lists.retry.len() {
             let Some(slot) = self.lists.retry.pop() else { break };
             if self.lists.marks[slot].waits || !self.lists.settle.contains(slot) {
-                self.retry(slot, table);
+                self.retry(slot, table, outbox);
             }
         }
-        let config = table.config;
+        let config = table.config();
         for _ in 0..self.lists.settle_share(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
             let Some(slot) = self.lists.settle.pop() else { break };
             if std::mem::take(&mut self.lists.marks[slot].is_flowing) || self.lists.marks[slot].waits {
                 self.lists.settle.push(slot);
-            } else if table.replicas[slot].leads_awake() {
-                self.settle(slot, table);
+            } else if table[slot].leads_awake() {
+                self.settle(slot, table, outbox);
             }
         }
         self.lists.retry.shrink();
         self.lists.settle.shrink();
     }
 
-    fn retry(&mut self, slot: usize, table: &mut Table<'_>) {
-        let (now, replica) = (table.now, &table.replicas[slot]);
+    fn retry(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let (now, replica) = (table.now(), &table[slot]);
         if !replica.leads_awake()
             || !self.needs_retry(replica)
             || self.older.maybe_quiesce(slot, &self.peers, table)
@@ -127,30 +147,30 @@ impl Leadership {
             return self.list_in(slot, table);
         }
         self.list_in(slot, table);
-        table.replicas[slot].raft.beat(now);
-        table.replicas[slot].order_placements(&self.peers, table.output);
-        if table.replicas[slot].raft.deadline() <= now {
+        table[slot].raft.beat(now);
+        table[slot].order_placements(&self.peers, outbox);
+        if table[slot].raft.deadline() <= now {
             self.vouch(slot, table);
-            let replica = &mut table.replicas[slot];
+            let replica = &mut table[slot];
             replica.raft.tick(now);
             // A leader that succeeds itself finishes a hand-over.
-            table.stats.hand_overs += u64::from(replica.raft.is_candidate());
+            outbox.stats.hand_overs += u64::from(replica.raft.is_candidate());
             self.release_early(replica);
         }
         self.list_or_touch(slot, table);
     }
 
-    fn settle(&mut self, slot: usize, table: &mut Table<'_>) {
-        let replica = &mut table.replicas[slot];
+    fn settle(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let (now, replica) = (table.now(), &mut table[slot]);
         if self.needs_settling(replica) {
-            replica.raft.settle(table.now);
-            replica.order_placements(&self.peers, table.output);
+            replica.raft.settle(now);
+            replica.order_placements(&self.peers, outbox);
         }
         self.list_or_touch(slot, table);
     }
 
-    fn list_or_touch(&mut self, slot: usize, table: &mut Table<'_>) {
-        if table.replicas[slot].needs_turn() { table.touch(slot) } else { self.list_in(slot, table) }
+    fn list_or_touch(&mut self, slot: usize, table: &mut Table) {
+        if table[slot].needs_turn() { table.touch(slot) } else { self.list_in(slot, table) }
     }
 
     fn needs_retry(&self, replica: &Replica) -> bool {

@@ -1,4 +1,6 @@
-//! Groups with a member on an *older* node: one that takes no part in support. Only this file knows of them.
+//! Groups with a member on an *older* node: one that takes no part in support. Only this file knows of them. A
+//! program that drives a `MultiRaft` by [`crate::PeerBatch`] alone has only such groups, since that can't carry
+//! support.
 //!
 //! The leader of such a group stays on the retry list, so the group has heartbeats, promises and election timers of its
 //! own. After [`ShardConfig::quiet_after_ns`](crate::ShardConfig) without a write or a read it goes *quiet*: it says
@@ -14,9 +16,9 @@
 use super::Peers;
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId};
-use crate::multi_raft::Table;
 use crate::output::Output;
 use crate::peer::Beat;
+use crate::table::Table;
 use floe_raft::{Config, Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,7 +94,7 @@ impl Older {
     }
 
     /// Wakes the groups that are led from silent cores.
-    pub(super) fn wake_orphans(&mut self, peers: &Peers, table: &mut Table<'_>) {
+    pub(super) fn wake_orphans(&mut self, peers: &Peers, table: &mut Table) {
         let is_silent = |core: &CoreAddr| *core != peers.me() && !peers.hears(*core, table);
         for core in Vec::from_iter(self.quiet.keys().copied().filter(is_silent)) {
             self.wake_led_from(core, peers.heard_at(core), table);
@@ -100,36 +102,28 @@ impl Older {
     }
 
     /// Wakes the groups that are led from `core`. Their election timers count from `heard_at`.
-    pub(super) fn wake_led_from(&mut self, core: CoreAddr, heard_at: Nanos, table: &mut Table<'_>) {
+    pub(super) fn wake_led_from(&mut self, core: CoreAddr, heard_at: Nanos, table: &mut Table) {
         for slot in self.quiet.remove(&core).unwrap_or_default() {
             wake(slot, heard_at, table);
         }
     }
 
     /// Wakes the groups that are led here and have a replica on `core`.
-    pub(super) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut Table<'_>) {
+    pub(super) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut Table) {
         for &slot in self.quiet.get(&peers.me()).into_iter().flatten() {
-            if table.replicas[slot].routes.iter().any(|(_, addr)| *addr == core) {
-                wake(slot, table.now, table);
+            if table[slot].member_at(core).is_some() {
+                wake(slot, table.now(), table);
             }
         }
     }
 
     /// Wakes the replica, if it is quiet, before it gets a message of `from`, or a reader's question (`from` is the
     /// replica itself). Unless its leader wakes it, its timer counts from when the leader's core was last heard.
-    /// Returns whether it was woken.
-    pub(super) fn wake_by(
-        &self,
-        now: Nanos,
-        slot: usize,
-        replica: &mut Replica,
-        from: ReplicaId,
-        peers: &Peers,
-    ) -> bool {
+    pub(super) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut Table) {
         let quiet = self.quiet.iter().find(|(_, slots)| slots.contains(&slot));
-        let Some((&core, _)) = quiet.filter(|_| replica.raft.leader() != Some(from)) else { return false };
-        replica.raft.wake(now, if core == peers.me() { now } else { peers.heard_at(core) });
-        true
+        if let Some((&core, _)) = quiet.filter(|_| table[slot].raft.leader() != Some(from)) {
+            wake(slot, if core == peers.me() { table.now() } else { peers.heard_at(core) }, table);
+        }
     }
 
     /// The leader's core has told a replica to go quiet, in a heartbeat under `boot_epoch`. If the replica did, that
@@ -139,9 +133,9 @@ impl Older {
         slot: usize,
         (core, boot_epoch): (CoreAddr, u64),
         peers: &Peers,
-        table: &mut Table<'_>,
+        table: &mut Table,
     ) {
-        let replica = &table.replicas[slot];
+        let replica = &table[slot];
         if !replica.raft.is_quiet() {
             return;
         }
@@ -149,14 +143,14 @@ impl Older {
         if leader == Some(core) && peers.boot_epoch(core) == Some(boot_epoch) {
             self.note_quiet(slot, core);
         } else {
-            wake(slot, table.now, table);
+            wake(slot, table.now(), table);
         }
     }
 
     /// A leader with a member on an older node goes quiet with its live followers, if it has had nothing to do for long
     /// enough, or ever. Returns whether it did.
-    pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut Table<'_>) -> bool {
-        let (replica, now, patience) = (&table.replicas[slot], table.now, table.config.quiet_after_ns);
+    pub(super) fn maybe_quiesce(&mut self, slot: usize, peers: &Peers, table: &mut Table) -> bool {
+        let (replica, now, patience) = (&table[slot], table.now(), table.config().quiet_after_ns);
         let is_used = self.used.get(&slot).is_some_and(|&(at, keeps)| keeps && now - at < patience);
         let stays_awake = patience == Nanos::MAX || is_used || !self.has_member_of(replica);
         if stays_awake || replica.has_business() || replica.owes_farewell(peers) {
@@ -164,7 +158,7 @@ impl Older {
         }
         let live = replica.routes.iter().filter(|(_, core)| peers.hears(*core, table));
         let live: Vec<ReplicaId> = live.map(|(id, _)| *id).collect();
-        let is_quiet = table.replicas[slot].raft.maybe_quiesce(now, |id| live.contains(&id));
+        let is_quiet = table[slot].raft.maybe_quiesce(now, |id| live.contains(&id));
         if is_quiet {
             self.note_quiet(slot, peers.me());
             table.touch(slot);
@@ -178,7 +172,8 @@ impl Older {
     }
 }
 
-fn wake(slot: usize, heard_at: Nanos, table: &mut Table<'_>) {
-    table.replicas[slot].raft.wake(table.now, heard_at);
+fn wake(slot: usize, heard_at: Nanos, table: &mut Table) {
+    let now = table.now();
+    table[slot].raft.wake(now, heard_at);
     table.touch(slot);
 }

@@ -11,7 +11,7 @@ use super::support::Release;
 use super::{Leadership, elections};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::multi_raft::Table;
+use crate::table::Table;
 use floe_raft::{Bug, Config, Given, Message, Nanos, ReplicaId};
 use std::sync::Arc;
 
@@ -22,12 +22,12 @@ impl Leadership {
     }
 
     /// Lets supports lapse, and looks at all replicas. O(shards of this core).
-    pub(super) fn pass(&mut self, table: &mut Table<'_>) {
+    pub(super) fn pass(&mut self, table: &mut Table) {
         self.is_pass_due = false;
         self.spreading.on_change();
-        let lapsed = self.supports.lapse(table.now, self.peers.deaf_until(), &table.config.raft);
-        for slot in 0..table.replicas.len() {
-            let replica = &mut table.replicas[slot];
+        let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
+        for slot in 0..table.slot_count() {
+            let (now, replica) = (table.now(), &mut table[slot]);
             let has_lapsed = |given| lapsed.iter().any(|it: &Arc<Given>| Arc::ptr_eq(it, given));
             match replica.raft.tied_to().map(|(_, given)| (given.is_running(), has_lapsed(given))) {
                 _ if !replica.takes_part() => {}
@@ -35,7 +35,7 @@ impl Leadership {
                 None => self.list_in(slot, table),
                 Some((true, _)) if replica.raft.leader().is_some() => {}
                 Some((true, _)) => {
-                    replica.raft.rejoin(table.now);
+                    replica.raft.rejoin(now);
                     table.touch(slot);
                 }
                 Some(_) if Bug::NoLapsePass.is_planted() => {}
@@ -96,13 +96,13 @@ impl Leadership {
 
     /// A follower calls a replica here. If that doesn't lead any more, the follower has missed its release: it may not
     /// have existed then.
-    pub(crate) fn on_call(&mut self, peer: CoreAddr, shard: ShardId, call: &Message, table: &mut Table<'_>) {
-        match table.slots.get(&shard).copied().filter(|&slot| table.replicas[slot].id == call.to) {
-            Some(slot) if table.replicas[slot].led_term > 0 && !table.replicas[slot].leads => {
-                table.replicas[slot].owes_releases = true;
+    pub(crate) fn on_call(&mut self, peer: CoreAddr, shard: ShardId, call: &Message, table: &mut Table) {
+        match table.slot_of(shard, call.to) {
+            Some(slot) if table[slot].led_term > 0 && !table[slot].leads => {
+                table[slot].owes_releases = true;
                 table.touch(slot);
             }
-            None if shard.core(table.config.cores) == self.peers.me().core => {
+            None if shard.core(table.config().cores) == self.peers.me().core => {
                 let release = Release { shard, from: call.to, to: call.from, term: call.term };
                 self.supports.maybe_release(peer, release);
             }

@@ -1,7 +1,7 @@
 //! A long entry costs no election. Its core does nothing else while it applies the entry, so the core *announces a
 //! pause* in its heartbeats, from when the entry is in its log until it is applied. Peers then wait that much longer.
 
-use crate::group::Replica;
+use crate::table::Table;
 use floe_raft::{Entry, Index, Nanos};
 use std::collections::BTreeMap;
 
@@ -27,9 +27,9 @@ impl Pauses {
     }
 
     /// The longest pause that is still ahead. A turn applies one long entry at most.
-    pub(super) fn longest_ahead(&mut self, replicas: &[Box<Replica>]) -> Nanos {
+    pub(super) fn longest_ahead(&mut self, table: &Table) -> Nanos {
         self.0.retain(|&slot, &mut (index, _)| {
-            let replica = &replicas[slot];
+            let replica = &table[slot];
             replica.takes_part()
                 && (replica.applied.index + 1..=replica.raft.last_mark().index).contains(&index)
         });

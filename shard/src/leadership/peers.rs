@@ -2,7 +2,7 @@
 //! lives.
 
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::multi_raft::Table;
+use crate::table::Table;
 use floe_raft::{Config, LATE_MAX, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ impl Peers {
         }
     }
 
-    pub(super) fn me(&self) -> CoreAddr {
+    pub(crate) fn me(&self) -> CoreAddr {
         self.me
     }
 
@@ -62,8 +62,8 @@ impl Peers {
     }
 
     /// Whether a core was heard lately.
-    pub(super) fn hears(&self, core: CoreAddr, table: &Table<'_>) -> bool {
-        table.now < self.silent_at(self.heard_at(core), &table.config.raft)
+    pub(super) fn hears(&self, core: CoreAddr, table: &Table) -> bool {
+        table.now() < self.silent_at(self.heard_at(core), &table.config().raft)
     }
 
     /// Notes a sign of life, and returns the one before. Connections keep the order, so another boot epoch is always

@@ -10,13 +10,14 @@
 //! and node 3, which has just started, leads none; each hands two to it.
 //!
 //! A move must leave both sides closer to each other than they were, so nothing moves to and fro. Nothing moves
-//! for [`CALM_NS`] after a peer has connected or started. Where no leader changes, nobody counts.
+//! for [`CALM_NS`] after a peer has connected or started. Nothing else delays a move, so it also works under load.
+//! Where no leader changes, nobody counts.
 
 use super::Peers;
 use super::support::Supports;
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
-use crate::multi_raft::Table;
+use crate::table::Table;
 use floe_raft::{Nanos, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -84,9 +85,9 @@ impl Spreading {
     }
 
     /// The node is about to stop: its leaderships go to others from now on.
-    pub(super) fn retire(&mut self, table: &Table<'_>) {
-        let led = table.slots.values().filter(|&&slot| table.replicas[slot].raft.is_leader());
-        self.leaving.get_or_insert_with(|| led.map(|&slot| (slot, 0)).collect());
+    pub(super) fn retire(&mut self, table: &Table) {
+        let led = table.range(..).filter(|(_, replica)| replica.raft.is_leader());
+        self.leaving.get_or_insert_with(|| led.map(|(slot, _)| (slot, 0)).collect());
     }
 
     /// Whether leaderships are being handed over, or wait for that.
@@ -100,9 +101,9 @@ impl Spreading {
     }
 
     /// Sees what has come of hand-overs, and begins the next ones if this node stops.
-    pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut Table<'_>) {
+    pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut Table) {
         self.moving.retain(|&slot, tries| {
-            let replica = &table.replicas[slot];
+            let replica = &table[slot];
             let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
             match &mut self.leaving {
                 Some(leaving) if failed && *tries < TRIES => leaving.push_back((slot, *tries)),
@@ -123,9 +124,9 @@ impl Spreading {
         }
     }
 
-    fn hand_over(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut Table<'_>) {
-        let replica = &mut table.replicas[slot];
-        if replica.takes_part() && replica.raft.transfer_leadership(table.now, to).is_ok() {
+    fn hand_over(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut Table) {
+        let (now, replica) = (table.now(), &mut table[slot]);
+        if replica.takes_part() && replica.raft.transfer_leadership(now, to).is_ok() {
             self.moving.insert(slot, tries);
             table.touch(slot);
         }
@@ -137,21 +138,22 @@ impl Spreading {
         is_log_stalled: bool,
         peers: &Peers,
         supports: &Supports,
-        table: &mut Table<'_>,
+        table: &mut Table,
     ) {
-        let is_calm = table.now >= self.unrest_at.saturating_add(CALM_NS);
+        let is_calm = table.now() >= self.unrest_at.saturating_add(CALM_NS);
         if !is_calm || is_log_stalled || self.is_leaving() {
             self.counts.clear();
             self.owed.clear();
             (self.next, self.is_stirred) = (0, true);
-        } else if table.now >= self.count_at && (self.is_stirred || self.next > 0 || !self.owed.is_empty()) {
+        } else if table.now() >= self.count_at && (self.is_stirred || self.next > 0 || !self.owed.is_empty())
+        {
             self.look_at_leaders(peers, supports, table);
         }
     }
 
     /// Looks at a few more replicas, to count them or, if something is owed, to hand them over.
-    fn look_at_leaders(&mut self, peers: &Peers, supports: &Supports, table: &mut Table<'_>) {
-        let (hands_over, slots) = (!self.owed.is_empty(), table.replicas.len());
+    fn look_at_leaders(&mut self, peers: &Peers, supports: &Supports, table: &mut Table) {
+        let (hands_over, slots) = (!self.owed.is_empty(), table.slot_count());
         if !hands_over && self.next == 0 {
             self.is_stirred = false;
         }
@@ -159,13 +161,11 @@ impl Spreading {
             match hands_over {
                 true if self.moving.len() >= MOVING_MAX => return,
                 true => self.maybe_hand_over(self.next, table),
-                false => {
-                    self.count(&table.replicas[self.next], |core| has_been_up(core, peers, supports, table))
-                }
+                false => self.count(&table[self.next], |core| has_been_up(core, peers, supports, table)),
             }
             self.next = (self.next + 1) % slots;
             if self.next == 0 {
-                return self.end_round(hands_over, table.now);
+                return self.end_round(hands_over, table.now());
             }
         }
     }
@@ -182,8 +182,8 @@ impl Spreading {
         }
     }
 
-    fn maybe_hand_over(&mut self, slot: usize, table: &mut Table<'_>) {
-        let replica = &table.replicas[slot];
+    fn maybe_hand_over(&mut self, slot: usize, table: &mut Table) {
+        let replica = &table[slot];
         let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
         if !replica.is_leading() || stays || self.refused.contains(&slot) {
             return;
@@ -241,8 +241,8 @@ impl Spreading {
 
 /// The living voter that holds most of the log. After `tries` that came to nothing it is the one after it. Voters that
 /// hold as much get a part of the leaderships each.
-fn successor(slot: usize, tries: u8, peers: &Peers, table: &Table<'_>) -> Option<ReplicaId> {
-    let replica = &table.replicas[slot];
+fn successor(slot: usize, tries: u8, peers: &Peers, table: &Table) -> Option<ReplicaId> {
+    let replica = &table[slot];
     let voters = replica.raft.membership().voters.iter().filter(|&&id| id != replica.id);
     let living = voters.filter(|&&id| replica.route(id).is_some_and(|core| peers.hears(core, table)));
     let mut living: Vec<(usize, ReplicaId)> = living.copied().enumerate().collect();
@@ -251,9 +251,9 @@ fn successor(slot: usize, tries: u8, peers: &Peers, table: &Table<'_>) -> Option
     living.get(usize::from(tries) % count).map(|&(_, id)| id)
 }
 
-fn has_been_up(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table<'_>) -> bool {
+fn has_been_up(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table) -> bool {
     // A core that has given up leading asks for no support.
-    table.now >= peers.booted_at(core).saturating_add(CALM_NS)
+    table.now() >= peers.booted_at(core).saturating_add(CALM_NS)
         && peers.hears(core, table)
         && supports.given(core).is_none_or(|given| given.is_running())
 }

@@ -3,13 +3,14 @@
 //! While the log's disk doesn't answer, the core goes on leading and giving support, and its replicas don't campaign.
 //! It *probes*: it proposes an empty entry in a few groups. If one of them commits without this disk, and the disk
 //! stays silent for a while longer, the core gives up: its leaders step down, and it stops asking for support. So a
-//! stall of all disks costs no election, and callers wait.
+//! stall of all disks costs no election, and callers wait. Writes under way go on waiting for their outcome in either
+//! case.
 //!
 //! An entry from before the stall proves nothing, since the others may have written it just in time.
 
 use super::lists::Lists;
 use crate::group::Replica;
-use crate::multi_raft::Table;
+use crate::table::Table;
 use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos};
 use std::collections::BTreeMap;
@@ -44,40 +45,38 @@ impl Stall {
     }
 
     /// Probes, and returns whether the core is to give up now. Called with each heartbeat.
-    pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut Table<'_>) -> bool {
-        let after_patience = table.now.saturating_add(self.patience_ns);
-        if table.now >= self.probe_at && self.give_up_at == Nanos::MAX {
+    pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut Table) -> bool {
+        let after_patience = table.now().saturating_add(self.patience_ns);
+        if table.now() >= self.probe_at && self.give_up_at == Nanos::MAX {
             self.probe_at = after_patience;
             self.probe(lists, table);
         }
-        let replicas = &*table.replicas;
-        self.probes
-            .retain(|&slot, mark| replicas[slot].is_leading() && replicas[slot].raft.term() == mark.term);
+        self.probes.retain(|&slot, mark| table[slot].is_leading() && table[slot].raft.term() == mark.term);
         let is_committed = |(&slot, mark): (&usize, &Mark)| {
-            replicas[slot].raft.commit() >= mark.index && replicas[slot].raft.durable() < mark.index
+            table[slot].raft.commit() >= mark.index && table[slot].raft.durable() < mark.index
         };
         // A core that has nothing to hand over loses nothing by giving up, and is then offered no leaderships.
-        self.first_led = next_leading(replicas, self.first_led, 2);
-        if self.probes.iter().any(is_committed) || self.first_led == replicas.len() {
+        self.first_led = next_leading(table, self.first_led, 2);
+        if self.probes.iter().any(is_committed) || self.first_led == table.slot_count() {
             self.give_up_at = self.give_up_at.min(after_patience);
         }
-        table.now >= self.give_up_at
+        table.now() >= self.give_up_at
     }
 
     /// Groups with waiting callers go first. Idle ones serve if there are none: a log that is blocked refuses writes
     /// before anybody waits for them.
-    fn probe(&mut self, lists: &Lists, table: &mut Table<'_>) {
-        let replicas = &*table.replicas;
+    fn probe(&mut self, lists: &Lists, table: &mut Table) {
         // A smaller group commits nothing without its leader.
-        let is_new = |slot: &usize| !self.probes.contains_key(slot) && leads(&replicas[*slot], 3);
-        let has_callers = |slot: &usize| replicas[*slot].proposals.len() > 0;
+        let is_new = |slot: &usize| !self.probes.contains_key(slot) && leads(&table[*slot], 3);
+        let has_callers = |slot: &usize| table[*slot].proposals.len() > 0;
         let mut slots = Vec::from_iter(lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
         if slots.is_empty() && self.probes.is_empty() {
-            self.first_to_probe = next_leading(replicas, self.first_to_probe, 3);
-            slots.extend((self.first_to_probe..replicas.len()).filter(is_new).take(PROBES_MAX));
+            self.first_to_probe = next_leading(table, self.first_to_probe, 3);
+            slots.extend((self.first_to_probe..table.slot_count()).filter(is_new).take(PROBES_MAX));
         }
+        let now = table.now();
         for slot in slots {
-            if let Ok(mark) = table.replicas[slot].raft.propose(table.now, EntryKind::Noop, 0, Bytes::new()) {
+            if let Ok(mark) = table[slot].raft.propose(now, EntryKind::Noop, 0, Bytes::new()) {
                 self.probes.insert(slot, mark);
                 table.touch(slot);
             }
@@ -91,6 +90,6 @@ fn leads(replica: &Replica, voters_min: usize) -> bool {
 }
 
 /// The first slot from `from` on that [`leads`], or the end of the slots.
-fn next_leading(replicas: &[Box<Replica>], from: usize, voters_min: usize) -> usize {
-    (from..replicas.len()).find(|&slot| leads(&replicas[slot], voters_min)).unwrap_or(replicas.len())
+fn next_leading(table: &Table, from: usize, voters_min: usize) -> usize {
+    (from..table.slot_count()).find(|&slot| leads(&table[slot], voters_min)).unwrap_or(table.slot_count())
 }

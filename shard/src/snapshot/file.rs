@@ -7,15 +7,15 @@
 //! 16  shard u64
 //! 24  mark.term u64 | mark.index u64
 //! 40  descriptor_len u32 | membership_len u32
-//! 48  descriptor | membership | from version 3: results_len u32, results | zeros up to head_len, a multiple of 8
+//! 48  descriptor | membership | from version 3: table_len u32, session table | zeros up to head_len, a multiple of 8
 //! ..  body: what the state machine's `Dump` wrote
 //! end-8  checksum u64: CRC-64/NVME over all before it
 //! ```
 //! The same bytes travel to a follower and may become its file. That is why neither replica nor generation is in
 //! them.
 //!
-//! A snapshot has the lowest version that can hold it, so that older releases read it: 2 without [`Results`], 3 with
-//! results that have had no [`Expiry`](crate::Expiry), and 4 with all others.
+//! A snapshot has the lowest version that can hold it, so that older releases read it: 2 without sessions, 3 with a
+//! session table that has had no [`Expiry`](crate::Expiry), and 4 with all others.
 
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
@@ -30,7 +30,7 @@ use std::io::{self, Write};
 
 const MAGIC: &[u8; 8] = b"FLOEDUMP";
 const VERSION: u32 = 2;
-const VERSION_WITH_RESULTS: u32 = 3;
+const VERSION_WITH_SESSIONS: u32 = 3;
 const VERSION_WITH_EXPIRY: u32 = 4;
 /// Magic, version and length of the head.
 const OPENING_BYTES: usize = 16;
@@ -45,6 +45,7 @@ fn head_bytes_max(version: u32) -> usize {
 /// Why bytes are not a snapshot. None of them may be used then.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "SnapshotError")]
 pub enum DumpError {
     /// It doesn't begin as a snapshot does.
     #[doc(alias = "NotASnapshot")]
@@ -88,8 +89,8 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    pub(crate) fn new(head: &DumpHead, results: &[u8], body: Box<dyn Dump>) -> Self {
-        Self { head: encode_head(head, results), body }
+    pub(crate) fn new(head: &DumpHead, sessions: &[u8], body: Box<dyn Dump>) -> Self {
+        Self { head: encode_head(head, sessions), body }
     }
 }
 
@@ -126,11 +127,12 @@ fn new_digest() -> Digest {
 }
 
 /// The file of a snapshot whose body is at hand.
+#[doc(alias = "encode_snapshot")]
 pub fn encode_dump(head: &DumpHead, body: &Bytes) -> Vec<u8> {
     encode_dump_with(head, &[], body)
 }
 
-/// [`encode_dump`] with encoded [`Results`].
+/// [`encode_dump`] with an encoded session table ([`Results`]).
 pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8> {
     let file = Box::new(SnapshotFile::new(head, results, Box::new(body.clone())));
     let mut bytes = Vec::new();
@@ -138,21 +140,21 @@ pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8
     bytes
 }
 
-fn version_for(results: &[u8]) -> u32 {
-    match results {
+fn version_for(sessions: &[u8]) -> u32 {
+    match sessions {
         [] => VERSION,
-        _ if Results::is_expiring(results) => VERSION_WITH_EXPIRY,
-        _ => VERSION_WITH_RESULTS,
+        _ if Results::is_expiring(sessions) => VERSION_WITH_EXPIRY,
+        _ => VERSION_WITH_SESSIONS,
     }
 }
 
-fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
-    let version = version_for(results);
-    let results_len = (results.len() as u32).to_le_bytes();
-    let results_len = if version == VERSION { &[][..] } else { &results_len };
+fn encode_head(head: &DumpHead, sessions: &[u8]) -> Vec<u8> {
+    let version = version_for(sessions);
+    let sessions_len = (sessions.len() as u32).to_le_bytes();
+    let sessions_len = if version == VERSION { &[][..] } else { &sessions_len };
     let descriptor = head.descriptor.encode();
     let membership = head.membership.encode(b"");
-    let parts = [&descriptor[..], &membership[..], results_len, results];
+    let parts = [&descriptor[..], &membership[..], sessions_len, sessions];
     let head_len = (FIXED_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()).next_multiple_of(8);
     assert!(head_len <= head_bytes_max(version), "a snapshot's head of {head_len} bytes");
     let mut out = Vec::with_capacity(head_len);
@@ -175,18 +177,19 @@ fn encode_head(head: &DumpHead, results: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// See [`DumpError`]: anything but exactly what was written is refused.
+#[doc(alias = "open_snapshot")]
 pub fn open_dump(bytes: &Bytes) -> Result<(DumpHead, Bytes), DumpError> {
     open_dump_with(bytes).map(|(head, _, body)| (head, body))
 }
 
-/// [`open_dump`] that also returns the snapshot's [`Results`].
+/// [`open_dump`] that also returns the snapshot's session table.
 ///
 /// # Errors
 /// As there.
 pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpError> {
     let mut reader = SnapshotReader::new(bytes.len() as u64);
     let body = reader.take(bytes)?;
-    Ok((reader.finish()?.clone(), reader.results, body))
+    Ok((reader.finish()?.clone(), reader.sessions, body))
 }
 
 /// Takes a snapshot's file apart as it comes in, in parts that are cut anywhere. Only its head is gathered in
@@ -198,7 +201,7 @@ pub(crate) struct SnapshotReader {
     head_bytes: Vec<u8>,
     head: Option<DumpHead>,
     /// They come with the head.
-    pub(crate) results: Results,
+    pub(crate) sessions: Results,
     head_len: usize,
     digest: Digest,
     foot: Vec<u8>,
@@ -212,7 +215,7 @@ impl SnapshotReader {
             read: 0,
             head_bytes,
             head: None,
-            results: Results::default(),
+            sessions: Results::default(),
             head_len: 0,
             digest: new_digest(),
             foot,
@@ -253,8 +256,8 @@ impl SnapshotReader {
         if self.head_bytes.len() < head_len {
             return Ok(part.len());
         }
-        let (head, results) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
-        (self.head, self.results) = (Some(head), results);
+        let (head, sessions) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
+        (self.head, self.sessions) = (Some(head), sessions);
         self.head_len = head_len;
         self.head_bytes = Vec::new();
         Ok(head_len - before)
@@ -309,11 +312,12 @@ fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let (descriptor_len, membership_len) = (cursor.len32()?, cursor.len32()?);
     let descriptor = Descriptor::decode(cursor.take(descriptor_len)?).ok()?;
     let membership = decode_membership(cursor.take(membership_len)?)?;
-    let results_len = if version == VERSION { 0 } else { cursor.len32()? };
-    let results =
-        Results::decode(cursor.take(results_len).filter(|results| version_for(results) == version)?)?;
+    let sessions_len = if version == VERSION { 0 } else { cursor.len32()? };
+    let sessions =
+        Results::decode(cursor.take(sessions_len).filter(|sessions| version_for(sessions) == version)?)?;
     let pads = cursor.rest().len() < 8 && cursor.rest().iter().all(|&byte| byte == 0);
-    (pads && descriptor.shard == shard).then_some((DumpHead { shard, mark, descriptor, membership }, results))
+    (pads && descriptor.shard == shard)
+        .then_some((DumpHead { shard, mark, descriptor, membership }, sessions))
 }
 
 /// A membership as in an entry ([`Membership::encode`]), with nothing after it.

@@ -10,148 +10,111 @@
 //!    largest first. From three quarters on, transfers hold up nothing either.
 //! 2. *At all of it* (full) callers are told `Busy`.
 //! 3. Followers here take no further commands, and say so, but only if what is committed takes half of the budget.
-//!    This core can get rid of that much by itself, by dumping it. What isn't committed depends on other cores, which
-//!    may be full of what waits for this one: if each waited for the others, none would go on.
+//!    This core can get rid of that much by itself, by saving a snapshot. What isn't committed depends on other cores,
+//!    which may be full of what waits for this one: if each waited for the others, none would go on.
 //!
 //! Both levels end at three quarters of where they begin, so that they don't come and go with every entry. The count
 //! follows each replica's turn, and the levels follow each turn of the core. Refusing commands (3), and the search
 //! for what to drop, follow each heartbeat.
 
-use super::transfer::Outgoing;
+use super::schedule::Schedule;
+use super::sender::{self, Outgoing};
 use crate::group::Replica;
-use crate::multi_raft::MultiRaft;
+use crate::outbox::Outbox;
+use crate::table::Table;
 use std::cmp::Reverse;
 
-/// The bytes that the logs take, and what follows from them.
+/// The bytes that the logs take, and the backpressure that follows from them.
 #[derive(Debug, Default)]
 pub(crate) struct LogBudget {
     /// Bytes of the logs of all replicas, as of their last turns.
     bytes: usize,
     is_pressed: bool,
     is_full: bool,
-    /// Followers take no commands.
-    pub(crate) refuses: bool,
+    refuses_appends: bool,
 }
 
 impl LogBudget {
-    /// Callers' proposals are refused.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether callers' proposals are refused.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full
     }
 
-    /// Laggards are fed less.
-    pub(crate) fn is_pressed(&self) -> bool {
-        self.is_pressed
-    }
-}
-
-/// Whether a level is reached. One that `was` reached before ends later.
-fn is_above(was: bool, bytes: usize, level: usize) -> bool {
-    bytes >= if was { level / 4 * 3 } else { level }
-}
-
-impl MultiRaft {
-    /// Bytes of the logs in memory of all shards of this core.
-    pub fn log_bytes(&self) -> usize {
-        self.snapshots.log_budget.bytes
+    /// Whether followers take no commands.
+    pub(crate) fn refuses_appends(&self) -> bool {
+        self.refuses_appends
     }
 
-    /// The replica's log may have changed.
-    pub(crate) fn count_log(&mut self, slot: usize) {
-        let replica = &mut self.replicas[slot];
-        let now = replica.raft.log_bytes();
-        let before = std::mem::replace(&mut replica.log_bytes_counted, now);
-        let all = self.snapshots.log_budget.bytes.checked_sub(before);
-        let all =
-            all.unwrap_or_else(|| panic!("{}: {before} of {:?}", replica.shard, self.snapshots.log_budget));
-        self.snapshots.log_budget.bytes = all + now;
+    /// Drops log that is saved and that nobody needs ([`Replica::maybe_compact`]), and counts the rest.
+    pub(crate) fn compact(&mut self, replica: &mut Replica, log_bytes_max: Option<usize>) {
+        replica.maybe_compact(log_bytes_max);
+        self.forget(replica);
+        replica.log_bytes_counted = replica.raft.log_bytes();
+        self.bytes += replica.log_bytes_counted;
     }
 
-    /// The replica is gone.
-    pub(crate) fn uncount_log(&mut self, slot: usize) {
-        let counted = std::mem::take(&mut self.replicas[slot].log_bytes_counted);
-        self.snapshots.log_budget.bytes -= counted;
+    /// The replica's log counts no more.
+    pub(crate) fn forget(&mut self, replica: &mut Replica) {
+        let counted = std::mem::take(&mut replica.log_bytes_counted);
+        assert!(counted <= self.bytes, "{}: {counted} of {self:?}", replica.shard);
+        self.bytes -= counted;
     }
 
-    /// Follows the count. O(shards of this core) when memory begins or ceases to be short.
-    pub(crate) fn weigh_logs(&mut self) {
-        let (budget, max) = (&mut self.snapshots.log_budget, self.config.core_log_bytes_max);
-        budget.is_full = is_above(budget.is_full, budget.bytes, max);
-        let is_pressed = is_above(budget.is_pressed, budget.bytes, max / 2);
-        if std::mem::replace(&mut budget.is_pressed, is_pressed) != is_pressed {
-            for &slot in self.slots.values() {
-                self.replicas[slot].raft.set_pressed(is_pressed);
-                self.queue.push(slot);
-            }
-        }
+    /// Sets the levels by the count. O(shards of this core) when memory begins or ceases to be short.
+    pub(crate) fn update_levels(&mut self, table: &mut Table) {
+        let max = table.config().core_log_bytes_max;
+        let is_above = |was, level: usize| self.bytes >= if was { level / 4 * 3 } else { level };
+        (self.is_full, self.is_pressed) = (is_above(self.is_full, max), is_above(self.is_pressed, max / 2));
+        table.set_pressed(self.is_pressed);
     }
 
-    /// Takes memory back, if it is short. O(shards of this core) then.
-    pub(crate) fn relieve_logs(&mut self) {
-        if !self.snapshots.log_budget.is_pressed && !self.snapshots.log_budget.refuses {
+    /// Takes memory back if it is short, down to three eighths of the budget. O(shards of this core) then.
+    pub(crate) fn relieve(&mut self, schedule: &mut Schedule, table: &mut Table, outbox: &mut Outbox) {
+        if !self.is_pressed && !self.refuses_appends {
             return;
         }
-        self.drop_for_laggards();
-        self.give_up_a_transfer();
-        if self.snapshots.log_budget.bytes > self.log_aim() {
-            self.snapshot_where_most(|replica| {
-                replica.dumping.undumped_bytes.min(replica.raft.log_bytes()) as u64
-            });
+        let max = table.config().core_log_bytes_max;
+        let aim = max / 8 * 3;
+        self.drop_for_laggards(aim, table);
+        if self.bytes >= max / 4 * 3 {
+            self.give_up_a_transfer(table, outbox);
         }
-        self.refuse_or_take_commands();
-    }
-
-    /// Memory is taken back until the logs take no more than this.
-    fn log_aim(&self) -> usize {
-        self.config.core_log_bytes_max / 8 * 3
+        if self.bytes > aim {
+            schedule.want_largest(|it| it.save.unsaved_bytes.min(it.raft.log_bytes()) as u64, table);
+        }
+        let uncommitted = || table.range(..).map(|(_, replica)| replica.raft.uncommitted_log_bytes()).sum();
+        self.refuses_appends = self.is_full && self.bytes.saturating_sub(uncommitted()) >= max / 2;
     }
 
     /// Drops log that is saved and that only laggards need, first where it is most.
-    fn drop_for_laggards(&mut self) {
-        let saved = self.slots.values().map(|&slot| (self.replicas[slot].saved_bytes(), slot));
+    fn drop_for_laggards(&mut self, aim: usize, table: &mut Table) {
+        let saved = table.range(..).map(|(slot, replica)| (replica.saved_bytes(), slot));
         let mut saved: Vec<_> = saved.filter(|(bytes, _)| *bytes > 0).collect();
         saved.sort_unstable_by_key(|&(bytes, slot)| (Reverse(bytes), slot));
         for (_, slot) in saved {
-            if self.snapshots.log_budget.bytes <= self.log_aim() {
+            if self.bytes <= aim {
                 return;
             }
-            self.replicas[slot].maybe_compact(None);
-            self.count_log(slot);
+            self.compact(&mut table[slot], None);
         }
     }
 
-    /// Close to the end of the budget the shard that keeps most log for a transfer gives that up: a follower whose
-    /// disk doesn't take its snapshot must not stop the others. It gets a newer one.
-    fn give_up_a_transfer(&mut self) {
-        if self.snapshots.log_budget.bytes < self.config.core_log_bytes_max / 4 * 3 {
-            return;
-        }
+    /// The shard that keeps most log for a transfer gives that up: a follower whose disk doesn't take its snapshot
+    /// must not stop the others. It gets a newer one.
+    fn give_up_a_transfer(&mut self, table: &mut Table, outbox: &mut Outbox) {
         let holds = |outgoing: &Outgoing| outgoing.holds_from().is_some();
-        let holding =
-            self.slots.values().filter(|slot| self.replicas[**slot].work.outgoing.iter().any(holds));
-        let held = holding.map(|&slot| (self.replicas[slot].saved_bytes(), slot));
+        let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.iter().any(holds));
+        let held = holding.map(|(slot, replica)| (replica.saved_bytes(), slot));
         // If the transfer holds no log, giving it up would gain nothing. And what isn't committed may wait for just
         // this follower.
-        let Some((_, slot)) = held.filter(|(bytes, _)| *bytes > 0).max_by_key(|(bytes, _)| *bytes) else {
-            return;
-        };
-        while let Some(at) = self.replicas[slot].work.outgoing.iter().position(holds) {
-            self.end_outgoing_at(slot, at, Some(false));
+        if let Some((_, slot)) = held.filter(|(bytes, _)| *bytes > 0).max_by_key(|(bytes, _)| *bytes) {
+            sender::fail(slot, holds, table, outbox);
+            self.compact(&mut table[slot], None);
         }
-        self.replicas[slot].maybe_compact(None);
-        self.count_log(slot);
-    }
-
-    fn refuse_or_take_commands(&mut self) {
-        let mut refuses = self.snapshots.log_budget.is_full;
-        if refuses {
-            let uncommitted: usize =
-                self.slots.values().map(|&slot| self.replicas[slot].raft.uncommitted_log_bytes()).sum();
-            let committed = self.snapshots.log_budget.bytes.saturating_sub(uncommitted);
-            refuses = committed >= self.config.core_log_bytes_max / 2;
-        }
-        self.snapshots.log_budget.refuses = refuses;
-        self.tell_whether_full();
     }
 }
 
@@ -159,6 +122,6 @@ impl Replica {
     /// Bytes of the log that are saved already; roughly, as entries that aren't applied count among them.
     fn saved_bytes(&self) -> usize {
         let is_any_saved = self.raft.first_index() <= self.base.flushed.index;
-        if is_any_saved { self.raft.log_bytes().saturating_sub(self.dumping.undumped_bytes) } else { 0 }
+        if is_any_saved { self.raft.log_bytes().saturating_sub(self.save.unsaved_bytes) } else { 0 }
     }
 }

@@ -10,12 +10,15 @@
 //!
 //! Once the logs of a core take a few megabytes, every such shard that has a turn does the same. Otherwise each write
 //! to one of thousands of shards would take fresh memory, and in the end they would all be flushed for it.
+//!
+//! Leaders say up to where all members hold the log. So followers keep what laggards lack, and a new leader has it.
 
-use super::schedule::{Dumping, Reason};
+use super::log_budget::LogBudget;
+use super::schedule::{Reason, SaveState, Schedule};
+use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::multi_raft::MultiRaft;
-use crate::output::LogWrite;
+use crate::table::Table;
 use floe_raft::{Entry, Index};
 use std::ops::Range;
 
@@ -32,79 +35,71 @@ const RESETS_PER_PASS: usize = 256;
 /// Bytes of log after which a pass copies no further shard.
 const RESET_BYTES_PER_PASS: usize = 4 << 20;
 
-impl MultiRaft {
-    /// The WAL wants its oldest segment free, and these shards pin it. Each is written anew with the log since its last
-    /// snapshot, if that is little and wasn't copied before; else it is saved first. What would be too much for one
-    /// call is left for the next: many cold shards must not be rewritten in a storm. O(shards given).
-    pub fn free_bases(&mut self, pinning: &[ShardId]) {
-        let (mut resets, mut bytes) = (0, 0);
+impl Schedule {
+    /// Copies these shards forward, or has them saved first, as far as one pass goes.
+    pub(crate) fn free_bases(&mut self, pinning: &[ShardId], table: &mut Table) {
+        let (now, mut resets, mut bytes) = (table.now(), 0, 0);
         for &shard in pinning {
-            if let Some(copied) = self.free_base(shard) {
-                resets += 1;
-                bytes += copied;
+            let Some(slot) = table.running(shard) else { continue };
+            let replica = &mut table[slot];
+            if let (None, Some(copied)) = (&replica.install, replica.copyable_bytes()) {
+                replica.save.is_copied = replica.save.unsaved_bytes > 0;
+                replica.write_reset(None);
+                table.touch(slot);
+                (resets, bytes) = (resets + 1, bytes + copied);
+            } else {
+                replica.save.reset_after = true;
+                if replica.install.is_none() && replica.save.not_before <= now {
+                    self.want_for(Reason::PinsLog, slot, replica);
+                }
             }
             if resets == RESETS_PER_PASS || bytes >= RESET_BYTES_PER_PASS {
                 return;
             }
         }
     }
+}
 
+impl LogBudget {
     /// Drops applied entries from memory, unless the shard may yet be copied forward.
-    pub(crate) fn maybe_drop_applied(&mut self, slot: usize) {
-        if self.is_busy(slot) && self.replicas[slot].machine.has_files() {
-            self.replicas[slot].drop_applied();
+    pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut Table) {
+        if self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
+            table[slot].drop_applied();
         }
     }
 
     /// These entries were just applied. If they stay, since the shard keeps them or gets no further turn, they get
     /// memory of their own. Otherwise each would keep the frame in which it came, with the entries of all other shards.
-    pub(crate) fn maybe_detach(&mut self, slot: usize, applied: Range<Index>) {
-        let stay = !self.is_busy(slot) || self.replicas[slot].raft.is_at_rest();
-        if stay && self.replicas[slot].machine.has_files() {
-            self.replicas[slot].raft.detach(applied);
+    pub(crate) fn maybe_detach(&self, slot: usize, applied: Range<Index>, table: &mut Table) {
+        let (replica, config) = table.with_config(slot);
+        if (!self.is_busy(replica, config) || replica.raft.is_at_rest()) && replica.machine.has_files() {
+            replica.raft.detach(applied);
         }
     }
 
     /// Whether the shard has applied much since its last snapshot, or anything while the logs of all shards take much.
-    fn is_busy(&self, slot: usize) -> bool {
-        let replica = &self.replicas[slot];
-        let is_crowded = self.log_bytes() > CROWDED_BYTES.min(self.config.core_log_bytes_max / CROWDED_PART);
+    fn is_busy(&self, replica: &Replica, config: &ShardConfig) -> bool {
+        let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_PART);
         let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
-        let kept_bytes = if is_crowded || has_dropped { 0 } else { self.config.flush_log_bytes / BUSY_PART };
-        replica.dumping.undumped_bytes > kept_bytes
-    }
-
-    /// How much log is copied; `None` = no record is written now.
-    fn free_base(&mut self, shard: ShardId) -> Option<usize> {
-        let slot = self.running(shard)?;
-        let replica = &mut self.replicas[slot];
-        if let (None, Some(bytes)) = (&replica.install, replica.copyable_bytes()) {
-            replica.dumping.is_copied = replica.dumping.undumped_bytes > 0;
-            replica.write_reset();
-            self.touch(slot);
-            return Some(bytes);
-        }
-        replica.dumping.reset_after = true;
-        if replica.install.is_none() && replica.dumping.not_before <= self.now {
-            self.queue_snapshot(slot, Reason::PinsLog);
-        }
-        None
+        let kept_bytes = if is_crowded || has_dropped { 0 } else { config.flush_log_bytes / BUSY_PART };
+        replica.save.unsaved_bytes > kept_bytes
     }
 }
 
 impl Replica {
-    /// Writes all that is durable of the shard anew.
-    pub(super) fn write_reset(&mut self) {
-        let record = LogWrite::Reset(Box::new(self.state()));
-        self.write_own(record, None);
+    /// The shard has a new base. It is written anew now, if an old segment of the log has waited for that.
+    pub(super) fn maybe_reset_after_snapshot(&mut self) {
+        if std::mem::take(&mut self.save.reset_after) {
+            self.write_reset(None);
+        }
     }
 
     /// Bytes of the log since the last snapshot, if that is to be copied forward: because it is little and wasn't
-    /// before, or because another snapshot would stand where the last one does.
+    /// before, or because another snapshot would have the same mark as the last one.
     fn copyable_bytes(&self) -> Option<usize> {
-        let bytes_max = match &self.dumping {
-            Dumping { undumped_bytes: 0, .. } => usize::MAX,
-            Dumping { is_copied: true, .. } => return None,
+        let bytes_max = match &self.save {
+            SaveState { unsaved_bytes: 0, .. } => usize::MAX,
+            SaveState { is_copied: true, .. } => return None,
             _ => RESET_BYTES_MAX,
         };
         let log = self.base.flushed.index + 1..self.raft.last_mark().index + 1;
@@ -119,7 +114,7 @@ impl Replica {
             return;
         }
         // A `Reset` may follow the snapshot that is being saved, with all entries after the snapshot's mark.
-        let unneeded = self.dumping.saving.as_ref().map_or(self.applied, |saving| saving.mark);
+        let unneeded = self.save.saving.as_ref().map_or(self.applied, |saving| saving.mark);
         self.raft.compact(unneeded.index.min(self.raft.held_by_all()));
     }
 
@@ -129,7 +124,7 @@ impl Replica {
     /// If the log is beyond `log_bytes_max` and beyond half of the state, followers that lag behind the snapshot don't
     /// count: the snapshot costs them less. `None` = they never count. Followers drop as leaders do, since one of them
     /// leads next.
-    pub(crate) fn maybe_compact(&mut self, log_bytes_max: Option<usize>) {
+    pub(super) fn maybe_compact(&mut self, log_bytes_max: Option<usize>) {
         let flushed = self.base.flushed.index;
         if self.raft.first_index() > flushed || self.install.is_some() {
             return;

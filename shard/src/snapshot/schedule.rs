@@ -7,17 +7,20 @@
 //! A machine without files hands out its whole state. One with files *flushes*: it writes its state into them, and its
 //! snapshot merely names them, so that snapshot is of no use to another node. When a follower needs a snapshot of such
 //! a machine, the whole state is saved for it. That takes as long as the state is large. So these snapshots have a
-//! queue of their own, and no other shard waits for them.
+//! queue of their own, and no other shard waits for them. No record names them, so a restart never reads a whole state.
 //!
 //! A shard that is saved only because it keeps an old segment of the log may take a *checkpoint* instead of a flush:
 //! the snapshot itself then holds the little that the files lack.
 
 use super::file::SnapshotFile;
+use super::sender;
+use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::machine::{Dump, DumpHead, Pressure};
-use crate::multi_raft::MultiRaft;
+use crate::machine::{Dump, DumpHead};
+use crate::outbox::Outbox;
 use crate::output::{DumpSave, Output};
+use crate::table::Table;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Planted, is_planted};
 use std::cmp::Reverse;
@@ -63,7 +66,7 @@ pub(super) enum Reason {
 
 /// Shards that wait to be saved, by their slots, and how many of the queue's snapshots are being saved.
 #[derive(Default)]
-pub(super) struct SnapshotQueue {
+struct Queue {
     /// With each slot, whether a search for the largest shards has picked it.
     waiting: VecDeque<(usize, bool)>,
     /// How many of those were picked.
@@ -71,7 +74,7 @@ pub(super) struct SnapshotQueue {
     saving: usize,
 }
 
-impl SnapshotQueue {
+impl Queue {
     fn may_start(&self, saving_max: usize) -> bool {
         self.saving < saving_max && !self.waiting.is_empty()
     }
@@ -86,20 +89,16 @@ impl SnapshotQueue {
         self.picked -= usize::from(is_picked);
         Some(slot)
     }
-
-    pub(super) fn on_ended(&mut self) {
-        self.saving -= 1;
-    }
 }
 
-/// Where a replica stands with its own snapshots.
+/// The state of a replica's own snapshots.
 #[derive(Default)]
-pub(crate) struct Dumping {
+pub(crate) struct SaveState {
     /// Bytes of the entries that were applied since the mark of the last snapshot.
-    pub(crate) undumped_bytes: usize,
+    pub(crate) unsaved_bytes: usize,
     pub(super) saving: Option<Box<SavingSnapshot>>,
     /// The replica is in one of the core's queues.
-    pub(super) is_queued: bool,
+    is_queued: bool,
     /// After a failure no snapshot is begun before this time.
     pub(super) not_before: Nanos,
     /// Once the snapshot is named, the whole shard is to be written anew, so that old segments of the log can go.
@@ -110,12 +109,7 @@ pub(crate) struct Dumping {
     needs_flush: bool,
 }
 
-impl Dumping {
-    /// A leader's snapshot has taken the state's place.
-    pub(super) fn on_replaced(&mut self) {
-        (self.undumped_bytes, self.is_copied) = (0, false);
-    }
-
+impl SaveState {
     /// Whether a snapshot is being saved, or waits for its turn.
     pub(crate) fn is_under_way(&self) -> bool {
         self.is_queued || self.saving.is_some()
@@ -131,172 +125,167 @@ pub(super) struct SavingSnapshot {
     pub(super) generation: u64,
     pub(super) mark: Mark,
     pub(super) descriptor: Bytes,
-    /// The part of `undumped_bytes` that the snapshot covers.
+    /// The part of `unsaved_bytes` that the snapshot covers.
     pub(super) covered_bytes: usize,
     pub(super) kind: SnapshotKind,
 }
 
-impl MultiRaft {
-    /// Snapshots a shard whose applied log has grown beyond its bound.
-    pub(crate) fn maybe_want_snapshot(&mut self, slot: usize) {
-        let dumping = &self.replicas[slot].dumping;
-        let floor = self.config.flush_log_bytes;
-        if dumping.undumped_bytes < floor || !dumping.may_queue(self.now) {
+/// Decides which replicas of a core are saved, and when.
+#[derive(Default)]
+pub(crate) struct Schedule {
+    /// Shards whose log is to be cut.
+    for_log: Queue,
+    /// Shards whose machines have files, and of which a follower needs the whole state.
+    for_followers: Queue,
+    /// When machines are asked next whether most of their files is deleted.
+    look_for_deleted_at: Nanos,
+    /// The shard at which the round of such looks goes on.
+    look_for_deleted_from: Option<ShardId>,
+}
+
+impl Schedule {
+    /// Queues a shard whose applied log has grown beyond its bound.
+    pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut Table) {
+        let (Replica { save, machine, .. }, config) = (&table[slot], table.config());
+        if save.unsaved_bytes < config.flush_log_bytes || !save.may_queue(table.now()) {
             return;
         }
-        let half = (self.replicas[slot].machine.size_bytes() / 2) as usize;
-        let bound = floor.max(half).min(self.config.log_bytes_max);
-        if self.replicas[slot].dumping.undumped_bytes >= bound {
-            self.want_snapshot(slot);
+        let half = (machine.size_bytes() / 2) as usize;
+        if save.unsaved_bytes >= config.flush_log_bytes.max(half).min(config.log_bytes_max) {
+            self.want(slot, table);
         }
     }
 
-    /// Puts the shard into a queue, unless it is in one or a snapshot of it is being saved.
-    pub(crate) fn want_snapshot(&mut self, slot: usize) {
-        self.queue_snapshot(slot, Reason::Other);
+    /// Queues the shard, unless it is queued already or a snapshot of it is being saved.
+    pub(crate) fn want(&mut self, slot: usize, table: &mut Table) {
+        self.want_for(Reason::Other, slot, &mut table[slot]);
     }
 
-    /// [`Self::want_dump`] with a reason.
-    pub(super) fn queue_snapshot(&mut self, slot: usize, reason: Reason) {
-        let replica = &mut self.replicas[slot];
-        replica.dumping.needs_flush |= reason != Reason::PinsLog;
-        if !replica.dumping.is_queued && replica.dumping.saving.is_none() {
-            replica.dumping.is_queued = true;
-            let is_for_follower = (replica.machine.has_files() || replica.work.splitting.is_some())
-                && replica.awaits_snapshot();
-            let snapshots = &mut self.snapshots;
-            let queue = if is_for_follower { &mut snapshots.for_followers } else { &mut snapshots.for_log };
-            queue.push(slot, reason == Reason::Picked);
+    pub(super) fn want_for(&mut self, reason: Reason, slot: usize, replica: &mut Replica) {
+        replica.save.needs_flush |= reason != Reason::PinsLog;
+        if !replica.save.is_under_way() {
+            replica.save.is_queued = true;
+            let is_for_follower = replica.needs_own_for_followers() && replica.awaits_snapshot();
+            self.queue(is_for_follower).push(slot, reason == Reason::Picked);
         }
     }
 
-    /// Snapshots the replicas of which `bytes` is the most: the largest one, and of many shards some more that are
+    /// Queues the replicas of which `bytes` is the most: the largest one, and of many shards some more that are
     /// above the mean. O(shards of this core), unless enough of those that were picked before still wait.
-    pub(super) fn snapshot_where_most(&mut self, bytes: impl Fn(&Replica) -> u64) {
-        let picks = self.slots.len().div_ceil(SHARDS_PER_PICK);
-        if self.snapshots.for_log.picked >= picks {
+    pub(crate) fn want_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut Table) {
+        let picks = table.len().div_ceil(SHARDS_PER_PICK);
+        if self.for_log.picked >= picks {
             return;
         }
-        let may = |replica: &Replica| {
-            replica.takes_part() && replica.may_name_snapshot() && replica.dumping.may_queue(self.now)
-        };
+        let may = |it: &Replica| it.takes_part() && it.may_name_snapshot() && it.save.may_queue(table.now());
         let (mut sum, mut largest) = (0, BinaryHeap::with_capacity(picks + 1));
-        for &slot in self.slots.values() {
-            let size = bytes(&self.replicas[slot]);
+        for (slot, replica) in table.range(..) {
+            let size = bytes(replica);
             sum += size;
             let is_large = largest.len() < picks || largest.peek() > Some(&Reverse((size, slot)));
-            if size > 0 && is_large && may(&self.replicas[slot]) {
+            if size > 0 && is_large && may(replica) {
                 largest.push(Reverse((size, slot)));
                 if largest.len() > picks {
                     largest.pop();
                 }
             }
         }
-        let mean = sum / self.slots.len() as u64;
+        let mean = sum / table.len() as u64;
         for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
             if rank == 0 || size >= mean {
-                self.queue_snapshot(slot, Reason::Picked);
+                self.want_for(Reason::Picked, slot, &mut table[slot]);
             }
         }
     }
 
-    /// How short memory runs for states that aren't in files yet. All machines of a node share it, so one is asked.
-    pub fn pressure(&self) -> Pressure {
-        let first = self.slots.iter().find(|(shard, _)| **shard != ShardId::META);
-        first.map_or(Pressure::None, |(_, &slot)| self.replicas[slot].machine.pressure())
-    }
-
-    /// Flushes the machines that hold the most of that memory on this core: up to one in 64. O(shards of this core),
-    /// unless as many still wait for their turn.
-    pub fn flush_largest(&mut self) {
-        self.snapshot_where_most(|replica| replica.machine.unflushed_bytes());
-    }
-
-    /// Snapshots the shards whose snapshots or files hold mostly what was deleted since: nobody may ever write to them
-    /// again. Goes round the shards of this core now and then, and looks at a few of them with each call.
-    pub fn maybe_flush_deleted(&mut self) {
-        if self.snapshots.look_for_deleted_from.is_none() && self.now >= self.snapshots.look_for_deleted_at {
-            self.snapshots.look_for_deleted_at = self.now.saturating_add(LOOK_FOR_DELETED_NS);
-            self.snapshots.look_for_deleted_from = Some(ShardId::META);
+    /// Looks at a few more shards, and queues those whose snapshots or files hold mostly deleted rows.
+    pub(crate) fn want_mostly_deleted(&mut self, table: &mut Table) {
+        let now = table.now();
+        if self.look_for_deleted_from.is_none() && now >= self.look_for_deleted_at {
+            self.look_for_deleted_at = now.saturating_add(LOOK_FOR_DELETED_NS);
+            self.look_for_deleted_from = Some(ShardId::META);
         }
-        let Some(from) = self.snapshots.look_for_deleted_from else { return };
-        let mut rest = self.slots.range(from..);
-        let is_due = |&slot: &usize| {
-            let replica = &self.replicas[slot];
-            replica.dumping.not_before <= self.now
-                && (replica.machine.is_mostly_deleted() || replica.has_outgrown_snapshot())
-        };
-        let due: Vec<_> =
-            rest.by_ref().take(DELETED_LOOKS_MAX).map(|(_, &slot)| slot).filter(is_due).collect();
-        self.snapshots.look_for_deleted_from = rest.next().map(|(&shard, _)| shard);
-        due.into_iter().for_each(|slot| self.want_snapshot(slot));
-    }
-
-    fn may_snapshot_for_follower(&self) -> bool {
-        self.snapshots.for_followers.may_start(FOR_FOLLOWERS_MAX)
+        let Some(from) = self.look_for_deleted_from else { return };
+        let due = table.range(from..).take(DELETED_LOOKS_MAX).filter(|(_, it)| {
+            it.save.not_before <= now && (it.machine.is_mostly_deleted() || it.has_outgrown_snapshot())
+        });
+        self.look_for_deleted_from = table.range(from..).nth(DELETED_LOOKS_MAX).map(|(_, it)| it.shard);
+        Vec::from_iter(due.map(|(slot, _)| slot)).into_iter().for_each(|slot| self.want(slot, table));
     }
 
     /// Whether a shard waits whose snapshot may begin.
-    pub(crate) fn may_start_snapshot(&self) -> bool {
-        self.snapshots.for_log.may_start(self.config.dumps_in_flight) || self.may_snapshot_for_follower()
+    pub(crate) fn has_work(&self, config: &ShardConfig) -> bool {
+        self.for_log.may_start(config.dumps_in_flight) || self.for_followers.may_start(FOR_FOLLOWERS_MAX)
     }
 
     /// Starts the snapshots that may begin. Called with each turn.
-    pub(crate) fn start_snapshots(&mut self, out: &mut Output) {
-        while self.may_start_snapshot() {
-            let is_for_follower = self.may_snapshot_for_follower();
-            let snapshots = &mut self.snapshots;
-            let queue = if is_for_follower { &mut snapshots.for_followers } else { &mut snapshots.for_log };
-            let Some(slot) = queue.pop() else { return };
-            self.replicas[slot].dumping.is_queued = false;
-            let replica = &self.replicas[slot];
+    pub(crate) fn start_due(&mut self, table: &mut Table, outbox: &mut Outbox, out: &mut Output) {
+        while self.has_work(table.config()) {
+            let is_for_follower = self.for_followers.may_start(FOR_FOLLOWERS_MAX);
+            let Some(slot) = self.queue(is_for_follower).pop() else { return };
+            let (now, replica) = (table.now(), &mut table[slot]);
+            replica.save.is_queued = false;
             let is_wanted =
                 if is_for_follower { replica.awaits_snapshot() } else { replica.may_name_snapshot() };
-            if !replica.may_snapshot() || !is_wanted {
-                self.offer_or_give_up(slot, None);
-                continue;
+            if replica.may_snapshot() && is_wanted {
+                out.dump_saves.extend(self.start(now, replica, is_for_follower, outbox));
+            } else {
+                sender::fail_waiting(slot, table, outbox);
             }
-            out.dump_saves.extend(self.begin_snapshot(slot, is_for_follower));
         }
     }
 
-    fn begin_snapshot(&mut self, slot: usize, is_for_follower: bool) -> Option<DumpSave> {
-        let replica = &mut self.replicas[slot];
+    /// Starts the first snapshot of a split child. Callers wait for it, so it skips the queue.
+    pub(crate) fn maybe_start_first(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let (now, replica) = (table.now(), &mut table[slot]);
+        if replica.work.is_unborn
+            && replica.save.may_queue(now)
+            && let Some(save) = self.start(now, replica, false, outbox)
+        {
+            outbox.save_snapshot(save);
+        }
+    }
+
+    fn start(
+        &mut self,
+        now: Nanos,
+        replica: &mut Replica,
+        for_follower: bool,
+        outbox: &mut Outbox,
+    ) -> Option<DumpSave> {
         let kind = match replica.machine.has_files() {
-            has_files if is_for_follower && (has_files || replica.work.splitting.is_some()) => {
-                SnapshotKind::ForFollower
-            }
+            _ if for_follower && replica.needs_own_for_followers() => SnapshotKind::ForFollower,
             true => SnapshotKind::FileNames,
             false => SnapshotKind::WholeState,
         };
         let save = replica.start_snapshot(kind);
         if save.is_some() {
-            self.snapshots.queue_of(kind).saving += 1;
+            self.queue(kind == SnapshotKind::ForFollower).saving += 1;
         } else {
-            replica.dumping.not_before = self.now.saturating_add(RETRY_AFTER_NS);
-            self.stats.flushes_postponed += 1;
+            replica.save.not_before = now.saturating_add(RETRY_AFTER_NS);
+            outbox.stats.flushes_postponed += 1;
         }
         save
     }
 
-    /// Begins the first snapshot of a replica that was split off. Callers wait for it, so it passes the queue by.
-    pub(crate) fn maybe_snapshot_half(&mut self, slot: usize) {
-        let replica = &self.replicas[slot];
-        if replica.work.is_unborn && replica.dumping.may_queue(self.now) {
-            let save = self.begin_snapshot(slot, false);
-            self.next_output.dump_saves.extend(save);
-        }
+    /// The snapshot that the replica is saving no longer counts as under way. Returns it.
+    pub(super) fn forget(&mut self, replica: &mut Replica) -> Option<Box<SavingSnapshot>> {
+        let saving = replica.save.saving.take()?;
+        self.queue(saving.kind == SnapshotKind::ForFollower).saving -= 1;
+        Some(saving)
     }
 
-    /// The replica leaves: nobody waits for its snapshot any more.
-    pub(crate) fn forget_snapshot(&mut self, slot: usize) {
-        if let Some(saving) = self.replicas[slot].dumping.saving.take() {
-            self.snapshots.queue_of(saving.kind).on_ended();
-        }
+    fn queue(&mut self, is_for_follower: bool) -> &mut Queue {
+        if is_for_follower { &mut self.for_followers } else { &mut self.for_log }
     }
 }
 
 impl Replica {
+    /// Whether followers need another snapshot than the one that the log would name.
+    fn needs_own_for_followers(&self) -> bool {
+        self.machine.has_files() || self.work.splitting.is_some()
+    }
+
     /// Not while a leader's snapshot is on its way in and has its number already: that one must stay the newest.
     fn may_snapshot(&self) -> bool {
         self.takes_part()
@@ -313,7 +302,7 @@ impl Replica {
     /// Most of what the replica's snapshot holds was deleted since.
     fn has_outgrown_snapshot(&self) -> bool {
         let least =
-            (self.machine.size_bytes() + self.results.memory_bytes() as u64) * 2 + SNAPSHOT_SHRINKS_MIN;
+            (self.machine.size_bytes() + self.sessions.memory_bytes() as u64) * 2 + SNAPSHOT_SHRINKS_MIN;
         self.base.snapshot_len.is_some_and(|len| len.get() > least)
     }
 
@@ -331,27 +320,23 @@ impl Replica {
         let splitting = self.work.splitting.as_ref().filter(|_| kind == SnapshotKind::ForFollower);
         let before =
             splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
-        let (mark, descriptor, results) = before
-            .map_or((mark, &self.descriptor, &*self.results), |it| (it.mark, &it.descriptor, &it.results));
-        let results = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { results.encode() };
-        let head = DumpHead {
-            shard: self.shard,
-            mark,
-            descriptor: descriptor.clone(),
-            membership: descriptor.membership(),
-        };
+        let (mark, descriptor, sessions) = before
+            .map_or((mark, &self.descriptor, &*self.sessions), |it| (it.mark, &it.descriptor, &it.sessions));
+        let sessions = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { sessions.encode() };
+        let membership = descriptor.membership();
+        let head = DumpHead { shard: self.shard, mark, descriptor: descriptor.clone(), membership };
         let body = match before {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
-            None if kind == SnapshotKind::FileNames => self.flush(&head, &results)?,
+            None if kind == SnapshotKind::FileNames => self.flush(&head, &sessions)?,
             None => self.machine.dump(),
         };
         let generation = self.take_generation();
-        let data = Box::new(SnapshotFile::new(&head, &results, body));
-        self.dumping.saving = Some(Box::new(SavingSnapshot {
+        let data = Box::new(SnapshotFile::new(&head, &sessions, body));
+        self.save.saving = Some(Box::new(SavingSnapshot {
             generation,
             mark,
             descriptor: head.descriptor.encode(),
-            covered_bytes: self.dumping.undumped_bytes,
+            covered_bytes: self.save.unsaved_bytes,
             kind,
         }));
         let is_long = kind == SnapshotKind::ForFollower;
@@ -359,15 +344,15 @@ impl Replica {
     }
 
     /// Takes a checkpoint if that is enough and the machine offers one; else flushes.
-    fn flush(&mut self, head: &DumpHead, results: &Bytes) -> Option<Box<dyn Dump>> {
-        let is_enough = self.dumping.reset_after && !self.dumping.needs_flush && !self.work.is_unborn;
+    fn flush(&mut self, head: &DumpHead, sessions: &Bytes) -> Option<Box<dyn Dump>> {
+        let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.is_unborn;
         let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
-        let body = checkpoint.or_else(|| self.machine.flush_with(head, results.clone()))?;
-        self.dumping.needs_flush = false;
+        let body = checkpoint.or_else(|| self.machine.flush_with(head, sessions.clone()))?;
+        self.save.needs_flush = false;
         Some(body)
     }
 
-    /// Where the state stands that is saved.
+    /// The mark of the state that is saved.
     fn snapshot_mark(&self) -> Mark {
         let before = self.applied.index - 1;
         match self.raft.term_at(before) {

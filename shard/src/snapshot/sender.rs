@@ -1,183 +1,234 @@
-//! The leader's side of a transfer. `transfer.rs` shows how it goes.
+//! The leader's side of a transfer; `snapshot.rs` draws the messages.
+//!
+//! The follower pulls by generation and offset. So the leader only keeps the snapshot's file, and its log from the
+//! snapshot's mark on, until the transfer ends.
 
-use super::transfer::{ChunkRead, Outgoing, OutgoingState};
 use crate::config::DUMP_PULL_BYTES_MAX;
-use crate::group::Base;
-use crate::multi_raft::MultiRaft;
+use crate::group::{Base, Replica};
+use crate::outbox::Outbox;
 use crate::output::DumpRead;
 use crate::peer::PeerMessage;
+use crate::table::Table;
 use bytes::Bytes;
-use floe_raft::{Mark, ReplicaId};
+use floe_raft::{Index, Mark, Nanos, ReplicaId};
+use std::collections::BTreeMap;
 
 /// Chunks being read for one follower. Further pulls are dropped, and the follower asks again.
 const READS_MAX: usize = 4;
 
-impl MultiRaft {
-    /// A chunk of a snapshot was read, or couldn't be.
-    pub fn dump_read(&mut self, token: u64, part: Result<Bytes, String>) {
-        let Some(ChunkRead { slot, to, generation, offset }) = self.snapshots.reads.remove(&token) else {
-            return;
-        };
-        let now = self.now;
-        let outgoing = &mut self.replicas[slot].work.outgoing;
-        let Some(at) = outgoing.iter().position(|one| one.to == to && one.sends(generation)) else {
-            return;
-        };
-        if let OutgoingState::Offered { heard_at, .. } = &mut outgoing[at].state {
-            *heard_at = now;
-        }
-        let data = part.unwrap_or_default();
-        if data.is_empty() {
-            self.end_outgoing_at(slot, at, Some(false));
-        }
-        self.send_chunk(slot, to, generation, offset, data);
+/// A snapshot on its way to a follower.
+pub(crate) struct Outgoing {
+    to: ReplicaId,
+    /// `None` = there is no snapshot from which the log goes on, and one is being made.
+    offered: Option<Offered>,
+}
+
+/// The offer is repeated with each heartbeat until the follower has pulled a chunk.
+struct Offered {
+    generation: u64,
+    mark: Mark,
+    len: u64,
+    heard_at: Nanos,
+    /// The follower has asked for the bytes up to here.
+    pulled: u64,
+    /// No record names the snapshot any more: it is removed when the transfer ends.
+    remove_after: bool,
+}
+
+impl Outgoing {
+    pub(super) fn to(&self) -> ReplicaId {
+        self.to
     }
 
-    /// A follower needs the state. It is offered the newest snapshot, if that is of use to another node and the log
-    /// goes on from there; else one is made.
-    pub(crate) fn begin_transfer(&mut self, slot: usize, to: ReplicaId) {
-        if let Some(at) = self.replicas[slot].work.outgoing.iter().position(|outgoing| outgoing.to == to) {
-            self.end_outgoing_at(slot, at, None);
-        }
-        let replica = &mut self.replicas[slot];
-        if replica.route(to).is_none() {
-            return replica.raft.report_snapshot(to, false);
-        }
-        let state = OutgoingState::AwaitsSnapshot;
-        replica.work.outgoing.push(Outgoing { to, state, remove_after: false });
-        let reaches_log = replica.base.flushed.index + 1 >= replica.raft.first_index();
-        let has_snapshot = replica.base.snapshot_len.is_some();
-        self.watched.insert(slot);
-        if has_snapshot && reaches_log {
-            self.offer_base_or_give_up(slot);
-        } else {
-            self.want_snapshot(slot);
-        }
+    /// From here on the follower is going to need the log; `None` = that isn't known yet.
+    pub(super) fn holds_from(&self) -> Option<Index> {
+        self.offered.as_ref().map(|offered| offered.mark.index)
     }
 
-    /// Followers that wait for a snapshot are offered the one that the log names. If that is of no use to them, they
-    /// are given up for now.
-    pub(super) fn offer_base_or_give_up(&mut self, slot: usize) {
-        let Base { generation, flushed, snapshot_len, .. } = self.replicas[slot].base;
-        self.offer_or_give_up(slot, snapshot_len.map(|len| (generation, flushed, len.get())));
+    /// How much of the snapshot was sent, if it goes to `follower`.
+    pub(crate) fn percent_sent_to(&self, follower: ReplicaId) -> Option<u8> {
+        let Offered { len, pulled, .. } = *self.offered.as_ref()?;
+        (self.to == follower).then(|| (pulled.min(len) * 100 / len.max(1)) as u8)
     }
 
-    /// Followers that wait for a snapshot are offered this one (number, mark, length), or given up for now.
-    pub(super) fn offer_or_give_up(&mut self, slot: usize, snapshot: Option<(u64, Mark, u64)>) {
-        while let Some(at) = self.replicas[slot].work.outgoing.iter().position(Outgoing::awaits_snapshot) {
-            match snapshot {
-                Some(snapshot) => self.offer(slot, at, snapshot),
-                None => self.end_outgoing_at(slot, at, Some(false)),
+    fn sending(&mut self, generation: u64) -> Option<&mut Offered> {
+        self.offered.as_mut().filter(|offered| offered.generation == generation)
+    }
+}
+
+/// Names a chunk of a transfer.
+#[derive(Clone, Copy)]
+pub(super) struct Chunk {
+    /// The replica at the other end.
+    pub(super) peer: ReplicaId,
+    pub(super) generation: u64,
+    pub(super) offset: u64,
+}
+
+/// The chunks that are being read for followers.
+#[derive(Default)]
+pub(crate) struct Sender {
+    /// Slot and chunk, by the token that the worker reports.
+    reads: BTreeMap<u64, (usize, Chunk)>,
+    token_next: u64,
+}
+
+impl Sender {
+    /// A follower asks for a chunk. With `len` 0 it says how far it is.
+    pub(super) fn on_pull(
+        &mut self,
+        slot: usize,
+        chunk: Chunk,
+        len: u32,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        let (Chunk { peer, generation, offset }, now) = (chunk, table.now());
+        let Some((at, offered)) = table[slot].transfer_of(chunk) else {
+            if len > 0 {
+                table[slot].send_chunk(chunk, Bytes::new(), outbox);
             }
+            return;
+        };
+        offered.heard_at = now;
+        offered.pulled = offset.saturating_add(len.into()).max(offered.pulled);
+        let total = offered.len;
+        if offset >= total {
+            return end(slot, at, Some(true), table, outbox);
+        }
+        // All reads for this follower count: those of an earlier offer may still be under way.
+        let reads = self.reads.values().filter(|(other, read)| *other == slot && read.peer == peer).count();
+        if len > 0 && len <= DUMP_PULL_BYTES_MAX && offset.is_multiple_of(4096) && reads < READS_MAX {
+            let len = u64::from(len).min(total - offset) as u32;
+            let (token, shard, replica) = (self.token_next, table[slot].shard, table[slot].id);
+            outbox.read_snapshot(DumpRead { token, shard, replica, generation, offset, len });
+            self.reads.insert(token, (slot, chunk));
+            self.token_next += 1;
         }
     }
 
-    fn offer(&mut self, slot: usize, at: usize, (generation, mark, len): (u64, Mark, u64)) {
-        let replica = &mut self.replicas[slot];
-        let outgoing = &mut replica.work.outgoing[at];
-        outgoing.state = OutgoingState::Offered { generation, mark, len, heard_at: self.now, pulled: 0 };
-        let to = outgoing.to;
-        if replica.route(to).is_none() {
-            return self.end_outgoing_at(slot, at, Some(false));
+    /// A chunk was read. It is empty if that has failed.
+    pub(crate) fn on_read(&mut self, token: u64, data: Bytes, table: &mut Table, outbox: &mut Outbox) {
+        let now = table.now();
+        let Some((slot, chunk)) = self.reads.remove(&token) else { return };
+        let Some((at, offered)) = table[slot].transfer_of(chunk) else { return };
+        offered.heard_at = now;
+        if data.is_empty() {
+            end(slot, at, Some(false), table, outbox);
         }
-        self.send_offer(slot, at);
+        table[slot].send_chunk(chunk, data, outbox);
+    }
+}
+
+/// Offers a follower the newest snapshot, if that is of use to another node and the log goes on from there. Returns
+/// whether a new one must be made.
+pub(super) fn begin(slot: usize, to: ReplicaId, table: &mut Table, outbox: &mut Outbox) -> bool {
+    if let Some(at) = table[slot].work.outgoing.iter().position(|outgoing| outgoing.to == to) {
+        end(slot, at, None, table, outbox);
+    }
+    let replica = &mut table[slot];
+    if replica.route(to).is_none() {
+        replica.raft.report_snapshot(to, false);
+        return false;
+    }
+    replica.work.outgoing.push(Outgoing { to, offered: None });
+    let reaches_log = replica.base.flushed.index + 1 >= replica.raft.first_index();
+    table.watch(slot);
+    !(reaches_log && offer_base(slot, table, outbox))
+}
+
+/// Offers waiting followers the snapshot that the log names. Returns false if that is of no use to another node.
+pub(super) fn offer_base(slot: usize, table: &mut Table, outbox: &mut Outbox) -> bool {
+    let Base { generation, flushed, snapshot_len: Some(len), .. } = table[slot].base else { return false };
+    offer(slot, (generation, flushed, len.get()), table, outbox);
+    true
+}
+
+/// Offers waiting followers this snapshot.
+pub(super) fn offer(slot: usize, snapshot: (u64, Mark, u64), table: &mut Table, outbox: &mut Outbox) {
+    let ((generation, mark, len), heard_at) = (snapshot, table.now());
+    while let Some(at) = table[slot].work.outgoing.iter().position(|outgoing| outgoing.offered.is_none()) {
+        let replica = &mut table[slot];
+        let offered = Offered { generation, mark, len, heard_at, pulled: 0, remove_after: false };
+        replica.work.outgoing[at].offered = Some(offered);
+        match replica.route(replica.work.outgoing[at].to) {
+            Some(_) => replica.send_offer(&replica.work.outgoing[at], outbox),
+            None => end(slot, at, Some(false), table, outbox),
+        }
+    }
+}
+
+/// Fails the transfers of silent followers, and repeats offers: a follower accepts a few snapshots at a time.
+pub(super) fn check(slot: usize, silent_since: Nanos, table: &mut Table, outbox: &mut Outbox) {
+    let is_silent = |it: &Outgoing| it.offered.as_ref().is_some_and(|it| it.heard_at < silent_since);
+    fail(slot, is_silent, table, outbox);
+    table[slot].work.outgoing.iter().for_each(|outgoing| table[slot].send_offer(outgoing, outbox));
+}
+
+/// Fails the transfers that wait for a snapshot to be made.
+pub(super) fn fail_waiting(slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    fail(slot, |outgoing| outgoing.offered.is_none(), table, outbox);
+}
+
+/// Ends some of a replica's transfers. Raft asks for them again later.
+pub(super) fn fail(slot: usize, which: impl Fn(&Outgoing) -> bool, table: &mut Table, outbox: &mut Outbox) {
+    while let Some(at) = table[slot].work.outgoing.iter().position(&which) {
+        end(slot, at, Some(false), table, outbox);
+    }
+}
+
+/// The replica leads no more. The new leader's Raft asks for what is needed.
+pub(crate) fn end_transfers(slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    while !table[slot].work.outgoing.is_empty() {
+        end(slot, 0, None, table, outbox);
+    }
+}
+
+/// Ends one transfer. Raft is told whether the follower has the snapshot, unless `delivered` is `None`.
+fn end(slot: usize, at: usize, delivered: Option<bool>, table: &mut Table, outbox: &mut Outbox) {
+    let replica = &mut table[slot];
+    let ended = replica.work.outgoing.remove(at);
+    if let Some(delivered) = delivered {
+        replica.raft.report_snapshot(ended.to, delivered);
+    }
+    if let Some(Offered { generation, remove_after: true, .. }) = ended.offered {
+        replica.release_snapshot(generation, outbox);
+    }
+    table.touch(slot);
+}
+
+impl Replica {
+    /// Whether a follower waits for a snapshot to be made.
+    pub(super) fn awaits_snapshot(&self) -> bool {
+        self.work.outgoing.iter().any(|outgoing| outgoing.offered.is_none())
+    }
+
+    /// No record names the snapshot any more. It is removed at once, or when the last follower has it.
+    pub(crate) fn release_snapshot(&mut self, generation: u64, outbox: &mut Outbox) {
+        match self.work.outgoing.iter_mut().find_map(|outgoing| outgoing.sending(generation)) {
+            Some(offered) => offered.remove_after = true,
+            None => outbox.remove_snapshot(self.shard, self.id, generation),
+        }
+    }
+
+    fn transfer_of(&mut self, chunk: Chunk) -> Option<(usize, &mut Offered)> {
+        let (at, outgoing) = self.work.outgoing.iter_mut().enumerate().find(|(_, it)| it.to == chunk.peer)?;
+        Some((at, outgoing.sending(chunk.generation)?))
     }
 
     /// Sends the offer, unless the follower has accepted it.
-    fn send_offer(&mut self, slot: usize, at: usize) {
-        let replica = &self.replicas[slot];
-        let Outgoing { to, ref state, .. } = replica.work.outgoing[at];
-        if let OutgoingState::Offered { generation, mark, len, pulled: 0, .. } = *state
-            && let Some(addr) = replica.route(to)
-        {
-            let (shard, from, term) = (replica.shard, replica.id, replica.raft.term());
-            let offer = PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len };
-            self.next_output.send(addr, offer);
+    fn send_offer(&self, outgoing: &Outgoing, outbox: &mut Outbox) {
+        if let Some(Offered { generation, mark, len, pulled: 0, .. }) = outgoing.offered {
+            let (shard, from, to, term) = (self.shard, self.id, outgoing.to, self.raft.term());
+            outbox.send(
+                self.route(to),
+                PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len },
+            );
         }
     }
 
-    /// Once per heartbeat: a follower that lags in many shards accepts a few snapshots at a time.
-    pub(super) fn repeat_offers(&mut self, slot: usize) {
-        (0..self.replicas[slot].work.outgoing.len()).for_each(|at| self.send_offer(slot, at));
-    }
-
-    /// A follower asks for a chunk. With `len` 0 it says how far it is.
-    pub(crate) fn on_snapshot_pull(
-        &mut self,
-        slot: usize,
-        from: ReplicaId,
-        generation: u64,
-        offset: u64,
-        len: u32,
-    ) {
-        let outgoing = &mut self.replicas[slot].work.outgoing;
-        let at = outgoing.iter().position(|one| one.to == from && one.sends(generation));
-        let Some(at) = at else {
-            if len > 0 {
-                self.send_chunk(slot, from, generation, offset, Bytes::new());
-            }
-            return;
-        };
-        let OutgoingState::Offered { len: total, heard_at, pulled, .. } = &mut outgoing[at].state else {
-            return;
-        };
-        *heard_at = self.now;
-        *pulled = offset.saturating_add(len.into()).max(*pulled);
-        let total = *total;
-        if offset >= total {
-            return self.end_outgoing_at(slot, at, Some(true));
-        }
-        // All reads for this follower count: those of an earlier offer may still be under way.
-        let reads = self.snapshots.reads.values().filter(|read| read.slot == slot && read.to == from).count();
-        if len > 0 && len <= DUMP_PULL_BYTES_MAX && offset.is_multiple_of(4096) && reads < READS_MAX {
-            let len = u64::from(len).min(total - offset) as u32;
-            self.read_chunk(ChunkRead { slot, to: from, generation, offset }, len);
-        }
-    }
-
-    fn read_chunk(&mut self, read: ChunkRead, len: u32) {
-        let token = self.snapshots.read_next;
-        self.snapshots.read_next += 1;
-        let replica = &self.replicas[read.slot];
-        self.next_output.dump_reads.push(DumpRead {
-            token,
-            shard: replica.shard,
-            replica: replica.id,
-            generation: read.generation,
-            offset: read.offset,
-            len,
-        });
-        self.snapshots.reads.insert(token, read);
-    }
-
-    fn send_chunk(&mut self, slot: usize, to: ReplicaId, generation: u64, offset: u64, data: Bytes) {
-        let replica = &self.replicas[slot];
-        let (shard, from) = (replica.shard, replica.id);
-        if let Some(addr) = replica.route(to) {
-            let chunk = PeerMessage::DumpChunk { shard, from, to, generation, offset, data };
-            self.next_output.send(addr, chunk);
-        }
-    }
-
-    /// Leadership is lost: the new leader's Raft asks for what is needed.
-    pub(crate) fn end_outgoing(&mut self, slot: usize) {
-        while !self.replicas[slot].work.outgoing.is_empty() {
-            self.end_outgoing_at(slot, 0, None);
-        }
-    }
-
-    /// A transfer is over. Raft is told whether the follower has the snapshot, unless `delivered` is `None`.
-    pub(super) fn end_outgoing_at(&mut self, slot: usize, at: usize, delivered: Option<bool>) {
-        let replica = &mut self.replicas[slot];
-        let ended = replica.work.outgoing.remove(at);
-        if let Some(delivered) = delivered {
-            replica.raft.report_snapshot(ended.to, delivered);
-        }
-        if let OutgoingState::Offered { generation, .. } = ended.state
-            && ended.remove_after
-        {
-            self.remove_snapshot(slot, generation);
-        }
-        self.touch(slot);
+    fn send_chunk(&self, Chunk { peer: to, generation, offset }: Chunk, data: Bytes, outbox: &mut Outbox) {
+        let (shard, from) = (self.shard, self.id);
+        outbox.send(self.route(to), PeerMessage::DumpChunk { shard, from, to, generation, offset, data });
     }
 }

@@ -17,9 +17,10 @@ use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::{JobDone, QueryResult, Rows};
-use crate::multi_raft::MultiRaft;
+use crate::outbox::{Outbox, Waiter};
 use crate::query::{Query, Row};
 use crate::request::Request;
+use crate::table::Table;
 
 /// Samples that are kept of a window's beginning, and as many of its end.
 const KEPT: usize = 64;
@@ -41,6 +42,7 @@ pub struct SplitLimits {
     pub window_ns: Nanos,
 }
 
+/// The samples and findings of one core in the current window.
 #[derive(Default)]
 pub(crate) struct Finder {
     limits: SplitLimits,
@@ -109,6 +111,76 @@ impl Finder {
             samples.last.push_front(span);
         }
     }
+
+    /// Takes new limits, and ends the window if it is over.
+    pub(crate) fn advance(&mut self, now: Nanos, limits: SplitLimits, table: &mut Table) {
+        if self.limits != limits {
+            let stride = if limits.requests == 0 { 0 } else { (limits.requests / BUSY_SAMPLES).max(1) };
+            *self = Self { limits, stride, window_began: now, ..Self::default() };
+            Vec::from_iter(table.shards()).iter().for_each(|shard| note_changed(*shard, table));
+        }
+        if now < self.window_began + limits.window_ns {
+            return;
+        }
+        self.window_began = now;
+        self.findings.keys().chain(self.samples.keys()).for_each(|shard| note_changed(*shard, table));
+        self.findings.retain(|_, finding| finding.job.is_some());
+        for (shard, samples) in std::mem::take(&mut self.samples) {
+            if samples.count.saturating_mul(self.stride) >= limits.requests
+                && let Some(Replica { descriptor, .. }) = table.get(shard)
+                && let key @ Some(_) = samples.even_key(&descriptor.range)
+            {
+                self.findings.insert(shard, Finding { range_epoch: descriptor.epoch.range, key, job: None });
+            }
+        }
+    }
+
+    /// Starts a job that finds the shard's middle, if the replica leads it and it is too large.
+    pub(crate) fn check_size(
+        &mut self,
+        replica: &Replica,
+        may_split: impl Fn(&KeyRange) -> bool,
+        outbox: &mut Outbox,
+    ) {
+        let most = self.limits.bytes / if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
+        let is_due = replica.raft.is_leader()
+            && replica.work.splitting.is_none()
+            && self.finding(replica).is_none()
+            && replica.machine.size_bytes() >= most
+            && may_split(&replica.descriptor.range);
+        if is_due && let Some(rows) = replica.machine.rows() {
+            let (range, range_epoch) = (replica.descriptor.range.clone(), replica.descriptor.epoch.range);
+            let as_rows = |key: Option<Bytes>| QueryResult::Rows(Vec::from_iter(key.map(Row::place)), false);
+            let job = Box::new(move || middle(rows, &range, most).map(as_rows).map(JobDone::Read));
+            let job = Some(outbox.start_job(Waiter::SplitKey(replica.shard), job));
+            self.findings.insert(replica.shard, Finding { range_epoch, key: None, job });
+        }
+    }
+
+    pub(crate) fn on_job(
+        &mut self,
+        shard: ShardId,
+        job: u64,
+        done: Result<JobDone, String>,
+        table: &mut Table,
+    ) {
+        let Some(finding) = self.findings.get_mut(&shard).filter(|it| it.job == Some(job)) else { return };
+        finding.job = None;
+        match done {
+            Ok(JobDone::Read(QueryResult::Rows(mut rows, _))) => finding.key = rows.pop().map(|row| row.key),
+            Ok(other) => panic!("{shard}: the search for its middle was answered by {other:?}"),
+            Err(why) => drop(self.failures.insert(shard, why)),
+        }
+        note_changed(shard, table);
+    }
+
+    pub(crate) fn take_failures(&mut self) -> BTreeMap<ShardId, String> {
+        std::mem::take(&mut self.failures)
+    }
+}
+
+fn note_changed(shard: ShardId, table: &mut Table) {
+    table.slot(shard).into_iter().for_each(|slot| table.note_changed(slot));
 }
 
 impl Samples {
@@ -160,96 +232,6 @@ fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, Stri
         below.skip(1).zip(candidates.keys()).min_by_key(|((below, _), _)| below.abs_diff(total / 2));
     let key = nearest.map(|((_, key), before)| shortest_prefix(key, |prefix| *prefix > **before));
     Ok(key.filter(|_| total >= size / 4 * 3))
-}
-
-impl MultiRaft {
-    /// Looks for shards that are led here and should split. [`MultiRaft::glances`] shows what was found. Call it
-    /// several times per window. O(shards of this core).
-    pub fn look_for_splits(
-        &mut self,
-        now: Nanos,
-        limits: SplitLimits,
-        may_split: impl Fn(&KeyRange) -> bool,
-    ) {
-        let shards = Vec::from_iter(self.shards());
-        self.look_for_splits_among(now, &shards, limits, may_split);
-    }
-
-    /// [`MultiRaft::look_for_splits`] for the shards that [`MultiRaft::take_changed`] has named. O(these shards).
-    pub fn look_for_splits_among(
-        &mut self,
-        now: Nanos,
-        shards: &[ShardId],
-        limits: SplitLimits,
-        may_split: impl Fn(&KeyRange) -> bool,
-    ) {
-        let finder = &mut self.splits.finder;
-        if finder.limits != limits {
-            let stride = if limits.requests == 0 { 0 } else { (limits.requests / BUSY_SAMPLES).max(1) };
-            *finder = Finder { limits, stride, window_began: now, ..Finder::default() };
-            self.slots.values().for_each(|&slot| self.changed.note(slot));
-        }
-        if now >= finder.window_began + limits.window_ns {
-            self.end_window(now);
-        }
-        let Self { splits, slots, replicas, jobs, next_output, .. } = self;
-        let by_size = shards.iter().filter(|&&shard| limits.bytes > 0 && shard != ShardId::META);
-        for replica in by_size.filter_map(|shard| slots.get(shard)).map(|&slot| &replicas[slot]) {
-            let most = limits.bytes / if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
-            let is_due = replica.raft.is_leader()
-                && replica.work.splitting.is_none()
-                && splits.finder.finding(replica).is_none()
-                && replica.machine.size_bytes() >= most
-                && may_split(&replica.descriptor.range);
-            if is_due && let Some(rows) = replica.machine.rows() {
-                let range = replica.descriptor.range.clone();
-                let as_rows =
-                    |key: Option<Bytes>| QueryResult::Rows(Vec::from_iter(key.map(Row::place)), false);
-                let job = Box::new(move || middle(rows, &range, most).map(as_rows).map(JobDone::Read));
-                let job = Some(jobs.find_middle(replica.shard, job, next_output));
-                let finding = Finding { range_epoch: replica.descriptor.epoch.range, key: None, job };
-                splits.finder.findings.insert(replica.shard, finding);
-            }
-        }
-    }
-
-    pub(crate) fn on_middle(&mut self, shard: ShardId, job: u64, done: Result<JobDone, String>) {
-        let Finder { findings, failures, .. } = &mut self.splits.finder;
-        let Some(finding) = findings.get_mut(&shard).filter(|finding| finding.job == Some(job)) else {
-            return;
-        };
-        finding.job = None;
-        match done {
-            Ok(JobDone::Read(QueryResult::Rows(mut rows, _))) => finding.key = rows.pop().map(|row| row.key),
-            Ok(other) => panic!("{shard}: the search for its middle was answered by {other:?}"),
-            Err(why) => drop(failures.insert(shard, why)),
-        }
-        self.slots.get(&shard).into_iter().for_each(|&slot| self.changed.note(slot));
-    }
-
-    /// The shards that are too large and whose rows couldn't be read since the last call, each with the reason. The
-    /// next window tries again.
-    pub fn take_split_failures(&mut self) -> impl Iterator<Item = (ShardId, String)> + use<> {
-        std::mem::take(&mut self.splits.finder.failures).into_iter()
-    }
-
-    fn end_window(&mut self, now: Nanos) {
-        let finder = &mut self.splits.finder;
-        finder.window_began = now;
-        let affected = finder.findings.keys().chain(finder.samples.keys());
-        affected.filter_map(|shard| self.slots.get(shard)).for_each(|&slot| self.changed.note(slot));
-        finder.findings.retain(|_, finding| finding.job.is_some());
-        for (shard, samples) in std::mem::take(&mut finder.samples) {
-            if samples.count.saturating_mul(finder.stride) >= finder.limits.requests
-                && let Some(descriptor) = self.slots.get(&shard).map(|&slot| &self.replicas[slot].descriptor)
-                && let key @ Some(_) = samples.even_key(&descriptor.range)
-            {
-                finder
-                    .findings
-                    .insert(shard, Finding { range_epoch: descriptor.epoch.range, key, job: None });
-            }
-        }
-    }
 }
 
 #[cfg(test)]

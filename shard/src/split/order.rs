@@ -17,7 +17,7 @@ use crate::cursor::Cursor;
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
-use crate::multi_raft::MultiRaft;
+use crate::table::Table;
 
 const SPLIT_VERSION: u8 = 2;
 /// A shard with more than this in memory flushes before it splits.
@@ -63,6 +63,7 @@ impl Split {
     }
 
     /// The descriptors of parent and child after the split; `None` if it has no effect on a shard with this one.
+    #[doc(alias = "children")]
     pub fn halves(&self, before: &Descriptor) -> Option<[Descriptor; 2]> {
         let fits = (before.shard, before.epoch.range) == (self.shard, self.range_epoch)
             && ShardId::META < self.shard
@@ -88,82 +89,52 @@ impl Replica {
 
     /// Whether no entry in the log is going to change the descriptor.
     fn has_final_descriptor(&self) -> bool {
-        self.applied.term == self.raft.term()
-            && self.raft.membership_index() <= self.applied.index
-            && !self.descriptor.is_joint()
-            && !self.has_unapplied(SPLIT_VERSION)
-            && !self.has_unapplied(ADMIN_VERSION)
+        self.has_final_members() && !self.has_unapplied(SPLIT_VERSION) && !self.has_unapplied(ADMIN_VERSION)
     }
 
-    /// A shard does one thing at a time.
-    fn may_split(&self) -> bool {
-        self.work.splitting.is_none() && self.has_final_descriptor()
+    /// Notes an order to split, if the replica leads and has none. Returns whether it did.
+    pub(crate) fn order_split(&mut self, now: Nanos, split: Split) -> bool {
+        let is_due = self.raft.is_leader() && self.descriptor.epoch.range == split.range_epoch;
+        if !is_due || self.work.split_order.is_some() {
+            return false;
+        }
+        let patient_until = now.saturating_add(PATIENCE_NS);
+        self.work.split_order = Some(Box::new(SplitOrder { split, prepares: 0, patient_until }));
+        true
+    }
+
+    /// Drops the order, and proposes the next range epoch. Returns whether it has proposed.
+    pub(crate) fn cancel_split(&mut self, now: Nanos, range_epoch: u64) -> bool {
+        if !self.raft.is_leader() || self.descriptor.epoch.range != range_epoch {
+            return false;
+        }
+        self.work.split_order = None;
+        let epoch = Epoch { range: range_epoch + 1, ..self.descriptor.epoch };
+        let data = Descriptor { epoch, ..self.descriptor.clone() }.encode();
+        self.has_final_descriptor() && self.raft.propose(now, EntryKind::Admin, ADMIN_VERSION, data).is_ok()
     }
 }
 
-impl MultiRaft {
-    /// Has the shard's replica propose a split as soon as it may. Does nothing if it doesn't lead, so repeat the order
-    /// until the range epoch has risen. The machines of all replicas must [split](crate::StateMachine::split).
-    pub fn order_split(&mut self, now: Nanos, split: Split) {
-        self.advance_clock(now);
-        let Some(slot) = self.running(split.shard) else { return };
-        let replica = &mut self.replicas[slot];
-        if replica.raft.is_leader()
-            && replica.work.split_order.is_none()
-            && replica.descriptor.epoch.range == split.range_epoch
-        {
-            let patient_until = self.now.saturating_add(PATIENCE_NS);
-            replica.work.split_order = Some(Box::new(SplitOrder { split, prepares: 0, patient_until }));
-            self.watched.insert(slot);
-            self.check_split(slot);
-        }
-    }
-
-    /// Has the shard leave a range epoch without a split, so that no order for that epoch has an effect any more. A
-    /// split that is in the log already happens all the same. Does nothing if the replica doesn't lead, so repeat the
-    /// call until the range epoch has risen.
-    pub fn cancel_split(&mut self, now: Nanos, shard: ShardId, range_epoch: u64) {
-        self.advance_clock(now);
-        let Some(slot) = self.running(shard) else { return };
-        let replica = &mut self.replicas[slot];
-        if !replica.raft.is_leader() || replica.descriptor.epoch.range != range_epoch {
-            return;
-        }
+/// Proposes the next entry of the replica's split, if that is due and the shard isn't `held` by something else.
+pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
+    let (now, replica) = (table.now(), &mut table[slot]);
+    let Some(order) = &replica.work.split_order else { return };
+    if !replica.is_leading() || order.split.halves(&replica.descriptor).is_none() {
         replica.work.split_order = None;
-        let epoch = Epoch { range: range_epoch + 1, ..replica.descriptor.epoch };
-        let data = Descriptor { epoch, ..replica.descriptor.clone() }.encode();
-        if replica.has_final_descriptor()
-            && replica.raft.propose(self.now, EntryKind::Admin, ADMIN_VERSION, data).is_ok()
-        {
-            self.touch(slot);
-        }
+        return;
     }
-
-    /// Proposes the next entry of the replica's split, if that is due. Called with each heartbeat, and after each
-    /// snapshot.
-    pub(crate) fn check_split(&mut self, slot: usize) {
-        let replica = &self.replicas[slot];
-        let Some(order) = &replica.work.split_order else { return };
-        if !replica.takes_part()
-            || !replica.raft.is_leader()
-            || order.split.halves(&replica.descriptor).is_none()
-        {
-            self.replicas[slot].work.split_order = None;
-            return;
-        }
-        let is_patient = self.now < order.patient_until;
-        let is_occupied = replica.dumping.is_under_way() || !replica.work.outgoing.is_empty();
-        if is_patient && is_occupied || !replica.may_split() || self.awaits_meta(slot) {
-            return;
-        }
-        let prepares = is_patient
-            && order.prepares < PREPARES_MAX
-            && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;
-        let data = if prepares { Bytes::new() } else { order.split.encode() };
-        let replica = &mut self.replicas[slot];
-        if replica.raft.propose(self.now, EntryKind::Admin, SPLIT_VERSION, data).is_ok() {
-            replica.work.split_order.iter_mut().for_each(|order| order.prepares += u8::from(prepares));
-            self.touch(slot);
-        }
+    let is_patient = now < order.patient_until;
+    let is_occupied = replica.save.is_under_way() || !replica.work.outgoing.is_empty();
+    let may_split = replica.work.splitting.is_none() && replica.has_final_descriptor();
+    if is_patient && is_occupied || !may_split || is_held {
+        return;
+    }
+    let prepares = is_patient
+        && order.prepares < PREPARES_MAX
+        && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;
+    let data = if prepares { Bytes::new() } else { order.split.encode() };
+    if replica.raft.propose(now, EntryKind::Admin, SPLIT_VERSION, data).is_ok() {
+        replica.work.split_order.iter_mut().for_each(|order| order.prepares += u8::from(prepares));
+        table.touch(slot);
     }
 }

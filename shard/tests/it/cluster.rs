@@ -32,7 +32,7 @@ pub struct Node {
     /// Snapshots aren't saved for the time being.
     pub snapshots_stuck: bool,
     pub answers: BTreeMap<RequestId, Answer>,
-    pub beats_sent: u64,
+    pub heartbeats_sent: u64,
     /// Messages of groups and rows of heartbeats.
     pub words_sent: u64,
     /// Most messages of groups that one turn sent, apart from heartbeats.
@@ -319,7 +319,7 @@ impl Node {
             resets: Vec::new(),
             snapshots_stuck: false,
             answers: BTreeMap::new(),
-            beats_sent: 0,
+            heartbeats_sent: 0,
             words_sent: 0,
             messages_per_turn: 0,
             turns: 0,
@@ -408,7 +408,7 @@ impl Node {
         for descriptor in out.creates {
             self.multi.create(due_at, descriptor, Box::new(MemoryStore::new()));
         }
-        self.beats_sent += out.sends.values().filter(|batch| batch.beat.is_some()).count() as u64;
+        self.heartbeats_sent += out.sends.values().filter(|batch| batch.beat.is_some()).count() as u64;
         self.words_sent += out.sends.values().map(words).sum::<u64>();
         let messages = out.sends.values().map(|batch| batch.messages.len()).sum();
         self.messages_per_turn = self.messages_per_turn.max(messages);

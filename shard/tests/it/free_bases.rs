@@ -37,7 +37,7 @@ fn what_pins_again_after_it_was_copied_is_saved() {
     for round in 0..3 {
         cluster.put(leader, S1, b"a", b"1");
         assert_eq!(pin(&mut cluster, leader), round, "copied forward, once");
-        assert_eq!(pin(&mut cluster, leader), round + 1, "dumped");
+        assert_eq!(pin(&mut cluster, leader), round + 1, "saved");
         let state = &cluster.nodes[leader].disk[&S1];
         assert!(state.entries.is_empty(), "{:?}", state.entries);
         assert_eq!(pin(&mut cluster, leader), round + 1, "nothing was applied since");

@@ -103,10 +103,10 @@ fn one_beat_per_interval_goes_to_each_peer_whatever_the_number_of_groups() {
     for shards in [1, 32] {
         let mut cluster = Cluster::new(ShardConfig::default(), shards);
         cluster.run(1000);
-        let before: Vec<_> = cluster.nodes.iter().map(|node| node.beats_sent).collect();
+        let before: Vec<_> = cluster.nodes.iter().map(|node| node.heartbeats_sent).collect();
         cluster.run(300);
         for (node, before) in cluster.nodes.iter().zip(before) {
-            let sent = node.beats_sent - before;
+            let sent = node.heartbeats_sent - before;
             assert!((18..=22).contains(&sent), "{sent} heartbeats to 2 peers in 10 intervals");
         }
     }
@@ -186,14 +186,14 @@ fn a_wedged_leader_steps_down_and_its_callers_learn_that_their_writes_were_repla
     cluster.turn();
     assert!(!cluster.leads(leader, S1));
     assert_eq!(cluster.nodes[leader].answers.get(&id), None, "its outcome can still be learned");
-    let beats = cluster.nodes[leader].beats_sent;
+    let heartbeats = cluster.nodes[leader].heartbeats_sent;
     cluster.isolated.clear();
     cluster.run_until("another leader", |cluster| cluster.leader_of(S1).is_some_and(|next| next != leader));
     cluster.run(100);
-    assert_eq!(cluster.nodes[leader].beats_sent, beats, "a wedged core heartbeats");
+    assert_eq!(cluster.nodes[leader].heartbeats_sent, heartbeats, "a wedged core heartbeats");
     cluster.nodes[leader].multi.set_wedged(cluster.now, false);
     cluster.run(100);
-    assert!(cluster.nodes[leader].beats_sent > beats, "it has forgotten to heartbeat");
+    assert!(cluster.nodes[leader].heartbeats_sent > heartbeats, "it has forgotten to heartbeat");
     cluster.assert_equal_states(S1);
     assert_eq!(cluster.nodes[leader].answers[&id], Answer::Refused(Refusal::Overwritten));
 }
@@ -227,7 +227,7 @@ fn a_follower_on_a_full_disk_takes_no_commands_until_there_is_room() {
     let before = last(&cluster, full);
     fill(&mut cluster, leader, 20);
     cluster.run(1000);
-    assert_eq!(last(&cluster, full), before, "it takes what it has no room for");
+    assert_eq!(last(&cluster, full), before, "it takes commands under backpressure");
     assert_eq!(cluster.leader_of(S1), Some(leader), "a full follower is led on");
     cluster.nodes[full].multi.refuse_proposals(None);
     cluster.run(500);

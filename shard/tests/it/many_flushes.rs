@@ -105,7 +105,7 @@ impl Core {
     fn submit(&mut self, place: usize, command: Bytes) {
         self.now += 1;
         let request = Request::Write { shard: self.shards[place], command };
-        self.multi.submit(self.now, RequestId(self.now), request).expect("it leads, and has room");
+        self.multi.submit(self.now, RequestId(self.now), request).expect("it leads, without backpressure");
         self.turns();
     }
 }

@@ -23,10 +23,10 @@ fn of_a_split_and_its_cancel_only_the_first_in_the_log_has_an_effect() {
         }
         for node in 0..3 {
             let events = cluster.nodes[node].multi.take_split_events();
-            let halves = events.iter().filter(|event| matches!(event, SplitEvent::Half(_))).count();
+            let children = events.iter().filter(|event| matches!(event, SplitEvent::Half(_))).count();
             let Descriptor { range, epoch, .. } = descriptor(&cluster, node);
             let expected: (&[u8], _) = if is_in_time { (b"", 0) } else { (b"m", 1) };
-            assert_eq!(((&range.end[..], halves), epoch.range), (expected, 2));
+            assert_eq!(((&range.end[..], children), epoch.range), (expected, 2));
         }
     }
 }

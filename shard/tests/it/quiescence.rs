@@ -38,11 +38,11 @@ fn of_idle_groups_nothing_is_sent_but_one_beat_per_core_pair() {
     let leaders: Vec<_> = shards.iter().map(|shard| cluster.leader_of(*shard).unwrap()).collect();
     // Timers from before come up once more, and those of a new shard are long.
     cluster.run(5 * ELECTION_TIMEOUT_MS);
-    let (words, beats) = (words_sent(&cluster), cluster.nodes[0].beats_sent);
+    let (words, heartbeats) = (words_sent(&cluster), cluster.nodes[0].heartbeats_sent);
     let turns = cluster.nodes[0].turns;
     cluster.run(3000);
     assert_eq!(words_sent(&cluster), words, "no word about any group in three seconds");
-    let sent = cluster.nodes[0].beats_sent - beats;
+    let sent = cluster.nodes[0].heartbeats_sent - heartbeats;
     assert!((198..=202).contains(&sent), "{sent} heartbeats to 2 peers in 100 intervals");
     let turns = cluster.nodes[0].turns - turns;
     assert!(
@@ -206,8 +206,8 @@ fn a_core_that_was_busy_itself_wakes_nobody() {
     const SHARDS: u32 = 300;
     let mut cluster = quiet_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
-    let beats = cluster.nodes[0].beats_sent;
-    cluster.run_until("a heartbeat", |cluster| cluster.nodes[0].beats_sent > beats);
+    let heartbeats = cluster.nodes[0].heartbeats_sent;
+    cluster.run_until("a heartbeat", |cluster| cluster.nodes[0].heartbeats_sent > heartbeats);
     // The heartbeats that the others have sent in the same moment come in only after the turn that takes so long.
     cluster.cut.extend([(1, 0), (2, 0)]);
     let before = cluster.now;

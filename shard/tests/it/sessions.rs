@@ -1,4 +1,4 @@
-//! Results of exactly-once writes: kept while they are needed, bounded, and freed.
+//! Session tables of exactly-once writes: kept while they are needed, bounded, and freed.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests: what fails here is a failed test")]
 

@@ -1,53 +1,49 @@
 //! The parent's side of a split.
+//!
+//! Until the split is finished, the parent's log is all that can make the child's replicas. So the parent names no
+//! snapshot from after the split, and a follower that needs one gets the state just before it.
 
 use std::sync::Mutex;
 
 use floe_raft::{Bug, Entry, Mark, Planted, is_planted};
 
 use super::order::{Split, is_of_split};
-use super::{SplitEvent, Splits};
+use super::{Half, SplitEvent, Splits};
 use crate::descriptor::Descriptor;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::StateMachine;
-use crate::multi_raft::MultiRaft;
 use crate::results::Results;
 
 /// A shard's state at one mark, outside of any replica.
-pub(crate) struct Picture {
+pub(crate) struct SavedState {
     pub(crate) mark: Mark,
     pub(crate) descriptor: Descriptor,
     /// The lock only makes it `Sync`, as all of a replica's `Work` has to be.
     pub(crate) machine: Mutex<Box<dyn StateMachine>>,
-    pub(crate) results: Results,
-}
-
-/// The child's part of a state, on its way to the child's core.
-pub struct Half {
-    pub(super) parent: ShardId,
-    pub(super) state: Picture,
-    /// The parent is led on this node, so the child is to be.
-    pub(super) is_heir: bool,
-}
-
-impl Half {
-    /// The child.
-    pub fn shard(&self) -> ShardId {
-        self.state.descriptor.shard
-    }
+    pub(crate) sessions: Results,
 }
 
 /// Splits that a replica has applied, and that aren't finished. One that catches up may have several.
 pub(crate) struct Splitting {
     children: Vec<ShardId>,
     /// The state just before the last of them, for followers. The others were finished where that one was proposed.
-    pub(crate) before: Picture,
+    pub(crate) before: SavedState,
 }
 
 impl Replica {
-    fn picture(&self, mark: Mark, descriptor: Descriptor) -> Option<Picture> {
+    fn saved_state(&self, mark: Mark, descriptor: Descriptor) -> Option<SavedState> {
         let machine = Mutex::new(self.machine.split(descriptor.shard, &descriptor.range)?);
-        Some(Picture { mark, descriptor, machine, results: self.results.clone() })
+        Some(SavedState { mark, descriptor, machine, sessions: self.sessions.clone() })
+    }
+
+    /// The split that made `child` is finished on this node. Returns whether it was the last unfinished one.
+    pub(crate) fn finish_split(&mut self, child: ShardId) -> bool {
+        let is_last = |splitting: &mut Box<Splitting>| {
+            splitting.children.retain(|&other| other != child);
+            splitting.children.is_empty()
+        };
+        self.work.splitting.take_if(is_last).is_some()
     }
 }
 
@@ -69,8 +65,8 @@ impl Splits {
             return Some(());
         };
         parent.epoch.range -= u64::from(is_planted(Planted::SplitKeepsEpoch));
-        let before = replica.picture(replica.applied, replica.descriptor.clone())?;
-        let state = replica.picture(entry.mark, child)?;
+        let before = replica.saved_state(replica.applied, replica.descriptor.clone())?;
+        let state = replica.saved_state(entry.mark, child)?;
         self.on_descriptor(&parent);
         self.on_descriptor(&state.descriptor);
         // A replica that came to the shard later may have been fed a state from before the split.
@@ -79,28 +75,11 @@ impl Splits {
             let mut children = earlier.map_or_else(Vec::new, |earlier| earlier.children);
             children.push(state.descriptor.shard);
             replica.work.splitting = Some(Box::new(Splitting { children, before }));
-            let half = Half { parent: parent.shard, state, is_heir: replica.raft.is_leader() };
-            self.events.push(SplitEvent::Half(Box::new(half)));
+            let child = Half { parent: parent.shard, state, is_heir: replica.raft.is_leader() };
+            self.events.push(SplitEvent::Half(Box::new(child)));
         }
         replica.machine.shrink(&parent.range);
         replica.change_descriptor(parent);
         Some(())
-    }
-}
-
-impl MultiRaft {
-    /// A split is finished on this node.
-    pub fn finish_split(&mut self, parent: ShardId, child: ShardId) {
-        let Some(slot) = self.running(parent) else { return };
-        let replica = &mut self.replicas[slot];
-        let finished = replica.work.splitting.take_if(|splitting| {
-            splitting.children.retain(|&other| other != child);
-            splitting.children.is_empty()
-        });
-        if finished.is_some() && replica.machine.has_files() {
-            // A flush lets the machine drop the child's rows from its files.
-            self.want_snapshot(slot);
-        }
-        self.touch(slot);
     }
 }

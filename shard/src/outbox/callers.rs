@@ -1,5 +1,6 @@
 //! Callers that wait for an answer.
 
+use crate::output::Output;
 use crate::request::{Answer, RequestId};
 use std::collections::BTreeSet;
 
@@ -43,9 +44,9 @@ impl Callers {
         }
     }
 
-    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer, answers: &mut Vec<(RequestId, Answer)>) {
+    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer, out: &mut Output) {
         if self.wants(id) {
-            answers.push((id, answer));
+            out.answers.push((id, answer));
         }
         self.close(id);
     }

@@ -1,0 +1,296 @@
+//! What one replica does with callers' requests: it checks them, proposes or holds commands, serves reads, and answers.
+
+use super::proposals::Fate;
+use super::reads::PendingRead;
+use super::replica::{Applied, HeldCommand, LACKS_SESSIONS, Replica};
+use crate::command::CommandHead;
+use crate::config::ShardConfig;
+use crate::ids::NodeId;
+use crate::machine::{BadPayload, Job, QueryResult, StateView};
+use crate::outbox::{Outbox, Waiter};
+use crate::output::Output;
+use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
+use crate::status::Stats;
+use bytes::Bytes;
+use floe_raft::{ChangeError, EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, is_planted};
+use std::time::Duration;
+
+impl Replica {
+    pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
+        if self.raft.is_leader() { Ok(()) } else { Err(self.not_leader(self.raft.leader())) }
+    }
+
+    /// Checks a command's epoch, form, limits and range.
+    pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), Refusal> {
+        let malformed = |reason| Refusal::BadCommand { reason };
+        let Some((head, payload)) = CommandHead::split(command) else {
+            return Err(malformed("shorter than a command's head".to_owned()));
+        };
+        if head.stamp.is_some() && !self.keeps_sessions() {
+            return Err(malformed(format!("exactly-once writes aren't possible here: {LACKS_SESSIONS}")));
+        }
+        if head.range_epoch != self.descriptor.epoch.range {
+            return Err(self.wrong_epoch());
+        }
+        self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {
+            BadPayload::OutOfRange if is_planted(Planted::RangeNotChecked) => Ok(()),
+            BadPayload::OutOfRange => Err(self.out_of_range()),
+            BadPayload::Malformed(reason) => Err(malformed(reason)),
+        })
+    }
+
+    pub(crate) fn propose(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        kind: EntryKind,
+        version: u8,
+        data: Bytes,
+    ) -> Result<(), Refusal> {
+        let mark = self.raft.propose(now, kind, version, data).map_err(|why| self.refusal(why))?;
+        self.proposals.push(mark, id);
+        Ok(())
+    }
+
+    /// Proposes a command. If this turn has had enough of this replica, the command is held for a later one.
+    pub(crate) fn propose_or_hold(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        command: Bytes,
+        config: &ShardConfig,
+        stats: &mut Stats,
+    ) -> Result<(), Refusal> {
+        if self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty() {
+            return self.propose_command(now, HeldCommand { id, command }, stats);
+        }
+        if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {
+            return Err(Refusal::Busy(BusyReason::UncommittedBytes));
+        }
+        self.work.held_bytes += command.len();
+        self.work.held.push_back(HeldCommand { id, command });
+        Ok(())
+    }
+
+    /// Proposes held commands, as far as this turn takes them.
+    pub(crate) fn propose_held(
+        &mut self,
+        now: Nanos,
+        bytes_max: usize,
+        outbox: &mut Outbox,
+        out: &mut Output,
+    ) {
+        while let Some(HeldCommand { id, command }) = self.work.held.front()
+            && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
+        {
+            let (id, held) = (*id, self.work.held.pop_front().expect("the front was just looked at"));
+            self.work.held_bytes -= held.command.len();
+            if let Err(refusal) = self.propose_command(now, held, &mut outbox.stats) {
+                outbox.callers.answer(id, Answer::Refused(refusal), out);
+            }
+        }
+    }
+
+    fn fits_turn(&self, command: &[u8], bytes_max: usize) -> bool {
+        self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max
+    }
+
+    fn propose_command(&mut self, now: Nanos, it: HeldCommand, stats: &mut Stats) -> Result<(), Refusal> {
+        self.turn_bytes += it.command.len();
+        self.propose(now, it.id, EntryKind::Command, CommandHead::version_of(&it.command), it.command)?;
+        stats.proposals += 1;
+        Ok(())
+    }
+
+    /// Answers the proposals that the entry settles which was just applied.
+    #[inline]
+    pub(crate) fn settle_proposals(&mut self, applied: &Applied, outbox: &mut Outbox, out: &mut Output) {
+        while self.proposals.is_there()
+            && let Some((id, fate)) = self.proposals.settle(self.applied)
+        {
+            outbox.stats.commits += u64::from(fate == Fate::Applied);
+            let answer = match fate {
+                Fate::Applied => self.answer_for(applied, self.applied.index),
+                Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
+            };
+            outbox.callers.answer(id, answer, out);
+        }
+    }
+
+    /// A leader's snapshot has replaced the state. Nobody can tell what became of the proposals that it has passed
+    /// over. Those of earlier terms beyond it are overwritten, as after an applied entry.
+    pub(crate) fn skip_proposals(&mut self, outbox: &mut Outbox, out: &mut Output) {
+        while let Some(id) = self.proposals.skip(self.applied.index) {
+            outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
+        }
+        self.settle_proposals(&Applied::Nothing, outbox, out);
+    }
+
+    /// Answers everybody who waits, because the replica is about to be destroyed.
+    pub(crate) fn fail_requests(&mut self, outbox: &mut Outbox) {
+        let work = &mut *self.work;
+        let waiting = work.held.drain(..).map(|held| held.id).chain(work.reads.drain().map(|read| read.id));
+        let waiting = waiting.chain(work.handing_over.take().map(|(id, _)| id));
+        for id in waiting.chain(work.asked_change.take().and_then(|asked| asked.id)) {
+            outbox.answer(id, Answer::Refused(Refusal::NotLeader { leader: None }));
+        }
+        work.held_bytes = 0;
+        while let Some(id) = self.proposals.skip(Index::MAX) {
+            outbox.answer(id, Answer::Unknown(UnknownReason::LeadershipLost));
+        }
+    }
+
+    pub(crate) fn refusal(&self, why: Refused) -> Refusal {
+        match why {
+            Refused::NotLeader { leader } => self.not_leader(leader),
+            Refused::TransferInProgress { .. } => Refusal::Busy(BusyReason::Transfer),
+            Refused::TooManyUncommittedBytes => Refusal::Busy(BusyReason::UncommittedBytes),
+            Refused::TooManyReads => Refusal::Busy(BusyReason::Requests),
+            Refused::ChangePending { .. } | Refused::NothingCommittedYet | Refused::VotersUnheard => {
+                Refusal::Busy(BusyReason::MemberChange)
+            }
+            Refused::Change(ChangeError::AlreadyJoint { .. })
+            | Refused::LosesQuorum
+            | Refused::PromotesTooEarly => Refusal::BadChange { reason: why.to_string() },
+            Refused::Change(_) => Refusal::BadCommand { reason: why.to_string() },
+            why => Refusal::Unavailable { reason: why.to_string() },
+        }
+    }
+
+    /// How old the applied state is at most; `None` = nothing is known.
+    pub(crate) fn age_ns(&self, now: Nanos) -> Option<Nanos> {
+        // Nobody else acknowledges anything while the lease runs. A quiet replica's clock may be behind `now`.
+        let leased_to = self.raft.lease().map_or(0, |lease| lease.until.min(now));
+        let fresh_at = leased_to.max(self.raft.fresh_at());
+        (fresh_at > 0).then(|| now.saturating_sub(fresh_at))
+    }
+
+    /// The refusal of a read for which nobody gave an index.
+    pub(crate) fn read_refusal(&self, consistency: Consistency, now: Nanos) -> Refusal {
+        match consistency {
+            Consistency::Stale { .. } => {
+                Refusal::TooStale { age: self.age_ns(now).map(Duration::from_nanos) }
+            }
+            Consistency::Linearizable | Consistency::LinearizableLocal => self.not_leader(self.raft.leader()),
+        }
+    }
+
+    pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Refusal> {
+        if read.range_epoch != self.descriptor.epoch.range {
+            return Err(self.wrong_epoch());
+        }
+        let key = match (read.query.as_custom(), &read.query) {
+            (Some((key, _)), _) => key,
+            _ if !self.machine.has_rows() => {
+                let reason = "the state machine has no rows to get or scan: use `Client::query`".into();
+                return Err(Refusal::BadCommand { reason });
+            }
+            (_, Query::Get { key }) => key,
+            _ => return Ok(()),
+        };
+        if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.out_of_range()) }
+    }
+
+    /// Reads the state as it is now. `None` = a job does that, and the answer follows.
+    pub(crate) fn serve(&self, read: PendingRead, outbox: &mut Outbox) -> Option<Answer> {
+        let answer = match self.check_read(&read) {
+            Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Answer::Refused(refusal),
+            _ => match self.read_job(&read.query) {
+                None => self.read_now(&read.query),
+                Some((job, state)) => {
+                    outbox.start_job(Waiter::Read { id: read.id, query: read.query, state }, job);
+                    return None;
+                }
+            },
+        };
+        outbox.stats.reads += 1;
+        Some(answer)
+    }
+
+    /// The job for a read that may have to wait for the disk, and the state that it reads, if a scan can go on in that.
+    fn read_job(&self, query: &Query) -> Option<(Job, Option<StateView>)> {
+        let range = &self.descriptor.range;
+        if let Some((key, payload)) = query.as_custom() {
+            return Some((self.machine.query_job(key, payload, range)?, None));
+        }
+        Some((
+            self.machine.read_job(query, range)?,
+            if query.goes_on_after(&[]) { self.view() } else { None },
+        ))
+    }
+
+    fn read_now(&self, query: &Query) -> Answer {
+        let range = &self.descriptor.range;
+        let Some((key, payload)) = query.as_custom() else {
+            return self.machine.read(query, range).into_answer(query, || self.view());
+        };
+        match self.machine.query(key, payload, range) {
+            Ok(value) => {
+                QueryResult::Value(Some(Versioned { version: 0, value })).into_answer(query, || None)
+            }
+            Err(BadPayload::OutOfRange) => Answer::Refused(self.out_of_range()),
+            Err(BadPayload::Malformed(reason)) => Answer::Refused(Refusal::BadCommand { reason }),
+        }
+    }
+
+    /// Serves the reads whose index is confirmed and applied, and turns away those whose round was dropped.
+    pub(crate) fn answer_reads(&mut self, now: Nanos, ready: &Ready, outbox: &mut Outbox, out: &mut Output) {
+        ready.reads.iter().for_each(|read| self.work.reads.confirm(read.context, read.index));
+        ready.reads_dropped.iter().for_each(|&context| self.work.reads.drop_round(context));
+        while self.work.reads.len() > 0
+            && let Some((read @ PendingRead { id, .. }, may_serve)) = self.work.reads.pop(self.applied.index)
+        {
+            if !outbox.callers.wants(id) {
+                outbox.callers.close(id);
+            } else if !may_serve {
+                outbox.callers.answer(id, Answer::Refused(self.read_refusal(read.consistency, now)), out);
+            } else if let Some(answer) = self.serve(read, outbox) {
+                outbox.callers.answer(id, answer, out);
+            }
+        }
+    }
+
+    /// The state as it is now; `None` if the machine has no views.
+    pub(crate) fn view(&self) -> Option<StateView> {
+        Some(StateView { view: self.machine.view()?, range: self.descriptor.range.clone() })
+    }
+
+    /// Begins a leadership transfer that a caller has asked for. The error is an answer that is there at once.
+    pub(crate) fn hand_over(&mut self, now: Nanos, id: RequestId, to: NodeId) -> Result<(), Answer> {
+        self.check_leads().map_err(Answer::Refused)?;
+        let not_a_member = || Answer::Refused(Refusal::NotAMember { node: to });
+        let target = self.descriptor.replica_on(to).ok_or_else(not_a_member)?.replica;
+        if target == self.id {
+            return Err(Answer::Done);
+        }
+        if self.work.handing_over.is_some() {
+            return Err(Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
+        }
+        self.raft.transfer_leadership(now, target).map_err(|why| match why {
+            Refused::NotAVoter => not_a_member(),
+            why => Answer::Refused(self.refusal(why)),
+        })?;
+        self.work.handing_over = Some((id, target));
+        Ok(())
+    }
+
+    /// If Raft has given the leadership transfer up, whoever asked for it is refused.
+    pub(crate) fn check_hand_over(&mut self, outbox: &mut Outbox) {
+        let is_given_up = self.raft.is_leader() && self.raft.status().transfer_to.is_none();
+        if let Some((id, _)) = self.work.handing_over.take_if(|_| is_given_up) {
+            outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
+        }
+    }
+
+    /// Reports the new leader, and answers whoever has asked for a transfer.
+    pub(crate) fn on_leader_changed(&mut self, new: Leadership, outbox: &mut Outbox, out: &mut Output) {
+        out.leaders.push((self.shard, new.leader.and_then(|leader| self.descriptor.node_of(leader))));
+        let Some(leader) = new.leader else { return };
+        self.head_starts = 0;
+        if let Some((id, target)) = self.work.handing_over.take_if(|_| !new.is_self) {
+            let answer =
+                if leader == target { Answer::Done } else { Answer::Refused(self.not_leader(new.leader)) };
+            outbox.callers.answer(id, answer, out);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! [`Outbox`]: what a core wants done between two turns, and who waits for the outcome.
+//!
+//! A *job* is work of a state machine that may have to wait for the disk. The core never waits for one. A command that
+//! needs a job holds up its own shard alone.
+
+mod callers;
+
+use crate::descriptor::Descriptor;
+use crate::ids::{CoreAddr, ShardId};
+use crate::machine::{Job, StateView};
+use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
+use crate::peer::PeerMessage;
+use crate::request::{Answer, Query, RequestId};
+use crate::status::Stats;
+use callers::Callers;
+use floe_raft::ReplicaId;
+use std::collections::BTreeMap;
+
+/// Refused messages of one turn that are reported one by one.
+const REFUSED_TOLD_MAX: usize = 4;
+
+/// Who waits for a job.
+pub(crate) enum Waiter {
+    /// A replica can't apply its next command before.
+    Command(ShardId, ReplicaId),
+    /// A caller has asked this. `state` is what the job reads, if a scan can go on in it.
+    Read { id: RequestId, query: Query, state: Option<StateView> },
+    /// A replica receives a snapshot, and the job stages a chunk of it.
+    Chunk(ShardId, ReplicaId),
+    /// The job looks for the key at which this shard should split.
+    SplitKey(ShardId),
+    /// The job only frees memory.
+    Nobody,
+}
+
+/// The beginning of the next turn's [`Output`], the open requests, and the jobs under way.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    sends: Vec<(CoreAddr, PeerMessage)>,
+    next: Output,
+    jobs: BTreeMap<u64, Waiter>,
+    last_job: u64,
+    pub(crate) callers: Callers,
+    pub(crate) stats: Stats,
+}
+
+impl Outbox {
+    /// Drops the message if there is no route.
+    pub(crate) fn send(&mut self, route: Option<CoreAddr>, message: PeerMessage) {
+        self.sends.extend(route.map(|to| (to, message)));
+    }
+
+    pub(crate) fn answer(&mut self, id: RequestId, answer: Answer) {
+        self.callers.answer(id, answer, &mut self.next);
+    }
+
+    pub(crate) fn save_snapshot(&mut self, save: DumpSave) {
+        self.next.dump_saves.push(save);
+    }
+
+    pub(crate) fn read_snapshot(&mut self, read: DumpRead) {
+        self.next.dump_reads.push(read);
+    }
+
+    pub(crate) fn remove_snapshot(&mut self, shard: ShardId, replica: ReplicaId, generation: u64) {
+        self.next.dump_removes.push(DumpRemove { shard, replica, generation });
+    }
+
+    pub(crate) fn create_replica(&mut self, descriptor: Descriptor) {
+        self.next.creates.push(descriptor);
+    }
+
+    /// Counts a message that no working peer sends. The first few of each turn are reported.
+    pub(crate) fn refuse(&mut self, refused: RefusedMessage) {
+        self.stats.messages_refused += 1;
+        if self.next.refused.len() < REFUSED_TOLD_MAX {
+            self.next.refused.push(refused);
+        }
+    }
+
+    /// Returns the job's token.
+    pub(crate) fn start_job(&mut self, waiter: Waiter, job: Job) -> u64 {
+        self.last_job += 1;
+        let is_staging = matches!(waiter, Waiter::Chunk(..));
+        let jobs = if is_staging { &mut self.next.stagings } else { &mut self.next.jobs };
+        jobs.push((self.last_job, job));
+        self.jobs.insert(self.last_job, waiter);
+        self.last_job
+    }
+
+    pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
+        self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never asked for"))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sends.is_empty()
+            && self.next.answers.is_empty()
+            && self.next.dump_saves.is_empty()
+            && self.next.dump_reads.is_empty()
+            && self.next.dump_removes.is_empty()
+            && self.next.jobs.is_empty()
+            && self.next.stagings.is_empty()
+            && self.next.creates.is_empty()
+            && self.next.refused.is_empty()
+    }
+
+    pub(crate) fn move_to(&mut self, out: &mut Output) {
+        for (to, message) in self.sends.drain(..) {
+            out.sends.entry(to).or_default().messages.push(message);
+        }
+        out.answers.append(&mut self.next.answers);
+        out.dump_saves.append(&mut self.next.dump_saves);
+        out.dump_reads.append(&mut self.next.dump_reads);
+        out.dump_removes.append(&mut self.next.dump_removes);
+        out.jobs.append(&mut self.next.jobs);
+        out.stagings.append(&mut self.next.stagings);
+        out.creates.append(&mut self.next.creates);
+        out.refused.append(&mut self.next.refused);
+    }
+}

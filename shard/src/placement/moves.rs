@@ -1,0 +1,127 @@
+//! How a shard's leader carries out a [`Move`].
+//!
+//! A move is made for one membership epoch, e. The shard's descriptor says how far it is, so each next leader sees what
+//! is left to do:
+//!
+//! ```text
+//! e      add a learner on `to`; without `to`, remove `from`
+//! e + 1  once the learner has caught up: one joint change gives it the vote and removes `from`
+//! e + 2  only if `from` was the sole voter, which has promoted the learner and handed over to it: remove `from`
+//! ```
+//!
+//! A leader never removes itself. It hands over first, so that none of its callers is left without an outcome. Under
+//! any other descriptor the move is over: it is done, or somebody else has changed the members.
+//!
+//! The order is in the cluster's registry and not in the descriptor, because that is a released format. So a leader
+//! that has just started needs the meta shard to go on.
+
+use super::Placement;
+use crate::descriptor::{Descriptor, ReplicaRole};
+use crate::group::AskedChange;
+use crate::ids::{NodeId, ShardId};
+use crate::request::{MemberChange, Seat};
+use crate::table::Table;
+use floe_raft::{Bug, Planted, is_planted};
+
+/// An order for a replica on one node in place of that on another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The shard.
+    pub shard: ShardId,
+    /// The membership epoch that the move was made for.
+    pub epoch: u64,
+    /// The node that loses its replica; `None` = the shard gets one more.
+    pub from: Option<NodeId>,
+    /// The node that gets a replica; `None` = the shard has one less afterwards.
+    pub to: Option<NodeId>,
+    /// The learner is removed instead of promoted. It is added all the same, because only a new epoch keeps a leader
+    /// with an older copy of the order from adding it later.
+    pub is_given_up: bool,
+}
+
+enum Step {
+    /// The descriptor is older than the move, or joint.
+    Wait,
+    Add(NodeId),
+    Promote(NodeId),
+    Remove(NodeId),
+}
+
+impl Move {
+    /// Whether nothing is left to do under this descriptor, nor under a later one.
+    pub fn is_over(&self, descriptor: &Descriptor) -> bool {
+        self.next_step(descriptor).is_none()
+    }
+
+    fn next_step(&self, descriptor: &Descriptor) -> Option<Step> {
+        let steps = descriptor.epoch.membership.checked_sub(self.epoch);
+        let Some(steps) = steps.filter(|_| !descriptor.is_joint()) else { return Some(Step::Wait) };
+        let role = |node| descriptor.replica_on(node).map(|place| place.role);
+        let removal = self.from.filter(|&from| role(from).is_some()).map(Step::Remove);
+        let Some(to) = self.to else { return removal.filter(|_| steps == 0) };
+        match (steps, role(to)) {
+            (0, None) => Some(Step::Add(to)),
+            (_, None) if is_planted(Planted::MoveWithoutEpoch) => Some(Step::Add(to)),
+            (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(Step::Remove(to)),
+            (1, Some(ReplicaRole::Learner)) => Some(Step::Promote(to)),
+            (2, Some(ReplicaRole::Voter)) => removal,
+            // Another change came in between, but the newcomer mustn't stay a learner for ever.
+            (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => Some(Step::Remove(to)),
+            _ => None,
+        }
+    }
+}
+
+/// Gives the shard's replica the order, if it leads and something is left to do.
+pub(crate) fn order_move(order: Move, table: &mut Table) {
+    let Some(slot) = table.running(order.shard) else { return };
+    let (now, replica) = (table.now(), &mut table[slot]);
+    if replica.raft.is_leader() && !order.is_over(&replica.descriptor) {
+        replica.work.moving = Some(order);
+        replica.raft.wake(now, now);
+        table.watch(slot);
+        table.touch(slot);
+    }
+}
+
+impl Placement {
+    /// Takes the next step of the replica's move, if it is due.
+    pub(super) fn advance_move(&self, slot: usize, table: &mut Table) {
+        let replica = &mut table[slot];
+        let Some(order) = replica.work.moving else { return };
+        let Some(step) = order.next_step(&replica.descriptor).filter(|_| replica.is_leading()) else {
+            replica.work.moving = None;
+            return;
+        };
+        let (me, seat) = (self.me.node, |to, node| MemberChange { node, to });
+        let force = is_planted(Planted::LearnerVotesUnfed);
+        let is_ready = |node| {
+            replica.descriptor.replica_on(node).is_some_and(|place| replica.raft.is_ready(place.replica))
+        };
+        let changes = match step {
+            Step::Wait => return,
+            Step::Add(to) => vec![seat(Seat::Learner, to)],
+            Step::Promote(to) if !is_ready(to) && !force => return,
+            Step::Promote(to) => match order.from {
+                Some(from) if from != me => vec![seat(Seat::Voter, to), seat(Seat::Vacant, from)],
+                Some(_) if replica.raft.membership().voters.len() > 1 => return step_aside(slot, table),
+                _ => vec![seat(Seat::Voter, to)],
+            },
+            Step::Remove(node) if node == me => return step_aside(slot, table),
+            Step::Remove(node) => vec![seat(Seat::Vacant, node)],
+        };
+        // After a refusal the next heartbeat tries again.
+        if self.ask_change(slot, AskedChange { id: None, changes, force, patient_until: 0 }, table).is_ok() {
+            table.touch(slot);
+        }
+    }
+}
+
+/// Hands the leadership to a voter that is ready, if there is one. Shards differ in which one they choose.
+fn step_aside(slot: usize, table: &mut Table) {
+    let (now, raft) = (table.now(), &mut table[slot].raft);
+    let ready: Vec<_> = raft.membership().voters.iter().copied().filter(|&id| raft.is_ready(id)).collect();
+    if ready.get(slot % ready.len().max(1)).is_some_and(|&to| raft.transfer_leadership(now, to).is_ok()) {
+        table.touch(slot);
+    }
+}
