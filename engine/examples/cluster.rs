@@ -1,24 +1,20 @@
 //! Three members in one process, over real TCP: `cargo run --example cluster`.
 
-use floe::{Config, Engine, Member, NodeId};
+use floe::Engine;
 use std::net::TcpListener;
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // A cluster on machines of its own says once and for all where each node listens. Here any free port will do, below
-    // those that the system gives to outgoing connections.
+fn main() -> Result<(), floe::Error> {
+    // On machines of their own, the nodes would have fixed addresses. Here they take free ports below the range
+    // that the system gives to outgoing connections.
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    let members: Vec<_> = (1..=3)
-        .zip((7401..32_000).filter(is_free))
-        .map(|(node, port)| Member { node: NodeId(node), address: format!("127.0.0.1:{port}") })
-        .collect();
+    let addresses = (7401..32_000).filter(is_free).map(|port| format!("127.0.0.1:{port}"));
+    let founders: Vec<_> = (1..=3).zip(addresses).collect();
     let mut engines = Vec::new();
-    for member in &members {
-        let mut config =
-            Config::member(format!("floe-data/node-{}", member.node), member.node, members.clone());
-        config.shards = 12;
-        engines.push(Engine::open(config)?);
+    for node in 1..=3 {
+        let builder = Engine::builder(format!("floe-data/node-{node}")).founders(node, founders.clone());
+        engines.push(builder.set("shards", 12).open()?);
     }
-    // Any node takes any request: it is forwarded to the one that leads.
+    // Any node takes any request, and forwards it to the shard's leader.
     engines[0].client().put_blocking("hello", "world")?;
     let value = engines[2].client().get_blocking("hello")?;
     println!("read on node 3: {:?}", value.map(|value| value.escape_ascii().to_string()));

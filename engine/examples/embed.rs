@@ -1,13 +1,14 @@
 //! A single node in ten lines: `cargo run --example embed`.
 
-use floe::{Config, Engine, ScanOptions};
+use floe::{Engine, WriteBatch};
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let engine = Engine::open(Config::embedded("floe-data/embed"))?;
+fn main() -> Result<(), floe::Error> {
+    let engine = Engine::builder("floe-data/embed").open()?;
     let client = engine.client();
     client.put_blocking("ice/floe", "drifts")?;
-    client.put_blocking("ice/berg", "towers")?;
-    for row in client.scan_blocking(ScanOptions::prefix("ice/"))? {
+    client.write_blocking(WriteBatch::new().put("ice/berg", "towers").delete("ice/cube"))?.written()?;
+    for row in client.scan_prefix("ice/") {
+        let row = row?;
         println!("{} {}", row.key.escape_ascii(), row.value.value.escape_ascii());
     }
     engine.shutdown();

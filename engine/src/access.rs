@@ -26,7 +26,8 @@ use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use crate::clock;
 use crate::config::DriverKind;
-use crate::control::MetaResult;
+use crate::control::{ControlError, MetaResult};
+use crate::error::NODE_STOPPED;
 use crate::meta::{ClusterState, MemberState, MetaRequest};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
@@ -52,13 +53,17 @@ impl dispatch::RequestSink for NodeAccess {
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         // Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
         self.post(request, deadline, deadline, slot).map_err(|refusal| match refusal {
-            Refusal::Unavailable { .. } => Refusal::Unavailable { reason: crate::error::NODE_STOPPED.into() },
+            Refusal::Unavailable { .. } => Refusal::Unavailable { reason: NODE_STOPPED.into() },
             other => other,
         })
     }
 
     fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
-        self.mailbox_of(ShardId::META).ask(request, deadline, deadline, slot);
+        let mailbox = self.mailbox_of(ShardId::META);
+        if mailbox.is_closed() {
+            return slot.answer(Err(ControlError::Unavailable(NODE_STOPPED.into())));
+        }
+        mailbox.ask(request, deadline, deadline, slot);
     }
 }
 

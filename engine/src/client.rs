@@ -9,18 +9,26 @@
 //!
 //! Every call has a deadline, which the core enforces. Dropping a future abandons the wait, not the command.
 
+mod admin;
+mod bounds;
 mod call;
 mod cluster;
 mod counting;
 mod execute;
+mod many;
 mod ranges;
 pub mod remote;
+mod rows;
 pub mod scan;
 
+pub use self::admin::Admin;
+pub(crate) use self::admin::LocalNode;
+pub use self::bounds::KeyBounds;
 pub use self::call::Call;
 pub use self::counting::Receipt;
 pub use self::execute::Executed;
 use self::remote::{ConnectError, Connector, Remote};
+pub use self::rows::{Scan, ScanIter, ScanStream};
 use self::scan::{Collected, Pages, ScanOptions};
 use crate::access::NodeAccess;
 use crate::access::dispatch::{self, RequestSink};
@@ -41,8 +49,9 @@ use floe_shard::request::{
 use floe_shard::{
     CommandError, KEY_BYTES_MAX, NodeId, ShardId, WriteBatch, encode, encode_delete, encode_put,
 };
+use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Whom a client talks to.
@@ -54,21 +63,44 @@ pub(crate) enum Backend {
     Remote(Arc<Remote>),
 }
 
-/// A handle to a node or a cluster; cheap to clone, usable from any thread.
+/// Reads and writes through a node in this process ([`Engine::client`](crate::Engine::client)), or through a cluster in
+/// other processes ([`Client::connect`]). It is cheap to clone, and any thread can use it. [`Client::admin`] has an
+/// operator's calls.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) backend: Backend,
     timeout: Duration,
     consistency: Consistency,
-    /// Is there if writes count once.
+    /// The client session, if writes are exactly-once.
     once: Option<Arc<Handle>>,
+    /// Dangles for a remote client, and once the engine is dropped.
+    local: Weak<LocalNode>,
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut client = f.debug_struct("Client");
+        match &self.backend {
+            Backend::Node(shared) => client.field("node", &shared.node),
+            Backend::Remote(_) => client.field("node", &format_args!("remote")),
+        };
+        client
+            .field("timeout", &self.timeout)
+            .field("consistency", &self.consistency)
+            .field("exactly_once", &self.once.is_some())
+            .finish_non_exhaustive()
+    }
 }
 
 pub(crate) type Started = Result<Wait, Refusal>;
 
 impl Client {
     pub(crate) fn new(backend: Backend, timeout: Duration) -> Self {
-        Self { backend, timeout, consistency: Consistency::Linearizable, once: None }
+        Self { backend, timeout, consistency: Consistency::Linearizable, once: None, local: Weak::new() }
+    }
+
+    pub(crate) fn embedded(shared: Arc<NodeAccess>, local: &Arc<LocalNode>, timeout: Duration) -> Self {
+        Self { local: Arc::downgrade(local), ..Self::new(Backend::Node(shared), timeout) }
     }
 
     /// Connects to a cluster in other processes. `endpoints` are addresses (`host:port`) of one or more of its nodes;
@@ -83,7 +115,7 @@ impl Client {
     /// ```no_run
     /// let client = floe::Client::connect(&["10.0.0.1:7401", "10.0.0.2:7401"])?;
     /// client.put_blocking("ice/floe", "drifts")?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # Ok::<(), floe::Error>(())
     /// ```
     ///
     /// # Errors
@@ -140,7 +172,9 @@ impl Client {
     /// Applies a batch: all of it if all of its conditions hold, or nothing. All keys must belong to
     /// one shard.
     ///
-    /// A split may part keys that were together: see [`WriteError::SpansShards`], and [`Client::pin`].
+    /// A failed condition is an outcome and no error. Call [`WriteOutcome::written`], so that `?` doesn't drop it.
+    ///
+    /// A split may part keys that were together: see [`WriteError::SpansShards`], and [`Admin::pin`].
     pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
         Call::new(self.start_batch(batch), decide_write)
     }
@@ -206,7 +240,7 @@ impl Client {
     }
 
     /// Reads a range into memory. The rows of one shard are from one consistent view; each shard has a view of
-    /// its own. One deadline holds for the whole scan. [`Client::pages`] suits a range of unknown size better.
+    /// its own. One deadline holds for the whole scan. [`Client::scan_range`] suits a range of unknown size better.
     pub fn scan(
         &self,
         options: ScanOptions,
@@ -224,7 +258,7 @@ impl Client {
 
     /// Reads a range in pages of up to 1 MiB; only one page is in memory at a time. The rows of one shard are from one
     /// consistent view, which is held for up to 30 s; each shard has a view of its own. Each page has this
-    /// client's deadline.
+    /// client's deadline. [`Client::scan_range`] yields the same rows one by one.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
@@ -234,7 +268,7 @@ impl Client {
     ///         println!("{:?}", row.key);
     ///     }
     /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # Ok::<(), floe::Error>(())
     /// ```
     pub fn pages(&self, options: ScanOptions) -> Pages {
         Pages::new(self, options, None)
@@ -259,8 +293,8 @@ impl Client {
     /// changes at once go through a joint configuration, so a shard is never a voter short while a replica is replaced.
     /// At most [`MEMBER_CHANGES_MAX`](floe_shard::MEMBER_CHANGES_MAX) changes, about different nodes.
     ///
-    /// Done once the change is committed. A new replica is created and fed after that. The data of a removed replica is
-    /// destroyed.
+    /// Done once the change is committed. A new replica is created and catches up after that. The data of a removed
+    /// replica is destroyed.
     ///
     /// Unless `force` is set, a change is refused if the voters that are alive and have caught up would be no majority
     /// after it, or if a learner that hasn't caught up would replace a voter that has. [`Client::move_replica`] takes
@@ -385,9 +419,9 @@ impl Client {
         let deadline = self.deadline();
         let mut routed_request =
             RoutedRequest::new(Request::Write { shard, command: command()? }, routing_key, deadline);
-        if let Some(handle) = &self.once {
+        if let Some(session) = &self.once {
             routed_request
-                .count_once(handle.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
+                .count_once(session.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
         }
         self.dispatch(routed_request, deadline).map_err(WriteError::from_refusal)
     }

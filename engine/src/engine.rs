@@ -12,7 +12,7 @@ use self::registry_watcher::RegistryWatcher;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
 use crate::client::remote::Connector;
-use crate::client::{Backend, Client};
+use crate::client::{Client, LocalNode};
 use crate::clock::{self, random};
 use crate::codec::NodeStatus;
 use crate::config::{Config, Driver, DriverKind, Settings, Store};
@@ -54,8 +54,7 @@ pub struct Engine {
     metrics: Vec<Arc<CoreMetrics>>,
     report: StartReport,
     bound: Option<SocketAddr>,
-    tuner: Arc<Tuner>,
-    keyring: Option<Arc<Keyring>>,
+    local: Arc<LocalNode>,
     /// Serves remote clients, from when the node has started until it stops.
     gateway: Mutex<Option<Arc<Gateway>>>,
     /// Does the background work of the durable stores. It outlives the cores.
@@ -175,7 +174,8 @@ impl Engine {
         let (node, cores, cluster_state) = (config.node, config.cores, Some(entry.cluster_state));
         let shared =
             Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, driver, cells, node, cluster_state });
-        let client = Client::new(Backend::Node(shared.clone()), config.timeout);
+        let local = Arc::new(LocalNode { tuner, keyring: entry.keyring });
+        let client = Client::embedded(shared.clone(), &local, config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
         let mut engine = Self {
@@ -185,8 +185,7 @@ impl Engine {
             metrics,
             report: StartReport::default(),
             bound: None,
-            tuner,
-            keyring: entry.keyring,
+            local,
             gateway: Mutex::default(),
             janitor: Mutex::new(janitor),
             running: Mutex::new(running),
@@ -229,8 +228,8 @@ impl Engine {
             stores.clone(),
             self.shared.clone(),
             self.metrics.clone(),
-            self.tuner.clone(),
-            self.keyring.clone(),
+            self.local.tuner.clone(),
+            self.local.keyring.clone(),
         );
         *self.gateway.get_mut() = Some(gateway.clone());
         if let Some((listener, cluster_state)) = listener.zip(self.shared.cluster_state.as_ref()) {
@@ -248,7 +247,7 @@ impl Engine {
                 .members()
                 .into_iter()
                 .filter(|(node, _)| cluster_state.setup.listed.contains_key(node));
-            let (mailboxes, keyring) = (self.mailboxes.clone(), self.keyring.clone());
+            let (mailboxes, keyring) = (self.mailboxes.clone(), self.local.keyring.clone());
             let peer_prober =
                 PeerProber::start(own.clone(), listed.collect(), stores.clone(), keyring.clone());
             let running = self.running.get_mut();
@@ -278,7 +277,7 @@ impl Engine {
 
     /// A client of this node, for any thread and any async runtime.
     pub fn client(&self) -> Client {
-        self.client.with_timeout(self.tuner.timeout())
+        self.client.with_timeout(self.local.tuner.timeout())
     }
 
     /// Changes settings of this node while it runs: all of `changes`, or none. Each is a name and a value, as for
@@ -288,20 +287,20 @@ impl Engine {
     /// `heartbeat_interval` below half of every node's `election_timeout_min`, or there are needless elections.
     ///
     /// ```no_run
-    /// # let engine = floe::Engine::open(floe::Config::embedded("data"))?;
+    /// # let engine = floe::Engine::builder("data").open()?;
     /// engine.tune(&[("election_timeout_min", "1s"), ("election_timeout_max", "2s")])?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # Ok::<(), floe::Error>(())
     /// ```
     ///
     /// # Errors
     /// Names a setting that is unknown, breaks a bound, or can't change while the node runs.
     pub fn tune(&self, changes: &[(&str, &str)]) -> Result<(), ConfigError> {
-        self.tuner.tune(changes)
+        self.local.tuner.tune(changes)
     }
 
     /// The settings in force. In place of `cores = "auto"` they have the number that was chosen.
     pub fn settings(&self) -> Settings {
-        self.tuner.settings()
+        self.local.tuner.settings()
     }
 
     /// This node's number. A node that joins gets it from the cluster.
@@ -383,7 +382,7 @@ impl Engine {
     /// The node's certificate, for the command's own server of metrics.
     #[doc(hidden)]
     pub fn keyring(&self) -> Option<Arc<Keyring>> {
-        self.keyring.clone()
+        self.local.keyring.clone()
     }
 
     fn gateway(&self) -> Option<Arc<Gateway>> {
@@ -413,7 +412,7 @@ impl Engine {
     ///
     /// ```no_run
     /// # use std::sync::Arc;
-    /// let engine = Arc::new(floe::Engine::open(floe::Config::embedded("data"))?);
+    /// let engine = Arc::new(floe::Engine::builder("data").open()?);
     /// let on_signal = { let engine = engine.clone(); move || engine.stop() };
     /// # on_signal();
     /// # Ok::<(), floe::OpenError>(())

@@ -5,20 +5,28 @@
 //! one write-ahead log for all of them.
 //!
 //! ```no_run
-//! use floe::{Config, Engine};
+//! use floe::{Engine, WriteBatch};
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let engine = Engine::open(Config::embedded("data"))?;
+//! let engine = Engine::builder("data").open()?;
 //! let client = engine.client();
 //! client.put_blocking("ice/floe", "drifts")?;
-//! assert_eq!(client.get_blocking("ice/floe")?.as_deref(), Some(&b"drifts"[..]));
+//! client.write_blocking(WriteBatch::new().if_absent("ice/berg").put("ice/berg", "towers"))?.written()?;
+//! for row in client.scan_prefix("ice/") {
+//!     println!("{}", row?.key.escape_ascii());
+//! }
 //! engine.shutdown();
-//! # Ok(())
-//! # }
+//! # Ok::<(), floe::Error>(())
 //! ```
 //!
-//! The same call opens a node that joins a cluster ([`Config::joining`]), or one of a list of founders
-//! ([`Config::member`]). With [`Config::tls`] and [`Client::connect_with`] only those with a certificate get in.
+//! | to | see |
+//! |---|---|
+//! | open a node, alone or in a cluster, with TLS or with your own state machine | [`EngineBuilder`] |
+//! | reach a cluster in other processes | [`Client::connect`], [`Client::connect_with`] |
+//! | read | [`Client::get`], [`Client::get_many`], [`Client::scan_range`] |
+//! | write | [`Client::put`], [`WriteBatch`], [`Client::delete_range`], [`Client::exactly_once`] |
+//! | handle errors and retry | [`Error`], [`Error::is_retryable`] |
+//! | drain, move, split, pin and tune | [`Admin`] |
+//! | test against a cluster | `floe::testing`, with the cargo feature `testing` |
 //!
 //! A [`Client`] works on any thread and any async runtime; every call is a plain future, and can block instead. Keys
 //! and values are `&x` of anything that holds bytes, or an owned `Vec<u8>`, `String` or [`Bytes`]: [`Data`].
@@ -28,7 +36,7 @@
 //!   of them failing in any way, and the power failing on all of them at once.
 //! - Reads see every write that was acknowledged before they began, unless [`Consistency::Stale`] is asked for by name;
 //!   [`Consistency::LinearizableLocal`] reads this node's own replica. A scan is one view per shard.
-//! - An error says whether the write surely didn't happen ([`WriteError::is_surely_not_done`]) or may have. With
+//! - An error says whether the write surely didn't happen ([`Error::is_surely_not_done`]) or may have. With
 //!   [`Client::exactly_once`] a write is sent again until that is known.
 //! - Every queue has a bound; at the bound a call is refused at once as `Busy`.
 //! - Corruption is reported by file, offset and shard, never served and never cut away in silence.
@@ -84,6 +92,8 @@ pub mod space;
 #[doc(hidden)]
 pub mod store;
 mod sys;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]
@@ -99,7 +109,7 @@ pub use any_error::Error;
 pub use cli::config_file;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
-pub use client::{Call, Client, Executed, Receipt};
+pub use client::{Admin, Call, Client, Executed, KeyBounds, Receipt, Scan, ScanIter, ScanStream};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use config::{
     Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,

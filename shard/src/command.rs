@@ -36,6 +36,8 @@ pub const KEY_BYTES_MAX: usize = 16 << 10;
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
 /// Largest command, its head included.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
+/// Bytes of a batch besides its items: the head, the root of the archive, and room for padding.
+const FIXED_BYTES: usize = COMMAND_HEAD_BYTES + size_of::<CommandView>() + 16;
 
 const _: () = assert!(COMMAND_HEAD_BYTES.is_multiple_of(8), "the archive behind it stays aligned");
 const _: () = assert!(BATCH_BYTES_MAX + 4096 < floe_raft::ENTRY_BYTES_MAX, "a follower takes any command");
@@ -98,6 +100,8 @@ pub struct WriteBatch {
     effects: Vec<OwnedEffect>,
     /// Which effects are additions.
     additions: Vec<u32>,
+    /// Encoded bytes of all conditions and effects.
+    item_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -122,8 +126,7 @@ impl WriteBatch {
 
     /// Sets a key's value.
     pub fn put<K, V>(&mut self, key: impl Data<K>, value: impl Data<V>) -> &mut Self {
-        self.effects.push(OwnedEffect::Put(key.into_bytes(), value.into_bytes()));
-        self
+        self.push_effect(OwnedEffect::Put(key.into_bytes(), value.into_bytes()))
     }
 
     /// Adds to a counter: a key whose value is an `i64` in decimal, such as `-17`. A key that doesn't exist counts as
@@ -138,33 +141,58 @@ impl WriteBatch {
 
     /// Removes a key.
     pub fn delete<K>(&mut self, key: impl Data<K>) -> &mut Self {
-        self.effects.push(OwnedEffect::Delete(key.into_bytes()));
-        self
+        self.push_effect(OwnedEffect::Delete(key.into_bytes()))
     }
 
     /// Removes every key from `start`, inclusive, to `end`, exclusive; an empty `end` is the shard's end.
-    /// Both must lie in one shard.
+    /// Both must lie in one shard. A split moves a shard's end; `Client::delete_range` deletes across shards.
     pub fn delete_range<S, E>(&mut self, start: impl Data<S>, end: impl Data<E>) -> &mut Self {
-        self.effects.push(OwnedEffect::DeleteRange(start.into_bytes(), end.into_bytes()));
-        self
+        self.push_effect(OwnedEffect::DeleteRange(start.into_bytes(), end.into_bytes()))
     }
 
     /// Takes effect only if `key` has exactly this value.
     pub fn if_equals<K, V>(&mut self, key: impl Data<K>, value: impl Data<V>) -> &mut Self {
-        self.conditions.push(OwnedCondition::Equals(key.into_bytes(), value.into_bytes()));
-        self
+        self.push_condition(OwnedCondition::Equals(key.into_bytes(), value.into_bytes()))
     }
 
     /// Takes effect only if `key` doesn't exist.
     pub fn if_absent<K>(&mut self, key: impl Data<K>) -> &mut Self {
-        self.conditions.push(OwnedCondition::Absent(key.into_bytes()));
-        self
+        self.push_condition(OwnedCondition::Absent(key.into_bytes()))
     }
 
     /// Takes effect only if `key` was last written by the command at log index `version`.
     pub fn if_version<K>(&mut self, key: impl Data<K>, version: u64) -> &mut Self {
-        self.conditions.push(OwnedCondition::Version(key.into_bytes(), version));
+        self.push_condition(OwnedCondition::Version(key.into_bytes(), version))
+    }
+
+    fn push_effect(&mut self, effect: OwnedEffect) -> &mut Self {
+        self.item_bytes += size_of::<EffectView>()
+            + match &effect {
+                OwnedEffect::Put(one, other) | OwnedEffect::DeleteRange(one, other) => {
+                    one.len() + other.len()
+                }
+                OwnedEffect::Delete(key) => key.len(),
+            };
+        self.effects.push(effect);
         self
+    }
+
+    fn push_condition(&mut self, condition: OwnedCondition) -> &mut Self {
+        self.item_bytes += size_of::<ConditionView>()
+            + match &condition {
+                OwnedCondition::Equals(key, value) => key.len() + value.len(),
+                OwnedCondition::Absent(key) | OwnedCondition::Version(key, _) => key.len(),
+            };
+        self.conditions.push(condition);
+        self
+    }
+
+    /// The size that counts against [`BATCH_BYTES_MAX`]: a batch of at most that size isn't too large. It takes
+    /// constant time.
+    ///
+    /// An effect counts its key and value and 20 bytes, a condition its key and value and 24 bytes.
+    pub fn size_bytes(&self) -> usize {
+        FIXED_BYTES + self.item_bytes + batch::list_bytes(self.additions.len())
     }
 
     /// Whether it has neither conditions nor effects.
@@ -270,7 +298,7 @@ fn checked_len(command: &Command<'_>) -> Result<usize, CommandError> {
     if command.conditions.is_empty() && command.effects.is_empty() {
         return Err(CommandError::EmptyBatch);
     }
-    let mut len = COMMAND_HEAD_BYTES + size_of::<CommandView>() + 16;
+    let mut len = FIXED_BYTES;
     for condition in command.conditions {
         len += size_of::<ConditionView>()
             + match condition {

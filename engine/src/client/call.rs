@@ -5,8 +5,8 @@ use crate::control::MetaResult;
 use floe_shard::request::Answer;
 use std::cell::Cell;
 use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
 
 /// A call under way: a plain future for any executor. Dropping it abandons the wait, not the command.
 #[must_use = "a call does its work either way, but only awaiting it tells the outcome"]
@@ -57,6 +57,32 @@ impl<T, E> Call<T, E> {
             State::Asks(wait, decide) => decide(wait.wait()),
             State::Taken => panic!("a call is awaited again after it was done"),
         }
+    }
+}
+
+/// How a future that makes several calls waits for them.
+#[derive(Clone, Copy)]
+pub(super) enum Waiting {
+    /// It returns to its executor.
+    Async,
+    /// It blocks its thread, so it is never pending. [`complete`] runs it.
+    Blocking,
+}
+
+impl<T: Unpin, E: Unpin> Call<T, E> {
+    pub(super) async fn outcome(self, waiting: Waiting) -> Result<T, E> {
+        match waiting {
+            Waiting::Async => self.await,
+            Waiting::Blocking => self.wait(),
+        }
+    }
+}
+
+/// Runs a future that waits by [`Waiting::Blocking`].
+pub(super) fn complete<T>(future: impl Future<Output = T>) -> T {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => unreachable!("a future that blocks is never pending"),
     }
 }
 
@@ -121,7 +147,7 @@ mod tests {
                 && outcome != Poll::Ready(Ok(answer))
             {
                 waits += 1;
-                assert_eq!(woken.0.load(Ordering::Relaxed), waits, "who waits for nobody wakes itself");
+                assert_eq!(woken.0.load(Ordering::Relaxed), waits, "a call that yields wakes itself");
             }
         }
         assert!((9..=11).contains(&waits), "every {READY_MAX} calls, not {waits} times");

@@ -1,4 +1,4 @@
-//! Counters, and writes that count once.
+//! Counters, and exactly-once writes.
 
 use super::{Call, Client, decide_write};
 use crate::access::once::Handle;
@@ -17,22 +17,23 @@ pub struct Receipt {
 }
 
 impl Client {
-    /// The same client, whose writes are sent again after any doubt, and take effect once. That holds for puts,
-    /// deletes, batches and commands, through failovers, restarts and splits. The caller gets the first execution's
-    /// outcome.
+    /// The same client, with a client session of its own. A write whose outcome is unknown is sent again, and takes
+    /// effect exactly once. That holds for puts, deletes, batches and commands, through failovers, restarts and splits.
+    /// The caller gets the first execution's outcome.
     ///
-    /// A write still fails as [`WriteError::OutcomeUnknown`] if the doubt lasts until its deadline, or if the shard has
-    /// forgotten it by then: a shard keeps a handle's results for `sessions.expire_after`, a minute by default, after
-    /// its last write. Such a write takes effect once at most. A shard without room for results refuses new writes as
-    /// [`BusyReason::LogMemory`](crate::BusyReason).
+    /// A write still fails as [`WriteError::OutcomeUnknown`] if its outcome stays unknown until its deadline, or if the
+    /// shard has forgotten it by then: a shard keeps a session's results for `sessions.expire_after`, a minute by
+    /// default, after its last write. Such a write takes effect once at most. A shard without room for results refuses
+    /// new writes as [`BusyReason::LogMemory`](crate::BusyReason).
     ///
-    /// Make one handle and clone it. Together the clones have up to 1,024 writes under way; more are refused as busy.
+    /// Make one such client and clone it. Together the clones have up to 1,024 writes under way; more are refused as
+    /// busy.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
     /// let once = client.exactly_once();
     /// let visits = once.add_blocking("visits", 1)?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # Ok::<(), floe::Error>(())
     /// ```
     pub fn exactly_once(&self) -> Self {
         Self { once: Some(Handle::new(u128::from(random()) << 64 | u128::from(random()))), ..self.clone() }
@@ -61,7 +62,7 @@ impl Client {
         self.add(key, amount).wait()
     }
 
-    /// [`Client::write`] that also tells what the batch's additions came to.
+    /// [`Client::write`] that also returns the sums of the batch's additions.
     pub fn write_with_sums(&self, batch: &WriteBatch) -> Call<Receipt, WriteError> {
         Call::new(self.start_batch(batch), receipt)
     }

@@ -1,4 +1,4 @@
-//! Calls that say where shards end, and what holds for a range.
+//! Calls that split shards, list them, and pin ranges.
 
 use super::cluster::misfit;
 use super::{Backend, Call, Client};
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 impl Client {
     /// Makes `key` the first key of a shard. Done once that shard has a leader, and at once if there is one already.
-    /// A split that the cluster has noted goes on after the deadline, and outlasts crashes.
+    /// A split that the cluster has recorded goes on after the deadline, and survives crashes.
     ///
     /// # Errors
     /// The key lies within a [pin](Client::pin) that forbids splits, or the state machine can't split.
@@ -20,7 +20,7 @@ impl Client {
     /// [`Client::split`] on this thread.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Client::split`].
     pub fn split_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
         self.split_all_blocking(&[key])
     }
@@ -28,7 +28,7 @@ impl Client {
     /// [`Client::split`] for several keys, which is faster than one after another.
     ///
     /// # Errors
-    /// As there; then none of the keys is taken.
+    /// As [`Client::split`]. If one key is refused, all are.
     pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
         self.ask_to_split(keys).await
     }
@@ -36,7 +36,7 @@ impl Client {
     /// [`Client::split_all`] on this thread.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Client::split`].
     pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
         self.ask_to_split(keys).wait()
     }
@@ -72,12 +72,12 @@ impl Client {
     }
 
     /// Sets rules for a range, in place of those that the same range had. Both of its ends become boundaries of shards.
-    /// Done once the cluster has noted the pin; splits and moves follow. [`Client::cluster`] lists the pins.
+    /// Done once the cluster has recorded the pin; splits and moves follow. [`Client::cluster`] lists the pins.
     ///
     /// ```no_run
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
     /// client.pin(floe::RangePin::prefix("accounts/").no_split().replication(5)).wait()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # Ok::<(), floe::Error>(())
     /// ```
     pub fn pin(&self, pin: RangePin) -> Call<(), ClusterError> {
         self.change(Change::Pin(pin))

@@ -177,6 +177,11 @@ impl Remote {
         }
     }
 
+    /// The connector that reaches this client's cluster, with its certificate.
+    pub(super) fn connector(&self) -> Connector {
+        self.0.connector.clone()
+    }
+
     /// Whether an older node is connected, which keeps the client's map whole.
     pub(crate) fn is_told_all_shards(&self) -> bool {
         let table = self.0.table.lock();

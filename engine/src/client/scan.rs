@@ -4,6 +4,7 @@
 //! first page holds this state (`held_views.rs`) and names it in its answer.
 
 use crate::access::mailbox::Wait;
+use crate::client::bounds::successor;
 use crate::client::{Backend, Client, read_failure};
 use crate::clock;
 use crate::error::ReadError;
@@ -12,15 +13,16 @@ use floe_raft::Nanos;
 use floe_shard::descriptor::{Descriptor, KeyRange};
 use floe_shard::request::{Answer, Query, Refusal, Request, Rest, Row, UnknownReason};
 use floe_shard::{Data, ShardId, ViewId};
+use std::fmt;
 use std::task::Poll;
 
-/// Bytes of rows that one core answers at once in a scan. The number is odd, which tells the core that a page may end
-/// with a place ([`Row::place`]).
-const SCAN_PAGE_BYTES: u32 = (1 << 20) - 1;
+/// Most bytes of keys and values in a page, and the default.
+pub(super) const PAGE_BYTES_MAX: u32 = 1 << 20;
 /// How long a call looks for rows among deleted ones before it returns an empty page.
 const LOOK_FOR_ROWS_NS: Nanos = 1_000_000_000;
 
-/// Which rows a scan returns, in which order.
+/// Which rows [`Client::scan`] and [`Client::pages`] return, in which order. [`Client::scan_range`] takes Rust's ranges
+/// instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanOptions {
     /// First key of the range; empty = from the first key there is.
@@ -59,7 +61,7 @@ impl ScanOptions {
 /// A scan's rows, page by page: [`Client::pages`]. Within one shard all pages are of one view.
 ///
 /// An error doesn't end the scan. The next call tries the same page again; after [`ReadError::SnapshotGone`] it goes on
-/// behind the last row, in a new view of the shard.
+/// after the last row, in a new view of the shard.
 ///
 /// A page holds up to 1 MiB of keys and values, or one row. It may be short or empty where a shard ends, or where so
 /// many rows were deleted that none is found within a second. Dropping `Pages` releases the view.
@@ -72,6 +74,8 @@ pub struct Pages {
     /// How many rows may still be returned; `None` = all.
     left: Option<usize>,
     reverse: bool,
+    /// The size of a page, from [`Query::page_bytes`].
+    bytes_max: u32,
     done: bool,
     /// Deadline of the whole scan; `None` = each page has its own.
     deadline: Option<Nanos>,
@@ -103,12 +107,18 @@ impl Pages {
             end,
             left,
             reverse,
+            bytes_max: Query::page_bytes(PAGE_BYTES_MAX, false),
             done,
             deadline,
             rerouted_until: None,
             current: None,
             view: None,
         }
+    }
+
+    pub(super) fn with_bytes_max(mut self, bytes_max: u32) -> Self {
+        self.bytes_max = bytes_max;
+        self
     }
 
     /// The next page; `None` after the last one.
@@ -118,7 +128,7 @@ impl Pages {
         loop {
             let answer = match self.ask()? {
                 Ok(Page::Read(answer)) => {
-                    let_others_go_first().await;
+                    yield_now().await;
                     answer
                 }
                 Ok(Page::Asked(wait)) => wait.await,
@@ -197,7 +207,7 @@ impl Pages {
             start,
             end,
             limit: self.left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX)),
-            bytes_max: SCAN_PAGE_BYTES,
+            bytes_max: self.bytes_max,
             reverse: self.reverse,
             view: self.view,
         };
@@ -254,6 +264,18 @@ impl Pages {
     }
 }
 
+impl fmt::Debug for Pages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pages")
+            .field("start", &self.start)
+            .field("end", &self.end)
+            .field("rows_left", &self.left)
+            .field("reverse", &self.reverse)
+            .field("is_done", &self.done)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Drop for Pages {
     /// Releases the view of a scan that wasn't read to its end. If the view is held elsewhere, a request for a last
     /// page of an empty range does so.
@@ -272,7 +294,7 @@ impl Drop for Pages {
 pub(crate) struct Collected {
     pages: Pages,
     rows: Vec<Row>,
-    /// Where the pages stood, and how many rows there were, when the current shard was begun.
+    /// The range, the limit and the number of rows at the start of the current shard.
     began: (Bytes, Bytes, Option<usize>, usize),
 }
 
@@ -316,7 +338,7 @@ impl Collected {
 }
 
 /// Returns to the executor once. A scan whose pages are read on the caller's thread would never do so otherwise.
-async fn let_others_go_first() {
+async fn yield_now() {
     let mut went = false;
     std::future::poll_fn(|context| {
         if std::mem::replace(&mut went, true) {
@@ -326,14 +348,6 @@ async fn let_others_go_first() {
         Poll::Pending
     })
     .await;
-}
-
-/// The first key after `key`.
-fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
 }
 
 #[cfg(test)]
@@ -432,7 +446,7 @@ mod tests {
         let (asked, found) = run(1, ScanOptions::default().limit(1), answers);
         let from: Vec<_> = asked.into_iter().map(|(_, start, view)| (start, view)).collect();
         assert_eq!(from, [("".into(), None), ("c\0".into(), Some(VIEW)), ("x\0".into(), Some(VIEW))]);
-        assert_eq!(keys(&found), [b"y"], "a place is no row, and doesn't count as one");
+        assert_eq!(keys(&found), [b"y"], "a resume marker doesn't count as a row");
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::range("a", "z").reverse());
         assert!(matches!(pages.ask(), Some(Ok(Page::Asked(_)))));

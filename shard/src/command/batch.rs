@@ -1,10 +1,10 @@
-//! [`Batch`]: a command with its additions, as the built-in stores judge it.
+//! [`Batch`]: a command with its additions, as the built-in stores evaluate it.
 //!
 //! In the archive an addition is a put whose value is the amount, an i64. A list behind the archive says which puts
 //! these are. No archive ends with its last four bytes, so a reader that knows no additions refuses the command.
 //!
 //! ```text
-//! archive | places among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
+//! archive | indexes among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,12 +26,12 @@ pub struct Batch<'a> {
     places: &'a [[u8; 4]],
 }
 
-/// What the additions of a batch come to: each one's place among the effects, its sum, and that in decimal.
+/// The results of a batch's additions: each one's index among the effects, its sum, and that sum in decimal.
 #[derive(Clone, Debug, Default)]
 pub struct Sums(Vec<(usize, i64, String)>);
 
 impl Sums {
-    /// The value that the put at this place writes.
+    /// The value that the put at this index writes.
     #[inline]
     pub fn value<'a>(&'a self, place: usize, archived: &'a [u8]) -> &'a [u8] {
         self.0.binary_search_by_key(&place, |sum| sum.0).map_or(archived, |at| self.0[at].2.as_bytes())
@@ -47,7 +47,7 @@ impl Sums {
     }
 }
 
-/// What follows the archive of a batch with additions at these places.
+/// What follows the archive of a batch with additions at these indexes.
 pub(super) fn list_of(places: &[u32]) -> Vec<u8> {
     places
         .iter()
@@ -55,6 +55,11 @@ pub(super) fn list_of(places: &[u32]) -> Vec<u8> {
         .flat_map(|number| number.to_le_bytes())
         .chain(MARKER)
         .collect()
+}
+
+/// The length of [`list_of`] so many additions. A batch without additions has no list.
+pub(super) fn list_bytes(additions: usize) -> usize {
+    if additions == 0 { 0 } else { 4 * additions + 4 + MARKER.len() }
 }
 
 fn split_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
@@ -68,7 +73,7 @@ fn split_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
 /// [`with_command`] for payloads that may have additions.
 ///
 /// # Errors
-/// As there.
+/// As [`with_command`].
 pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Result<T, CommandError> {
     let (archive, places) = split_list(payload).ok_or(CommandError::Malformed)?;
     with_command(archive, |command| {
@@ -80,7 +85,7 @@ pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Resu
 }
 
 impl Batch<'_> {
-    /// Place, key and amount of each addition.
+    /// Index, key and amount of each addition.
     fn additions(&self) -> impl Iterator<Item = (usize, &[u8], i64)> {
         self.places.iter().filter_map(|place| {
             let place = u32::from_le_bytes(*place) as usize;
@@ -118,10 +123,10 @@ impl Batch<'_> {
         }
     }
 
-    /// Judges the conditions and works out the additions. `rows` are those of [`Batch::keys_read`].
+    /// Checks the conditions and computes the additions. `rows` are those of [`Batch::keys_read`].
     ///
     /// # Errors
-    /// The number of the condition that fails. An addition fails as one more condition, behind the batch's own.
+    /// The number of the condition that fails. An addition fails as one more condition, after the batch's own.
     pub fn judge(&self, mut rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, u32> {
         let conditions = &self.command.conditions;
         match conditions.iter().zip(&mut rows).position(|(condition, row)| !holds(condition, row)) {

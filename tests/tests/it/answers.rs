@@ -1,10 +1,11 @@
 //! Answers that say what is wrong, where "try again" would send callers in circles.
 
+use crate::elastic::address;
 use crate::lost_store::await_that;
 use crate::processes::{GUARD, temp_dir};
-use crate::remote::{addresses, cluster, members, open};
+use crate::remote::cluster;
 use floe::remote::ask_notice;
-use floe::{Client, MemberChange, NodeId, Seat, ShardId, TransferError, WriteBatch, WriteError};
+use floe::{Engine, MemberChange, NodeId, Seat, ShardId, TransferError, WriteBatch, WriteError};
 use std::time::{Duration, Instant};
 
 /// Less than the deadline that calls have by themselves.
@@ -12,10 +13,8 @@ const AT_ONCE: Duration = Duration::from_secs(4);
 
 #[test]
 fn what_can_never_be_done_is_refused_for_good_by_every_client() {
-    let (dir, members) = (temp_dir(), members(4));
-    let engines = cluster(dir.path(), &members);
-    let remote = Client::connect(&addresses(&members)).unwrap();
-    for client in [engines[0].client(), remote] {
+    let cluster = cluster(4);
+    for client in [cluster.client(1), cluster.connect().unwrap()] {
         let across = client.write_blocking(WriteBatch::new().delete_range("\x01", "\u{7f}")).unwrap_err();
         let WriteError::SpansShards { boundary } = across else { panic!("{across}") };
         client.write_blocking(WriteBatch::new().delete_range("\x01", boundary)).unwrap();
@@ -45,13 +44,11 @@ fn what_can_never_be_done_is_refused_for_good_by_every_client() {
 
 #[test]
 fn a_node_that_the_others_dont_know_is_told_so() {
-    let (dir, members) = (temp_dir(), members(4));
-    let three = &members[..3];
-    let engines = cluster(dir.path(), three);
-    let fourth = open(dir.path(), &members, 3, |_| {});
+    let (cluster, dir, own) = (cluster(3), temp_dir(), address());
+    let founders = (1..).zip(cluster.addresses().into_iter().chain([&*own]));
+    let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
     await_that("it says so", || {
-        let notice = ask_notice(&members[3].address, GUARD).unwrap();
+        let notice = ask_notice(&own, GUARD).unwrap();
         notice.is_some_and(|notice| notice.text.contains("n4 is none of this cluster's members, n1 n2 n3"))
     });
-    drop((fourth, engines));
 }

@@ -65,7 +65,7 @@ pub fn next_round(client: &Client, round: u8) {
 }
 
 fn refusal(config: Config) -> String {
-    Engine::open(config).err().expect("it is refused").to_string()
+    Engine::open(config).expect_err("it is refused").to_string()
 }
 
 #[test]

@@ -1,27 +1,22 @@
 //! The real engine on real disks and sockets, given bad input on purpose. Nothing here depends on how
 //! fast the machine is; waiting is bounded by deadlines of the engine's own.
 
+use crate::elastic::address;
+use crate::processes::{start_cluster, temp_dir};
 use floe::boot::BootRecord;
 use floe::codec::encode;
+use floe::testing::Cluster;
 use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
 use floe::{
-    BusyReason, Client, CommandError, Config, Consistency, Engine, LsmSettings, Member, MemberChange, NodeId,
+    BusyReason, Client, CommandError, Config, Consistency, Engine, LsmSettings, MemberChange, NodeId,
     OpenError, ReadError, ScanOptions, Seat, ShardId, Store, UnknownReason, WriteBatch, WriteError,
     WriteOutcome,
 };
 use floe_shard::{Answer, PeerBatch, PeerMessage};
-use floe_tests::ports::free_ports;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
-
-fn temp_dir() -> TempDir {
-    // Beside the build's own files: a temporary directory of the system may not be on a real disk.
-    let base = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    tempfile::tempdir_in(base).unwrap()
-}
 
 pub fn small(mut config: Config) -> Config {
     config.wal.segment_bytes_min = 256 << 10;
@@ -31,29 +26,23 @@ pub fn small(mut config: Config) -> Config {
     config
 }
 
-fn members() -> Vec<Member> {
-    members_of(3)
+/// Eight shards with small logs, and the default deadline.
+fn cluster_on(nodes: u64, cores: u16, store: &str) -> Cluster {
+    start_cluster(nodes, |node| {
+        let node = node.configure(|config| *config = small(config.clone()));
+        node.set("shards", 8).set("cores", cores).set("store.kind", store).set("timeout", "10s")
+    })
 }
 
-fn members_of(nodes: usize) -> Vec<Member> {
-    let member = |(node, port)| Member { node: NodeId(node), address: format!("127.0.0.1:{port}") };
-    (1..).zip(free_ports(nodes)).map(member).collect()
+fn cluster(cores: u16) -> Cluster {
+    cluster_on(3, cores, "lsm")
 }
 
-fn open_cluster(dir: &Path, members: &[Member], cores: u16) -> Vec<Engine> {
-    open_cluster_on(dir, members, cores, &Store::default())
-}
-
-fn open_cluster_on(dir: &Path, members: &[Member], cores: u16, store: &Store) -> Vec<Engine> {
-    let open = |member: &Member| {
-        let dir = dir.join(format!("node-{}", member.node));
-        let mut config = small(Config::member(dir, member.node, members.to_vec()));
-        config.shards = 8;
-        config.cores = cores;
-        config.store = store.clone();
-        Engine::open(config).unwrap()
-    };
-    members.iter().map(open).collect()
+/// Stops all nodes, and opens them again with so many cores.
+fn restart_all(cluster: &mut Cluster, cores: u16) {
+    let nodes = 1..=cluster.addresses().len() as u64;
+    nodes.clone().for_each(|node| cluster.stop(node));
+    nodes.for_each(|node| cluster.restart_with(node, |builder| builder.set("cores", cores)).unwrap());
 }
 
 fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
@@ -89,13 +78,12 @@ fn read_all(client: &Client, value: &[u8]) {
 
 #[test]
 fn every_operation_works_on_every_node() {
-    let dir = temp_dir();
-    let engines = open_cluster(dir.path(), &members(), 1);
-    write_all(&engines[0].client(), b"one");
-    for engine in &engines {
+    let cluster = cluster(1);
+    write_all(&cluster.client(1), b"one");
+    for engine in cluster.engines() {
         read_all(&engine.client(), b"one");
     }
-    let client = engines[1].client();
+    let client = cluster.client(2);
     let rows = client.scan_blocking(ScanOptions::default()).unwrap();
     assert_eq!(rows.len(), 64);
     assert!(rows.is_sorted_by_key(|row| row.key.clone()));
@@ -112,17 +100,16 @@ fn every_operation_works_on_every_node() {
 
 #[test]
 fn local_reads_see_every_write_and_are_not_forwarded() {
-    let dir = temp_dir();
-    let engines = open_cluster(dir.path(), &members(), 2);
-    let locals: Vec<_> = engines
-        .iter()
+    let cluster = cluster(2);
+    let locals: Vec<_> = cluster
+        .engines()
         .map(|engine| engine.client().with_consistency(Consistency::LinearizableLocal))
         .collect();
-    write_all(&engines[0].client(), b"zero");
-    let forwarded = || engines.iter().map(|engine| engine.metrics().forwarded).collect::<Vec<_>>();
+    write_all(&cluster.client(1), b"zero");
+    let forwarded = || cluster.engines().map(|engine| engine.metrics().forwarded).collect::<Vec<_>>();
     for round in 0..5 {
         let value = format!("{round}").into_bytes();
-        write_all(&engines[round % 3].client(), &value);
+        write_all(&cluster.client(round as u64 % 3 + 1), &value);
         let before = forwarded();
         locals.iter().for_each(|client| read_all(client, &value));
         let rows = locals[round % 3].scan_blocking(ScanOptions::default()).unwrap();
@@ -134,33 +121,31 @@ fn local_reads_see_every_write_and_are_not_forwarded() {
 /// Within a bound that any healthy replica keeps nobody is asked; no bound at all leaves nothing out.
 #[test]
 fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
-    let dir = temp_dir();
-    let engines = open_cluster(dir.path(), &members(), 2);
+    let cluster = cluster(2);
     let client = |engine: &Engine, max| engine.client().with_consistency(Consistency::Stale { max });
-    write_all(&engines[0].client(), b"first");
-    let exact: Vec<_> = engines.iter().map(|engine| client(engine, Duration::ZERO)).collect();
+    write_all(&cluster.client(1), b"first");
+    let exact: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::ZERO)).collect();
     exact.iter().for_each(|client| read_all(client, b"first"));
-    let minutes: Vec<_> = engines.iter().map(|engine| client(engine, Duration::from_secs(120))).collect();
+    let minutes: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::from_secs(120))).collect();
     let asked = || {
-        let sums = engines.iter().map(|engine| engine.metrics());
+        let sums = cluster.engines().map(|engine| engine.metrics());
         sums.map(|sum| sum.read_rounds + sum.forwarded).sum::<u64>()
     };
     let before = asked();
     (0..20).for_each(|_| minutes.iter().for_each(|client| read_all(client, b"first")));
     assert_eq!(asked(), before);
-    write_all(&engines[1].client(), b"second");
+    write_all(&cluster.client(2), b"second");
     exact.iter().for_each(|client| read_all(client, b"second"));
 }
 
 #[test]
 fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine() {
-    let dir = temp_dir();
-    let mut engines = open_cluster(dir.path(), &members(), 2);
-    let client = engines[0].client();
+    let mut cluster = cluster(2);
+    let client = cluster.client(1);
     write_all(&client, b"first");
     read_all(&client, b"first");
     let led: Vec<_> = {
-        let leaders = engines[0].leaders();
+        let leaders = cluster.engine(1).leaders();
         keys(64).filter(|key| leaders[&client.shard_of(key)] == Some(NodeId(1))).collect()
     };
     let read = |value: &[u8]| {
@@ -168,9 +153,9 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
             assert_eq!(client.get_blocking(key).unwrap().as_deref(), Some(value), "{key:?}");
         }
     };
-    let began = engines[0].metrics();
+    let began = cluster.engine(1).metrics();
     (0..50).for_each(|_| read(b"first"));
-    let rounds = engines[0].metrics().read_rounds - began.read_rounds;
+    let rounds = cluster.engine(1).metrics().read_rounds - began.read_rounds;
     // A follower that has missed a term's first append is confirmed by one round.
     let most = led.len() as u64;
     assert!(!led.is_empty() && rounds <= most, "{rounds} rounds for {} reads", 50 * led.len());
@@ -179,21 +164,17 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
         write_all(&client, &value);
         read(&value);
     }
-    engines.remove(0).shutdown();
+    cluster.stop(1);
     assert!(led.iter().all(|key| client.get_blocking(key).is_err()), "nobody is there to read from");
 }
 
 #[test]
 fn a_restart_with_another_core_count_loses_nothing() {
-    let dir = temp_dir();
-    let members = members();
-    for (round, cores) in [1_u16, 3, 2, 2, 1].into_iter().enumerate() {
-        let engines = open_cluster(dir.path(), &members, cores);
-        if round > 0 {
-            read_all(&engines[round % 3].client(), &[round as u8; 200]);
-        }
-        write_all(&engines[0].client(), &[round as u8 + 1; 200]);
-        engines.into_iter().for_each(Engine::shutdown);
+    let mut cluster = cluster(1);
+    for (round, cores) in (1..).zip([3, 2, 2, 1]) {
+        write_all(&cluster.client(1), &[round; 200]);
+        restart_all(&mut cluster, cores);
+        read_all(&cluster.client(u64::from(round) % 3 + 1), &[round; 200]);
     }
 }
 
@@ -214,19 +195,17 @@ fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
 
 #[test]
 fn shards_move_to_another_node_and_stay_there_after_a_restart() {
-    shards_move(&Store::Memory);
+    shards_move("memory");
 }
 
 #[test]
 fn shards_in_tables_move_to_another_node_as_whole_snapshots() {
-    shards_move(&Store::Lsm(LsmSettings::default()));
+    shards_move("lsm");
 }
 
-fn shards_move(store: &Store) {
-    let dir = temp_dir();
-    let members = members_of(4);
-    let engines = open_cluster_on(dir.path(), &members, 1, store);
-    let client = engines[0].client();
+fn shards_move(store: &str) {
+    let mut cluster = cluster_on(4, 1, store);
+    let client = cluster.client(1);
     write_all(&client, b"before");
     // Of each shard one replica moves to the node that has none of it: with 4 nodes and 3 replicas, that is one.
     for shard in (1..=8).map(ShardId) {
@@ -237,28 +216,20 @@ fn shards_move(store: &Store) {
         change_members(&client, shard, &swap);
     }
     write_all_among_changes(&client, b"after");
-    for engine in &engines {
+    for engine in cluster.engines() {
         read_all(&engine.client(), b"after");
     }
-    engines.into_iter().for_each(Engine::shutdown);
-    let engines = open_cluster_on(dir.path(), &members, 2, store);
-    read_all(&engines[3].client(), b"after");
-    write_all(&engines[1].client(), b"again");
-    read_all(&engines[2].client(), b"again");
+    restart_all(&mut cluster, 2);
+    read_all(&cluster.client(4), b"after");
+    write_all(&cluster.client(2), b"again");
+    read_all(&cluster.client(3), b"again");
 }
 
 #[test]
 fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it() {
-    let (dir, members) = (temp_dir(), members_of(4));
     let settings = LsmSettings { write_buffer_bytes: 4 << 20, ..LsmSettings::default() };
-    let open = |member: &Member| {
-        let mut config = Config::member(dir.path().join(&member.address), member.node, members.clone());
-        (config.cores, config.shards) = (1, 1);
-        config.store = Store::Lsm(settings);
-        Engine::open(config).unwrap()
-    };
-    let engines: Vec<Engine> = members.iter().map(open).collect();
-    let client = engines[0].client();
+    let cluster = start_cluster(4, |node| node.configure(|config| config.store = Store::Lsm(settings)));
+    let client = cluster.client(1);
     let (key, value) = (|at: u32| format!("{at:03}").into_bytes(), vec![7; 64 << 10]);
     for at in 0..320 {
         while let Err(error) = client.put_blocking(key(at), &value) {
@@ -269,23 +240,23 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
     // Nodes 1 to 3 have the only shard.
     change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
     let (begun, mut buffered_max) = (Instant::now(), 0);
-    while engines[3].metrics().dumps_installed == 0 {
-        buffered_max = buffered_max.max(engines[3].metrics().write_buffer_bytes);
+    while cluster.engine(4).metrics().dumps_installed == 0 {
+        buffered_max = buffered_max.max(cluster.engine(4).metrics().write_buffer_bytes);
         assert!(begun.elapsed() < Duration::from_secs(60), "no snapshot came");
         std::thread::sleep(Duration::from_millis(1));
     }
-    buffered_max = buffered_max.max(engines[3].metrics().write_buffer_bytes);
+    buffered_max = buffered_max.max(cluster.engine(4).metrics().write_buffer_bytes);
     assert!(buffered_max <= settings.write_buffer_bytes, "{buffered_max} bytes were buffered");
-    let local = engines[3].client().with_consistency(Consistency::LinearizableLocal);
+    let local = cluster.client(4).with_consistency(Consistency::LinearizableLocal);
     (0..320).for_each(|at| assert_eq!(local.get_blocking(key(at)).unwrap().unwrap(), value, "{at}"));
     // It was made for the learner alone: on no node a snapshot stays that holds rows.
-    let holds_rows = |member: &Member| {
-        let snapshots = std::fs::read_dir(dir.path().join(&member.address).join("dump")).unwrap();
+    let holds_rows = |node| {
+        let snapshots = std::fs::read_dir(cluster.dir(node).join("dump")).unwrap();
         snapshots
             .flatten()
             .any(|snapshot| snapshot.metadata().is_ok_and(|metadata| metadata.len() > 64 << 10))
     };
-    while members.iter().any(holds_rows) {
+    while (1..=4).any(holds_rows) {
         assert!(begun.elapsed() < Duration::from_secs(60), "a whole snapshot stays");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -330,12 +301,10 @@ fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tab
 
 #[test]
 fn random_bytes_on_the_port_stop_nothing() {
-    let dir = temp_dir();
-    let members = members();
-    let engines = open_cluster(dir.path(), &members, 1);
+    let cluster = cluster(1);
     let mut random = floe_tests::random::Random::new(0xBAD);
     for at in 0..40 {
-        let mut socket = TcpStream::connect(&members[at % 3].address).unwrap();
+        let mut socket = TcpStream::connect(cluster.address(at % 3 + 1)).unwrap();
         let bytes: Vec<u8> = (0..random.below(300)).map(|_| random.below(256) as u8).collect();
         socket.write_all(&bytes).unwrap();
         if at % 4 == 0 {
@@ -346,8 +315,8 @@ fn random_bytes_on_the_port_stop_nothing() {
             let _ = socket.read(&mut [0; 64]);
         }
     }
-    write_all(&engines[2].client(), b"still here");
-    read_all(&engines[0].client(), b"still here");
+    write_all(&cluster.client(3), b"still here");
+    read_all(&cluster.client(1), b"still here");
 }
 
 /// Connects as core 0 of the node whose directory this is, says hello, and is accepted.
@@ -367,18 +336,16 @@ fn connect_as(dir: &Path, to: &str) -> TcpStream {
 
 #[test]
 fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() {
-    let dir = temp_dir();
-    let members = members();
-    let mut engines = open_cluster(dir.path(), &members, 1);
-    write_all(&engines[2].client(), b"before");
-    let first = dir.path().join(format!("node-{}", members[0].node));
+    let mut cluster = cluster(1);
+    write_all(&cluster.client(3), b"before");
+    let first = cluster.dir(1);
     // In whose place others speak now; were it there, it would take its connection back.
-    engines.remove(0).shutdown();
+    cluster.stop(1);
     let messages = vec![PeerMessage::Answer { id: u64::MAX, answer: Answer::Done }];
     let frame = encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat();
     let mut fastest = Duration::MAX;
     for cut in (1..frame.len()).step_by(3) {
-        let mut socket = connect_as(&first, &members[2].address);
+        let mut socket = connect_as(&first, cluster.address(3));
         let begun = Instant::now();
         socket.write_all(&frame).unwrap();
         socket.write_all(&frame[..cut]).unwrap();
@@ -393,40 +360,34 @@ fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() 
         fastest < silent,
         "closed because they ended, not because they were silent for {silent:?}: {fastest:?}"
     );
-    assert!(engines.iter().all(|engine| engine.status().cores.iter().all(|core| core.runs)));
-    write_all_among_changes(&engines[1].client(), b"after");
-    read_all(&engines[0].client(), b"after");
+    assert!(cluster.engines().all(|engine| engine.status().cores.iter().all(|core| core.runs)));
+    write_all_among_changes(&cluster.client(3), b"after");
+    read_all(&cluster.client(2), b"after");
 }
 
 #[test]
 fn a_node_of_another_cluster_is_kept_out() {
-    let dir = temp_dir();
-    let members = members();
-    let open = |node: u64, cluster| {
-        let dir = dir.path().join(format!("n{node}-{cluster}"));
-        let config = Config::member(dir, NodeId(node), members.clone());
-        Engine::open(Config { cluster, ..small(config) }).unwrap()
-    };
-    let founders = [1, 2, 3].map(|node| open(node, 1));
-    founders[0].client().put_blocking("founded", "v").unwrap();
-    founders.into_iter().for_each(Engine::shutdown);
-    let stranger = open(3, 2);
-    let first = open(1, 1);
+    let (mut cluster, dir) = (start_cluster(3, |node| node.set("timeout", "10s")), temp_dir());
+    cluster.client(1).put_blocking("founded", "v").unwrap();
+    (1..=3).for_each(|node| cluster.stop(node));
+    let stranger = Engine::builder(dir.path()).founders(3, (1..).zip(cluster.addresses())).set("cluster", 2);
+    let stranger = stranger.open().unwrap();
+    cluster.restart(1).unwrap();
     // Ten election timeouts: with the stranger it would be a quorum, and each would lead some shard.
     let until = Instant::now() + 10 * Config::embedded("").election_timeout_max;
     while Instant::now() < until {
-        for node in [&first, &stranger] {
+        for node in [cluster.engine(1), &stranger] {
             let leaders = node.leaders();
             assert!(leaders.values().all(Option::is_none), "no quorum: {leaders:?}");
             assert_eq!(node.metrics().frames_received, 0, "nothing that a stranger says is heard");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    let alone = first.client().with_timeout(Duration::from_millis(300)).put_blocking("k", "v");
+    let alone = cluster.client(1).with_timeout(Duration::from_millis(300)).put_blocking("k", "v");
     assert!(matches!(alone, Err(WriteError::TimedOut)), "no quorum with a stranger: {alone:?}");
-    let second = open(2, 1);
-    first.client().put_blocking("k", "v").unwrap();
-    assert_eq!(second.client().get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
+    cluster.restart(2).unwrap();
+    cluster.client(1).put_blocking("k", "v").unwrap();
+    assert_eq!(cluster.client(2).get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
     drop(stranger);
 }
 
@@ -447,24 +408,19 @@ fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
 
 #[test]
 fn another_list_of_members_is_refused_and_other_addresses_are_not() {
-    let dir = temp_dir();
-    let engines = open_cluster(dir.path(), &members(), 1);
-    // Before it is founded, its list may be mended.
-    write_all(&engines[0].client(), b"founded");
-    engines.into_iter().for_each(Engine::shutdown);
-    let of = |members: Vec<Member>| {
-        let mut config = small(Config::member(dir.path().join("node-n2"), NodeId(2), members));
-        config.shards = 8;
-        config
-    };
+    let mut cluster = cluster(1);
+    write_all(&cluster.client(1), b"founded");
+    (1..=3).for_each(|node| cluster.stop(node));
+    let mut open_among =
+        |nodes| cluster.restart_with(2, |node| node.founders(2, (1..=nodes).map(|node| (node, address()))));
     for nodes in [2, 4] {
-        let error = Engine::open(of(members_of(nodes))).err().unwrap().to_string();
+        let error = open_among(nodes).unwrap_err().to_string();
         assert!(
             error.contains("founded with members n1 n2 n3") && error.contains("Put the old values back"),
             "{error}"
         );
     }
-    Engine::open(of(members())).unwrap().shutdown();
+    open_among(3).unwrap();
 }
 
 #[test]
@@ -485,7 +441,7 @@ fn tables_without_a_log_are_no_new_node() {
         std::fs::remove_dir_all(dir.path().join(lost)).unwrap();
     }
     for _ in 0..2 {
-        let error = Engine::open(config.clone()).err().expect("its log is lost").to_string();
+        let error = Engine::open(config.clone()).expect_err("its log is lost").to_string();
         assert!(error.contains("node.floe is missing but `store` is there"), "{error}");
         assert_eq!(trees(), before, "nothing is removed");
     }

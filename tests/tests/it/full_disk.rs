@@ -121,7 +121,7 @@ fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
     let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
     // One that was never opened.
     let filler = mount.fill();
-    let error = Engine::open(config()).err().expect("not even a boot record has room").to_string();
+    let error = Engine::open(config()).expect_err("not even a boot record has room").to_string();
     assert!(error.contains("space"), "{error}");
     fs::remove_file(&filler).unwrap();
     let engine = Engine::open(config()).unwrap();

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
 
 mod answers;
+mod api;
 mod check_history;
 mod command_line;
 mod commands;

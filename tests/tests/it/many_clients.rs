@@ -1,7 +1,8 @@
 //! What remote clients cost a node, and that none of them holds up another one.
 
-use crate::processes::{GUARD, Process, drivers, floe, on_driver, temp_dir};
-use crate::remote::{addresses, config, greeted, members, open};
+use crate::elastic::address;
+use crate::processes::{GUARD, Process, drivers, floe, temp_dir};
+use crate::remote::{cluster_with, greeted};
 use floe::codec::{self, HEADER_LEN};
 use floe::{BusyReason, Client, Consistency, NodeId, Query, ShardId};
 use floe_shard::peer::{PeerBatch, PeerMessage};
@@ -13,8 +14,8 @@ use std::net::TcpStream;
 #[test]
 fn hundreds_of_clients_take_no_threads_of_a_node() {
     const CLIENTS: usize = 200;
-    let (dir, members) = (temp_dir(), members(1));
-    let (file, data, address) = (dir.path().join("node.toml"), dir.path().join("data"), &members[0].address);
+    let dir = temp_dir();
+    let (file, data, address) = (dir.path().join("node.toml"), dir.path().join("data"), &address());
     let settings =
         format!("dir = {data:?}\nclients_max = {CLIENTS}\n[[members]]\nnode = 1\naddress = {address:?}\n");
     fs::write(&file, settings).unwrap();
@@ -43,18 +44,17 @@ fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
 #[test]
 fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
     const GETS: u64 = 100;
-    let (dir, members) = (temp_dir(), members(1));
-    let _engine = open(dir.path(), &members, 0, |config| (config.cores, config.shards) = (1, 1));
+    let cluster = cluster_with(1, |node| node.set("cores", 1).set("shards", 1));
     // Both clients are served at the front client poller.
     let other =
-        floe::remote::connect_to_administer(&[members[0].address.clone()]).unwrap().with_timeout(GUARD);
+        floe::remote::connect_to_administer(&[cluster.address(1).to_owned()]).unwrap().with_timeout(GUARD);
     other.put_blocking("big", vec![7; 1 << 20]).unwrap();
     let get = |id| {
         let (query, consistency) = (Query::Get { key: "big".into() }, Consistency::Linearizable);
         let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
         PeerMessage::Request { id, origin: NodeId(0), remaining_ns: GUARD.as_nanos() as u64, request }
     };
-    let mut lazy = greeted(&members[0].address);
+    let mut lazy = greeted(cluster.address(1));
     let batch = PeerBatch { messages: (1..=GETS).map(get).collect(), ..PeerBatch::default() };
     lazy.write_all(&codec::encode(&batch).parts.concat()).unwrap();
     lazy.peek(&mut [0]).unwrap();
@@ -80,10 +80,9 @@ fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
 #[test]
 fn clients_are_served_with_each_driver_and_on_every_core() {
     for driver in drivers() {
-        let (dir, members) = (temp_dir(), members(1));
-        let _engine = floe::Engine::open_tuned(on_driver(config(dir.path(), &members, 0), driver)).unwrap();
+        let cluster = cluster_with(1, |node| node.set("driver", driver));
         for turn in 0..4_u8 {
-            let client = Client::connect(&addresses(&members)).unwrap().with_timeout(GUARD);
+            let client = cluster.connect().unwrap();
             for key in (0..8).map(|shard| [shard * 32, 1]) {
                 client.put_blocking(key, [turn]).unwrap();
                 assert_eq!(client.get_blocking(key).unwrap().unwrap()[..], [turn], "{driver}");

@@ -28,7 +28,7 @@ fn stores() -> [(Store, &'static str); 2] {
 
 /// Why a start is refused; the advice must not be one that would destroy what is there.
 fn refusal(opened: Result<Engine, floe::OpenError>) -> String {
-    let error = opened.err().expect("it can't read what is there").to_string();
+    let error = opened.expect_err("it can't read what is there").to_string();
     for harmful in ["empty directory", "restore the file", "alformed"] {
         assert!(!error.contains(harmful), "{error}");
     }

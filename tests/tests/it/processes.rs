@@ -1,5 +1,7 @@
 //! `floe` as it is used: processes that are started, asked over sockets, and killed.
 
+use floe::EngineBuilder;
+use floe::testing::Cluster;
 use floe_tests::ports::free_ports;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -22,6 +24,12 @@ pub fn floe() -> Command {
 
 pub fn temp_dir() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+/// Nodes in this process. Their files lie beside the build's, because the system's temporary directory may not be on a
+/// real disk.
+pub fn start_cluster(nodes: u64, configure: impl Fn(EngineBuilder) -> EngineBuilder) -> Cluster {
+    Cluster::start_in(env!("CARGO_TARGET_TMPDIR"), nodes, |_, builder| configure(builder)).unwrap()
 }
 
 /// So many consecutive ports on which nobody listens, and that no other test gets; the first.

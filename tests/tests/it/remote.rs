@@ -1,45 +1,25 @@
 //! Clients in other processes, or so it seems to the nodes: over real sockets, with what can go wrong there.
 
-use crate::processes::{GUARD, floe, temp_dir};
+use crate::processes::{GUARD, floe, start_cluster};
 use floe::codec::{Info, encode_info};
 use floe::remote::{ask_status, connect_to_administer};
+use floe::testing::Cluster;
 use floe::transport::{Hello, HelloReply};
 use floe::{
-    Client, Config, Engine, Member, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError,
-    WriteOutcome,
+    Client, EngineBuilder, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError, WriteOutcome,
 };
-use floe_tests::ports::free_ports;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-pub(crate) fn members(nodes: usize) -> Vec<Member> {
-    let member = |(node, port)| Member { node: NodeId(node), address: format!("127.0.0.1:{port}") };
-    (1..).zip(free_ports(nodes)).map(member).collect()
+/// Eight shards on two cores, and the default deadline.
+pub(crate) fn cluster(nodes: u64) -> Cluster {
+    cluster_with(nodes, |node| node)
 }
 
-pub(crate) fn config(dir: &Path, members: &[Member], node: usize) -> Config {
-    let own = members[node].node;
-    let mut config = Config::member(dir.join(format!("node-{own}")), own, members.to_vec());
-    config.shards = 8;
-    config.cores = 2;
-    config
-}
-
-pub(crate) fn open(dir: &Path, members: &[Member], node: usize, change: impl Fn(&mut Config)) -> Engine {
-    let mut config = config(dir, members, node);
-    change(&mut config);
-    Engine::open(config).unwrap()
-}
-
-pub(crate) fn cluster(dir: &Path, members: &[Member]) -> Vec<Engine> {
-    (0..members.len()).map(|node| open(dir, members, node, |_| {})).collect()
-}
-
-pub(crate) fn addresses(members: &[Member]) -> Vec<&str> {
-    members.iter().map(|member| member.address.as_str()).collect()
+pub(crate) fn cluster_with(nodes: u64, configure: impl Fn(EngineBuilder) -> EngineBuilder) -> Cluster {
+    start_cluster(nodes, |node| configure(node.set("shards", 8).set("cores", 2).set("timeout", "10s")))
 }
 
 fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
@@ -66,18 +46,17 @@ fn is_closed(mut socket: TcpStream) -> bool {
 
 #[test]
 fn a_remote_client_does_what_one_on_a_node_does() {
-    let (dir, members) = (temp_dir(), members(3));
-    let engines = cluster(dir.path(), &members);
+    let cluster = cluster(3);
     // One endpoint: the others are found.
-    let client = Client::connect(&addresses(&members)[..1]).unwrap();
+    let client = Client::connect(&cluster.addresses()[..1]).unwrap();
     let calls: Vec<_> = keys(64).map(|key| client.put(key, b"one")).collect();
     assert!(calls.into_iter().all(|call| call.wait().unwrap() > 0), "versions begin above 0");
     for key in keys(64) {
         assert_eq!(client.get_blocking(&key).unwrap().as_deref(), Some(&b"one"[..]));
-        assert_eq!(client.shard_of(&key), engines[0].client().shard_of(&key));
+        assert_eq!(client.shard_of(&key), cluster.client(1).shard_of(&key));
     }
     let rows = client.scan_blocking(ScanOptions::default()).unwrap();
-    assert_eq!(rows, engines[1].client().scan_blocking(ScanOptions::default()).unwrap());
+    assert_eq!(rows, cluster.client(2).scan_blocking(ScanOptions::default()).unwrap());
     assert!(rows.len() == 64 && rows.is_sorted_by_key(|row| row.key.clone()));
     let key = keys(1).next().unwrap();
     let mut batch = WriteBatch::new();
@@ -93,14 +72,11 @@ fn a_remote_client_does_what_one_on_a_node_does() {
 
 #[test]
 fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
-    let (dir, members) = (temp_dir(), members(3));
-    let mut engines: Vec<_> = cluster(dir.path(), &members).into_iter().map(Some).collect();
-    let client = Client::connect(&addresses(&members)).unwrap().with_timeout(GUARD);
-    // A new cluster needs all its nodes once.
-    client.put_blocking("founded", "").unwrap();
+    let mut cluster = cluster(3);
+    let client = cluster.connect().unwrap();
     for round in 0..6_u8 {
-        let node = usize::from(round) % 3;
-        drop(engines[node].take());
+        let node = u64::from(round) % 3 + 1;
+        cluster.stop(node);
         for key in keys(16) {
             // Whatever was under way at a node that went is unknown to the client, and here harmless to repeat.
             while let Err(error) = client.put_blocking(&key, [round]) {
@@ -108,17 +84,16 @@ fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
             }
             assert_eq!(client.get_blocking(&key).unwrap().as_deref(), Some(&[round][..]));
         }
-        engines[node] = Some(open(dir.path(), &members, node, |_| {}));
+        cluster.restart(node).unwrap();
     }
 }
 
 #[test]
 fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_not_done() {
-    let (dir, members) = (temp_dir(), members(3));
-    let engines = cluster(dir.path(), &members);
+    let cluster = cluster(3);
     // A node of protocol 5 that says hello, tells the map of another, and never answers a request.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
-    let real = members[0].address.clone();
+    let real = cluster.address(1).to_owned();
     let mute_address = mute.local_addr().unwrap().to_string();
     let broken = thread::spawn(move || {
         let (mut client, _) = mute.accept().unwrap();
@@ -148,14 +123,12 @@ fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_
     let never_left = client.put_blocking("key", "value");
     assert_eq!(never_left, Err(WriteError::TimedOut));
     assert!(begun.elapsed() < GUARD / 4, "a deadline of 2 s took {:?}", begun.elapsed());
-    drop(engines);
 }
 
 #[test]
 fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
-    let (dir, members) = (temp_dir(), members(3));
-    let engines = cluster(dir.path(), &members);
-    let address = &members[0].address;
+    let cluster = cluster(3);
+    let address = cluster.address(1);
     let client = Client::connect(&[address]).unwrap();
     client.put_blocking("key", "value").unwrap();
     let frame = |messages| {
@@ -192,7 +165,7 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
         assert!(is_closed(socket), "kind {at} of bad bytes ends the connection");
         assert_eq!(client.get_blocking("key").unwrap().as_deref(), Some(&b"value"[..]));
     }
-    let refused: u64 = engines.iter().map(|engine| engine.metrics().messages_refused).sum();
+    let refused: u64 = cluster.engines().map(|engine| engine.metrics().messages_refused).sum();
     assert_eq!(refused, 0, "none of it came as far as a replica");
     let mut socket = greeted(address);
     socket.write_all(&good).unwrap();
@@ -201,9 +174,8 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
 
 #[test]
 fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
-    let (dir, members) = (temp_dir(), members(1));
-    let engine = open(dir.path(), &members, 0, |config| config.clients_max = 2);
-    let address = &members[0].address;
+    let cluster = cluster_with(1, |node| node.set("clients_max", 2));
+    let address = cluster.address(1);
     let held = [greeted(address), greeted(address)];
     // A client is counted a moment after its hello is accepted, and before it is answered.
     for mut socket in &held {
@@ -223,14 +195,12 @@ fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
     while let Err(error) = Client::connect(&[address]) {
         assert!(Instant::now() < until, "{error}");
     }
-    engine.shutdown();
 }
 
 #[test]
 fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
-    let (dir, members) = (temp_dir(), members(1));
-    let engine = open(dir.path(), &members, 0, |config| config.clients_max = 2);
-    let address = &members[0].address;
+    let cluster = cluster_with(1, |node| node.set("clients_max", 2));
+    let address = cluster.address(1);
     // As clients of older builds say hello, and commands.
     let held: Vec<_> = (0..50).map(|_| greeted(address)).collect();
     held.iter().for_each(|socket| socket.set_nonblocking(true).unwrap());
@@ -243,7 +213,7 @@ fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
     let admitted = floe().args(["admit", "1", "--endpoints", address]).output().unwrap();
     assert!(admitted.status.success(), "{admitted:?}");
     assert_eq!(ask_status(address, GUARD).unwrap().shards.len(), 8);
-    let administrator = connect_to_administer(std::slice::from_ref(address)).unwrap();
+    let administrator = connect_to_administer(&[address.to_owned()]).unwrap();
     administrator.transfer_leadership_blocking(ShardId(1), NodeId(1)).unwrap();
     let client = administrator.with_timeout(Duration::from_millis(300));
     let error = client.put_blocking("k", "v").unwrap_err();
@@ -252,15 +222,13 @@ fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
     while let Err(error) = client.put_blocking("k", "v") {
         assert!(Instant::now() < until, "there is room now: {error}");
     }
-    engine.shutdown();
 }
 
 #[test]
 fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
-    let (dir, members) = (temp_dir(), members(1));
-    let engine = open(dir.path(), &members, 0, |_| {});
-    let mut socket = greeted(&members[0].address);
-    let stops = thread::spawn(move || engine.shutdown());
+    let mut cluster = cluster(1);
+    let mut socket = greeted(cluster.address(1));
+    let stops = thread::spawn(move || cluster.stop(1));
     let farewell = floe::control::ControlMessage::Farewell.encode().unwrap();
     let mut said = vec![0; farewell.len()];
     socket.read_exact(&mut said).expect("it says something before it closes the connection");
@@ -271,12 +239,11 @@ fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
 
 #[test]
 fn a_node_tells_how_it_stands_and_a_wrong_address_what_to_do() {
-    let (dir, members) = (temp_dir(), members(3));
-    let engines = cluster(dir.path(), &members);
-    let client = Client::connect(&addresses(&members)).unwrap();
+    let mut cluster = cluster(3);
+    let client = Client::connect(&cluster.addresses()).unwrap();
     assert!(keys(64).all(|key| client.put_blocking(key, "value").is_ok()));
     let statuses: Vec<_> =
-        addresses(&members).into_iter().map(|address| ask_status(address, GUARD).unwrap()).collect();
+        cluster.addresses().into_iter().map(|address| ask_status(address, GUARD).unwrap()).collect();
     let leads: usize =
         statuses.iter().flat_map(|status| &status.shards).filter(|shard| shard.is_leader).count();
     assert_eq!(leads, 8, "each shard has a leader");
@@ -285,7 +252,7 @@ fn a_node_tells_how_it_stands_and_a_wrong_address_what_to_do() {
         assert!(status.cores.iter().any(|core| core.log_disk_bytes > 0));
         assert!(status.shards.iter().all(|shard| shard.commit >= 1 && shard.fault.is_empty()), "{status:?}");
     }
-    drop(engines);
-    let error = Client::connect(&addresses(&members)).err().unwrap().to_string();
-    assert!(error.contains("floe node") && error.contains(&members[2].address), "{error}");
+    (1..=3).for_each(|node| cluster.stop(node));
+    let error = cluster.connect().unwrap_err().to_string();
+    assert!(error.contains("floe node") && error.contains(cluster.address(3)), "{error}");
 }

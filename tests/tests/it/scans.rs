@@ -1,13 +1,9 @@
 //! Scans of the real engine whose rows take more than one page.
 
-use crate::processes::{GUARD, temp_dir};
-use floe::{
-    Client, Config, Consistency, Engine, LsmSettings, Member, NodeId, ReadError, ScanOptions, ShardId, Store,
-    WriteBatch,
-};
-use floe_tests::ports::free_ports;
+use crate::processes::{GUARD, start_cluster, temp_dir};
+use floe::testing::Cluster;
+use floe::{Client, Consistency, Engine, NodeId, ReadError, ScanOptions, ShardId, WriteBatch};
 use std::future::Future;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,21 +15,6 @@ const SHARD: ShardId = ShardId(1);
 const VALUE_BYTES: usize = 400 << 10;
 const ROWS: u8 = 8;
 
-fn members() -> Vec<Member> {
-    let member = |(node, port)| Member { node: NodeId(node), address: format!("127.0.0.1:{port}") };
-    (1..).zip(free_ports(3)).map(member).collect()
-}
-
-fn cluster(dir: &Path, members: &[Member], store: &Store) -> Vec<Engine> {
-    let open = |member: &Member| {
-        let dir = dir.join(format!("node-{}", member.node));
-        let mut config = Config::member(dir, member.node, members.to_vec());
-        (config.shards, config.cores, config.store) = (1, 1, store.clone());
-        Engine::open(config).unwrap()
-    };
-    members.iter().map(open).collect()
-}
-
 /// Writes every row anew, all in one step, and one more that wasn't there.
 fn write(client: &Client, version: u8) {
     let mut batch = WriteBatch::new();
@@ -41,7 +22,7 @@ fn write(client: &Client, version: u8) {
         batch.put(vec![row], vec![version; VALUE_BYTES]);
     }
     batch.put(vec![ROWS, version], "new");
-    client.write_blocking(&batch).unwrap();
+    client.write_blocking(&batch).unwrap().written().unwrap();
 }
 
 /// Of all the rows that are there at first.
@@ -50,10 +31,11 @@ fn rows() -> ScanOptions {
 }
 
 /// Whom to ask: each leader's own node, the others, and clients from outside.
-fn clients(engines: &[Engine], members: &[Member]) -> Vec<Client> {
-    let own = engines.iter().map(Engine::client);
-    let local = engines.iter().map(|engine| engine.client().with_consistency(Consistency::LinearizableLocal));
-    let remote = members.iter().map(|member| Client::connect(&[&member.address]).unwrap());
+fn clients(cluster: &Cluster) -> Vec<Client> {
+    let own = cluster.engines().map(Engine::client);
+    let local =
+        cluster.engines().map(|engine| engine.client().with_consistency(Consistency::LinearizableLocal));
+    let remote = cluster.addresses().into_iter().map(|address| Client::connect(&[address]).unwrap());
     own.chain(local).chain(remote).map(|client| client.with_timeout(GUARD)).collect()
 }
 
@@ -62,12 +44,11 @@ fn versions(page: Option<Result<Vec<floe::Row>, ReadError>>) -> Vec<u8> {
     page.unwrap().unwrap().iter().filter(|row| row.key.len() == 1).map(|row| row.value.value[0]).collect()
 }
 
-fn pages_are_one_snapshot(store: &Store) {
-    let (dir, members) = (temp_dir(), members());
-    let engines = cluster(dir.path(), &members, store);
-    let writer = engines[0].client().with_timeout(GUARD);
+fn pages_are_one_snapshot(store: &str) {
+    let cluster = start_cluster(3, |node| node.set("store.kind", store));
+    let writer = cluster.client(1);
     write(&writer, 0);
-    for (round, client) in (1..).zip(clients(&engines, &members)) {
+    for (round, client) in (1..).zip(clients(&cluster)) {
         for reverse in [false, true] {
             let options = ScanOptions { reverse, ..rows() };
             let mut pages = client.pages(options);
@@ -91,30 +72,28 @@ fn pages_are_one_snapshot(store: &Store) {
 
 #[test]
 fn pages_of_a_shard_are_one_snapshot_whoever_reads_them() {
-    pages_are_one_snapshot(&Store::Memory);
+    pages_are_one_snapshot("memory");
 }
 
 #[test]
 fn pages_of_a_shard_in_tables_are_one_snapshot() {
-    pages_are_one_snapshot(&Store::Lsm(LsmSettings::default()));
+    pages_are_one_snapshot("lsm");
 }
 
 #[test]
 fn a_snapshot_outlives_its_leader_and_goes_with_its_node() {
-    let (dir, members) = (temp_dir(), members());
-    let mut engines = cluster(dir.path(), &members, &Store::Memory);
-    let writer = engines[0].client().with_timeout(GUARD);
+    let mut cluster = start_cluster(3, |node| node.set("store.kind", "memory"));
+    let writer = cluster.client(1);
     write(&writer, 1);
-    let leader = engines[0].leaders()[&SHARD].unwrap();
-    let at = members.iter().position(|member| member.node == leader).unwrap();
-    let other = (at + 1) % 3;
-    let client = engines[other].client().with_timeout(GUARD);
+    let NodeId(leader) = cluster.engine(1).leaders()[&SHARD].unwrap();
+    let other = leader % 3 + 1;
+    let client = cluster.client(other);
     let mut pages = client.pages(rows());
     assert_eq!(versions(pages.next_blocking()), [1; 2]);
-    engines[at].client().transfer_leadership_blocking(SHARD, members[other].node).unwrap();
+    cluster.client(leader).admin().transfer_leadership(SHARD, NodeId(other)).wait().unwrap();
     write(&client, 2);
     assert_eq!(versions(pages.next_blocking()), [1; 2], "who leads doesn't matter");
-    engines.remove(at).shutdown();
+    cluster.stop(leader);
     assert_eq!(pages.next_blocking(), Some(Err(ReadError::SnapshotGone)));
     let mut rest = Vec::new();
     while let Some(page) = pages.next_blocking() {
@@ -132,7 +111,7 @@ fn pages_that_are_read_on_the_callers_thread_let_the_executors_other_tasks_run()
         }
     }
     let dir = temp_dir();
-    let engine = Engine::open(Config::embedded(dir.path().join("node"))).unwrap();
+    let engine = Engine::builder(dir.path()).open().unwrap();
     let client = engine.client().with_timeout(GUARD);
     write(&client, 1);
     let asked = || engine.metrics().requests;

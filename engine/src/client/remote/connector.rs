@@ -182,7 +182,7 @@ impl Connector {
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, String> {
         let reply = self.ask_node(endpoint, tune(changes, true), limit);
-        settings_in(reply.map_err(|error| error.reason())?)
+        settings_in(reply.map_err(|error| error.reason())?).map_err(|error| error.to_string())
     }
 
     /// Has one node call [`Engine::tune`](crate::Engine::tune). Returns its settings after that.
@@ -196,7 +196,20 @@ impl Connector {
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, String> {
         let reply = self.ask_node(endpoint, tune(changes, false), limit);
-        settings_in(reply.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?)
+        let reply =
+            reply.map_err(|error| format!("{}; the node may have made the changes", error.reason()))?;
+        settings_in(reply).map_err(|error| error.to_string())
+    }
+
+    /// [`Connector::ask_to_tune`] with a typed error.
+    pub(in crate::client) fn tune_node(
+        &self,
+        endpoint: &str,
+        tune: Tune,
+        limit: Duration,
+    ) -> Result<Vec<SettingStatus>, ClusterError> {
+        let reply = self.ask_node(endpoint, ControlRequest::Tune(tune), limit);
+        settings_in(reply.map_err(|error| ClusterError::Unanswered(error.reason()))?)
     }
 }
 
@@ -205,14 +218,13 @@ fn tune(changes: &[(&str, &str)], is_trial: bool) -> ControlRequest {
     ControlRequest::Tune(Tune { changes, is_trial })
 }
 
-fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, String> {
+fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, ClusterError> {
     const TOO_OLD: &str = "the node runs an older release, which can't show or change its settings while it runs: \
                            upgrade it, or change its configuration and restart it";
-    let settings = match reply {
+    match reply {
         Ok(ControlReply::Tune(settings)) => settings.map_err(ClusterError::Refused),
         Ok(_) => Err(misfit()),
         Err(ControlError::Unsupported) => Err(ClusterError::Refused(TOO_OLD.into())),
         Err(error) => Err(error.into()),
-    };
-    settings.map_err(|error| error.to_string())
+    }
 }

@@ -35,6 +35,12 @@ impl Connector {
         connector
     }
 
+    /// A connector that stays with the cluster of this origin. With 0 it stays with the first one that it reaches.
+    pub(crate) fn for_origin(mut self, origin: u128) -> Self {
+        self.expected.origin = Some(Arc::new(if origin == 0 { OnceLock::new() } else { origin.into() }));
+        self
+    }
+
     /// A connector that asks no other node than this one, whoever answers at an endpoint.
     #[must_use]
     pub fn for_node(&self, node: NodeId) -> Self {

@@ -121,6 +121,6 @@ fn a_running_cluster_changes_to_tls_without_a_failed_request() {
     });
     assert_eq!(load.failures.into_inner().unwrap(), [""; 0], "in {:?} rounds", load.rounds);
     for address in &addresses {
-        assert!(Client::connect(&[address]).err().expect("it got in").to_string().contains("takes only TLS"));
+        assert!(Client::connect(&[address]).expect_err("it got in").to_string().contains("takes only TLS"));
     }
 }

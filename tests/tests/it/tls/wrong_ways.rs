@@ -83,7 +83,7 @@ impl Target {
     }
 
     fn refuses(&self, files: &Tls, why: &str) {
-        let said = Client::connect_with(&[self.address()], files).err().expect("it got in").to_string();
+        let said = Client::connect_with(&[self.address()], files).expect_err("it got in").to_string();
         assert!(said.contains(why), "{said}");
     }
 
@@ -185,7 +185,7 @@ fn poses_as_node(files: &Tls, node: u64, client: &Tls) -> String {
         stream.read_exact(&mut [0; HELLO_LEN])?;
         stream.write_all(&HelloReply::Accepted(hello_of(node)).encode())
     });
-    let said = Client::connect_with(&[address], client).err().expect("it was believed").to_string();
+    let said = Client::connect_with(&[address], client).expect_err("it was believed").to_string();
     // The client may have ended the handshake.
     let _ = server.join().unwrap();
     said
@@ -222,11 +222,11 @@ fn tls_to_a_plain_port() {
     let engine =
         Engine::open(small(Config { listen: Some(address()), ..Config::embedded(dir.path()) })).unwrap();
     let at = [engine.address().unwrap()];
-    let said = Client::connect_with(&at, &ca.client("app", None)).err().expect("it fell back").to_string();
+    let said = Client::connect_with(&at, &ca.client("app", None)).expect_err("it fell back").to_string();
     assert!(said.contains("the other end doesn't speak TLS"), "{said}");
     let joining =
         Config { timeout: Duration::from_nanos(1), ..Config::joining(ca.dir().join("2"), address(), &at) };
-    let said = Engine::open_tuned(joining.tls(ca.node(2))).err().expect("it fell back").to_string();
+    let said = Engine::open_tuned(joining.tls(ca.node(2))).expect_err("it fell back").to_string();
     assert!(said.contains("the other end doesn't speak TLS"), "{said}");
     next_round(&Client::connect(&at).unwrap().with_timeout(GUARD), 0);
 }

@@ -1,0 +1,262 @@
+//! [`Admin`]: an operator's calls, apart from those that read and write.
+//!
+//! The leader of the meta shard answers most of them (`cluster.rs`, `ranges.rs`). Settings belong to one node, so
+//! [`Admin::tune`] asks that node over a connection of its own.
+
+use super::call::{Waiting, complete};
+use super::remote::Connector;
+use super::{Backend, Call, Client};
+use crate::access::mailbox::{Slot, Wait};
+use crate::control::{SettingStatus, Tune};
+use crate::error::{ClusterError, NODE_STOPPED, TransferError, WriteError};
+use crate::meta::{ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin, StuckOrder};
+use crate::tls::Keyring;
+use crate::tuning::Tuner;
+use floe_shard::request::{Answer, MemberChange};
+use floe_shard::{KeyRange, NodeId, ShardId};
+use std::sync::{Arc, mpsc};
+
+/// Administers a cluster: [`Client::admin`]. It has its client's deadline and certificate. Over TLS any certificate may
+/// look, and changes need the role `admin`.
+///
+/// A [`Call`] is a future, and [`Call::wait`] waits for it on this thread. The `async` methods have `_blocking` twins.
+///
+/// ```no_run
+/// use floe::{NodeId, RangePin};
+///
+/// let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
+/// admin.split_blocking("users/m")?;
+/// admin.pin(RangePin::prefix("accounts/").no_split()).wait()?;
+/// admin.tune_blocking(NodeId(2), &[("election_timeout_max", "2s")])?;
+/// admin.drain(NodeId(3)).wait()?;
+/// # Ok::<(), floe::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Admin {
+    client: Client,
+}
+
+/// The parts of a node that its embedded clients need to change settings.
+pub(crate) struct LocalNode {
+    pub tuner: Arc<Tuner>,
+    pub keyring: Option<Arc<Keyring>>,
+}
+
+impl Client {
+    /// The calls that administer the cluster: status, drain, move, split, pin and tune.
+    pub fn admin(&self) -> Admin {
+        Admin { client: self.clone() }
+    }
+}
+
+impl Admin {
+    /// The cluster's nodes, moves, pins and policy.
+    pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
+        self.client.cluster()
+    }
+
+    /// The shards and their ranges, in key order. A remote client blocks this thread: see [`Client::shards`].
+    pub fn shards(&self) -> Vec<(ShardId, KeyRange)> {
+        self.client.shards()
+    }
+
+    /// Where a shard's replicas are, and why.
+    pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
+        self.client.explain(shard)
+    }
+
+    /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
+    pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
+        self.client.next_moves()
+    }
+
+    /// The moves, splits, drains and evictions that have made no progress for 30 s.
+    pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
+        self.client.stuck_orders()
+    }
+
+    /// Replaces the cluster's policy for replication, rebalancing and splits. [`Admin::status`] has the current one.
+    pub fn set_policy(&self, policy: Policy) -> Call<(), ClusterError> {
+        self.client.set_policy(policy)
+    }
+
+    /// Moves all replicas off a node, which may be dead. Done once the cluster has recorded the order. The node may be
+    /// switched off for good when [`Admin::status`] shows it as [`NodeState::Gone`].
+    #[doc(alias = "decommission")]
+    pub fn drain(&self, node: NodeId) -> Call<(), ClusterError> {
+        self.client.drain(node)
+    }
+
+    /// Keeps the cluster from placing replicas on a node: see [`Client::bar`].
+    #[doc(alias = "cordon")]
+    pub fn bar(&self, node: NodeId) -> Call<(), ClusterError> {
+        self.client.bar(node)
+    }
+
+    /// Lets a node that is barred, or still draining, have replicas again.
+    pub fn readmit(&self, node: NodeId) -> Call<(), ClusterError> {
+        self.client.readmit(node)
+    }
+
+    /// Moves a shard's replica to another node. Done once the cluster has recorded the order. [`Admin::explain`] shows
+    /// its progress.
+    ///
+    /// # Errors
+    /// `from` has no voter of the shard, `to` can't take one, or another move of the shard is under way.
+    pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), ClusterError> {
+        self.client.move_replica(shard, from, to).await
+    }
+
+    /// [`Admin::move_replica`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Admin::move_replica`].
+    pub fn move_replica_blocking(
+        &self,
+        shard: ShardId,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<(), ClusterError> {
+        self.client.move_replica_blocking(shard, from, to)
+    }
+
+    /// Cancels a shard's move or split, unless it is too late: see [`Client::cancel_order`].
+    pub fn cancel_order(&self, shard: ShardId) -> Call<(), ClusterError> {
+        self.client.cancel_order(shard)
+    }
+
+    /// Hands the leadership of a shard to a node. No data is lost, whatever the outcome.
+    pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Call<(), TransferError> {
+        self.client.transfer_leadership(shard, to)
+    }
+
+    /// Adds, promotes, demotes or removes replicas of a shard by hand: see [`Client::change_members`].
+    pub fn change_members(
+        &self,
+        shard: ShardId,
+        changes: &[MemberChange],
+        force: bool,
+    ) -> Call<(), WriteError> {
+        self.client.change_members(shard, changes, force)
+    }
+
+    /// Makes `key` the first key of a shard. Done once that shard has a leader.
+    ///
+    /// # Errors
+    /// The key lies within a [pin](Admin::pin) that forbids splits, or the state machine can't split.
+    pub async fn split(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.client.split(key).await
+    }
+
+    /// [`Admin::split`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Admin::split`].
+    pub fn split_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.client.split_blocking(key)
+    }
+
+    /// [`Admin::split`] at several keys, which is faster than one after another.
+    ///
+    /// # Errors
+    /// As [`Admin::split`]. If one key is refused, all are.
+    pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
+        self.client.split_all(keys).await
+    }
+
+    /// [`Admin::split_all`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Admin::split_all`].
+    pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
+        self.client.split_all_blocking(keys)
+    }
+
+    /// Sets placement rules for a range, whose ends become boundaries of shards. Done once the cluster has recorded the
+    /// pin; splits and moves follow.
+    pub fn pin(&self, pin: RangePin) -> Call<(), ClusterError> {
+        self.client.pin(pin)
+    }
+
+    /// Removes the pin that begins at `start`, if there is one. Its boundaries stay.
+    pub fn unpin(&self, start: impl AsRef<[u8]>) -> Call<(), ClusterError> {
+        self.client.unpin(start)
+    }
+
+    /// Changes settings of one running node, as [`Engine::tune`](crate::Engine::tune) does: all of `changes` or none,
+    /// until the node stops. Returns all its settings afterwards. With no changes it only reads them.
+    ///
+    /// # Errors
+    /// The cluster has no such node, the node refuses a change, or it doesn't answer. Over TLS an embedded client is
+    /// denied for other nodes than its own, because a node's certificate lacks the role `admin`.
+    pub async fn tune(
+        &self,
+        node: NodeId,
+        changes: &[(&str, &str)],
+    ) -> Result<Vec<SettingStatus>, ClusterError> {
+        self.tune_node(node, changes, Waiting::Async).await
+    }
+
+    /// [`Admin::tune`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Admin::tune`].
+    pub fn tune_blocking(
+        &self,
+        node: NodeId,
+        changes: &[(&str, &str)],
+    ) -> Result<Vec<SettingStatus>, ClusterError> {
+        complete(self.tune_node(node, changes, Waiting::Blocking))
+    }
+
+    async fn tune_node(
+        &self,
+        node: NodeId,
+        changes: &[(&str, &str)],
+        waiting: Waiting,
+    ) -> Result<Vec<SettingStatus>, ClusterError> {
+        let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+        let tune = Tune { changes, is_trial: false };
+        let connector = match &self.client.backend {
+            Backend::Remote(remote) => remote.connector(),
+            Backend::Node(shared) => {
+                let is_running = shared.mailboxes.iter().any(|mailbox| !mailbox.is_closed());
+                let local = self.client.local.upgrade().filter(|_| is_running);
+                let local = local.ok_or_else(|| ClusterError::Unanswered(NODE_STOPPED.into()))?;
+                if node == shared.node {
+                    return local.tuner.serve(&tune).map_err(ClusterError::Refused);
+                }
+                let origin = shared.cluster_state.as_ref().map_or(0, |state| state.origin());
+                Connector::of_node(local.keyring.clone()).for_origin(origin)
+            }
+        };
+        let status = self.status().outcome(waiting).await?;
+        let found = status.node(node.0).filter(|found| found.state != NodeState::Gone);
+        let found =
+            found.ok_or_else(|| ClusterError::Refused(format!("the cluster has no node {}", node.0)))?;
+        let (address, timeout) = (found.address.clone(), self.client.timeout);
+        let ask = move || connector.for_node(node).tune_node(&address, tune, timeout);
+        match waiting {
+            Waiting::Blocking => ask(),
+            Waiting::Async => self.on_own_thread(ask).await,
+        }
+    }
+
+    /// Runs blocking work on a new thread, so that the executor's thread never waits for a socket.
+    async fn on_own_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ClusterError> + Send + 'static,
+    ) -> Result<T, ClusterError> {
+        let (sender, outcome) = mpsc::channel();
+        let done = Wait { slot: Slot::new(), deadline: self.client.deadline() };
+        let slot = done.slot.clone();
+        let spawned = std::thread::Builder::new().name("floe-admin".into()).spawn(move || {
+            // The caller may have dropped its future.
+            _ = sender.send(work());
+            slot.answer(Answer::Done);
+        });
+        spawned.map_err(|error| ClusterError::Unanswered(format!("can't start a thread: {error}")))?;
+        done.await;
+        outcome.try_recv().expect("it was sent before the slot was answered")
+    }
+}

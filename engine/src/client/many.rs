@@ -1,0 +1,183 @@
+//! Calls that take many requests, to many shards: [`Client::get_many`] and [`Client::delete_range`]. Neither is atomic.
+//!
+//! Each is written once, as a future. Its blocking twin runs that future with [`Waiting::Blocking`].
+
+use super::bounds::{KeyBounds, half_open, with_prefix};
+use super::call::{Waiting, complete};
+use super::{Call, Client, decide_unconditional};
+use crate::access::routed_request::RoutingKey;
+use crate::clock;
+use crate::error::{DeleteRangeError, ReadError, WriteError};
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, Refusal};
+use floe_shard::{KeyRange, WriteBatch, encode};
+use std::collections::VecDeque;
+use std::future::Future;
+use std::time::Duration;
+
+/// Most gets that one [`Client::get_many`] has under way.
+const GETS_MAX: usize = 256;
+
+impl Client {
+    /// Reads many keys, from any shards. The result has a value or `None` for each key, in the order of the keys.
+    ///
+    /// Each key is read as by [`Client::get`], up to 256 at a time. So the values are **not one snapshot**: a batch
+    /// that is written meanwhile may show in some of them only. One deadline holds for the whole call.
+    ///
+    /// # Errors
+    /// The error of the first key that can't be read.
+    #[doc(alias = "multi_get")]
+    pub fn get_many<I: IntoIterator<Item: AsRef<[u8]>>>(
+        &self,
+        keys: I,
+    ) -> impl Future<Output = Result<Vec<Option<Bytes>>, ReadError>> + Send + use<I> {
+        self.clone().get_all(owned(keys), self.deadline(), Waiting::Async)
+    }
+
+    /// [`Client::get_many`] on this thread.
+    ///
+    /// # Errors
+    /// The error of the first key that can't be read.
+    pub fn get_many_blocking(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Bytes>>, ReadError> {
+        complete(self.clone().get_all(owned(keys), self.deadline(), Waiting::Blocking))
+    }
+
+    async fn get_all(
+        mut self,
+        keys: Vec<Bytes>,
+        deadline: Nanos,
+        waiting: Waiting,
+    ) -> Result<Vec<Option<Bytes>>, ReadError> {
+        let (mut values, mut gets) = (Vec::with_capacity(keys.len()), VecDeque::new());
+        let mut gets_max = GETS_MAX;
+        loop {
+            for key in keys[values.len() + gets.len()..].iter().take(gets_max.saturating_sub(gets.len())) {
+                self.end_at(deadline).ok_or(ReadError::TimedOut)?;
+                gets.push_back(self.get(key));
+            }
+            let Some(get) = gets.pop_front() else { return Ok(values) };
+            match get.outcome(waiting).await {
+                Ok(value) => values.push(value),
+                // This call's own gets may be the load: a node refuses reads while large answers pile up. Let the
+                // others end, and go on from this key with fewer at a time.
+                Err(ReadError::Busy(_)) if gets_max > 1 => {
+                    for get in gets.drain(..) {
+                        _ = get.outcome(waiting).await;
+                    }
+                    gets_max /= 4;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Deletes all keys of a range, across shards. **This is not atomic.** It deletes shard by shard, in ascending
+    /// order, so readers may see a part of the range deleted, and an error may leave the rest.
+    ///
+    /// On success, every key is gone that was in the range when the call began and wasn't written since. That holds
+    /// while shards split. A key that is written meanwhile may stay. Each shard has the client's deadline. Dropping the
+    /// future ends the delete after the current shard.
+    ///
+    /// [`WriteBatch::delete_range`] is atomic, within one shard.
+    ///
+    /// ```no_run
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// client.delete_range_blocking("log/2024".."log/2026")?;
+    /// client.delete_prefix_blocking("cache/")?;
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Says why a shard's part isn't known to be deleted, and what remains of the range.
+    pub fn delete_range<R: KeyBounds>(
+        &self,
+        range: R,
+    ) -> impl Future<Output = Result<(), DeleteRangeError>> + Send + use<R> {
+        self.clone().delete_all(half_open(&range), Waiting::Async)
+    }
+
+    /// [`Client::delete_range`] on this thread.
+    ///
+    /// # Errors
+    /// See [`DeleteRangeError`].
+    pub fn delete_range_blocking(&self, range: impl KeyBounds) -> Result<(), DeleteRangeError> {
+        complete(self.clone().delete_all(half_open(&range), Waiting::Blocking))
+    }
+
+    /// [`Client::delete_range`] of all keys that begin with `prefix`. **This is not atomic.** Every key begins with the
+    /// empty prefix.
+    ///
+    /// # Errors
+    /// See [`DeleteRangeError`].
+    pub fn delete_prefix<P: AsRef<[u8]>>(
+        &self,
+        prefix: P,
+    ) -> impl Future<Output = Result<(), DeleteRangeError>> + Send + use<P> {
+        self.delete_range(with_prefix(prefix.as_ref()))
+    }
+
+    /// [`Client::delete_prefix`] on this thread.
+    ///
+    /// # Errors
+    /// See [`DeleteRangeError`].
+    pub fn delete_prefix_blocking(&self, prefix: impl AsRef<[u8]>) -> Result<(), DeleteRangeError> {
+        self.delete_range_blocking(with_prefix(prefix.as_ref()))
+    }
+
+    async fn delete_all(self, range: Option<KeyRange>, waiting: Waiting) -> Result<(), DeleteRangeError> {
+        let Some(mut remaining) = range else { return Ok(()) };
+        let mut is_partial = false;
+        loop {
+            match self.clone().delete_in_first_shard(&remaining, waiting).await {
+                Ok(end) if end == remaining.end => return Ok(()),
+                Ok(end) => (remaining.start, is_partial) = (end, true),
+                Err(cause) => return Err(DeleteRangeError { cause, remaining, is_partial }),
+            }
+        }
+    }
+
+    /// Deletes the part of `range` that lies in the shard of its start. Returns the end of that part.
+    async fn delete_in_first_shard(
+        mut self,
+        range: &KeyRange,
+        waiting: Waiting,
+    ) -> Result<Bytes, WriteError> {
+        let deadline = self.deadline();
+        loop {
+            self.end_at(deadline).ok_or(WriteError::TimedOut)?;
+            let shard = self.at_shard_of(&range.start, Clone::clone);
+            let end = if shard.range.covers(range) { range.end.clone() } else { shard.range.end };
+            // An empty `end` means the shard's end. That is the end of all keys only under this range epoch, and
+            // `RoutingKey::Inside` never sends such a command under another one.
+            let command = || encode(WriteBatch::new().delete_range(&range.start, &end), shard.epoch.range);
+            let is_deleted =
+                Call::new(self.start_write(shard.shard, RoutingKey::Inside, command), |answer| {
+                    use Refusal::{NoSuchShard, SpansShards, WrongEpoch};
+                    match answer {
+                        // The route was out of date, and the routing table has learned from that.
+                        Answer::Refused(WrongEpoch { .. } | NoSuchShard { .. } | SpansShards { .. }) => {
+                            Ok(false)
+                        }
+                        answer => decide_unconditional(answer).map(|_| true),
+                    }
+                });
+            if is_deleted.outcome(waiting).await? {
+                return Ok(end);
+            }
+        }
+    }
+
+    /// Makes the next call end at `deadline`. `None` if that has passed.
+    fn end_at(&mut self, deadline: Nanos) -> Option<()> {
+        self.timeout = Duration::from_nanos(deadline.checked_sub(clock::now())?);
+        Some(())
+    }
+}
+
+fn owned(keys: impl IntoIterator<Item: AsRef<[u8]>>) -> Vec<Bytes> {
+    keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect()
+}

@@ -1,0 +1,228 @@
+//! [`Scan`]: a range that is read row by row, as an iterator or as a stream. Both take their rows from [`Pages`], one
+//! page at a time.
+
+use super::Client;
+use super::bounds::{KeyBounds, half_open, with_prefix};
+use super::scan::{PAGE_BYTES_MAX, Pages, ScanOptions};
+use crate::error::ReadError;
+use bytes::Bytes;
+use floe_shard::KeyRange;
+use floe_shard::request::{Query, Row};
+use futures_core::{FusedStream, Stream};
+use std::future::{Future, poll_fn};
+use std::iter::FusedIterator;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::{fmt, vec};
+
+type Page = Option<Result<Vec<Row>, ReadError>>;
+
+impl Client {
+    /// Scans a range of keys, across shards. Iterate over the result, or call [`Scan::stream`].
+    ///
+    /// ```no_run
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// for row in client.scan_range("a"..="f") {
+    ///     println!("{}", row?.key.escape_ascii());
+    /// }
+    /// let last_key = client.scan_range(..).reverse().keys_only().limit(1).into_iter().next().transpose()?;
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    pub fn scan_range(&self, range: impl KeyBounds) -> Scan {
+        Scan {
+            client: self.clone(),
+            range: half_open(&range),
+            limit: None,
+            is_reversed: false,
+            is_keys_only: false,
+            page_bytes: PAGE_BYTES_MAX,
+            item: |row| row,
+        }
+    }
+
+    /// [`Client::scan_range`] over all keys that begin with `prefix`.
+    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
+        self.scan_range(with_prefix(prefix.as_ref()))
+    }
+}
+
+/// A scan that hasn't begun: [`Client::scan_range`]. It yields [`Row`]s in ascending order of their keys, or keys
+/// alone. A `for` loop reads it on this thread, and [`Scan::stream`] reads it in async code.
+///
+/// One page is in memory at a time, and each page has the client's deadline. The rows of one shard come from one
+/// consistent view, which is held for up to 30 s. Each shard has a view of its own.
+///
+/// An error is the last item. That includes [`ReadError::SnapshotGone`], so a scan never mixes two views of a shard in
+/// silence. To go on, start a new scan that excludes the last key that you got.
+#[derive(Clone, Debug)]
+#[must_use = "a scan reads nothing until it is iterated"]
+pub struct Scan<T = Row> {
+    client: Client,
+    /// `None` if the range is empty.
+    range: Option<KeyRange>,
+    limit: Option<usize>,
+    is_reversed: bool,
+    is_keys_only: bool,
+    page_bytes: u32,
+    item: fn(Row) -> T,
+}
+
+impl Scan {
+    /// Yields keys alone. The node that reads a page drops its values, so they don't cross the network. It still reads
+    /// them from its store. A node of an older release sends them, and the client drops them.
+    pub fn keys_only(self) -> Scan<Bytes> {
+        let Self { client, range, limit, is_reversed, page_bytes, .. } = self;
+        Scan { client, range, limit, is_reversed, is_keys_only: true, page_bytes, item: |row| row.key }
+    }
+}
+
+impl<T> Scan<T> {
+    /// Yields at most `limit` items, and none for 0. Unlike `take`, it also keeps the nodes from reading more.
+    pub fn limit(self, limit: usize) -> Self {
+        Self { limit: Some(limit), ..self }
+    }
+
+    /// Yields the same range in descending order. A [`limit`](Self::limit) then keeps the highest keys.
+    pub fn reverse(self) -> Self {
+        Self { is_reversed: true, ..self }
+    }
+
+    /// Sets about how many bytes of keys and values a node reads for one page. It is kept between 256 bytes and the
+    /// default of 1 MiB. A page has at least one row, however large that is.
+    #[doc(alias = "page_size")]
+    pub fn page_bytes(self, bytes: usize) -> Self {
+        Self { page_bytes: bytes.min(PAGE_BYTES_MAX as usize) as u32, ..self }
+    }
+
+    /// The items as a [`Stream`], for any executor.
+    ///
+    /// ```no_run
+    /// # async fn count(client: floe::Client) -> Result<(), floe::Error> {
+    /// let mut rows = client.scan_prefix("ice/").stream();
+    /// while let Some(row) = rows.next().await {
+    ///     println!("{}", row?.key.escape_ascii());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn stream(self) -> ScanStream<T> {
+        ScanStream { rows: self.into_iter(), fetch: None }
+    }
+}
+
+impl<T> IntoIterator for Scan<T> {
+    type Item = Result<T, ReadError>;
+    type IntoIter = ScanIter<T>;
+
+    fn into_iter(self) -> ScanIter<T> {
+        let pages = self.range.filter(|_| self.limit != Some(0)).map(|KeyRange { start, end }| {
+            let options =
+                ScanOptions { start, end, limit: self.limit.unwrap_or(0), reverse: self.is_reversed };
+            self.client.pages(options).with_bytes_max(Query::page_bytes(self.page_bytes, self.is_keys_only))
+        });
+        ScanIter {
+            pages,
+            page: vec::IntoIter::default(),
+            left: self.limit.unwrap_or(usize::MAX),
+            item: self.item,
+        }
+    }
+}
+
+/// The items of a [`Scan`], read on this thread. Dropping it releases the view.
+#[must_use = "rows are read as they are asked for"]
+pub struct ScanIter<T = Row> {
+    /// `None` after the last page, and while a stream fetches one.
+    pages: Option<Pages>,
+    /// What is left of the current page.
+    page: vec::IntoIter<Row>,
+    /// Items that the limit still allows. A state machine of the user's may return more rows than it was asked for.
+    left: usize,
+    item: fn(Row) -> T,
+}
+
+impl<T> ScanIter<T> {
+    /// Takes in the next page. The scan ends unless that page has come.
+    fn on_page(&mut self, pages: Pages, page: Page) -> Result<(), ReadError> {
+        if let Some(mut rows) = page.transpose()? {
+            rows.truncate(self.left);
+            self.left -= rows.len();
+            (self.pages, self.page) = (Some(pages), rows.into_iter());
+        }
+        Ok(())
+    }
+}
+
+impl<T> Iterator for ScanIter<T> {
+    type Item = Result<T, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.page.len() == 0 {
+            let mut pages = self.pages.take()?;
+            let page = pages.next_blocking();
+            if let Err(error) = self.on_page(pages, page) {
+                return Some(Err(error));
+            }
+        }
+        self.page.next().map(self.item).map(Ok)
+    }
+}
+
+impl<T> FusedIterator for ScanIter<T> {}
+
+impl<T> fmt::Debug for ScanIter<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScanIter").field("pages", &self.pages).finish_non_exhaustive()
+    }
+}
+
+/// The items of a [`Scan`] as a [`Stream`]. Dropping it releases the view.
+#[must_use = "rows are read as they are asked for"]
+pub struct ScanStream<T = Row> {
+    rows: ScanIter<T>,
+    fetch: Option<Fetch>,
+}
+
+/// The request for a page. It owns the [`Pages`] meanwhile.
+type Fetch = Pin<Box<dyn Future<Output = (Pages, Page)> + Send>>;
+
+impl<T> ScanStream<T> {
+    /// The next item, or `None` after the last one. It spares a program the dependency on a `StreamExt`. Dropping the
+    /// future loses no item.
+    pub async fn next(&mut self) -> Option<Result<T, ReadError>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl<T> Stream for ScanStream<T> {
+    type Item = Result<T, ReadError>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { rows, fetch } = self.get_mut();
+        while rows.page.len() == 0 {
+            if let Some(mut pages) = rows.pages.take() {
+                *fetch = Some(Box::pin(async move {
+                    let page = pages.next().await;
+                    (pages, page)
+                }));
+            }
+            let Some(future) = fetch else { return Poll::Ready(None) };
+            let (pages, page) = ready!(future.as_mut().poll(context));
+            *fetch = None;
+            rows.on_page(pages, page)?;
+        }
+        Poll::Ready(rows.page.next().map(rows.item).map(Ok))
+    }
+}
+
+impl<T> FusedStream for ScanStream<T> {
+    fn is_terminated(&self) -> bool {
+        self.fetch.is_none() && self.rows.pages.is_none() && self.rows.page.len() == 0
+    }
+}
+
+impl<T> fmt::Debug for ScanStream<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScanStream").field("pages", &self.rows.pages).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,64 @@
+//! The library as a program uses it: the builder, errors, scans, calls across shards, administration, and
+//! `floe::testing`. Most tests run with an embedded and with a remote client.
+
+mod admin;
+mod errors;
+mod many;
+mod opening;
+mod rows;
+
+use crate::processes::GUARD;
+use floe::testing::Cluster;
+use floe::{Bytes, Client, WriteBatch};
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake};
+use std::thread::{self, Thread};
+use std::time::Instant;
+
+fn clients(cluster: &Cluster) -> [Client; 2] {
+    [cluster.client(1), cluster.connect().unwrap()]
+}
+
+/// A minimal executor. It fails if a future is never woken, and takes only futures that others could spawn.
+fn block_on<T>(future: impl Future<Output = T> + Send) -> T {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let (waker, mut future) = (Arc::new(Unpark(thread::current())).into(), pin!(future));
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return output;
+        }
+        let parked = Instant::now();
+        thread::park_timeout(GUARD);
+        assert!(parked.elapsed() < GUARD, "the future wasn't woken");
+    }
+}
+
+/// Writes each key with itself as its value.
+fn fill(client: &Client, keys: impl IntoIterator<Item: AsRef<[u8]>>) {
+    let puts = Vec::from_iter(keys.into_iter().map(|key| client.put(&key, &key)));
+    puts.into_iter().for_each(|put| _ = put.wait().unwrap());
+}
+
+fn numbered(number: usize) -> String {
+    format!("{number:06}")
+}
+
+/// Writes the keys `numbered(0..count)` with themselves as values. No thousand of them may span shards.
+fn fill_numbered(client: &Client, count: usize) {
+    for first in (0..count).step_by(1000) {
+        let mut batch = WriteBatch::new();
+        (first..count.min(first + 1000)).for_each(|at| _ = batch.put(numbered(at), numbered(at)));
+        client.write_blocking(&batch).unwrap().written().unwrap();
+    }
+}
+
+fn all_keys(client: &Client) -> Vec<Bytes> {
+    client.scan_range(..).keys_only().into_iter().collect::<Result<_, _>>().unwrap()
+}

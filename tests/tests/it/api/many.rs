@@ -1,0 +1,169 @@
+//! `get_many`, range deletes across shards, and the size of a batch.
+
+use super::{all_keys, block_on, clients, fill, fill_numbered, numbered};
+use crate::processes::start_cluster;
+use crate::tls::Ca;
+use floe::{
+    BATCH_BYTES_MAX, Client, ClusterError, CommandError, KEY_BYTES_MAX, NodeId, ReadError, WriteBatch,
+    WriteError,
+};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+#[test]
+fn get_many_answers_in_the_order_of_its_keys() {
+    let cluster = start_cluster(1, |node| node.boundaries([numbered(1000), numbered(4000)]));
+    fill_numbered(&cluster.client(1), 5000);
+    // Out of order, a sixth of them missing, and each asked for twice.
+    let asked = Vec::from_iter((0..12_000).map(|at| at * 7 % 6000));
+    let expected = Vec::from_iter(asked.iter().map(|&at| (at < 5000).then(|| numbered(at).into())));
+    for client in clients(&cluster) {
+        assert!(client.get_many_blocking(asked.iter().copied().map(numbered)).unwrap() == expected);
+        assert!(
+            block_on(client.get_many(asked[..600].iter().copied().map(numbered))).unwrap() == expected[..600]
+        );
+        assert_eq!(client.get_many_blocking([""; 0]), Ok(Vec::new()));
+        assert_eq!(client.get_many_blocking(["a", ""]), Err(ReadError::Invalid(CommandError::EmptyKey)));
+    }
+}
+
+#[test]
+fn get_many_slows_down_where_its_own_gets_are_too_many() {
+    // Without leases each get goes through the core's queue.
+    let cluster = start_cluster(1, |node| node.set("requests_max", 16).set("leases", false));
+    fill_numbered(&cluster.client(1), 1000);
+    for client in clients(&cluster) {
+        let values = client.get_many_blocking((0..1000).map(numbered)).unwrap();
+        assert!(values.into_iter().map(Option::unwrap).eq((0..1000).map(numbered)));
+    }
+}
+
+#[test]
+fn a_range_delete_crosses_shards_and_keeps_to_its_bounds() {
+    let cluster = start_cluster(1, |node| node.boundaries(["b", "b/2", "c", "d"]));
+    let longest = "e".repeat(KEY_BYTES_MAX);
+    let [embedded, remote] = clients(&cluster);
+    for client in [embedded.exactly_once(), embedded, remote] {
+        fill(&client, ["a", "b", "b/1", "b/2", "b0", "c", "d", &longest, "f"]);
+        for empty in ["a".."", "c".."a", "b".."b"] {
+            client.delete_range_blocking(empty).unwrap();
+        }
+        block_on(client.delete_prefix("b/")).unwrap();
+        assert_eq!(all_keys(&client), ["a", "b", "b0", "c", "d", &longest, "f"]);
+        block_on(client.delete_range("b0".."d")).unwrap();
+        client.delete_range_blocking("e"..=&*longest).unwrap();
+        assert_eq!(all_keys(&client), ["a", "b", "d", "f"]);
+        client.delete_range_blocking("b"..).unwrap();
+        assert_eq!(all_keys(&client), ["a"]);
+        client.delete_prefix_blocking("").unwrap();
+        assert!(all_keys(&client).is_empty());
+    }
+}
+
+#[test]
+fn a_range_delete_leaves_nothing_while_shards_split() {
+    let cluster = start_cluster(1, |node| node);
+    let keys = || (0..40).map(numbered);
+    // These clients still take the first shard for the only one.
+    let stale = [(); 2].map(|()| cluster.connect().unwrap());
+    cluster.split(numbered(20)).unwrap();
+    fill(&cluster.client(1), keys());
+    stale[0].delete_range_blocking(numbered(10)..numbered(30)).unwrap();
+    assert_eq!(all_keys(&cluster.client(1)).len(), 20);
+    stale[1].delete_range_blocking(..).unwrap();
+    assert!(all_keys(&cluster.client(1)).is_empty());
+
+    let is_splitting = AtomicBool::new(true);
+    std::thread::scope(|scope| {
+        let splits = scope.spawn(|| {
+            let outcome: Result<(), ClusterError> = (21..32).try_for_each(|at| cluster.split(numbered(at)));
+            is_splitting.store(false, Ordering::Relaxed);
+            outcome
+        });
+        for client in clients(&cluster).iter().cycle().take_while(|_| is_splitting.load(Ordering::Relaxed)) {
+            fill(&cluster.client(1), keys());
+            client.delete_range_blocking(numbered(1)..).unwrap();
+            assert_eq!(all_keys(client), [numbered(0)]);
+        }
+        splits.join().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn a_remote_range_delete_reaches_shards_that_the_client_has_not_looked_up() {
+    // Boundaries this long fill the first page of ranges, so the client's routing table ends with a gap.
+    let boundaries = Vec::from_iter((0..24).map(|at| numbered(at) + &"x".repeat(15 << 10)));
+    let cluster = start_cluster(1, |node| node);
+    cluster.client(1).admin().split_all_blocking(&boundaries[..3]).unwrap();
+    boundaries[3..].chunks(3).for_each(|keys| cluster.client(1).admin().split_all_blocking(keys).unwrap());
+    fill(&cluster.client(1), (0..=24).map(numbered));
+    cluster.connect().unwrap().delete_range_blocking(numbered(20)..).unwrap();
+    assert_eq!(all_keys(&cluster.client(1)).len(), 20);
+    cluster.connect().unwrap().delete_range_blocking(..).unwrap();
+    assert!(all_keys(&cluster.client(1)).is_empty());
+}
+
+#[test]
+fn a_range_delete_that_stops_says_what_remains() {
+    // Node 1 has the first shard, and node 2 the second.
+    let mut cluster = start_cluster(2, |node| node.set("replication", 1).boundaries(["m"]));
+    fill(&cluster.client(1), ["a", "z"]);
+    cluster.stop(2);
+    let error = cluster.client(1).with_timeout(Duration::from_secs(2)).delete_range_blocking(..).unwrap_err();
+    assert!(error.is_partial && error.remaining.start == "m", "{error:?}");
+    assert!(!error.is_retryable() && !floe::Error::from(error.clone()).is_surely_not_done());
+    cluster.restart(2).unwrap();
+    assert_eq!(all_keys(&cluster.client(2)), ["z"]);
+    cluster.client(2).delete_range_blocking(error.remaining).unwrap();
+    assert!(all_keys(&cluster.client(2)).is_empty());
+}
+
+#[test]
+fn the_new_calls_keep_to_a_certificates_role() {
+    let ca = Ca::new();
+    let cluster = start_cluster(1, |node| node.tls(ca.node(1)).boundaries(["b/5", "b0"]));
+    fill(&cluster.client(1), ["a/1", "b/1", "b/7", "c/1"]);
+    let connect = |name, role| Client::connect_with(&cluster.addresses(), &ca.client(name, role)).unwrap();
+    let shop = connect("shop", Some("read:a/,write:b/"));
+    assert_eq!(shop.scan_prefix("b/").keys_only().into_iter().map(Result::unwrap).count(), 2);
+    let scanned = Vec::from_iter(shop.scan_range("b/"..).keys_only());
+    assert!(matches!(scanned[..], [Err(ReadError::Denied(_))]), "{scanned:?}");
+    assert!(matches!(shop.get_many_blocking(["a/1", "c/1"]), Err(ReadError::Denied(_))));
+    let denied = shop.delete_prefix_blocking("a/").unwrap_err();
+    assert!(
+        matches!(denied.cause, WriteError::Denied(_))
+            && denied.is_surely_not_done()
+            && !denied.is_retryable()
+    );
+    shop.delete_prefix_blocking("b/").unwrap();
+    assert_eq!(shop.delete_range_blocking("b/"..).unwrap_err().remaining.start, "b0");
+    assert_eq!(all_keys(&cluster.client(1)), ["a/1", "c/1"]);
+
+    let tune = |client: Client| client.admin().tune_blocking(NodeId(1), &[("leases", "false")]);
+    assert!(matches!(tune(shop), Err(ClusterError::Denied(_))));
+    assert!(cluster.engine(1).settings().config.leases);
+    tune(connect("operator", Some("admin"))).unwrap();
+    assert!(!cluster.engine(1).settings().config.leases);
+}
+
+#[test]
+fn size_bytes_is_what_the_limit_of_a_batch_counts() {
+    let batch_with = |last: usize| {
+        let mut batch = WriteBatch::new();
+        batch.if_absent("a").if_equals("b", "b").delete("c").delete_range("d", "e");
+        batch.put("f", vec![0; 8 << 20]).put("g", vec![0; last]);
+        batch
+    };
+    let room = BATCH_BYTES_MAX - batch_with(0).size_bytes();
+    let cluster = start_cluster(1, |node| node.set("store.kind", "memory"));
+    let client = cluster.connect().unwrap().exactly_once();
+    fill(&client, ["b"]);
+    client.write_blocking(&batch_with(room)).unwrap().written().unwrap();
+    let too_large = CommandError::BatchTooLarge(batch_with(room + 1).size_bytes());
+    assert_eq!(client.write_blocking(&batch_with(room + 1)), Err(WriteError::Invalid(too_large)));
+
+    let mut sums = WriteBatch::new();
+    (0..100).for_each(|at| _ = sums.if_version(numbered(at), 1).add(numbered(at), 1));
+    let encoded = floe_shard::encode(&sums, 1).unwrap().len();
+    assert!((encoded..=encoded + 16).contains(&sums.size_bytes()), "{encoded}, {}", sums.size_bytes());
+}
