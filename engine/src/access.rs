@@ -14,6 +14,7 @@ pub mod held_views;
 pub mod load_shedder;
 pub mod mailbox;
 pub mod once;
+pub(crate) mod page_size;
 pub mod read_cell;
 pub mod routed_request;
 pub mod routing_table;

@@ -41,8 +41,6 @@ pub enum Query {
 
 /// Marks a [custom](Query::custom) query. No view has the number 0.
 const CUSTOM: ViewId = ViewId { node: NodeId(0), number: 0 };
-/// The lowest byte of `bytes_max` in a scan for keys only. It is odd, and no released client sends it.
-const KEYS_ONLY: u32 = 0xA5;
 
 impl Query {
     /// A query for [`StateMachine::query`](crate::StateMachine::query) of the shard that owns `key`.
@@ -68,21 +66,6 @@ impl Query {
     /// number of bytes. Each of their pages, except the last one, has at least one row.
     pub fn takes_places(&self) -> bool {
         matches!(self, Self::Scan { bytes_max, .. } if bytes_max % 2 == 1)
-    }
-
-    /// The `bytes_max` for pages of at most `bytes`, but of 256 bytes at least. It also says that the client
-    /// [takes resume markers](Query::takes_places), and whether it wants keys only.
-    ///
-    /// A released variant can't get a field, so the lowest byte carries both. A node that doesn't know the second sends
-    /// the values, too.
-    #[doc(hidden)]
-    pub fn page_bytes(bytes: u32, is_keys_only: bool) -> u32 {
-        (bytes.max(256) - 256) & !0xFF | if is_keys_only { KEYS_ONLY } else { 0xFF }
-    }
-
-    /// Whether the answer should have empty values: see [`Query::page_bytes`].
-    pub(crate) fn is_keys_only(&self) -> bool {
-        matches!(self, Self::Scan { bytes_max, .. } if bytes_max & 0xFF == KEYS_ONLY)
     }
 
     /// Whether a scan wants more after a page of these rows, if the range goes on.

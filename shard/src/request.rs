@@ -226,12 +226,7 @@ impl StateView {
 
 impl QueryResult {
     /// The answer to the query. `state` is what it was read from, if a scan can go on in it.
-    pub fn into_answer(mut self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> Answer {
-        if let Self::Rows(rows, _) = &mut self
-            && query.is_keys_only()
-        {
-            rows.iter_mut().for_each(|row| row.value.value = Bytes::new());
-        }
+    pub fn into_answer(self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> Answer {
         match self {
             Self::Value(Some(found))
                 if found.value.len() > VALUE_BYTES_MAX && query.as_custom().is_some() =>

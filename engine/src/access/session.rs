@@ -10,6 +10,7 @@
 //! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
 
 use super::client_poller::PollerHandle;
+use super::page_size;
 use crate::access::frames::FrameWriter;
 use crate::clock;
 use crate::control::{ControlError, ControlMessage, ControlReply, legacy};
@@ -78,6 +79,7 @@ pub(crate) struct Ticket {
     bytes: usize,
     /// The request changes nothing, so it may be refused after it was served.
     only_reads: bool,
+    is_keys_only: bool,
 }
 
 impl State {
@@ -91,6 +93,9 @@ impl State {
     }
 
     fn finish(&mut self, ticket: Ticket, mut answer: Answer) {
+        if ticket.is_keys_only {
+            page_size::drop_values(&mut answer);
+        }
         let (size, held) = (row_bytes(&answer), self.held_bytes());
         if ticket.only_reads && size > 0 && held > 0 && held + size > ANSWER_BYTES_MAX {
             answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
@@ -148,12 +153,13 @@ impl Session {
             id,
             bytes: request.size(),
             only_reads: matches!(request, Request::Read { .. }),
+            is_keys_only: page_size::is_keys_only(request),
         })
     }
 
     /// Counts a control request in, or says why not.
     pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
-        self.count_in(Ticket { id, bytes, only_reads: false })
+        self.count_in(Ticket { id, bytes, only_reads: false, is_keys_only: false })
     }
 
     fn count_in(&self, ticket @ Ticket { bytes, .. }: Ticket) -> Result<Ticket, Refusal> {

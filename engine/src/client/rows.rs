@@ -3,11 +3,12 @@
 
 use super::Client;
 use super::bounds::{KeyBounds, half_open, with_prefix};
-use super::scan::{PAGE_BYTES_MAX, Pages, ScanOptions};
+use super::scan::{Pages, ScanOptions};
+use crate::access::page_size::{self, PAGE_BYTES_MAX};
 use crate::error::ReadError;
 use bytes::Bytes;
 use floe_shard::KeyRange;
-use floe_shard::request::{Query, Row};
+use floe_shard::request::Row;
 use futures_core::{FusedStream, Stream};
 use std::future::{Future, poll_fn};
 use std::iter::FusedIterator;
@@ -118,7 +119,7 @@ impl<T> IntoIterator for Scan<T> {
         let pages = self.range.filter(|_| self.limit != Some(0)).map(|KeyRange { start, end }| {
             let options =
                 ScanOptions { start, end, limit: self.limit.unwrap_or(0), reverse: self.is_reversed };
-            self.client.pages(options).with_bytes_max(Query::page_bytes(self.page_bytes, self.is_keys_only))
+            self.client.pages(options).with_bytes_max(page_size::encode(self.page_bytes, self.is_keys_only))
         });
         ScanIter {
             pages,

@@ -4,6 +4,7 @@
 //! first page holds this state (`held_views.rs`) and names it in its answer.
 
 use crate::access::mailbox::Wait;
+use crate::access::page_size::{self, PAGE_BYTES_MAX};
 use crate::client::bounds::successor;
 use crate::client::{Backend, Client, read_failure};
 use crate::clock;
@@ -16,8 +17,6 @@ use floe_shard::{Data, ShardId, ViewId};
 use std::fmt;
 use std::task::Poll;
 
-/// Most bytes of keys and values in a page, and the default.
-pub(super) const PAGE_BYTES_MAX: u32 = 1 << 20;
 /// How long a call looks for rows among deleted ones before it returns an empty page.
 const LOOK_FOR_ROWS_NS: Nanos = 1_000_000_000;
 
@@ -107,7 +106,7 @@ impl Pages {
             end,
             left,
             reverse,
-            bytes_max: Query::page_bytes(PAGE_BYTES_MAX, false),
+            bytes_max: page_size::encode(PAGE_BYTES_MAX, false),
             done,
             deadline,
             rerouted_until: None,

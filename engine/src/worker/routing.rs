@@ -6,6 +6,7 @@
 //! A node without a replica of a shard asks its peers in turn, and remembers where it found one. A meta request is
 //! routed as a read of the meta shard is, and may be repeated as a read may.
 
+use crate::access::page_size;
 use crate::codec::check_protocol;
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
 use crate::metrics::add;
@@ -340,13 +341,17 @@ impl Core {
         }
     }
 
-    fn deliver(&mut self, origin: Origin, task: &Task, answer: Answer, effects: &mut Effects) {
+    fn deliver(&mut self, origin: Origin, task: &Task, mut answer: Answer, effects: &mut Effects) {
         if matches!(answer, Answer::Refused(Refusal::Busy(_))) {
             add(&self.config.metrics.busy, 1);
         }
         match (task, origin) {
             (Task::Shard(_), Origin::Local(id)) => effects.answers.push((id, answer)),
-            (Task::Shard(_), Origin::Peer(peer, id)) => {
+            (Task::Shard(request), Origin::Peer(peer, id)) => {
+                if page_size::is_keys_only(request) {
+                    page_size::drop_values(&mut answer);
+                }
+
                 self.outbox.send(peer, PeerMessage::Answer { id, answer })
             }
             _ => self.deliver_reply(origin, Err(ControlError::of_routing(answer)), effects),

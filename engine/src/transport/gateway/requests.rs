@@ -7,6 +7,7 @@ use super::{Gateway, Visit};
 use crate::access::dispatch::{self, RequestSink};
 use crate::access::frames::Frame;
 use crate::access::mailbox::Slot;
+use crate::access::page_size::PAGE_BYTES_MAX;
 use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
 use crate::access::session::{Session, Ticket};
@@ -25,8 +26,6 @@ pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
 /// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
 /// that isn't cut off from the others.
 const PARK_NS: Nanos = 1_000_000_000;
-/// Bytes of rows in one answer: what a scan asks for beyond that comes in pages.
-const PAGE_BYTES_MAX: u32 = 1 << 20;
 /// How long a reader works for one frame before other clients' reads are due.
 const READ_TURN_NS: Nanos = 2_000_000;
 
