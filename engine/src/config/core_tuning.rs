@@ -1,4 +1,4 @@
-//! The settings of one core. They cross the seam as [`Input::Tune`](super::Input::Tune).
+//! The settings of one core. They cross the seam as `Input::Tune`.
 
 use floe_raft::Nanos;
 use floe_shard::{BatchLimits, SessionLimits, ShardConfig};
