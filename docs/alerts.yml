@@ -33,7 +33,7 @@ groups:
       - alert: FloeDiskFull
         expr: floe_disk_full > 0
         annotations:
-          summary: "{{ $labels.instance }} takes in no writes, or only deletes, until its disk has room"
+          summary: "{{ $labels.instance }} takes in no writes, or only deletes, until its disk has free space"
       - alert: FloeLeadersLost
         expr: floe_elections_total - floe_hand_overs_total > floe_elections_total offset 1m - floe_hand_overs_total offset 1m
         for: 5m

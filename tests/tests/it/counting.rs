@@ -1,4 +1,4 @@
-//! Counters, and what a routed request makes of the answers to a write that counts once.
+//! Counters, and what a routed request makes of the answers to an exactly-once write.
 
 use crate::elastic::small;
 use crate::processes::temp_dir;

@@ -245,7 +245,7 @@ fn half_a_handshake() {
 #[test]
 fn many_half_handshakes() {
     let target = Target::new(1);
-    // Three times the seats of the lobby. The client comes while they are all taken, and tries only once.
+    // Three times the bound of pending handshakes. The client comes while it is reached, and tries only once.
     let mut strangers = Vec::from_iter((0..200).map(|_| target.half_handshake()));
     connect(&target.engines[0], &target.app).put_blocking("among", "strangers").unwrap();
     strangers.iter_mut().for_each(await_end);
