@@ -6,7 +6,7 @@
 //! ```
 //! The first eight bytes are in front of *every* state machine's payload; the rest is the state machine's. A batch is
 //! encoded once ([`encode`]), copying each key and value once. From then on every replica reads it in place, validated.
-//! `archive` has its layout, and `data` what may be a key or a value.
+//! `archive` has its layout, `plain` a short way for one put or delete, and `data` what may be a key or a value.
 //!
 //! Version 2 has a longer head for exactly-once writes (`head`), and additions (`batch`).
 
@@ -14,11 +14,14 @@ mod archive;
 mod batch;
 mod data;
 mod head;
+mod plain;
 
 pub use archive::{Command, CommandView, Condition, ConditionView, Effect, EffectView};
 pub use batch::{ADDITIONS_MAX, Batch, Sums, with_batch};
 pub use data::Data;
 pub use head::{CommandHead, Stamp};
+#[doc(hidden)]
+pub use plain::{append_delete, append_put};
 
 use bytes::Bytes;
 use rkyv::api::high::to_bytes_in;
@@ -267,8 +270,9 @@ pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandErro
 /// # Errors
 /// Names the limit that key or value break.
 pub fn encode_put(range_epoch: u64, key: &[u8], value: &[u8]) -> Result<Bytes, CommandError> {
-    let effects = &[Effect::Put { key, value }];
-    encode_command(&Command { conditions: &[], effects }, range_epoch, &[])
+    let mut command = Vec::new();
+    append_put(&mut command, range_epoch, key, value)?;
+    Ok(command.into())
 }
 
 /// Encodes one delete without a [`WriteBatch`].
@@ -276,7 +280,9 @@ pub fn encode_put(range_epoch: u64, key: &[u8], value: &[u8]) -> Result<Bytes, C
 /// # Errors
 /// Names the limit that the key breaks.
 pub fn encode_delete(range_epoch: u64, key: &[u8]) -> Result<Bytes, CommandError> {
-    encode_command(&Command { conditions: &[], effects: &[Effect::Delete { key }] }, range_epoch, &[])
+    let mut command = Vec::new();
+    append_delete(&mut command, range_epoch, key)?;
+    Ok(command.into())
 }
 
 fn encode_command(command: &Command<'_>, range_epoch: u64, additions: &[u8]) -> Result<Bytes, CommandError> {
