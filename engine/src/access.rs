@@ -16,6 +16,7 @@ pub mod mailbox;
 pub mod once;
 pub(crate) mod page_size;
 pub mod read_cell;
+pub(crate) mod readers;
 pub mod routed_request;
 pub mod routing_table;
 pub(crate) mod session;
@@ -25,13 +26,14 @@ mod tests;
 
 use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
+use self::readers::Readers;
 use crate::clock;
 use crate::config::DriverKind;
 use crate::control::{ControlError, MetaResult};
 use crate::error::NODE_STOPPED;
 use crate::meta::{ClusterState, MemberState, MetaRequest};
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
+use floe_shard::request::{Answer, MemberChange, Query, Refusal, Request, Seat};
 use floe_shard::{NodeId, ShardId};
 use std::sync::Arc;
 
@@ -41,6 +43,7 @@ pub(crate) struct NodeAccess {
     pub cores: u16,
     pub driver: DriverKind,
     pub cells: Arc<ReadCells>,
+    pub readers: Arc<Readers>,
     pub node: NodeId,
     /// `None` in tests of a client.
     pub cluster_state: Option<Arc<ClusterState>>,
@@ -69,13 +72,23 @@ impl dispatch::RequestSink for NodeAccess {
 }
 
 impl NodeAccess {
-    /// Answers a read on this thread, if that is possible; `None` = ask the core.
+    /// Answers a get whose row is in memory or in the page cache. It never waits, and is short enough for a core's
+    /// thread. `None` = [`NodeAccess::post`] the request: it needs a reader or the core.
+    #[allow(dead_code, reason = "for the gateway")]
+    pub(crate) fn read_now(&self, request: &Request) -> Option<Answer> {
+        let Request::Read { shard, range_epoch, query: Query::Get { key }, consistency } = request else {
+            return None;
+        };
+        self.cells.get_now((*shard, *range_epoch), key, *consistency, clock::now).map(Answer::Value)
+    }
+
+    /// Answers a read on this thread, which may wait for the disk; `None` = ask the core.
     pub(crate) fn read_here(&self, request: &Request) -> Option<Answer> {
         self.cells.read(request, clock::now)
     }
 
     /// Hands a request to the core that owns its shard. There the request may wait until `park_until` for a leader to
-    /// be known.
+    /// be known. A read that a view can answer goes to the node's readers instead.
     pub(crate) fn post(
         &self,
         request: Request,
@@ -84,7 +97,12 @@ impl NodeAccess {
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
         self.check_nodes(&request)?;
-        self.mailbox_of(request.shard()).post(Post { request, deadline, park_until, slot })
+        let mailbox = &self.mailboxes[usize::from(request.shard().core(self.cores))];
+        let post = Post { request, deadline, park_until, slot };
+        match self.cells.state_for(&post.request, clock::now) {
+            Some(state) => self.readers.take(post, state, mailbox),
+            None => mailbox.post(post),
+        }
     }
 
     pub(crate) fn mailbox_of(&self, shard: ShardId) -> &Mailbox {

@@ -11,6 +11,7 @@ use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
+use crate::access::readers::Readers;
 use crate::client::remote::Connector;
 use crate::client::{Client, LocalNode};
 use crate::clock::{self, random};
@@ -172,8 +173,16 @@ impl Engine {
         let Parts { mailboxes, metrics, identity, stores, cells, entry, .. } = parts;
 
         let (node, cores, cluster_state) = (config.node, config.cores, Some(entry.cluster_state));
-        let shared =
-            Arc::new(NodeAccess { mailboxes: mailboxes.clone(), cores, driver, cells, node, cluster_state });
+        let readers = Readers::new(&cells, config.requests_max);
+        let shared = Arc::new(NodeAccess {
+            mailboxes: mailboxes.clone(),
+            cores,
+            driver,
+            cells,
+            readers,
+            node,
+            cluster_state,
+        });
         let local = Arc::new(LocalNode { tuner, keyring: entry.keyring });
         let client = Client::embedded(shared.clone(), &local, config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
@@ -438,6 +447,7 @@ impl Engine {
         if let Some(gateway) = gateway {
             gateway.close();
         }
+        self.shared.readers.close();
         drop(janitor);
         running.registry_watcher = None;
         running.lock = None;

@@ -26,7 +26,7 @@ use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Support, Term, is_planted};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
-use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, ViewId};
+use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -144,7 +144,45 @@ impl ReadCells {
         Arc::new(cells)
     }
 
-    /// A key's value, read on this thread; `None` = ask the core. `clock` is called once, after the view was taken.
+    /// A key's value, if it can be read without a wait; `None` = post the read. `clock` is called once, after the view
+    /// was taken.
+    pub fn get_now(
+        &self,
+        (shard, range_epoch): (ShardId, u64),
+        key: &[u8],
+        consistency: Consistency,
+        clock: impl FnOnce() -> Nanos,
+    ) -> Option<Option<Versioned>> {
+        let open = self.look(shard, consistency)?;
+        open.as_ref()?.view_with(range_epoch, key, consistency, clock())?.get_now(key)
+    }
+
+    /// A page of a scan, if it can be read without a wait; `None` = post the read.
+    pub fn page_now(&self, request: &Request, clock: impl Fn() -> Nanos) -> Option<Answer> {
+        let Request::Read { query, .. } = request else { return None };
+        let state = self.state_for(request, &clock)?;
+        let page = state.view.read_now(query, &state.range)?.into_answer(query, || Some(state.clone()));
+        Some(self.views.hold_rest(clock(), request.view(), page))
+    }
+
+    /// The state that answers a read; `None` = ask the core. It may be read at any later time, because it was right at
+    /// a moment of the call. `clock` is called once, after the view was taken.
+    pub fn state_for(&self, request: &Request, clock: impl FnOnce() -> Nanos) -> Option<StateView> {
+        let Request::Read { shard, range_epoch, query, consistency } = request else { return None };
+        if query.as_custom().is_some() {
+            return None;
+        }
+        if let Some(view) = request.view() {
+            return self.views.get(clock(), view);
+        }
+        let open = self.look(*shard, *consistency)?;
+        let open = open.as_ref()?;
+        let is_foreign = matches!(query, Query::Get { key } if !open.state.range.contains(key));
+        (!is_foreign && open.may_be_read(*range_epoch, *consistency, clock())).then(|| open.state.clone())
+    }
+
+    /// A key's value, read on this thread, which may wait for the disk; `None` = ask the core. `clock` is called once,
+    /// after the view was taken.
     pub fn get(
         &self,
         (shard, range_epoch): (ShardId, u64),
@@ -156,7 +194,8 @@ impl ReadCells {
         open.as_ref()?.get(range_epoch, key, consistency, clock())
     }
 
-    /// The answer to a read on this thread; `None` = ask the core. `clock` is called once, after the view was taken.
+    /// The answer to a read on this thread, which may wait for the disk; `None` = ask the core. `clock` is called once,
+    /// after the view was taken.
     pub fn read(&self, request: &Request, clock: impl FnOnce() -> Nanos) -> Option<Answer> {
         let Request::Read { shard, range_epoch, query, consistency } = request else { return None };
         if query.as_custom().is_some() {
@@ -329,9 +368,20 @@ impl Open {
         consistency: Consistency,
         now: Nanos,
     ) -> Option<Option<Versioned>> {
-        let may = self.state.range.contains(key) && self.may_be_read(range_epoch, consistency, now);
         // What can't be read here is refused by the core, which says why.
-        may.then(|| self.state.view.get(key).ok()).flatten()
+        self.view_with(range_epoch, key, consistency, now)?.get(key).ok()
+    }
+
+    /// The view, if it has the key's range and may be read at `now`.
+    fn view_with(
+        &self,
+        range_epoch: u64,
+        key: &[u8],
+        consistency: Consistency,
+        now: Nanos,
+    ) -> Option<&dyn View> {
+        let may = self.state.range.contains(key) && self.may_be_read(range_epoch, consistency, now);
+        may.then_some(&*self.state.view)
     }
 
     /// The answer to a query. `now` was read from the clock after this was loaded; `None` = ask the core.
@@ -393,10 +443,13 @@ mod tests {
         cells.get((SHARD, 1), b"a", Consistency::Linearizable, clock)
     }
 
-    fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Answer> {
+    fn request() -> Request {
         let query = Query::Get { key: Bytes::from_static(b"a") };
-        let consistency = Consistency::Linearizable;
-        cells.read(&Request::Read { shard: SHARD, range_epoch: 1, query, consistency }, clock)
+        Request::Read { shard: SHARD, range_epoch: 1, query, consistency: Consistency::Linearizable }
+    }
+
+    fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Answer> {
+        cells.read(&request(), clock)
     }
 
     /// A write is published while the reader looks at its clock.
@@ -427,6 +480,12 @@ mod tests {
         assert_eq!(before, Some(Answer::Value(Some(first.clone()))), "the view before the second write");
         let Some(Some(second)) = get(&cells, || 60) else { panic!("the write isn't there") };
         assert!(second.version > first.version, "{second:?} after {first:?}");
+        let before =
+            cells.get_now((SHARD, 1), b"a", Consistency::Linearizable, || put(&mut multi, &cells, 70));
+        assert_eq!(before, Some(Some(second)), "the view before the third write");
+        let third = get(&cells, || 80);
+        let before = cells.state_for(&request(), || put(&mut multi, &cells, 90)).expect("it has a lease");
+        assert_eq!(before.view.get(b"a").ok(), third, "the view before the fourth write");
     }
 
     #[test]
@@ -448,6 +507,7 @@ mod tests {
             };
             assert_eq!(get(&cells, late), None, "ended early: {has_ended}");
             assert_eq!(read(&cells, late), None, "ended early: {has_ended}");
+            assert_eq!(cells.state_for(&request(), late), None, "ended early: {has_ended}");
         }
     }
 }

@@ -373,6 +373,7 @@ mod tests {
             mailboxes,
             cores: 1,
             driver: crate::config::DriverKind::Ring,
+            readers: crate::access::readers::Readers::new(&cells, 10),
             cells,
             node: NodeId(1),
             cluster_state: None,

@@ -197,6 +197,10 @@ impl View for LsmView {
         Ok(QueryResult::Rows(rows, more))
     }
 
+    fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
+        self.get_in_memory(&StoredKey::new(key)).cloned()
+    }
+
     /// A view is outdated after each flush and each merge of tables.
     fn is_outdated(&self) -> bool {
         let newest = self.home.upgrade().and_then(|home| home.tables());

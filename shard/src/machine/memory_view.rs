@@ -16,6 +16,14 @@ impl View for RowTree<Slot> {
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String> {
         Ok(RowTree::read(self, query, range))
     }
+
+    fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
+        Some(self.find(key))
+    }
+
+    fn read_now(&self, query: &Query, range: &KeyRange) -> Option<QueryResult> {
+        Some(RowTree::read(self, query, range))
+    }
 }
 
 impl RowTree<Slot> {

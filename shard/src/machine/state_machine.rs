@@ -252,7 +252,11 @@ pub enum JobDone {
     Staged(Bytes),
 }
 
-/// A state at one moment, read on any thread; reads may wait for the disk.
+/// A state at one moment, read on any thread.
+///
+/// [`View::get`] and [`View::read`] may wait for the disk, so a future never calls them. It tries [`View::get_now`] or
+/// [`View::read_now`], and leaves the rest to the node's reader threads. Implement those two for rows that are in
+/// memory: it saves each read the way to another thread and back.
 pub trait View: Send + Sync {
     /// The value of a key that lies in the shard's range.
     ///
@@ -265,6 +269,17 @@ pub trait View: Send + Sync {
     /// # Errors
     /// As for [`View::get`].
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String>;
+
+    /// What [`View::get`] returns, if that takes no wait and succeeds; else `None`. A core may call it, so it must take
+    /// microseconds.
+    fn get_now(&self, _key: &[u8]) -> Option<Option<Versioned>> {
+        None
+    }
+
+    /// What [`View::read`] returns, if that takes no wait and succeeds; else `None`.
+    fn read_now(&self, _query: &Query, _range: &KeyRange) -> Option<QueryResult> {
+        None
+    }
 
     /// Whether it keeps files or memory that a newer view of the same state would not.
     fn is_outdated(&self) -> bool {
