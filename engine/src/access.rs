@@ -1,5 +1,5 @@
 //! Where callers' threads and the cores of a node meet. Requests go in through mailboxes, and answers come back through
-//! slots. Views that a core has published are read without asking the core. Client pollers serve remote clients. A
+//! shared completions or slots. Views that a core has published are read without asking the core. Client pollers serve remote clients. A
 //! routed request is retried when the routing table has a newer route for it, or when it is an exactly-once write whose
 //! outcome is unknown.
 //!
@@ -8,6 +8,7 @@
 
 pub(crate) mod change;
 pub mod client_poller;
+pub(crate) mod completions;
 pub(crate) mod dispatch;
 pub mod frames;
 pub mod held_views;
@@ -20,6 +21,8 @@ pub(crate) mod readers;
 pub mod routed_request;
 pub mod routing_table;
 pub(crate) mod session;
+pub mod slot;
+pub mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -55,11 +58,7 @@ impl dispatch::RequestSink for NodeAccess {
     }
 
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        // Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
-        self.post(request, deadline, deadline, slot).map_err(|refusal| match refusal {
-            Refusal::Unavailable { .. } => Refusal::Unavailable { reason: NODE_STOPPED.into() },
-            other => other,
-        })
+        self.post(request, deadline, deadline, slot).map_err(for_embedded)
     }
 
     fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
@@ -71,7 +70,27 @@ impl dispatch::RequestSink for NodeAccess {
     }
 }
 
+/// Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
+fn for_embedded(refusal: Refusal) -> Refusal {
+    match refusal {
+        Refusal::Unavailable { .. } => Refusal::Unavailable { reason: NODE_STOPPED.into() },
+        other => other,
+    }
+}
+
 impl NodeAccess {
+    /// Hands a short write to the core that owns its shard. `append` encodes its command, in at most `bytes`.
+    pub(crate) fn write(
+        self: &Arc<Self>,
+        shard: ShardId,
+        deadline: Nanos,
+        bytes: usize,
+        append: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<completions::Completion, Refusal> {
+        let rerouter = || Arc::downgrade(self) as _;
+        self.mailbox_of(shard).write((shard, deadline), bytes, append, rerouter).map_err(for_embedded)
+    }
+
     /// Answers a get whose row is in memory or in the page cache. It never waits, and is short enough for a core's
     /// thread. `None` = [`NodeAccess::post`] the request: it needs a reader or the core.
     #[allow(dead_code, reason = "for the gateway")]

@@ -36,12 +36,13 @@ use crate::access::mailbox::{Slot, Wait};
 use crate::access::once::Handle;
 use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
+use crate::access::writes;
 use crate::clock;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
 use crate::tls::Tls;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
+use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead, append_delete, append_put};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{
     Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
@@ -53,6 +54,9 @@ use std::fmt;
 use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+/// A put's command has at most this many bytes besides its key and value.
+const PLAIN_FIXED_BYTES: usize = 48;
 
 /// Whom a client talks to.
 #[derive(Clone)]
@@ -145,7 +149,7 @@ impl Client {
 
     /// Writes a value and returns its new version. Done when the value is durable on a majority and applied.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<u64, WriteError> {
-        Call::new(self.start_put(key.as_ref(), value.as_ref()), decide_unconditional)
+        self.put_or_delete(key.as_ref(), Some(value.as_ref()))
     }
 
     /// [`Client::put`] on this thread.
@@ -158,7 +162,7 @@ impl Client {
 
     /// Removes a key. It is no error if the key doesn't exist.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<u64, WriteError> {
-        Call::new(self.start_delete(key.as_ref()), decide_unconditional)
+        self.put_or_delete(key.as_ref(), None)
     }
 
     /// [`Client::delete`] on this thread.
@@ -367,14 +371,29 @@ impl Client {
         clock::now().saturating_add(u64::try_from(self.timeout.as_nanos()).unwrap_or(u64::MAX))
     }
 
-    fn start_put(&self, key: &[u8], value: &[u8]) -> Result<Wait, WriteError> {
+    /// A short write to the node in this process is encoded straight into its core's mailbox.
+    fn put_or_delete(&self, key: &[u8], value: Option<&[u8]>) -> Call<u64, WriteError> {
         let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, RoutingKey::Inside, || encode_put(range_epoch, key, value))
-    }
-
-    fn start_delete(&self, key: &[u8]) -> Result<Wait, WriteError> {
-        let (shard, range_epoch) = self.locate(key);
-        self.start_write(shard, RoutingKey::Inside, || encode_delete(range_epoch, key))
+        let bytes = PLAIN_FIXED_BYTES + key.len() + value.map_or(0, <[u8]>::len);
+        if let (Backend::Node(node), None) = (&self.backend, &self.once)
+            && !key.is_empty()
+            && bytes <= writes::COMMAND_BYTES_MAX
+        {
+            let append = |buffer: &mut Vec<u8>| {
+                let appended = match value {
+                    Some(value) => append_put(buffer, range_epoch, key, value),
+                    None => append_delete(buffer, range_epoch, key),
+                };
+                appended.expect("a short write with a key breaks no limit");
+            };
+            let started = node.write(shard, self.deadline(), bytes, append);
+            return Call::shared(started.map_err(WriteError::from_refusal), decide_unconditional);
+        }
+        let command = || match value {
+            Some(value) => encode_put(range_epoch, key, value),
+            None => encode_delete(range_epoch, key),
+        };
+        Call::new(self.start_write(shard, RoutingKey::Inside, command), decide_unconditional)
     }
 
     fn start_batch(&self, batch: &WriteBatch) -> Result<Wait, WriteError> {

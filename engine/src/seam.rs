@@ -17,7 +17,7 @@ use crate::meta::MetaRequest;
 use crate::seam::disk::{DiskCalls, DiskResult, OpId};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Request, RequestId};
+use floe_shard::request::{Answer, Refusal, Request, RequestId};
 use floe_shard::{CoreAddr, Half, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::fmt;
@@ -26,7 +26,8 @@ use std::sync::Arc;
 /// Something that happened to a core.
 #[derive(Debug)]
 pub enum Input {
-    /// A client of this node asks for something. The answer comes as `Effects::answers` with this id.
+    /// A client of this node asks for something. It comes back in `Effects::answers` or
+    /// `Effects::misrouted`, with this id.
     Request {
         /// The driver's number for it; never reused while unanswered.
         id: RequestId,
@@ -179,6 +180,8 @@ pub struct Effects {
     pub urgent_sends: Vec<(CoreAddr, OutFrame)>,
     /// Answers for this node's clients.
     pub answers: Vec<(RequestId, Answer)>,
+    /// Their requests that took an outdated route.
+    pub misrouted: Vec<(RequestId, Misrouted)>,
     /// What came of their meta requests.
     pub replies: Vec<(RequestId, MetaResult)>,
     /// Messages for other cores of this node.
@@ -187,6 +190,17 @@ pub struct Effects {
     pub disconnects: Vec<(CoreAddr, DisconnectReason)>,
     /// What the node must know.
     pub events: Vec<Event>,
+}
+
+/// A request that is handed back with its refusal, so that its caller needn't keep a copy for another try.
+#[derive(Debug)]
+pub struct Misrouted {
+    /// What was asked.
+    pub request: Request,
+    /// When the caller stops waiting.
+    pub deadline: Nanos,
+    /// [`Refusal::WrongEpoch`] or [`Refusal::NoSuchShard`].
+    pub refusal: Refusal,
 }
 
 /// Why a connection is to be closed.

@@ -2,11 +2,12 @@
 //! caller waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
 
 use super::mailbox::Slot;
-use super::routed_request::RoutedRequest;
+use super::routed_request::{RoutedRequest, RoutingKey};
 use super::routing_table::{Position, RoutingTable};
 use crate::clock;
 use crate::control::MetaResult;
 use crate::meta::MetaRequest;
+use crate::seam::Misrouted;
 use floe_raft::Nanos;
 use floe_shard::{Answer, Refusal, Request};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -40,6 +41,20 @@ pub(crate) fn start(
     done: impl FnOnce(Answer) + Send + 'static,
 ) -> Result<(), Refusal> {
     Run { sink: Arc::downgrade(sink), routed_request, done }.send(sink).map_err(|(refusal, _)| refusal)
+}
+
+/// Takes over a request that was sent without a [`RoutedRequest`], and has come back.
+pub(crate) trait Rerouter: Send + Sync {
+    /// Routes the request anew by the keys in it. `done` gets the outcome.
+    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Answer) + Send>);
+}
+
+impl<W: RequestSink> Rerouter for W {
+    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Answer) + Send>) {
+        let Misrouted { request, deadline, refusal } = misrouted;
+        let routed_request = RoutedRequest::new(request, RoutingKey::Inside, deadline);
+        Run { sink: Arc::downgrade(&self), routed_request, done }.on_answer(Answer::Refused(refusal));
+    }
 }
 
 struct Run<W, F> {

@@ -70,6 +70,13 @@ pub struct Arrival {
     is_write: bool,
 }
 
+impl Arrival {
+    /// That of the request which came in with this one, `places` behind it.
+    pub fn behind(self, places: u32) -> Self {
+        Self { writes: self.writes + u64::from(places), ..self }
+    }
+}
+
 /// The core's side of admission control: measures the core's rate, and sets the load shedder's budget.
 #[derive(Default)]
 pub struct AdmissionController {
@@ -88,10 +95,11 @@ pub struct AdmissionController {
 }
 
 impl AdmissionController {
-    /// The core takes a request in.
-    pub fn on_request(&mut self, now: Nanos, is_write: bool) -> Arrival {
-        self.arrived += u64::from(is_write);
-        Arrival { at: now, writes: self.arrived, is_write }
+    /// The core takes a request in, or several writes. Returns the arrival of the first.
+    pub fn on_requests(&mut self, now: Nanos, writes: usize) -> Arrival {
+        let first = Arrival { at: now, writes: self.arrived + 1, is_write: writes > 0 };
+        self.arrived += writes as u64;
+        first
     }
 
     /// A request was done. Only writes count.
@@ -179,7 +187,7 @@ mod tests {
             for _ in 0..ms {
                 for _ in (0..offered_per_ms).filter(|_| self.load_shedder.enter()) {
                     match self.queue.len() < BOUND {
-                        true => self.queue.push_back(self.keeper.on_request(self.now, true)),
+                        true => self.queue.push_back(self.keeper.on_requests(self.now, 1)),
                         false => self.keeper.on_bound_reached(self.now),
                     }
                 }
@@ -212,7 +220,7 @@ mod tests {
         core.run(2_000, 10 * CAPACITY);
         core.queue.clear();
         while core.load_shedder.enter() {
-            core.keeper.on_request(core.now, true);
+            core.keeper.on_requests(core.now, 1);
         }
         core.run(300, CAPACITY);
         assert_eq!(core.run(100, CAPACITY).0, 100 * CAPACITY);

@@ -1,30 +1,47 @@
-//! How callers' threads hand requests to a core and wait for the answers.
+//! How callers' threads hand requests to a core.
 //!
-//! A [`Mailbox`] is bounded and lock-free on the way in. A core that is about to sleep says so;
-//! whoever posts then wakes it, once per batch and not once per item. An answer travels back through
-//! a [`Slot`], which is a plain future and can be waited for without any executor.
+//! A [`Mailbox`] is one bounded queue, so the core takes requests in the order in which they came. A short put is
+//! encoded straight into the [`Writes`] at the queue's end, under the queue's lock. Any other request is a [`Post`].
+//!
+//! A core that is about to sleep says so. Whoever then posts into an empty queue wakes it.
+
+pub use super::slot::{Outcome, Slot, Wait};
 
 use super::client_poller::PollerLoan;
+use super::completions::{Completion, PLACES, Places};
+use super::dispatch::Rerouter;
 use super::load_shedder::LoadShedder;
-use crate::clock;
+use super::writes::Writes;
 use crate::config::core_tuning::CoreTuning;
 use crate::control::{ControlError, MetaResult};
 use crate::meta::MetaRequest;
-use crate::seam::CoreMessage;
+use crate::seam::{CoreMessage, Misrouted};
 use crate::tls::Cipher;
-use crossbeam_queue::{ArrayQueue, SegQueue};
+use crossbeam_queue::SegQueue;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request, UnknownReason};
-use floe_shard::{CoreAddr, ShardStatus};
-use parking_lot::{Condvar, Mutex};
-use std::future::Future;
+use floe_shard::request::{Answer, BusyReason, Refusal, Request};
+use floe_shard::{CoreAddr, ShardId, ShardStatus};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::Sender;
-use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+/// From this many requests in a turn on, a new group of writes is expected to fill.
+const BUSY_FROM: usize = 8;
+
+/// Whoever gets the answers to requests. Each request has a place there.
+pub trait Recipient: Send + Sync {
+    /// Takes an answer. This runs on a core's thread, so it must be quick.
+    fn receive(&self, place: u32, answer: Answer);
+
+    /// Takes a request back that took an outdated route.
+    fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
+        self.receive(place, Answer::Refused(misrouted.refusal));
+    }
+}
 
 /// A caller's request.
 pub struct Post {
@@ -37,6 +54,36 @@ pub struct Post {
     pub park_until: Nanos,
     /// Where the answer goes.
     pub slot: Arc<Slot>,
+}
+
+/// What a core takes from its mailbox.
+pub enum Posting {
+    /// One request.
+    One(Post),
+    /// Short writes.
+    Writes(Writes),
+}
+
+impl Posting {
+    /// How many requests it has.
+    pub fn count(&self) -> usize {
+        if let Self::Writes(writes) = self { writes.count() } else { 1 }
+    }
+
+    /// Whether its requests are writes.
+    pub fn is_write(&self) -> bool {
+        matches!(self, Self::Writes(_) | Self::One(Post { request: Request::Write { .. }, .. }))
+    }
+
+    /// Keeps the first `count` requests, and refuses the others. `None` = none is left.
+    pub fn keep(mut self, count: usize, refusal: &Refusal) -> Option<Self> {
+        match &mut self {
+            Self::One(post) if count == 0 => post.slot.answer(Answer::Refused(refusal.clone())),
+            Self::One(_) => {}
+            Self::Writes(writes) => writes.refuse_from(count, refusal),
+        }
+        (count > 0).then_some(self)
+    }
 }
 
 /// The slot of a meta request in a core's hands. Dropping it tells the caller that the core has stopped, unless the
@@ -110,14 +157,25 @@ pub enum Control {
     Shutdown,
 }
 
+#[derive(Default)]
+struct Queue {
+    postings: VecDeque<Posting>,
+    places: Places,
+    /// How many requests the core took last.
+    taken: usize,
+}
+
 /// The way into one core.
 pub struct Mailbox {
     /// Refuses writes while the core is overloaded.
     pub load_shedder: LoadShedder,
-    posts: ArrayQueue<Post>,
+    queue: Mutex<Queue>,
+    capacity: usize,
+    /// Requests in the queue. It changes only under the queue's lock, as `closed` does.
+    len: AtomicUsize,
+    closed: AtomicBool,
     control: SegQueue<Control>,
     asleep: AtomicBool,
-    closed: AtomicBool,
     waker: Mutex<Option<Waker>>,
 }
 
@@ -126,10 +184,12 @@ impl Mailbox {
     pub fn new(capacity: usize) -> Self {
         Self {
             load_shedder: LoadShedder::new(),
-            posts: ArrayQueue::new(capacity),
+            queue: Mutex::default(),
+            capacity,
+            len: AtomicUsize::new(0),
+            closed: AtomicBool::new(false),
             control: SegQueue::new(),
             asleep: AtomicBool::new(false),
-            closed: AtomicBool::new(false),
             waker: Mutex::new(None),
         }
     }
@@ -139,19 +199,91 @@ impl Mailbox {
     /// # Errors
     /// The mailbox is full or the core is overloaded (`Busy`), or the mailbox is closed (`Unavailable`).
     pub fn post(&self, post: Post) -> Result<(), Refusal> {
-        if self.closed.load(Ordering::Acquire) {
+        let posting = Posting::One(post);
+        self.admit_write_if(posting.is_write())?;
+        self.push(posting).map_err(|(refusal, _)| refusal)
+    }
+
+    /// Hands a write in whose command `append` encodes, in about `bytes`.
+    ///
+    /// # Errors
+    /// As [`Mailbox::post`].
+    pub(crate) fn write(
+        &self,
+        (shard, deadline): (ShardId, Nanos),
+        bytes: usize,
+        append: impl FnOnce(&mut Vec<u8>),
+        rerouter: impl FnOnce() -> Weak<dyn Rerouter>,
+    ) -> Result<Completion, Refusal> {
+        self.admit_write_if(true)?;
+        let mut guard = self.lock_for(1)?;
+        let queue = &mut *guard;
+        let completion = queue.places.next(deadline, rerouter);
+        let (block, place) = (completion.block(), completion.place());
+        match queue.postings.back_mut() {
+            Some(Posting::Writes(writes))
+                if std::ptr::addr_eq(&*writes.recipient, &**block) && !writes.is_full() =>
+            {
+                writes.push_with(shard, deadline, append);
+            }
+            _ => {
+                let mut writes = Writes::new(block.clone(), place, Nanos::MAX);
+                let is_busy = queue.taken.max(self.len()) >= BUSY_FROM;
+                writes.reserve(if is_busy { PLACES - place as usize } else { 1 }, bytes);
+                writes.push_with(shard, deadline, append);
+                queue.postings.push_back(Posting::Writes(writes));
+            }
+        }
+        self.count_in(guard, 1);
+        Ok(completion)
+    }
+
+    /// Hands writes in. Their recipient gets the refusals of [`Mailbox::post`].
+    pub(crate) fn post_writes(&self, writes: Writes) {
+        let fitting = writes.count().min(self.capacity.saturating_sub(self.len()));
+        let admitted = (0..fitting).filter(|_| self.admit_write_if(true).is_ok()).count();
+        if let Some(posting) = Posting::Writes(writes).keep(admitted, &Refusal::Busy(BusyReason::Requests))
+            && let Err((refusal, posting)) = self.push(posting)
+        {
+            posting.keep(0, &refusal);
+        }
+    }
+
+    fn admit_write_if(&self, is_write: bool) -> Result<(), Refusal> {
+        let is_shed = is_write && !self.is_closed() && !self.load_shedder.enter();
+        if is_shed { Err(Refusal::Busy(BusyReason::Requests)) } else { Ok(()) }
+    }
+
+    #[allow(clippy::result_large_err, reason = "a refused posting is handed back")]
+    fn push(&self, posting: Posting) -> Result<(), (Refusal, Posting)> {
+        let count = posting.count();
+        match self.lock_for(count) {
+            Ok(mut queue) => {
+                queue.postings.push_back(posting);
+                self.count_in(queue, count);
+                Ok(())
+            }
+            Err(refusal) => Err((refusal, posting)),
+        }
+    }
+
+    /// Locks the queue, if so many more requests may come in.
+    fn lock_for(&self, count: usize) -> Result<MutexGuard<'_, Queue>, Refusal> {
+        let queue = self.queue.lock();
+        if self.is_closed() {
             return Err(Refusal::Unavailable { reason: "the node has shut down".into() });
         }
-        if matches!(post.request, Request::Write { .. }) && !self.load_shedder.enter() {
-            return Err(Refusal::Busy(BusyReason::Requests));
+        if self.len() + count > self.capacity { Err(Refusal::Busy(BusyReason::Requests)) } else { Ok(queue) }
+    }
+
+    /// Unlocks the queue after requests were added. A core doesn't fall asleep while any wait.
+    fn count_in(&self, queue: MutexGuard<'_, Queue>, count: usize) {
+        let before = self.len();
+        self.len.store(before + count, Ordering::Relaxed);
+        drop(queue);
+        if before == 0 {
+            self.wake();
         }
-        self.posts.push(post).map_err(|_| Refusal::Busy(BusyReason::Requests))?;
-        self.wake();
-        if self.is_closed() {
-            // The mailbox was closed in between, and the core may have looked for the last time already.
-            self.refuse_posts();
-        }
-        Ok(())
     }
 
     /// Hands a meta request in. As many of them may wait as requests to shards.
@@ -162,7 +294,7 @@ impl Mailbox {
         park_until: Nanos,
         slot: Arc<Slot<MetaResult>>,
     ) {
-        if self.control.len() >= self.posts.capacity() {
+        if self.control.len() >= self.capacity {
             return slot.answer(Err(ControlError::Unanswered(BusyReason::Requests.to_string())));
         }
         self.control(Control::Meta { request: Arc::new(request), deadline, park_until, asker: Asker(slot) });
@@ -175,15 +307,15 @@ impl Mailbox {
 
     /// Whether no further request fits.
     pub fn is_full(&self) -> bool {
-        self.posts.is_full()
+        self.len() >= self.capacity
     }
 
     /// Refuses all requests that still wait in a closed mailbox.
     pub fn refuse_posts(&self) {
-        while let Some(post) = self.take_post() {
-            let reason = "the core has stopped".to_owned();
-            post.slot.answer(Answer::Refused(Refusal::Unavailable { reason }));
-        }
+        let (mut postings, reason) = (Vec::new(), "the core has stopped".to_owned());
+        self.take(usize::MAX, &mut postings);
+        let refusal = Refusal::Unavailable { reason };
+        postings.into_iter().for_each(|posting| drop(posting.keep(0, &refusal)));
     }
 
     /// Hands in something that isn't a request. A closed mailbox drops it.
@@ -193,9 +325,30 @@ impl Mailbox {
         while self.is_closed() && self.take_control().is_some() {}
     }
 
-    /// The core takes its next request.
+    /// The core takes what waits, until it has `count` requests or a few more.
+    pub fn take(&self, count: usize, postings: &mut Vec<Posting>) {
+        if self.len() == 0 {
+            return;
+        }
+        let (mut queue, mut taken) = (self.queue.lock(), 0);
+        while taken < count
+            && let Some(posting) = queue.postings.pop_front()
+        {
+            taken += posting.count();
+            postings.push(posting);
+        }
+        queue.taken = taken;
+        self.len.store(self.len() - taken, Ordering::Relaxed);
+    }
+
+    /// Takes the next request, if it came by [`Mailbox::post`].
     pub fn take_post(&self) -> Option<Post> {
-        self.posts.pop()
+        let mut queue = self.queue.lock();
+        let Posting::One(post) = queue.postings.pop_front_if(|next| matches!(next, Posting::One(_)))? else {
+            return None;
+        };
+        self.len.store(self.len() - 1, Ordering::Relaxed);
+        Some(post)
     }
 
     /// The core takes its next control message.
@@ -205,16 +358,17 @@ impl Mailbox {
 
     /// Requests that wait.
     pub fn len(&self) -> usize {
-        self.posts.len()
+        self.len.load(Ordering::Relaxed)
     }
 
     /// Whether nothing at all waits.
     pub fn is_empty(&self) -> bool {
-        self.posts.is_empty() && self.control.is_empty()
+        self.len() == 0 && self.control.is_empty()
     }
 
     /// Refuses requests from now on. Those that are already in can still be taken.
     pub fn close(&self) {
+        let _queue = self.queue.lock();
         self.closed.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
     }
@@ -266,150 +420,5 @@ impl Mailbox {
                 waker.wake();
             }
         }
-    }
-}
-
-/// What can arrive in a [`Slot`].
-pub trait Outcome {
-    /// What a caller gets if nothing has arrived in time.
-    fn timed_out() -> Self;
-}
-
-impl Outcome for Answer {
-    fn timed_out() -> Self {
-        Self::Unknown(UnknownReason::DeadlinePassed)
-    }
-}
-
-impl Outcome for MetaResult {
-    fn timed_out() -> Self {
-        Err(ControlError::Unanswered(ControlError::NO_LEADER.into()))
-    }
-}
-
-enum SlotState<A> {
-    Empty,
-    Waiting(Waker),
-    /// Nobody waits: this is called with the answer.
-    Calls(Box<dyn FnOnce(A) + Send>),
-    Answered(A),
-    Taken,
-}
-
-/// Where one answer arrives.
-pub struct Slot<A = Answer> {
-    state: Mutex<SlotState<A>>,
-    arrived: Condvar,
-}
-
-impl<A: Outcome> Slot<A> {
-    /// An empty slot.
-    pub fn new() -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(SlotState::Empty), arrived: Condvar::new() })
-    }
-
-    /// A slot that nobody waits for. `call` gets the answer on the thread that brings it, so it must be quick.
-    pub fn calling(call: Box<dyn FnOnce(A) + Send>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(SlotState::Calls(call)), arrived: Condvar::new() })
-    }
-
-    /// Puts the answer in and wakes the waiter. Only the first answer counts.
-    pub fn answer(&self, answer: A) {
-        let mut state = self.state.lock();
-        let waker = match std::mem::replace(&mut *state, SlotState::Taken) {
-            before @ (SlotState::Answered(_) | SlotState::Taken) => {
-                *state = before;
-                return;
-            }
-            SlotState::Calls(call) => {
-                drop(state);
-                return call(answer);
-            }
-            SlotState::Waiting(waker) => Some(waker),
-            SlotState::Empty => None,
-        };
-        *state = SlotState::Answered(answer);
-        drop(state);
-        self.arrived.notify_one();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    /// Waits on this thread, without an executor, until `until` by [`crate::clock::now`] at the latest. If no answer
-    /// has come by then, the outcome of the request isn't known, and this returns [`Outcome::timed_out`].
-    pub fn wait(&self, until: Nanos) -> A {
-        let mut state = self.state.lock();
-        loop {
-            match std::mem::replace(&mut *state, SlotState::Taken) {
-                SlotState::Answered(answer) => return answer,
-                other => *state = other,
-            }
-            let left = until.saturating_sub(clock::now());
-            if left == 0 {
-                return A::timed_out();
-            }
-            self.arrived.wait_for(&mut state, Duration::from_nanos(left));
-        }
-    }
-
-    fn poll(&self, waker: &Waker) -> Poll<A> {
-        let mut state = self.state.lock();
-        match std::mem::replace(&mut *state, SlotState::Taken) {
-            SlotState::Answered(answer) => Poll::Ready(answer),
-            SlotState::Waiting(old) if old.will_wake(waker) => {
-                *state = SlotState::Waiting(old);
-                Poll::Pending
-            }
-            SlotState::Empty | SlotState::Waiting(_) => {
-                *state = SlotState::Waiting(waker.clone());
-                Poll::Pending
-            }
-            SlotState::Taken | SlotState::Calls(_) => {
-                panic!("an answer is awaited that was taken, or that nobody waits for")
-            }
-        }
-    }
-}
-
-/// How long a thread waits beyond the deadline of its request: the core answers at the deadline and knows more about
-/// the outcome, but it may be late, or hang.
-const GRACE_NS: Nanos = 1_000_000_000;
-
-/// Waits for a slot's answer. Dropping it abandons the wait, not the command.
-pub struct Wait<A = Answer> {
-    /// Where the answer arrives.
-    pub slot: Arc<Slot<A>>,
-    /// The request's deadline.
-    pub deadline: Nanos,
-}
-
-impl<A: Outcome> Wait<A> {
-    /// Waits on this thread: for the core's answer, or, should it never come, until a second after the deadline.
-    pub fn wait(&self) -> A {
-        self.slot.wait(self.deadline.saturating_add(GRACE_NS))
-    }
-}
-
-impl<A: Outcome> Future for Wait<A> {
-    type Output = A;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<A> {
-        self.slot.poll(context.waker())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_thread_waits_for_a_core_that_hangs_until_the_deadline_and_a_grace_and_no_longer() {
-        let (slot, deadline) = (Slot::new(), clock::now());
-        let unknown = Answer::Unknown(UnknownReason::DeadlinePassed);
-        assert_eq!(Wait { slot: slot.clone(), deadline }.wait(), unknown, "nobody answers");
-        assert!(clock::now() >= deadline + GRACE_NS, "the core may be late");
-        slot.answer(Answer::Done);
-        assert_eq!(Wait { slot, deadline }.wait(), Answer::Done, "what is there is taken at any time");
     }
 }

@@ -1,5 +1,6 @@
 //! A call under way: a plain future, which can also be waited for without an executor.
 
+use crate::access::completions::Completion;
 use crate::access::mailbox::Wait;
 use crate::control::MetaResult;
 use floe_shard::request::Answer;
@@ -17,7 +18,9 @@ pub struct Call<T, E> {
 enum State<T, E> {
     /// The outcome is known: the call could not even begin, or was done on this thread.
     Known(Result<T, E>),
-    /// A shard will answer.
+    /// A shard will answer, in a place among those of other calls.
+    Shares(Completion, fn(Answer) -> Result<T, E>),
+    /// A shard will answer, in a slot.
     Waits(Wait, fn(Answer) -> Result<T, E>),
     /// The placement driver will reply.
     Asks(Wait<MetaResult>, fn(MetaResult) -> Result<T, E>),
@@ -29,6 +32,14 @@ impl<T, E> Call<T, E> {
     pub(crate) fn new(started: Result<Wait, E>, decide: fn(Answer) -> Result<T, E>) -> Self {
         let state = match started {
             Ok(wait) => State::Waits(wait, decide),
+            Err(error) => State::Known(Err(error)),
+        };
+        Self { state }
+    }
+
+    pub(crate) fn shared(started: Result<Completion, E>, decide: fn(Answer) -> Result<T, E>) -> Self {
+        let state = match started {
+            Ok(completion) => State::Shares(completion, decide),
             Err(error) => State::Known(Err(error)),
         };
         Self { state }
@@ -53,6 +64,7 @@ impl<T, E> Call<T, E> {
     pub fn wait(self) -> Result<T, E> {
         match self.state {
             State::Known(outcome) => outcome,
+            State::Shares(completion, decide) => decide(completion.wait()),
             State::Waits(wait, decide) => decide(wait.wait()),
             State::Asks(wait, decide) => decide(wait.wait()),
             State::Taken => panic!("a call is awaited again after it was done"),
@@ -106,6 +118,7 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.state {
+            State::Shares(completion, decide) => return completion.poll(context.waker()).map(*decide),
             State::Waits(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
             State::Asks(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
             State::Known(_) | State::Taken => {}

@@ -8,10 +8,10 @@
 use super::CoreSetup;
 use super::background::{Background, NameChange};
 use super::backlog::Backlog;
-use super::requests::Requests;
+use super::requests::{Group, Requests};
 use crate::access::client_poller::PollerLoan;
 use crate::access::load_shedder::AdmissionController;
-use crate::access::mailbox::{Asker, Control, Mailbox, PeerSocket, Post};
+use crate::access::mailbox::{Asker, Control, Mailbox, PeerSocket, Post, Posting};
 use crate::clock;
 use crate::config::core_tuning::CoreTuning;
 use crate::metrics::CoreMetrics;
@@ -51,6 +51,8 @@ pub(super) struct CoreHost {
     askers: BTreeMap<RequestId, Asker>,
     admission: AdmissionController,
     backlog: Backlog,
+    /// Empty between turns.
+    postings: Vec<Posting>,
     worker: Worker,
     /// Requests taken in one turn.
     posts_max: usize,
@@ -86,6 +88,7 @@ impl CoreHost {
             askers: BTreeMap::new(),
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
+            postings: Vec::new(),
             worker,
             posts_max: CoreTuning::default().turn_requests_max,
             asked: VecDeque::new(),
@@ -107,7 +110,7 @@ impl CoreHost {
         }
     }
 
-    /// Takes everything that waits, but at most `posts_max` requests.
+    /// Takes everything that waits, but only about `posts_max` requests.
     pub(super) fn collect(&mut self) -> Collected {
         let mut collected = Collected::default();
         while let Some(done) = self.background.take_done() {
@@ -153,10 +156,10 @@ impl CoreHost {
             self.admission.on_bound_reached(now);
         }
         self.backlog.release(self.worker_room(), &mut self.inputs);
-        for _ in 0..self.posts_max {
-            let Some(post) = self.mailbox.take_post() else { break };
-            self.on_post(now, post);
-        }
+        let mut postings = std::mem::take(&mut self.postings);
+        self.mailbox.take(self.posts_max, &mut postings);
+        postings.drain(..).for_each(|posting| self.on_posting(now, posting));
+        self.postings = postings;
         collected
     }
 
@@ -177,20 +180,46 @@ impl CoreHost {
         }
     }
 
-    fn on_post(&mut self, now: Nanos, post: Post) {
-        let Post { request, deadline, park_until, slot } = post;
-        let (is_write, bytes) = (matches!(request, Request::Write { .. }), request.size());
-        if self.requests.is_full() || is_write && self.backlog.is_full() {
+    fn on_posting(&mut self, now: Nanos, posting: Posting) {
+        let (offered, is_write) = (posting.count(), posting.is_write());
+        let count = if is_write && self.backlog.is_full() { 0 } else { offered.min(self.requests.room()) };
+        if count < offered {
             self.admission.on_bound_reached(now);
-            self.metrics.busy.fetch_add(1, Ordering::Relaxed);
-            return slot.answer(Answer::Refused(Refusal::Busy(BusyReason::Requests)));
+            self.metrics.busy.fetch_add((offered - count) as u64, Ordering::Relaxed);
         }
-        let arrival = self.admission.on_request(now, is_write);
-        let id = self.requests.insert(arrival, &request, slot).expect("the table isn't full");
-        let input = Input::Request { id, deadline, park_until, request };
-        match is_write {
-            true => self.backlog.pass(input, bytes, &mut self.inputs),
-            false => self.inputs.push(input),
+        let Some(posting) = posting.keep(count, &Refusal::Busy(BusyReason::Requests)) else { return };
+        let arrival = self.admission.on_requests(now, if is_write { count } else { 0 });
+        match posting {
+            Posting::One(Post { request, deadline, park_until, slot }) => {
+                let changes_something = !matches!(request, Request::Read { .. });
+                let group = Group { recipient: slot, first: 0, changes_something, arrival };
+                self.admit(group, park_until, [(request, deadline)].into_iter());
+            }
+            Posting::Writes(writes) => {
+                let (first, park_until) = (writes.first, writes.park_until);
+                let (recipient, requests) = writes.unpack();
+                self.admit(
+                    Group { recipient, first, changes_something: true, arrival },
+                    park_until,
+                    requests,
+                );
+            }
+        }
+    }
+
+    fn admit(
+        &mut self,
+        group: Group,
+        park_until: Nanos,
+        requests: impl ExactSizeIterator<Item = (Request, Nanos)>,
+    ) {
+        for (id, (request, deadline)) in self.requests.insert(group, requests.len()).zip(requests) {
+            let (is_write, bytes) = (matches!(request, Request::Write { .. }), request.size());
+            let input = Input::Request { id, deadline, park_until, request };
+            match is_write {
+                true => self.backlog.pass(input, bytes, &mut self.inputs),
+                false => self.inputs.push(input),
+            }
         }
     }
 
@@ -304,6 +333,9 @@ impl CoreHost {
         self.adjust_admission();
         for (id, answer) in self.effects.answers.drain(..) {
             self.requests.answer(id, answer);
+        }
+        for (id, misrouted) in self.effects.misrouted.drain(..) {
+            self.requests.reroute(id, misrouted);
         }
         for (id, reply) in self.effects.replies.drain(..) {
             if let Some(asker) = self.askers.remove(&id) {

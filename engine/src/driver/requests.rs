@@ -1,94 +1,121 @@
-//! Callers that wait for an answer of their core.
+//! Callers that wait for an answer of their core. Requests that came in together share one entry, with a bit for each.
 
 use crate::access::load_shedder::Arrival;
-use crate::access::mailbox::Slot;
-use floe_shard::request::{Answer, Refusal, Request, RequestId, UnknownReason};
+use crate::access::mailbox::Recipient;
+use crate::access::writes::WRITES_MAX;
+use crate::seam::Misrouted;
+use floe_shard::request::{Answer, Refusal, RequestId, UnknownReason};
 use std::sync::Arc;
+
+/// The low bits of an id count the requests of a group.
+const OFFSET_BITS: u32 = WRITES_MAX.ilog2();
+/// The bits above them name the group's entry. The upper half of the id is the entry's round.
+const ENTRIES_MAX: usize = 1 << (u32::BITS - OFFSET_BITS);
+
+/// Requests whose answers go to consecutive places of one recipient.
+pub(super) struct Group {
+    pub(super) recipient: Arc<dyn Recipient>,
+    pub(super) first: u32,
+    pub(super) changes_something: bool,
+    /// That of the first request.
+    pub(super) arrival: Arrival,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// Part of the id, so that a second answer to an old request can't reach a new one.
+    round: u32,
+    /// A bit for each request without an answer.
+    waiting: u64,
+    group: Option<Group>,
+}
 
 /// The callers of one core. When it is dropped, on a panic too, everybody who still waits is answered.
 pub(super) struct Requests {
-    places: Vec<Place>,
-    free: Vec<u32>,
-    waiting_max: usize,
-}
-
-struct Place {
-    /// Part of the id, so that a second answer to an old request can't reach a new one.
-    round: u32,
-    waiting: Option<Waiting>,
-}
-
-struct Waiting {
-    slot: Arc<Slot>,
-    changes_something: bool,
-    arrival: Arrival,
+    entries: Vec<Entry>,
+    free: Vec<usize>,
+    len: usize,
+    len_max: usize,
 }
 
 impl Requests {
-    pub(super) fn new(waiting_max: usize) -> Self {
-        Self { places: Vec::new(), free: Vec::new(), waiting_max }
+    pub(super) fn new(len_max: usize) -> Self {
+        Self { entries: Vec::new(), free: Vec::new(), len: 0, len_max: len_max.min(ENTRIES_MAX) }
     }
 
-    /// A number for a request; `None` if too many wait already.
-    pub(super) fn insert(
-        &mut self,
-        arrival: Arrival,
-        request: &Request,
-        slot: Arc<Slot>,
-    ) -> Option<RequestId> {
-        let at = match self.free.pop() {
-            Some(at) => at,
-            None if self.places.len() < self.waiting_max => {
-                self.places.push(Place { round: 0, waiting: None });
-                u32::try_from(self.places.len() - 1).expect("far fewer than 2^32 callers fit in memory")
-            }
-            None => return None,
-        };
-        let place = &mut self.places[at as usize];
-        place.waiting =
-            Some(Waiting { slot, arrival, changes_something: !matches!(request, Request::Read { .. }) });
-        Some(RequestId(u64::from(place.round) << 32 | u64::from(at)))
+    /// Adds a group of `count` requests, and returns their ids.
+    pub(super) fn insert(&mut self, group: Group, count: usize) -> impl Iterator<Item = RequestId> + use<> {
+        assert!((1..=WRITES_MAX.min(self.room())).contains(&count), "{count} requests don't fit");
+        let at = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(Entry::default());
+            self.entries.len() - 1
+        });
+        let entry = &mut self.entries[at];
+        (entry.group, entry.waiting) = (Some(group), u64::MAX >> (WRITES_MAX - count));
+        self.len += count;
+        let first = u64::from(entry.round) << u32::BITS | (at as u64) << OFFSET_BITS;
+        (0..count as u64).map(move |offset| RequestId(first + offset))
+    }
+
+    /// The entry of a request that waits, its group, and the request's offset in that.
+    fn find(&self, RequestId(id): RequestId) -> Option<(usize, &Group, u32)> {
+        let (at, offset) = ((id as u32 >> OFFSET_BITS) as usize, id as u32 % WRITES_MAX as u32);
+        let entry = self.entries.get(at)?;
+        let waits = u64::from(entry.round) == id >> u32::BITS && entry.waiting >> offset & 1 == 1;
+        Some((at, entry.group.as_ref().filter(|_| waits)?, offset))
     }
 
     /// How a request that waits came in.
     pub(super) fn arrival(&self, id: RequestId) -> Option<Arrival> {
-        Some(self.places.get(id.0 as u32 as usize)?.waiting.as_ref()?.arrival)
+        self.find(id).map(|(_, group, offset)| group.arrival.behind(offset))
     }
 
     /// Answers a request. An answer to one that was answered is dropped.
     pub(super) fn answer(&mut self, id: RequestId, answer: Answer) {
-        let at = id.0 as u32;
-        let place = self.places.get_mut(at as usize).filter(|place| place.round == (id.0 >> 32) as u32);
-        let Some((place, waiting)) = place.and_then(|place| {
-            let waiting = place.waiting.take()?;
-            Some((place, waiting))
-        }) else {
-            tracing::error!(id = id.0, "answer to a request that doesn't wait");
-            return;
-        };
-        place.round = place.round.wrapping_add(1);
-        self.free.push(at);
-        waiting.slot.answer(answer);
+        self.end(id, |recipient, place| recipient.receive(place, answer));
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.len() >= self.waiting_max
+    /// Hands a request back to its caller.
+    pub(super) fn reroute(&mut self, id: RequestId, misrouted: Misrouted) {
+        self.end(id, |recipient, place| Arc::clone(recipient).reroute(place, misrouted));
+    }
+
+    fn end(&mut self, id: RequestId, tell: impl FnOnce(&Arc<dyn Recipient>, u32)) {
+        let Some((at, group, offset)) = self.find(id) else {
+            return tracing::error!(id = id.0, "answer to a request that doesn't wait");
+        };
+        tell(&group.recipient, group.first + offset);
+        let entry = &mut self.entries[at];
+        entry.waiting &= !(1 << offset);
+        self.len -= 1;
+        if entry.waiting == 0 {
+            *entry = Entry { round: entry.round.wrapping_add(1), ..Entry::default() };
+            self.free.push(at);
+        }
+    }
+
+    /// How many more may wait.
+    pub(super) fn room(&self) -> usize {
+        self.len_max - self.len
     }
 
     /// How many wait.
     pub(super) fn len(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.len
     }
 }
 
 impl Drop for Requests {
     fn drop(&mut self) {
-        for waiting in self.places.iter_mut().filter_map(|place| place.waiting.take()) {
-            let reason = "the core has stopped".to_owned();
-            waiting.slot.answer(match waiting.changes_something {
+        for Entry { waiting, group, .. } in self.entries.drain(..) {
+            let Some(group) = group else { continue };
+            let answer = match group.changes_something {
                 true => Answer::Unknown(UnknownReason::ShuttingDown),
-                false => Answer::Refused(Refusal::Unavailable { reason }),
-            });
+                false => Answer::Refused(Refusal::Unavailable { reason: "the core has stopped".into() }),
+            };
+            for offset in (0..u64::BITS).filter(|offset| waiting >> offset & 1 == 1) {
+                group.recipient.receive(group.first + offset, answer.clone());
+            }
         }
     }
 }
@@ -96,46 +123,47 @@ impl Drop for Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
-    use floe_raft::Nanos;
-    use floe_shard::request::{Consistency, Query};
-    use floe_shard::{NodeId, ShardId};
+    use parking_lot::Mutex;
 
-    fn write() -> Request {
-        Request::Write { shard: ShardId(1), command: Bytes::new() }
+    #[derive(Default)]
+    struct Told(Mutex<Vec<(u32, Answer)>>);
+
+    impl Recipient for Told {
+        fn receive(&self, place: u32, answer: Answer) {
+            self.0.lock().push((place, answer));
+        }
     }
 
-    fn read() -> Request {
-        let query = Query::Get { key: Bytes::new() };
-        Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency: Consistency::ANY_AGE }
+    fn group(told: &Arc<Told>, first: u32, changes_something: bool) -> Group {
+        Group { recipient: told.clone(), first, changes_something, arrival: Arrival::default() }
     }
 
     #[test]
     fn nobody_waits_for_ever_for_a_core_that_is_gone() {
-        let (a, b) = (Slot::new(), Slot::new());
-        let c = Slot::new();
-        let mut requests = Requests::new(3);
-        requests.insert(Arrival::default(), &write(), Arc::clone(&a)).unwrap();
-        let transfer = Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
-        requests.insert(Arrival::default(), &transfer, Arc::clone(&b)).unwrap();
-        requests.insert(Arrival::default(), &read(), Arc::clone(&c)).unwrap();
-        assert!(requests.insert(Arrival::default(), &write(), Slot::new()).is_none());
+        let (told, mut requests) = (Arc::default(), Requests::new(WRITES_MAX + 1));
+        let writes = Vec::from_iter(requests.insert(group(&told, 100, true), WRITES_MAX));
+        assert_eq!(requests.insert(group(&told, 7, false), 1).count(), 1);
+        assert_eq!(requests.room(), 0);
+        writes[1..WRITES_MAX - 1].iter().for_each(|id| requests.answer(*id, Answer::Done));
+        told.0.lock().clear();
         drop(requests);
-        assert_eq!(a.wait(Nanos::MAX), Answer::Unknown(UnknownReason::ShuttingDown));
-        assert_eq!(b.wait(Nanos::MAX), Answer::Unknown(UnknownReason::ShuttingDown));
-        assert!(matches!(c.wait(Nanos::MAX), Answer::Refused(Refusal::Unavailable { .. })));
+        let unknown = Answer::Unknown(UnknownReason::ShuttingDown);
+        let refused = Answer::Refused(Refusal::Unavailable { reason: "the core has stopped".into() });
+        assert_eq!(*told.0.lock(), [(100, unknown.clone()), (163, unknown), (7, refused)]);
     }
 
     #[test]
-    fn a_second_answer_never_reaches_the_next_request() {
-        let mut requests = Requests::new(1);
-        let first = requests.insert(Arrival::default(), &write(), Slot::new()).unwrap();
-        requests.answer(first, Answer::Done);
-        let slot = Slot::new();
-        let second = requests.insert(Arrival::default(), &write(), Arc::clone(&slot)).unwrap();
-        requests.answer(first, Answer::Done);
+    fn a_second_answer_reaches_neither_its_caller_nor_the_next_request() {
+        let (told, mut requests) = (Arc::default(), Requests::new(2));
+        let first = Vec::from_iter(requests.insert(group(&told, 0, true), 2));
+        [first[1], first[1], first[0]].into_iter().for_each(|id| requests.answer(id, Answer::Done));
+        let second = requests.insert(group(&told, 5, true), 1).next().unwrap();
+        requests.answer(first[0], Answer::Done);
         assert_eq!(requests.len(), 1);
         requests.answer(second, Answer::Written { version: 7 });
-        assert_eq!(slot.wait(Nanos::MAX), Answer::Written { version: 7 });
+        assert_eq!(
+            *told.0.lock(),
+            [(1, Answer::Done), (0, Answer::Done), (5, Answer::Written { version: 7 })]
+        );
     }
 }

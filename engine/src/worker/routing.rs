@@ -7,11 +7,13 @@
 //! routed as a read of the meta shard is, and may be repeated as a read may.
 
 use crate::access::page_size;
+use crate::access::writes;
 use crate::codec::check_protocol;
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
 use crate::metrics::add;
-use crate::seam::Effects;
+use crate::seam::{Effects, Misrouted};
 use crate::worker::WorkerConfig;
+use bytes::Bytes;
 
 use crate::worker::core::Core;
 use crate::worker::requests::{Origin, Pending, Place, Task};
@@ -286,6 +288,13 @@ impl Core {
         if let Some(pending) = self.requests.get_mut(id) {
             pending.place = Place::Parked;
             self.parked.push(id);
+            // A write that may wait for seconds must not keep the buffer that it shares with others.
+            if let Task::Shard(Request::Write { command, .. }) = &mut pending.task
+                && command.len() <= writes::COMMAND_BYTES_MAX
+                && !command.is_unique()
+            {
+                *command = Bytes::copy_from_slice(command);
+            }
         }
     }
 
@@ -327,11 +336,17 @@ impl Core {
     }
 
     pub(crate) fn finish(&mut self, now: Nanos, id: RequestId, answer: Answer, effects: &mut Effects) {
-        if let Some(pending) = self.requests.remove(id) {
-            if !pending.task.is_meta() {
-                self.latencies.push(now.saturating_sub(pending.since));
-            }
-            self.deliver(pending.origin, &pending.task, answer, effects);
+        let Some(Pending { origin, deadline, since, task, .. }) = self.requests.remove(id) else { return };
+        if !task.is_meta() {
+            self.latencies.push(now.saturating_sub(since));
+        }
+        match (origin, task, answer) {
+            (
+                Origin::Local(id),
+                Task::Shard(request),
+                Answer::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
+            ) => effects.misrouted.push((id, Misrouted { request, deadline, refusal })),
+            (origin, task, answer) => self.deliver(origin, &task, answer, effects),
         }
     }
 

@@ -481,7 +481,8 @@ impl Cluster {
             }
             self.network.disconnect(now, me, peer);
         }
-        let answers: Vec<_> = effects.answers.drain(..).collect();
+        let misrouted = effects.misrouted.drain(..).map(|(id, it)| (id, floe::Answer::Refused(it.refusal)));
+        let answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         let replies: Vec<_> = effects.replies.drain(..).collect();
         let events: Vec<_> = effects.events.drain(..).collect();
         state.effects = effects;
