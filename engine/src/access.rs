@@ -36,7 +36,7 @@ use crate::control::{ControlError, MetaResult};
 use crate::error::NODE_STOPPED;
 use crate::meta::{ClusterState, MemberState, MetaRequest};
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, MemberChange, Query, Refusal, Request, Seat};
+use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
 use floe_shard::{NodeId, ShardId};
 use std::sync::Arc;
 
@@ -89,16 +89,6 @@ impl NodeAccess {
     ) -> Result<completions::Completion, Refusal> {
         let rerouter = || Arc::downgrade(self) as _;
         self.mailbox_of(shard).write((shard, deadline), bytes, append, rerouter).map_err(for_embedded)
-    }
-
-    /// Answers a get whose row is in memory or in the page cache. It never waits, and is short enough for a core's
-    /// thread. `None` = [`NodeAccess::post`] the request: it needs a reader or the core.
-    #[allow(dead_code, reason = "for the gateway")]
-    pub(crate) fn read_now(&self, request: &Request) -> Option<Answer> {
-        let Request::Read { shard, range_epoch, query: Query::Get { key }, consistency } = request else {
-            return None;
-        };
-        self.cells.get_now((*shard, *range_epoch), key, *consistency, clock::now).map(Answer::Value)
     }
 
     /// Answers a read on this thread, which may wait for the disk; `None` = ask the core.

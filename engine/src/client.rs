@@ -16,6 +16,7 @@ mod cluster;
 mod counting;
 mod execute;
 mod many;
+mod plain;
 mod ranges;
 pub mod remote;
 mod rows;
@@ -36,27 +37,21 @@ use crate::access::mailbox::{Slot, Wait};
 use crate::access::once::Handle;
 use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
-use crate::access::writes;
 use crate::clock;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
 use crate::tls::Tls;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead, append_delete, append_put};
+use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{
     Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
 };
-use floe_shard::{
-    CommandError, KEY_BYTES_MAX, NodeId, ShardId, WriteBatch, encode, encode_delete, encode_put,
-};
+use floe_shard::{CommandError, NodeId, ShardId, WriteBatch, encode};
 use std::fmt;
 use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-/// A put's command has at most this many bytes besides its key and value.
-const PLAIN_FIXED_BYTES: usize = 48;
 
 /// Whom a client talks to.
 #[derive(Clone)]
@@ -215,7 +210,7 @@ impl Client {
         let decide = |answer| Ok(decide_get(answer)?.map(|found| found.value));
         match self.get_here(key.as_ref()) {
             Some(found) => Call::known(value(found)),
-            None => Call::new(self.start_get(key.as_ref()), decide),
+            None => self.start_get(key.as_ref(), decide),
         }
     }
 
@@ -231,7 +226,7 @@ impl Client {
     pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Call<Option<Versioned>, ReadError> {
         match self.get_here(key.as_ref()) {
             Some(found) => Call::known(found),
-            None => Call::new(self.start_get(key.as_ref()), decide_get),
+            None => self.start_get(key.as_ref(), decide_get),
         }
     }
 
@@ -371,31 +366,6 @@ impl Client {
         clock::now().saturating_add(u64::try_from(self.timeout.as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// A short write to the node in this process is encoded straight into its core's mailbox.
-    fn put_or_delete(&self, key: &[u8], value: Option<&[u8]>) -> Call<u64, WriteError> {
-        let (shard, range_epoch) = self.locate(key);
-        let bytes = PLAIN_FIXED_BYTES + key.len() + value.map_or(0, <[u8]>::len);
-        if let (Backend::Node(node), None) = (&self.backend, &self.once)
-            && !key.is_empty()
-            && bytes <= writes::COMMAND_BYTES_MAX
-        {
-            let append = |buffer: &mut Vec<u8>| {
-                let appended = match value {
-                    Some(value) => append_put(buffer, range_epoch, key, value),
-                    None => append_delete(buffer, range_epoch, key),
-                };
-                appended.expect("a short write with a key breaks no limit");
-            };
-            let started = node.write(shard, self.deadline(), bytes, append);
-            return Call::shared(started.map_err(WriteError::from_refusal), decide_unconditional);
-        }
-        let command = || match value {
-            Some(value) => encode_put(range_epoch, key, value),
-            None => encode_delete(range_epoch, key),
-        };
-        Call::new(self.start_write(shard, RoutingKey::Inside, command), decide_unconditional)
-    }
-
     fn start_batch(&self, batch: &WriteBatch) -> Result<Wait, WriteError> {
         let first = batch.first_key().ok_or(CommandError::EmptyBatch)?;
         let descriptor = self.at_shard_of(first, Descriptor::clone);
@@ -452,18 +422,6 @@ impl Client {
         }
         let Backend::Node(shared) = &self.backend else { return None };
         shared.cells.get(self.locate(key), key, self.consistency, clock::now)
-    }
-
-    fn start_get(&self, key: &[u8]) -> Result<Wait, ReadError> {
-        match key.len() {
-            0 => return Err(CommandError::EmptyKey.into()),
-            len if len > KEY_BYTES_MAX => return Err(CommandError::KeyTooLong(len).into()),
-            _ => {}
-        }
-        let query = Query::Get { key: Bytes::copy_from_slice(key) };
-        let (shard, range_epoch) = self.locate(key);
-        self.start_read(self.read(shard, range_epoch, query), self.deadline())
-            .map_err(ReadError::from_refusal)
     }
 
     /// A read request with this client's consistency.

@@ -37,16 +37,19 @@ mod encode;
 
 mod info;
 mod pieces;
+mod plain;
 mod support;
 #[cfg(test)]
 mod tests;
 mod wire;
 
 pub(crate) use archive::{decode_archive, encode_archive};
+pub(crate) use decode::client::{ClientBatch, ClientMessage, decode_client_batch};
 pub use decode::decode;
 pub use encode::encode;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
 pub use pieces::{PIECE_BYTES, PIECES_VERSION, PeerHead, cut, parse_peer_header};
+pub(crate) use plain::{PlainAnswer, PlainFrames, PlainRequest};
 pub use support::{SUPPORT_VERSION, decode_support, encode_support};
 
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! A client poller is the set of remote clients that one thread serves. That thread is usually a core, which waits for
-//! the poller along with everything else. Before a turn the core reads what the clients have sent. After the turn it
-//! gives each client all its answers in one write.
+//! the poller along with everything else. Before a turn the core reads what the clients have sent. Gets that hit memory
+//! are answered right then. After the turn the core gives each client all its other answers in one write.
 //!
 //! The sockets are in an epoll set and not in the core's ring. So an idle client holds no buffer, and another thread
 //! can take the set over.
@@ -13,7 +13,9 @@
 
 use super::session::Session;
 use crate::access::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
+use crate::clock;
 use crate::sys::poll::{Bell, Epoll};
+use floe_raft::Nanos;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -26,8 +28,9 @@ const BELL: u64 = u64::MAX;
 /// Bytes that are read before one turn. The clients that are ready have equal parts of it.
 const TURN_BYTES_MAX: usize = 1 << 20;
 
-/// Takes a client's frame, and must not wait. An error ends the session. It is dropped when the session has ended.
-pub(crate) type OnFrame = Box<dyn FnMut(Frame) -> Result<(), String> + Send>;
+/// Takes a client's frame and the time at which the poller began to read in this turn. It must not wait. An error ends
+/// the session. It is dropped when the session has ended.
+pub(crate) type OnFrame = Box<dyn FnMut(Frame, Nanos) -> Result<(), String> + Send>;
 
 /// A session, with what only the client poller's thread needs of it.
 struct Guest {
@@ -128,7 +131,7 @@ impl ClientPoller {
     /// Takes in what clients have sent. With `waits` it first waits until there is something to do.
     pub fn receive(&mut self, waits: bool) {
         let all = self.poller_handle.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
-        let part = TURN_BYTES_MAX / all.len().max(1);
+        let (part, began) = (TURN_BYTES_MAX / all.len().max(1), clock::now());
         self.seat_arrived();
         for ready in all {
             if ready.token == BELL {
@@ -137,7 +140,7 @@ impl ClientPoller {
                 self.guests.remove(&ready.token);
             } else if let Some(guest) = self.guests.get_mut(&ready.token) {
                 if ready.is_readable {
-                    guest.receive(&mut self.buffer[..part.min(BUFFER_BYTES)], part);
+                    guest.receive(&mut self.buffer[..part.min(BUFFER_BYTES)], part, began);
                 }
                 guest.session.send();
             }
@@ -176,12 +179,12 @@ impl Drop for ClientPoller {
 
 impl Guest {
     /// Reads about `bytes_max` bytes, or fewer. Closes the session if the client has gone or sends nonsense.
-    fn receive(&mut self, buffer: &mut [u8], bytes_max: usize) {
+    fn receive(&mut self, buffer: &mut [u8], bytes_max: usize, began: Nanos) {
         let mut frames = Vec::new();
-        self.session.note_heard();
+        self.session.note_heard(began);
         for _ in 0..bytes_max / buffer.len() {
             let read = self.reader.read(&self.session.socket, buffer, &mut frames);
-            let reason = match (frames.drain(..).try_for_each(&mut self.on_frame), read) {
+            let reason = match (frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began)), read) {
                 (Ok(()), Ok(got)) if got == buffer.len() && self.session.takes_more() => continue,
                 (Ok(()), Ok(_)) => return,
                 (Ok(()), Err(FrameError::Closed | FrameError::Io(_))) => return self.session.close(),

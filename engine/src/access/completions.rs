@@ -10,6 +10,7 @@ use super::dispatch::Rerouter;
 use super::mailbox::Recipient;
 use super::slot::{GRACE_NS, Outcome};
 use crate::clock;
+use crate::codec::PlainAnswer;
 use crate::seam::Misrouted;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, Versioned};
@@ -67,6 +68,32 @@ pub(crate) struct Completions {
     arrived: Condvar,
     /// Weak, because it holds the completions of its requests.
     rerouter: Weak<dyn Rerouter>,
+}
+
+impl Completions {
+    /// [`Recipient::receive`] for several calls under one lock. `wakers` is an empty buffer, and is left so.
+    pub(crate) fn receive_all(
+        &self,
+        answers: impl Iterator<Item = (u32, PlainAnswer)>,
+        wakers: &mut Vec<Waker>,
+    ) {
+        let (mut places, mut has_blocked) = (self.places.lock(), false);
+        for (place, answer) in answers {
+            let place = &mut places[place as usize];
+            if place.is_open() {
+                match std::mem::replace(place, Place::of(answer.into())) {
+                    Place::Awaited(waker) => wakers.push(waker),
+                    Place::Blocks => has_blocked = true,
+                    _ => {}
+                }
+            }
+        }
+        drop(places);
+        if has_blocked {
+            self.arrived.notify_all();
+        }
+        wakers.drain(..).for_each(Waker::wake);
+    }
 }
 
 impl Recipient for Completions {

@@ -1,7 +1,7 @@
 //! Reads and writes the frames of a connection between a client and a node, as far as its socket takes and gives bytes
 //! without waiting.
 
-use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, Info};
+use crate::codec::{self, ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames};
 use crate::control::ControlMessage;
 use crate::sys;
 use crate::tls::{Cipher, TlsError};
@@ -18,8 +18,8 @@ pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// A frame that came in.
 pub(crate) enum Frame {
-    /// A batch. It should hold only requests or answers; the caller checks that.
-    Batch(PeerBatch),
+    /// Requests or answers.
+    Batch(ClientBatch),
     /// Something about a node.
     Info(Info),
     /// A control message, and the bytes that it took.
@@ -98,7 +98,7 @@ impl FrameReader {
             {
                 codec::check_body(&head, &body)?;
                 frames.push(match kind {
-                    FrameKind::Batch => Frame::Batch(codec::decode(Bytes::from_owner(body))?),
+                    FrameKind::Batch => Frame::Batch(codec::decode_client_batch(Bytes::from_owner(body))?),
                     FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
                     FrameKind::Control => {
                         Frame::Control(Box::new(ControlMessage::decode(&body)?), body.len())
@@ -123,6 +123,26 @@ impl FrameReader {
     }
 }
 
+/// What a connection sends next, in the order of these fields.
+#[derive(Default)]
+pub(crate) struct Outgoing {
+    pub(crate) plain: PlainFrames,
+    pub(crate) messages: Vec<PeerMessage>,
+    /// Whole frames; `None` = one that was too long.
+    pub(crate) encoded: Vec<Option<Vec<u8>>>,
+}
+
+impl Outgoing {
+    /// How many requests or answers there are, besides those in `encoded`.
+    pub(crate) fn message_count(&self) -> usize {
+        self.plain.len() + self.messages.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.plain.is_empty() && self.messages.is_empty() && self.encoded.is_empty()
+    }
+}
+
 /// Frames that the socket has yet to take.
 pub(crate) struct FrameWriter {
     parts: VecDeque<Bytes>,
@@ -140,12 +160,8 @@ impl FrameWriter {
         self.parts.is_empty() && self.sealed.is_empty()
     }
 
-    /// Adds one frame with all messages, and then frames that are encoded already; `None` = one that was too long.
-    pub(crate) fn push(
-        &mut self,
-        messages: Vec<PeerMessage>,
-        encoded: impl IntoIterator<Item = Option<Vec<u8>>>,
-    ) {
+    pub(crate) fn push(&mut self, Outgoing { plain, messages, encoded }: Outgoing) {
+        self.parts.extend(plain.finish());
         if !messages.is_empty() {
             self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
         }

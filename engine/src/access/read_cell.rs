@@ -373,7 +373,7 @@ impl Open {
     }
 
     /// The view, if it has the key's range and may be read at `now`.
-    fn view_with(
+    pub(crate) fn view_with(
         &self,
         range_epoch: u64,
         key: &[u8],

@@ -7,19 +7,22 @@
 //! Invariant: only the answer to a read of rows is ever replaced. Any other request may have had an effect, which a
 //! refusal would deny.
 //!
+//! The answer to a get or a write goes straight into the frame that leaves next, unless its value is long.
+//!
 //! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
 
 use super::client_poller::PollerHandle;
 use super::page_size;
-use crate::access::frames::FrameWriter;
+use crate::access::frames::{FrameWriter, Outgoing};
 use crate::clock;
+use crate::codec::{COPY_BYTES_MAX, PlainRequest};
 use crate::control::{ControlError, ControlMessage, ControlReply, legacy};
 use crate::sys::{self, poll::Interest};
 use crate::tls::Cipher;
 use floe_raft::Nanos;
 
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request};
+use floe_shard::request::{Answer, BusyReason, Refusal, Request, Versioned};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -32,6 +35,8 @@ const REQUESTS_MAX: usize = if cfg!(test) { 96 } else { 16_384 };
 const REQUEST_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 64 << 20 };
 /// Bytes of answers that wait for the client to take them.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
+/// The most answers to writes that a new frame has room for.
+const ANSWERS_RESERVED_MAX: usize = 128;
 /// Questions about the node whose replies have not left. A client has one or two.
 const QUESTIONS_MAX: usize = 16;
 
@@ -50,10 +55,9 @@ pub(crate) struct Session {
 }
 
 struct State {
-    answers: Vec<PeerMessage>,
-    /// Encoded frames; `None` = one that was too long.
-    replies: Vec<Option<Vec<u8>>>,
-    /// Bytes of rows in `answers`, and of control messages in `replies`.
+    /// Answers and replies that `writer` is yet to get.
+    waiting: Outgoing,
+    /// Bytes of rows and of control messages in `waiting`.
     waiting_bytes: usize,
     /// Bytes of rows in `writer`.
     leaving_bytes: usize,
@@ -66,7 +70,7 @@ struct State {
     requests: usize,
     request_bytes: usize,
     questions: usize,
-    /// How many of `replies` are to `questions`.
+    /// How many replies in `waiting` are to `questions`.
     questions_replied: usize,
     /// The session ends: nothing more is read, and what waits is still sent.
     is_closed: bool,
@@ -82,26 +86,60 @@ pub(crate) struct Ticket {
     is_keys_only: bool,
 }
 
+impl Ticket {
+    /// The ticket for a plain request with this key or command. [`Session::begin_all`] counts it in.
+    pub(crate) fn of_plain(id: u64, payload: &[u8], is_get: bool) -> Self {
+        Self { id, bytes: PlainRequest::size(payload), only_reads: is_get, is_keys_only: false }
+    }
+}
+
 impl State {
     fn held_bytes(&self) -> usize {
         self.waiting_bytes + self.leaving_bytes
     }
 
+    /// Whether an answer with so many bytes of rows may wait for the client.
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let held = self.held_bytes();
+        bytes == 0 || held == 0 || held + bytes <= ANSWER_BYTES_MAX
+    }
+
     fn push(&mut self, id: u64, answer: Answer) {
-        self.waiting_bytes += row_bytes(&answer);
-        self.answers.push(PeerMessage::Answer { id, answer });
+        let bytes = row_bytes(&answer);
+        self.waiting_bytes += bytes;
+        match answer {
+            Answer::Written { version } => {
+                if self.waiting.plain.is_empty() {
+                    self.waiting.plain.reserve(ANSWERS_RESERVED_MAX.min(self.requests + 1), 0);
+                }
+                self.waiting.plain.written(id, version);
+            }
+            Answer::Value(found) if bytes < COPY_BYTES_MAX => self.waiting.plain.value(id, found.as_ref()),
+            answer => self.waiting.messages.push(PeerMessage::Answer { id, answer }),
+        }
     }
 
     fn finish(&mut self, ticket: Ticket, mut answer: Answer) {
         if ticket.is_keys_only {
             page_size::drop_values(&mut answer);
         }
-        let (size, held) = (row_bytes(&answer), self.held_bytes());
-        if ticket.only_reads && size > 0 && held > 0 && held + size > ANSWER_BYTES_MAX {
+        if ticket.only_reads && !self.has_room_for(row_bytes(&answer)) {
             answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
         }
         self.count_out(ticket);
         self.push(ticket.id, answer);
+    }
+
+    fn count_in(&mut self, Ticket { bytes, .. }: Ticket) -> Result<(), BusyReason> {
+        if self.requests >= REQUESTS_MAX {
+            return Err(BusyReason::Requests);
+        }
+        if self.request_bytes > 0 && self.request_bytes + bytes > REQUEST_BYTES_MAX {
+            return Err(BusyReason::Transport);
+        }
+        self.requests += 1;
+        self.request_bytes += bytes;
+        Ok(())
     }
 
     fn count_out(&mut self, ticket: Ticket) {
@@ -110,7 +148,9 @@ impl State {
     }
 
     fn takes_more(&self) -> bool {
-        !self.is_closed && self.answers.len() <= REQUESTS_MAX && self.held_bytes() <= ANSWER_BYTES_MAX
+        !self.is_closed
+            && self.waiting.message_count() <= REQUESTS_MAX
+            && self.held_bytes() <= ANSWER_BYTES_MAX
     }
 }
 
@@ -123,8 +163,7 @@ impl Session {
         poller_handle: Arc<PollerHandle>,
     ) -> Arc<Self> {
         let state = Mutex::new(State {
-            answers: Vec::new(),
-            replies: Vec::new(),
+            waiting: Outgoing::default(),
             waiting_bytes: 0,
             leaving_bytes: 0,
             writer: Some(FrameWriter::new(cipher.clone())),
@@ -162,17 +201,21 @@ impl Session {
         self.count_in(Ticket { id, bytes, only_reads: false, is_keys_only: false })
     }
 
-    fn count_in(&self, ticket @ Ticket { bytes, .. }: Ticket) -> Result<Ticket, Refusal> {
+    fn count_in(&self, ticket: Ticket) -> Result<Ticket, Refusal> {
+        self.state.lock().count_in(ticket).map(|()| ticket).map_err(Refusal::Busy)
+    }
+
+    /// Counts requests in. Those that are too many are refused and taken out. The caller sends the refusals later.
+    pub(crate) fn begin_all<T>(&self, requests: &mut Vec<T>, ticket_of: impl Fn(&T) -> Ticket) {
+        if requests.is_empty() {
+            return;
+        }
         let mut state = self.state.lock();
-        if state.requests >= REQUESTS_MAX {
-            return Err(Refusal::Busy(BusyReason::Requests));
-        }
-        if state.request_bytes > 0 && state.request_bytes + bytes > REQUEST_BYTES_MAX {
-            return Err(Refusal::Busy(BusyReason::Transport));
-        }
-        state.requests += 1;
-        state.request_bytes += bytes;
-        Ok(ticket)
+        requests.retain(|request| {
+            let ticket = ticket_of(request);
+            let counted = state.count_in(ticket);
+            counted.map_err(|reason| state.push(ticket.id, Answer::Refused(Refusal::Busy(reason)))).is_ok()
+        });
     }
 
     /// Replies to a control request that came in a control frame. The client poller sends the reply.
@@ -184,9 +227,9 @@ impl Session {
     /// Has the client poller send a control frame, behind all answers so far.
     pub(crate) fn send_control(&self, message: &ControlMessage) {
         let frame = message.encode();
-        self.call_poller(|state| {
+        self.queue(|state| {
             state.waiting_bytes += frame.as_ref().map_or(0, Vec::len);
-            state.replies.push(frame);
+            state.waiting.encoded.push(frame);
         });
     }
 
@@ -201,22 +244,52 @@ impl Session {
 
     /// Answers a request that was counted in. The client poller sends the answer.
     pub(crate) fn finish(&self, ticket: Ticket, answer: Answer) {
-        self.call_poller(|state| state.finish(ticket, answer));
+        self.queue(|state| state.finish(ticket, answer));
     }
 
-    /// Answers a request that was counted in. The caller sends the answer later, along with others.
-    pub(crate) fn finish_unsent(&self, ticket: Ticket, answer: Answer) {
-        self.state.lock().finish(ticket, answer);
+    /// [`Session::finish`] for a read. If nothing else is under way, this thread sends the answer. A lone read then
+    /// doesn't wait for the client poller to wake.
+    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Answer) {
+        let mut state = self.state.lock();
+        state.finish(ticket, answer);
+        if state.requests > 0 {
+            return self.call_poller(state);
+        }
+        drop(state);
+        self.send();
+    }
+
+    /// Answers gets that were counted in. The caller sends the answers later.
+    pub(crate) fn finish_gets(&self, gets: Vec<(Ticket, Option<Versioned>)>) {
+        let bytes_of = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.value.len());
+        let Some((_, first)) = gets.first() else { return };
+        let mut state = self.state.lock();
+        state.waiting.plain.reserve(gets.len(), bytes_of(first));
+        for (ticket, found) in &gets {
+            let bytes = bytes_of(found);
+            if bytes < COPY_BYTES_MAX && state.has_room_for(bytes) {
+                state.count_out(*ticket);
+                state.waiting_bytes += bytes;
+                state.waiting.plain.value(ticket.id, found.as_ref());
+            } else {
+                state.finish(*ticket, Answer::Value(found.clone()));
+            }
+        }
     }
 
     /// Answers a request that wasn't counted in. The client poller sends the answer.
     pub(crate) fn answer(&self, id: u64, answer: Answer) {
-        self.call_poller(|state| state.push(id, answer));
+        self.queue(|state| state.push(id, answer));
     }
 
-    fn call_poller(&self, change: impl FnOnce(&mut State)) {
+    /// Adds something to what waits, and has the client poller send it.
+    fn queue(&self, add: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
-        change(&mut state);
+        add(&mut state);
+        self.call_poller(state);
+    }
+
+    fn call_poller(&self, mut state: MutexGuard<'_, State>) {
         let was_called = std::mem::replace(&mut state.is_called, true);
         drop(state);
         if !was_called {
@@ -237,7 +310,7 @@ impl Session {
     /// Sends the encoded reply to a question; `None` = it was too long for a frame.
     pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
         let mut state = self.state.lock();
-        state.replies.push(frame);
+        state.waiting.encoded.push(frame);
         state.questions_replied += 1;
         drop(state);
         self.send();
@@ -249,17 +322,17 @@ impl Session {
         state.is_called = false;
         let Some(mut writer) = state.writer.take() else { return };
         loop {
-            let (mut answers, mut replies) = (Vec::new(), Vec::new());
+            let mut outgoing = Outgoing::default();
             if writer.is_empty() {
-                (answers, replies) = (std::mem::take(&mut state.answers), std::mem::take(&mut state.replies));
+                outgoing = std::mem::take(&mut state.waiting);
                 state.leaving_bytes = std::mem::take(&mut state.waiting_bytes);
                 state.questions -= std::mem::take(&mut state.questions_replied);
-                if answers.is_empty() && replies.is_empty() {
+                if outgoing.is_empty() {
                     break;
                 }
             }
             MutexGuard::unlocked(&mut state, || {
-                writer.push(answers, replies);
+                writer.push(outgoing);
                 writer.write(&self.socket);
             });
             if !writer.is_empty() {
@@ -281,8 +354,8 @@ impl Session {
         self.state.lock().takes_more()
     }
 
-    pub(super) fn note_heard(&self) {
-        self.heard_at.store(clock::now(), Ordering::Relaxed);
+    pub(super) fn note_heard(&self, now: Nanos) {
+        self.heard_at.store(now, Ordering::Relaxed);
     }
 
     /// When bytes last came from the client.

@@ -11,6 +11,10 @@
 //! forwards what it can't do itself. All requests that were queued while a frame was being sent leave together in the
 //! next one.
 //!
+//! A *plain* call is a get, a put or a delete of less than 4 KiB. It takes the table's lock once and allocates nothing:
+//! its key or command goes into the buffer of an earlier call, and its answer into a block of completions that it
+//! shares with others. It gets a `RoutedRequest` only after a node has refused its route.
+//!
 //! A client stays with one cluster, whoever answers at an address later (`remote/identity.rs`).
 //!
 //! What may be tried again, and what not:
@@ -25,11 +29,13 @@ mod call;
 mod connector;
 mod identity;
 mod io_thread;
+mod leaders;
 mod link;
 mod lookups;
 mod plain;
 mod pool;
 mod routes;
+mod slab;
 
 #[cfg(test)]
 mod tests;
@@ -41,16 +47,17 @@ pub use plain::{
     connect_to_administer,
 };
 
-use self::call::{Call, deliver};
+use self::call::{Call, PlainCall, deliver};
 use self::io_thread::IoThread;
 use self::link::MISFIT;
 use self::lookups::Waiter;
 use self::routes::Table;
+use crate::access::completions::Completion;
 use crate::access::dispatch::RequestSink;
 use crate::access::mailbox::{Slot, Wait};
 use crate::access::routing_table::{Position, RoutingTable};
 use crate::clock;
-use crate::codec::MapInfo;
+use crate::codec::{MapInfo, PlainRequest};
 use crate::control::listing::{Listing, Page, span_of};
 use crate::control::{ControlError, MetaResult};
 use crate::meta::MetaRequest;
@@ -65,7 +72,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Most requests under way; further ones are refused as busy.
-const REQUESTS_MAX: usize = 65_536;
+const REQUESTS_MAX: usize = slab::LEN_MAX;
 /// Most bytes of requests under way.
 const REQUEST_BYTES_MAX: usize = 256 << 20;
 /// How long [`Remote::connect`] waits for the first node.
@@ -136,8 +143,27 @@ impl Remote {
         Ok(())
     }
 
+    /// Begins a plain call. `append` writes its key or command into an empty buffer, under the table's lock. It writes
+    /// at most `bytes`, which are fewer than [`COPY_BYTES_MAX`](crate::codec::COPY_BYTES_MAX).
+    pub(crate) fn start_plain(
+        self: &Arc<Self>,
+        request: PlainRequest,
+        deadline: Nanos,
+        bytes: usize,
+        append: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<Completion, Refusal> {
+        self.admit(size_of::<Request>() + bytes, |table| {
+            let mut payload = table.spare_buffers.take();
+            append(&mut payload);
+            let completion = table.places.next(deadline, || Arc::<Self>::downgrade(self));
+            let (block, place) = (Arc::clone(completion.block()), completion.place());
+            table.start(Call::Plain(PlainCall { request, payload, block, place }), deadline);
+            completion
+        })
+    }
+
     /// Adds a call of `size` bytes to the table, if there is room for it, and has the I/O thread look.
-    fn admit(&self, size: usize, add: impl FnOnce(&mut Table)) -> Result<(), Refusal> {
+    fn admit<T>(&self, size: usize, add: impl FnOnce(&mut Table) -> T) -> Result<T, Refusal> {
         let mut table = self.0.table.lock();
         if table.requests.len() + table.lookups.len() >= REQUESTS_MAX {
             return Err(Refusal::Busy(BusyReason::Requests));
@@ -146,13 +172,13 @@ impl Remote {
         if held > 0 && held + size > REQUEST_BYTES_MAX {
             return Err(Refusal::Busy(BusyReason::Transport));
         }
-        add(&mut table);
+        let added = add(&mut table);
         let was_asleep = std::mem::take(&mut table.is_asleep);
         drop(table);
         if was_asleep {
             self.0.bell.ring();
         }
-        Ok(())
+        Ok(added)
     }
 
     /// Waits on this thread until a node has told the range of a key.
@@ -198,7 +224,7 @@ impl RequestSink for Remote {
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        self.admit(request.size(), |table| table.start(Call::Shard(request, slot), deadline))
+        self.admit(request.size(), |table| table.start(Call::Shard(Box::new(request), slot), deadline))
     }
 
     fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {

@@ -1,6 +1,8 @@
 //! Decodes a frame's body into a batch. The body comes from a peer, so everything in it is checked here.
 //! rkyv's part of these checks takes about 94 ns for a message of 100 entries.
 
+pub(super) mod client;
+
 use super::wire::*;
 use super::{CodecError, PROLOGUE_LEN, u32_at};
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use floe_shard::request::{
 };
 use floe_shard::{Epoch, NodeId, ShardId};
 use rkyv::rend::u64_le;
+use std::ops::Range;
 use std::time::Duration;
 
 type Result<T> = std::result::Result<T, CodecError>;
@@ -22,23 +25,7 @@ type Result<T> = std::result::Result<T, CodecError>;
 /// # Errors
 /// Names the first thing that is wrong; the connection it came from should be closed.
 pub fn decode(body: Bytes) -> Result<PeerBatch> {
-    if body.len() < PROLOGUE_LEN {
-        return Err(CodecError::BodyLength { expected: PROLOGUE_LEN, got: body.len() });
-    }
-    if !(body.as_ptr() as usize).is_multiple_of(8) {
-        return Err(CodecError::Misaligned);
-    }
-    let (meta_len, payload_len) = (u32_at(&body, 0) as usize, u32_at(&body, 4) as usize);
-    let payload_at = PROLOGUE_LEN + meta_len;
-    if payload_at + payload_len != body.len() {
-        return Err(CodecError::BodyLength { expected: payload_at + payload_len, got: body.len() });
-    }
-    if !meta_len.is_multiple_of(8) {
-        return Err(CodecError::Inconsistent("metadata length is not a multiple of 8"));
-    }
-    let meta = rkyv::access::<ArchivedWireBatch, rkyv::rancor::Error>(&body[PROLOGUE_LEN..payload_at])
-        .map_err(|error| CodecError::Metadata(error.to_string()))?;
-    Columns::new(meta, &body, payload_at)?.batch()
+    Columns::of(&body)?.batch()
 }
 
 /// How far the decoder has read the columns and the payloads.
@@ -62,6 +49,27 @@ fn take<'a, T>(column: &'a [T], at: &mut usize, count: usize) -> Result<&'a [T]>
 }
 
 impl<'a> Columns<'a> {
+    /// Checks a body's lengths and its archive.
+    fn of(body: &'a Bytes) -> Result<Self> {
+        if body.len() < PROLOGUE_LEN {
+            return Err(CodecError::BodyLength { expected: PROLOGUE_LEN, got: body.len() });
+        }
+        if !(body.as_ptr() as usize).is_multiple_of(8) {
+            return Err(CodecError::Misaligned);
+        }
+        let (meta_len, payload_len) = (u32_at(body, 0) as usize, u32_at(body, 4) as usize);
+        let payload_at = PROLOGUE_LEN + meta_len;
+        if payload_at + payload_len != body.len() {
+            return Err(CodecError::BodyLength { expected: payload_at + payload_len, got: body.len() });
+        }
+        if !meta_len.is_multiple_of(8) {
+            return Err(CodecError::Inconsistent("metadata length is not a multiple of 8"));
+        }
+        let meta = rkyv::access::<ArchivedWireBatch, rkyv::rancor::Error>(&body[PROLOGUE_LEN..payload_at])
+            .map_err(|error| CodecError::Metadata(error.to_string()))?;
+        Self::new(meta, body, payload_at)
+    }
+
     fn new(meta: &'a ArchivedWireBatch, body: &'a Bytes, payload_at: usize) -> Result<Self> {
         let parallel = meta.run_terms.len() == meta.run_counts.len()
             && meta.entry_kinds.len() == meta.entry_versions.len()
@@ -107,7 +115,8 @@ impl<'a> Columns<'a> {
         if all { Ok(()) } else { Err(CodecError::Inconsistent("some columns or payloads are left over")) }
     }
 
-    fn slice(&mut self, len: usize) -> Result<Bytes> {
+    /// Where the next payload lies in the body.
+    fn place(&mut self, len: usize) -> Result<Range<usize>> {
         // `payload_at` is within the body, and `len` below 2^32: neither sum overflows.
         let (start, end) = (self.payload_at, self.payload_at + len);
         let next = end.next_multiple_of(8);
@@ -115,7 +124,11 @@ impl<'a> Columns<'a> {
             return Err(CodecError::Inconsistent("a payload ends after the body"));
         }
         self.payload_at = next;
-        Ok(self.body.slice(start..end))
+        Ok(start..end)
+    }
+
+    fn slice(&mut self, len: usize) -> Result<Bytes> {
+        Ok(self.body.slice(self.place(len)?))
     }
 
     fn payload(&mut self) -> Result<Bytes> {

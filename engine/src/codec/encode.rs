@@ -511,7 +511,7 @@ fn wire_view(view: Option<ViewId>) -> WireView {
     WireView { node, number }
 }
 
-fn wire_consistency(consistency: Consistency) -> WireConsistency {
+pub(super) fn wire_consistency(consistency: Consistency) -> WireConsistency {
     match consistency {
         Consistency::Linearizable => WireConsistency::Linearizable,
         Consistency::LinearizableLocal => WireConsistency::LinearizableLocal,

@@ -4,18 +4,20 @@
 //! served by the front poller, which has a thread, so that `floe status` is answered while a core hangs. A client may
 //! ask any node for anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything but
 //! requests and questions ends its session, and is named in the log. Over TLS, the client's certificate says what it
-//! may ask for (`gateway/permit.rs`). A core never waits for the disk, so the reads of a client's frame go to a reader
-//! thread together.
+//! may ask for (`gateway/permit.rs`). A get whose row is in memory is answered in the turn that reads it
+//! (`gateway/gets.rs`).
 //!
 //! A node has [`crate::Config::clients_max`] sessions, and a few spare ones for those who look after the cluster. These
 //! may ask for the status and may change members, but get no rows.
 
 mod cluster;
 mod control;
+mod gets;
 mod listing;
 mod permit;
 mod requests;
 mod status;
+mod writes;
 
 pub(crate) use self::permit::Permit;
 use crate::access::NodeAccess;
@@ -46,8 +48,8 @@ use std::time::Duration;
 /// Sessions beyond the bound. When all are taken, a newcomer gets the place of the one that has been silent for
 /// longest.
 const SPARE_SESSIONS: usize = 8;
-/// Threads per core that read for clients. Several keep a disk busy where rows aren't in memory.
-const READERS_PER_CORE: usize = 4;
+/// Threads per core for what would take a core too long: lookups, and the gets that don't fit into its turn.
+const HELPERS_PER_CORE: usize = 4;
 /// Threads for questions about the node.
 const CLERKS: usize = 4;
 /// How long the last answers may take at shutdown.
@@ -70,8 +72,8 @@ pub struct Gateway {
     takes_batches: bool,
     sessions_max: usize,
     sessions: Mutex<Sessions>,
-    /// Threads that read rows for clients.
-    readers: Arc<Pool>,
+    /// Threads for work that never waits, but takes time.
+    helpers: Arc<Pool>,
     /// Threads that answer questions about the node.
     clerks: Arc<Pool>,
 }
@@ -153,7 +155,7 @@ impl Gateway {
             keyring,
             sessions_max: config.clients_max,
             sessions: Mutex::default(),
-            readers: Pool::new("floe-reader", READERS_PER_CORE * usize::from(config.cores), Priority::Normal),
+            helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(config.cores), Priority::Normal),
             clerks: Pool::new("floe-clerk", CLERKS, Priority::Normal),
         })
     }
@@ -224,7 +226,7 @@ impl Gateway {
             knows_splits: hello.knows_splits(),
             permit,
         };
-        poller_handle.enter(session, Box::new(move |frame| visit.on_frame(frame))).map_err(io)
+        poller_handle.enter(session, Box::new(move |frame, began| visit.on_frame(frame, began))).map_err(io)
     }
 
     /// The poller that serves the next client. A poller is made for its first client.
@@ -255,7 +257,7 @@ impl Gateway {
         self.all_sessions().iter().for_each(|session| session.close());
         self.await_end(CLOSE_LIMIT);
         self.sessions.lock().pollers.values().for_each(|poller_handle| poller_handle.close());
-        self.readers.close();
+        self.helpers.close();
         self.clerks.close();
         self.stores.close();
     }

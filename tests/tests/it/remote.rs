@@ -71,6 +71,33 @@ fn a_remote_client_does_what_one_on_a_node_does() {
 }
 
 #[test]
+fn a_burst_of_all_kinds_of_calls_keeps_its_writes_in_order_and_gives_each_get_its_own_row() {
+    let cluster = cluster(1);
+    let client = cluster.connect().unwrap().with_timeout(GUARD);
+    let keys = Vec::from_iter(keys(200));
+    let mut writes = Vec::new();
+    for round in 0..6 {
+        for (at, key) in keys.iter().enumerate() {
+            // Short puts, long ones and deletes take different ways through client and node.
+            writes.push(match (round, (at + round) % 3) {
+                (5, _) => client.put(key, key.repeat(if at % 50 == 0 { 2_000 } else { 1 })),
+                (_, 0) => client.put(key, [0; 4096]),
+                (_, 1) => client.delete(key),
+                _ => client.put(key, "short"),
+            });
+        }
+    }
+    let versions = Vec::from_iter(writes.into_iter().map(|call| call.wait().unwrap()));
+    assert!((keys.len()..versions.len()).all(|at| versions[at - keys.len()] < versions[at]));
+    // These are more than a core reads in one turn.
+    let gets = Vec::from_iter(keys.iter().cycle().take(10_000).map(|key| client.get_versioned(key)));
+    for (get, at) in gets.into_iter().zip((0..keys.len()).cycle()) {
+        let found = get.wait().unwrap().unwrap();
+        assert_eq!((found.version, &found.value[..3]), (versions[5 * keys.len() + at], &keys[at][..]));
+    }
+}
+
+#[test]
 fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
     let mut cluster = cluster(3);
     let client = cluster.connect().unwrap();

@@ -274,13 +274,13 @@ impl IoThread {
             let Some(wire) = &mut line.wire else { continue };
             if is_due && wire.writer.is_empty() {
                 let mut table = self.inner.table.lock();
-                let (requests, mut frames) = table.take_requests(at, now);
-                frames.extend(table.take_questions(at, &self.inner.routing_table.map()));
-                if !requests.is_empty() && table.requests.len() >= GATHER_FROM {
+                let mut outgoing = table.take_requests(at, now);
+                outgoing.encoded.extend(table.take_questions(at, &self.inner.routing_table.map()));
+                if outgoing.message_count() > 0 && table.requests.len() >= GATHER_FROM {
                     self.send_at = now + (table.requests.len() as Nanos * GATHER_EACH_NS).min(GATHER_MAX_NS);
                 }
                 drop(table);
-                wire.writer.push(requests, frames);
+                wire.writer.push(outgoing);
             }
             if wire.writer.write(&wire.socket) {
                 wire.moved_at = now;

@@ -134,9 +134,10 @@ impl Connector {
             codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat(),
         ))?;
         if let Frame::Batch(batch) = node.receive()?
-            && let [PeerMessage::Answer { answer, .. }, ..] = &batch.messages[..]
+            && let Some(first) = batch.messages.into_iter().next()
+            && let Some(PeerMessage::Answer { answer, .. }) = first.into_message()
         {
-            return Ok(legacy::decode_reply(&request, answer));
+            return Ok(legacy::decode_reply(&request, &answer));
         }
         Err(no_answer(endpoint))
     }

@@ -1,21 +1,24 @@
 //! The requests of a remote client, and where each of them goes. Plain data: time is an argument, and nothing here
 //! touches a socket.
 
-use super::call::{Call, Done};
+use super::call::{Call, Done, SpareBuffers};
+use super::leaders::Leaders;
 use super::link::{MISFIT, is_turned_away};
 use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
-
+use super::slab::Slab;
+use crate::access::completions::Places;
+use crate::access::frames::Outgoing;
 use crate::access::routing_table::Position;
-use crate::codec::{Info, MapInfo, check_protocol, encode_info};
+use crate::codec::{ClientMessage, Info, MapInfo, PlainAnswer, check_protocol, encode_info};
 use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, Refusal, Request, UnknownReason};
+use floe_shard::request::{Answer, Refusal, UnknownReason};
 use floe_shard::{Descriptor, KeyRange, NodeId, ShardId, ShardMap};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const MS: Nanos = 1_000_000;
@@ -53,14 +56,17 @@ pub(super) struct Pending {
     /// The connection where it was refused or lost last.
     avoid: Option<usize>,
     /// Why it was refused last: it surely had no effect there.
-    refusal: Option<Refusal>,
+    refusal: Option<Box<Refusal>>,
 }
 
 /// Everything that a client knows and waits for.
 #[derive(Default)]
 pub(super) struct Table {
-    pub(super) requests: BTreeMap<u64, Pending>,
+    pub(super) requests: Slab<Pending>,
     pub(super) bytes: usize,
+    /// Where the answers to plain calls go.
+    pub(super) places: Places,
+    pub(super) spare_buffers: SpareBuffers,
     pub(super) lookups: Lookups,
     pub(super) links: Pool,
     /// Whether a node has told any ranges yet.
@@ -70,8 +76,7 @@ pub(super) struct Table {
     pub(super) is_asleep: bool,
     /// The cluster of the first node that answered; 0 before that.
     pub(super) cluster: u128,
-    leaders: BTreeMap<ShardId, NodeId>,
-    next_id: u64,
+    leaders: Leaders,
     /// The whole map that an older node has told last.
     pub(super) told: Arc<ShardMap>,
     /// Its version; 0 = there is none.
@@ -89,37 +94,43 @@ impl Table {
     pub(super) fn start(&mut self, call: Call, deadline: Nanos) {
         self.bytes += call.size();
         self.earliest = if self.requests.is_empty() { deadline } else { self.earliest.min(deadline) };
-        self.next_id += 1;
-        self.requests.insert(
-            self.next_id,
-            Pending { call, deadline, place: Place::Parked, avoid: None, refusal: None },
-        );
-        self.route(self.next_id);
+        let id = self.requests.insert(Pending {
+            call,
+            deadline,
+            place: Place::Parked,
+            avoid: None,
+            refusal: None,
+        });
+        self.route(id);
     }
 
+    #[inline]
     fn remove(&mut self, id: u64) -> Option<Pending> {
-        let pending = self.requests.remove(&id)?;
+        let pending = self.requests.remove(id)?;
         self.bytes -= pending.call.size();
         Some(pending)
     }
 
+    fn end(&mut self, id: u64, answer: Answer) -> Option<Done> {
+        self.remove(id).map(|pending| pending.call.end(answer, pending.deadline))
+    }
+
     /// Puts a request into the queue that suits, or parks it.
     fn route(&mut self, id: u64) {
-        let Some(pending) = self.requests.get(&id) else { return };
-        let request = pending.call.request();
-        let best = request.and_then(|it| {
-            it.view().map(|view| view.node).or_else(|| self.leaders.get(&it.shard()).copied())
-        });
+        let Some(pending) = self.requests.get_mut(id) else { return };
+        // A plain request names no view, and nodes of all protocols know it.
+        let request = if let Call::Shard(request, _) = &pending.call { Some(request) } else { None };
+        let (view, shard) = (request.and_then(|request| request.view()), pending.call.shard());
+        let best = view.map(|view| view.node).or_else(|| self.leaders.get(shard?));
         let mut target = self.links.choose(self.now, best, pending.avoid);
-        if best.is_none() && request.is_some() {
+        if best.is_none() && shard.is_some() {
             self.links.want_another();
         }
-        let pending = self.requests.get_mut(&id).expect("looked up right above");
-        if let (Some(at), Some(request)) = (target, pending.call.request())
+        if let (Some(at), Some(request)) = (target, request)
             && let Some(node) = self.links[at].node
             && let Err(refusal) = check_protocol(request, node, self.links[at].protocol)
         {
-            (pending.refusal, pending.avoid, target) = (Some(refusal), Some(at), None);
+            (pending.refusal, pending.avoid, target) = (Some(Box::new(refusal)), Some(at), None);
             self.links.want_all();
         }
         pending.place = Place::Parked;
@@ -130,44 +141,46 @@ impl Table {
         }
     }
 
-    /// Takes what a connection sends next: the messages of a batch, and control frames. From now on it counts as sent.
-    pub(super) fn take_requests(
-        &mut self,
-        at: usize,
-        now: Nanos,
-    ) -> (Vec<PeerMessage>, Vec<Option<Vec<u8>>>) {
-        let link = &mut self.links[at];
-        let ids = link.queue.drain(..link.queue.len().min(FRAME_REQUESTS_MAX));
-        let (mut messages, mut frames) = (Vec::with_capacity(ids.len()), Vec::new());
-        for id in ids {
-            let Some(pending) = self.requests.get_mut(&id).filter(|it| it.place == Place::Queued(at)) else {
+    /// Takes the requests that a connection sends next. From now on they count as sent.
+    pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Outgoing {
+        let (link, mut out) = (&mut self.links[at], Outgoing::default());
+        let count = link.queue.len().min(FRAME_REQUESTS_MAX);
+        for id in link.queue.drain(..count) {
+            let Some(pending) = self.requests.get_mut(id).filter(|it| it.place == Place::Queued(at)) else {
                 continue;
             };
             pending.place = Place::Sent(at);
+            if let Some(shard) = pending.call.shard()
+                && link.used.len() < LEADERS_MAX
+                && link.used.last() != Some(&shard)
+            {
+                link.used.push(shard);
+            }
             let (origin, remaining_ns) = (NodeId(0), pending.deadline.saturating_sub(now));
+            let message = |request| PeerMessage::Request { id, origin, remaining_ns, request };
             match &pending.call {
-                Call::Shard(request, _) => {
-                    if link.used.len() < LEADERS_MAX && link.used.last() != Some(&request.shard()) {
-                        link.used.push(request.shard());
+                Call::Plain(call) if out.messages.is_empty() => {
+                    if out.plain.is_empty() {
+                        out.plain.reserve(count, call.payload.len());
                     }
-                    messages.push(PeerMessage::Request {
-                        id,
-                        origin,
-                        remaining_ns,
-                        request: request.clone(),
-                    });
+                    out.plain.request(id, remaining_ns, call.request, &call.payload);
                 }
+                // It must not overtake the messages before it.
+                Call::Plain(call) => {
+                    out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
+                }
+                Call::Shard(request, _) => out.messages.push(message((**request).clone())),
                 Call::Meta(request, _) => {
                     let request = ControlRequest::Meta((**request).clone());
                     let message = ControlMessage::Request { id, remaining_ns, request };
                     match link.has_pages {
-                        true => frames.push(message.encode()),
-                        false => messages.extend(legacy::encode(message, origin)),
+                        true => out.encoded.push(message.encode()),
+                        false => out.messages.extend(legacy::encode(message, origin)),
                     }
                 }
             }
         }
-        (messages, frames)
+        out
     }
 
     /// Takes the frames with a connection's heartbeat and its lookup of ranges, as far as they are due.
@@ -236,16 +249,16 @@ impl Table {
         self.links[at].given_up = Some("the node stops");
         self.links[at].queue.clear();
         for id in self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)) {
-            let pending = self.requests.get_mut(&id).expect("listed right above");
+            let pending = self.requests.get_mut(id).expect("listed right above");
             (pending.place, pending.avoid) = (Place::Parked, Some(at));
             self.has_parked = true;
         }
     }
 
     fn lose(&mut self, id: u64, at: usize) -> Option<Done> {
-        let pending = self.requests.get_mut(&id)?;
+        let pending = self.requests.get_mut(id)?;
         if pending.place == Place::Sent(at) && pending.call.changes_something() {
-            return Some(self.remove(id)?.call.end(Answer::Unknown(UnknownReason::Disconnected)));
+            return self.end(id, Answer::Unknown(UnknownReason::Disconnected));
         }
         pending.avoid = Some(at);
         self.route(id);
@@ -253,7 +266,7 @@ impl Table {
     }
 
     fn of(&self, is_there: impl Fn(Place) -> bool) -> Vec<u64> {
-        self.requests.iter().filter(|(_, pending)| is_there(pending.place)).map(|(id, _)| *id).collect()
+        self.requests.ids_of(|pending| is_there(pending.place))
     }
 
     fn route_parked(&mut self) {
@@ -266,19 +279,36 @@ impl Table {
     }
 
     /// Takes in the answers of a frame. Returns what callers get.
-    pub(super) fn on_answers(&mut self, at: usize, messages: Vec<PeerMessage>) -> Vec<Done> {
+    pub(super) fn on_answers(&mut self, at: usize, messages: Vec<ClientMessage>) -> Vec<Done> {
         let mut done = Vec::with_capacity(messages.len());
         for message in messages {
-            let is_meta = |id| self.requests.get(&id).is_some_and(|pending| pending.call.request().is_none());
-            if !self.links[at].has_pages
-                && let Some(control) = legacy::decode(&message, is_meta)
-            {
-                done.extend(self.on_control(at, control));
-            } else if let PeerMessage::Answer { id, answer } = message {
-                done.extend(self.on_answer(at, id, answer));
+            match message {
+                ClientMessage::Answer { id, answer } if self.is_success(at, id, &answer) => {
+                    if let Some(Pending { call: Call::Plain(call), .. }) = self.remove(id) {
+                        self.spare_buffers.give_back(call.payload);
+                        done.push(Done::Succeeded(call.block, call.place, answer));
+                    }
+                }
+                other => done.extend(other.into_message().and_then(|message| self.on_message(at, message))),
             }
         }
         done
+    }
+
+    /// Whether the answer is that of a plain call which was sent on this connection last, and has succeeded.
+    fn is_success(&self, at: usize, id: u64, answer: &PlainAnswer) -> bool {
+        self.requests.get(id).is_some_and(|it| it.place == Place::Sent(at) && it.call.succeeds_by(answer))
+    }
+
+    fn on_message(&mut self, at: usize, message: PeerMessage) -> Option<Done> {
+        let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.shard().is_none());
+        if !self.links[at].has_pages
+            && let Some(control) = legacy::decode(&message, is_meta)
+        {
+            return self.on_control(at, control);
+        }
+        let PeerMessage::Answer { id, answer } = message else { return None };
+        self.on_answer(at, id, answer)
     }
 
     /// Takes in a farewell, or the reply to a meta request. Returns what its caller gets.
@@ -287,7 +317,7 @@ impl Table {
             self.stops(at);
         }
         let ControlMessage::Reply(id, reply) = message else { return None };
-        let pending = self.requests.get(&id).filter(|pending| pending.place == Place::Sent(at))?;
+        let pending = self.requests.get(id).filter(|pending| pending.place == Place::Sent(at))?;
         let Call::Meta(_, slot) = &pending.call else { return None };
         let reply = match reply {
             Ok(ControlReply::Meta(reply)) => Ok(reply),
@@ -303,13 +333,13 @@ impl Table {
 
     /// Takes in an answer. Returns what the caller gets, or `None` if the request is tried elsewhere.
     fn on_answer(&mut self, at: usize, id: u64, answer: Answer) -> Option<Done> {
-        let pending = self.requests.get_mut(&id).filter(|pending| pending.place == Place::Sent(at))?;
+        let pending = self.requests.get_mut(id).filter(|pending| pending.place == Place::Sent(at))?;
         let answer = match answer {
-            answer if pending.call.request().is_some_and(|it| !it.accepts(&answer)) => bad_answer(pending),
+            answer if !pending.call.accepts(&answer) => bad_answer(pending),
             Answer::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
                 pending.avoid = Some(at);
                 // `NotLeader` isn't kept: if no node finds a leader, the request ends as timed out.
-                pending.refusal = Some(refusal).filter(|why| matches!(why, Refusal::Unavailable { .. }));
+                pending.refusal = matches!(refusal, Refusal::Unavailable { .. }).then(|| Box::new(refusal));
                 // The request is parked first. If this is the only node, it would otherwise be asked without a pause.
                 pending.place = Place::Parked;
                 self.has_parked = true;
@@ -325,7 +355,7 @@ impl Table {
         if let Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
             self.links[at].asks |= !self.links[at].has_pages;
         }
-        self.remove(id).map(|pending| pending.call.end(answer))
+        self.end(id, answer)
     }
 
     fn is_idle(&self) -> bool {
@@ -369,7 +399,7 @@ impl Table {
             }
             self.links[at].queue.clear();
             for id in self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)) {
-                let pending = self.requests.get_mut(&id).expect("listed right above");
+                let pending = self.requests.get_mut(id).expect("listed right above");
                 if pending.place == Place::Queued(at) || !pending.call.changes_something() {
                     (pending.place, pending.avoid) = (Place::Parked, Some(at));
                     self.has_parked = true;
@@ -386,9 +416,8 @@ impl Table {
             let grace = if matches!(pending.place, Place::Sent(_)) { GRACE_NS } else { 0 };
             pending.deadline.saturating_add(grace) <= now
         };
-        let late: Vec<_> =
-            self.requests.iter().filter(|(_, pending)| is_late(pending)).map(|(id, _)| *id).collect();
-        let turned_away = self.turned_away();
+        let late = self.requests.ids_of(is_late);
+        let turned_away = self.turned_away().map(Box::new);
         let late = late.into_iter().filter_map(|id| self.remove(id)).map(|mut pending| {
             pending.refusal = pending.refusal.or_else(|| turned_away.clone());
             unanswered(pending)
@@ -402,7 +431,8 @@ impl Table {
     fn expire_lookups(&mut self, now: Nanos) -> Vec<Done> {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
-            Done::Answer(waiter.slot, Answer::Refused(self.turned_away().unwrap_or(Refusal::DeadlinePassed)))
+            let refusal = self.turned_away().unwrap_or(Refusal::DeadlinePassed);
+            Done::Answer(waiter.slot, Box::new(Answer::Refused(refusal)))
         })
         .collect()
     }
@@ -419,7 +449,7 @@ impl Table {
 
     /// Takes out all requests without an answer, because the client is dropped.
     pub(super) fn take_all(&mut self) -> Vec<Done> {
-        let ids: Vec<_> = self.requests.keys().copied().collect();
+        let ids = self.requests.ids_of(|_| true);
         let mut all = self.expire_lookups(Nanos::MAX);
         all.extend(ids.into_iter().filter_map(|id| self.remove(id)).map(unanswered));
         all
@@ -438,21 +468,18 @@ impl Table {
     /// Takes in the answer to a heartbeat. The node was sent these shards' requests, so it counts more than others.
     pub(super) fn on_leaders(&mut self, at: usize, leaders: &[(u64, u64)]) {
         self.links[at].asked_at = None;
-        for &(shard, leader) in leaders {
-            match leader {
-                0 => self.leaders.remove(&ShardId(shard)),
-                _ => self.leaders.insert(ShardId(shard), NodeId(leader)),
-            };
-        }
+        leaders.iter().for_each(|&(shard, leader)| self.leaders.set(ShardId(shard), leader));
     }
 
     /// Notes who leads the shards of a page. If the page's node doesn't know, a node with a replica stands in.
     pub(super) fn note_leaders<'a>(&mut self, shards: impl Iterator<Item = (&'a Descriptor, u64)>) {
         for (descriptor, leader) in shards.filter(|(descriptor, _)| descriptor.epoch.range > 0) {
             if leader > 0 {
-                self.leaders.insert(descriptor.shard, NodeId(leader));
-            } else if let Some(place) = descriptor.replicas.first() {
-                self.leaders.entry(descriptor.shard).or_insert(place.node);
+                self.leaders.set(descriptor.shard, leader);
+            } else if let Some(place) = descriptor.replicas.first()
+                && self.leaders.get(descriptor.shard).is_none()
+            {
+                self.leaders.set(descriptor.shard, place.node.0);
             }
         }
     }
@@ -478,7 +505,7 @@ impl Table {
         self.has_ranges = true;
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
-        Ok(done.into_iter().map(|slot| Done::Answer(slot, Answer::Done)).collect())
+        Ok(done.into_iter().map(|slot| Done::Answer(slot, Box::new(Answer::Done))).collect())
     }
 
     /// Takes in from an older node which nodes there are, and who leads the shards of `map`. What a node says of shards
@@ -488,12 +515,12 @@ impl Table {
         let teller = self.links[at].node;
         let leaders = info.leaders.iter().map(|&node| (node > 0).then_some(NodeId(node)));
         for (descriptor, leader) in map.iter().zip(leaders) {
-            let known = self.leaders.get(&descriptor.shard).copied();
+            let known = self.leaders.get(descriptor.shard);
             let is_in_reach = self.links.iter().any(|link| link.is_up() && link.node == known);
             if let Some(leader) = leader
                 && (Some(leader) == teller || !is_in_reach || known == teller)
             {
-                self.leaders.insert(descriptor.shard, leader);
+                self.leaders.set(descriptor.shard, leader.0);
             }
         }
         let nodes = info.nodes.into_iter().zip(info.addresses).collect();
@@ -506,15 +533,15 @@ fn unanswered(pending: Pending) -> Done {
     let may_be_done = matches!(pending.place, Place::Sent(_)) && pending.call.changes_something();
     let answer = match pending.refusal {
         _ if may_be_done => Answer::Unknown(UnknownReason::DeadlinePassed),
-        Some(refusal) => Answer::Refused(refusal),
+        Some(refusal) => Answer::Refused(*refusal),
         None => Answer::Refused(Refusal::DeadlinePassed),
     };
-    pending.call.end(answer)
+    pending.call.end(answer, pending.deadline)
 }
 
 /// What the caller gets if a node's answer doesn't fit the request. Nobody knows what the node did with it.
 fn bad_answer(pending: &Pending) -> Answer {
-    tracing::warn!(shard = ?pending.call.request().map(Request::shard), "a node's answer doesn't fit the request; is it faulty?");
+    tracing::warn!(shard = ?pending.call.shard(), "a node's answer doesn't fit the request; is it faulty?");
     match pending.call.changes_something() {
         true => Answer::Unknown(UnknownReason::BadAnswer),
         false => Answer::Refused(Refusal::Unavailable {

@@ -30,7 +30,7 @@ impl Visit {
                 session.reply(Listing::Members(gateway.members()).encode());
                 Ok(())
             }
-            Lookup::Ranges { start, end, from } => self.gateway.readers.run(move || {
+            Lookup::Ranges { start, end, from } => self.gateway.helpers.run(move || {
                 let within = KeyRange { start: start.into(), end: end.into() };
                 session.reply(Listing::Ranges(gateway.ranges(&within, from)).encode());
             }),
@@ -38,7 +38,7 @@ impl Visit {
                 Err(format!("a client asked for more than {LEADERS_MAX} leaders at once"))
             }
             Lookup::Leaders(shards) => {
-                self.gateway.readers.run(move || session.reply(gateway.leaders(&shards).encode()))
+                self.gateway.helpers.run(move || session.reply(gateway.leaders(&shards).encode()))
             }
             Lookup::Status => self.gateway.clerks.run(move || session.reply(status_pages(gateway.status()))),
         }

@@ -12,7 +12,7 @@
 //! | anything else | `admin` on all keys |
 
 use crate::access::routing_table::RoutingTable;
-
+use crate::codec::PlainRequest;
 use crate::key_text::escape;
 use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
@@ -71,19 +71,43 @@ impl Permit {
             Request::Read { query: Query::Scan { start, end, .. }, .. } => {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
             }
-            Request::Write { .. } if self.role.allows(Right::Write, &KeyRange::all()) => Ok(()),
             Request::Write { shard, command } => {
-                let of_batch = |payload| {
-                    with_batch(payload, |batch| self.check_batch(batch, *shard, routing_table)).ok()
-                };
-                let payload =
-                    CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
-                payload
-                    .and_then(of_batch)
-                    .unwrap_or_else(|| self.check_range(Right::Write, &range_of(*shard, routing_table)))
+                self.check_write(*shard, command, routing_table, takes_batches)
             }
             Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => self.check_admin(),
         }
+    }
+
+    /// [`Permit::check`] for a plain request with its key or command.
+    pub(super) fn check_plain(
+        &self,
+        request: PlainRequest,
+        payload: &[u8],
+        routing_table: &RoutingTable,
+        takes_batches: bool,
+    ) -> Result<(), String> {
+        match request {
+            PlainRequest::Get { .. } => self.check_key(Right::Read, payload),
+            PlainRequest::Write { shard } => self.check_write(shard, payload, routing_table, takes_batches),
+        }
+    }
+
+    fn check_write(
+        &self,
+        shard: ShardId,
+        command: &[u8],
+        routing_table: &RoutingTable,
+        takes_batches: bool,
+    ) -> Result<(), String> {
+        if self.role.allows(Right::Write, &KeyRange::all()) {
+            return Ok(());
+        }
+        let of_batch =
+            |payload| with_batch(payload, |batch| self.check_batch(batch, shard, routing_table)).ok();
+        let payload = CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
+        payload
+            .and_then(of_batch)
+            .unwrap_or_else(|| self.check_range(Right::Write, &range_of(shard, routing_table)))
     }
 
     /// Says what is missing for a meta request.

@@ -1,7 +1,7 @@
 //! What a client's frames mean. This code runs at a client poller, mostly on a core's thread, so it never waits.
 //!
-//! Writes go into the mailbox of the core that owns the shard. Reads may need the disk, so all reads of a frame go to
-//! one of the gateway's readers, which tries them under the lease and sends their answers together.
+//! A frame's gets are served together (`gets.rs`), and so are its short writes (`writes.rs`). Any other request is
+//! posted by itself. Requests that change something reach their core in the order in which they came.
 
 use super::{Gateway, Visit};
 use crate::access::dispatch::{self, RequestSink};
@@ -11,37 +11,47 @@ use crate::access::page_size::PAGE_BYTES_MAX;
 use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
 use crate::access::session::{Session, Ticket};
+use crate::access::writes::COMMAND_BYTES_MAX;
 use crate::clock;
-use crate::codec::{Info, encode_info};
+use crate::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
 use crate::control::{MetaResult, legacy};
 use crate::meta::MetaRequest;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
-use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, Query, Refusal, Request};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 /// No client waits longer; a later deadline would let forgotten requests stay.
 pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
 /// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
 /// that isn't cut off from the others.
-const PARK_NS: Nanos = 1_000_000_000;
-/// How long a reader works for one frame before other clients' reads are due.
-const READ_TURN_NS: Nanos = 2_000_000;
+pub(super) const PARK_NS: Nanos = 1_000_000_000;
 
 /// A request that its session has counted in.
-struct Taken {
-    ticket: Ticket,
-    request: Request,
-    deadline: Nanos,
+pub(super) struct Taken {
+    pub(super) ticket: Ticket,
+    pub(super) request: Request,
+    pub(super) deadline: Nanos,
     /// Whether its client can follow a split.
-    knows_splits: bool,
+    pub(super) knows_splits: bool,
+}
+
+/// A get or a short write that the client may ask for.
+pub(super) struct Plain {
+    pub(super) ticket: Ticket,
+    pub(super) deadline: Nanos,
+    pub(super) request: PlainRequest,
+    /// Where its key or command lies in the frame's body.
+    pub(super) payload: Range<usize>,
 }
 
 impl Visit {
-    pub(super) fn on_frame(&mut self, frame: Frame) -> Result<(), String> {
+    /// Serves a frame. The client poller's turn began at `began`.
+    pub(super) fn on_frame(&mut self, frame: Frame, began: Nanos) -> Result<(), String> {
         match frame {
-            Frame::Batch(batch) => self.on_batch(batch),
+            Frame::Batch(batch) => self.on_batch(batch, began),
             Frame::Info(question) => self.on_question(question),
             Frame::Control(message, bytes) => self.on_control(*message, bytes),
         }
@@ -63,7 +73,7 @@ impl Visit {
         }
         // Clients take the map for a sign of life, so it doesn't wait behind questions that wait for a core.
         let is_quick = matches!(question, Info::AskMap { .. });
-        let pool = if is_quick { &self.gateway.readers } else { &self.gateway.clerks };
+        let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.clerks };
         let (gateway, session) = (Arc::clone(&self.gateway), Arc::clone(&self.session));
         pool.run(move || match gateway.reply_to(question) {
             Ok(reply) => {
@@ -80,36 +90,83 @@ impl Visit {
         })
     }
 
-    fn on_batch(&mut self, batch: PeerBatch) -> Result<(), String> {
-        if batch.beat.is_some() || batch.beat_reply.is_some() {
+    fn on_batch(&mut self, batch: ClientBatch, began: Nanos) -> Result<(), String> {
+        let ClientBatch { body, messages, has_heartbeat } = batch;
+        if has_heartbeat {
             return Err("a client sent a heartbeat, as only nodes do".into());
         }
-        let (now, mut reads) = (clock::now(), Vec::new());
-        for message in batch.messages {
+        let (now, count, mut gets, mut writes) = (clock::now(), messages.len(), Vec::new(), Vec::new());
+        let deadline_of = |remaining_ns: Nanos| now + remaining_ns.min(REMAINING_MAX_NS);
+        for message in messages {
             let (id, remaining_ns, request) = match message {
-                PeerMessage::Request { id, remaining_ns, request, .. } => (id, remaining_ns, request),
-                PeerMessage::Answer { .. } => return Err("a client sent an answer".into()),
-                _ => return Err("a client sent a message of a replica".into()),
-            };
-            let deadline = now + remaining_ns.min(REMAINING_MAX_NS);
-            if let Some(control) = legacy::decode_request(&request) {
-                let session = Arc::clone(&self.session);
-                match (session.begin_control(id, request.size()), control) {
-                    (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
-                    (Ok(ticket), Err(error)) => session.finish(ticket, legacy::encode_reply(Err(error))),
-                    (Ok(ticket), Ok(control)) => self.serve(control, deadline, move |reply| {
-                        session.finish(ticket, legacy::encode_reply(reply))
-                    }),
+                ClientMessage::Request { id, remaining_ns, request, payload }
+                    if payload.len() <= COMMAND_BYTES_MAX =>
+                {
+                    let (bytes, is_get) =
+                        (&body[payload.clone()], matches!(request, PlainRequest::Get { .. }));
+                    if let Err(refusal) = self.check_plain(request, bytes) {
+                        self.session.answer(id, Answer::Refused(refusal));
+                        continue;
+                    }
+                    let (ticket, deadline) = (Ticket::of_plain(id, bytes, is_get), deadline_of(remaining_ns));
+                    let all = if is_get { &mut gets } else { &mut writes };
+                    all.reserve(count - all.len());
+                    all.push(Plain { ticket, deadline, request, payload });
+                    continue;
                 }
-                continue;
+                ClientMessage::Request { id, remaining_ns, request, payload } => {
+                    (id, remaining_ns, request.with(body.slice(payload)))
+                }
+                other => match other.into_message() {
+                    Some(PeerMessage::Request { id, remaining_ns, request, .. }) => {
+                        (id, remaining_ns, request)
+                    }
+                    Some(PeerMessage::Answer { .. }) => return Err("a client sent an answer".into()),
+                    _ => return Err("a client sent a message of a replica".into()),
+                },
+            };
+            if !matches!(request, Request::Read { .. }) {
+                self.post_writes(&mut writes, &body, now);
             }
-            match self.take(id, request, deadline) {
-                Ok(read @ Taken { request: Request::Read { .. }, .. }) => reads.push(read),
-                Ok(other) => self.gateway.post(&self.session, other),
-                Err(answer) => self.session.answer(id, answer),
-            }
+            self.on_request(id, request, deadline_of(remaining_ns));
         }
-        self.gateway.read_later(&self.session, reads.into_iter())
+        self.post_writes(&mut writes, &body, now);
+        self.serve_gets(gets, body, began)
+    }
+
+    /// Serves a request by itself.
+    fn on_request(&mut self, id: u64, request: Request, deadline: Nanos) {
+        let Some(control) = legacy::decode_request(&request) else {
+            return match self.take(id, request, deadline) {
+                Ok(taken) => self.gateway.post(&self.session, taken),
+                Err(answer) => self.session.answer(id, answer),
+            };
+        };
+        let session = Arc::clone(&self.session);
+        match (session.begin_control(id, request.size()), control) {
+            (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
+            (Ok(ticket), Err(error)) => session.finish(ticket, legacy::encode_reply(Err(error))),
+            (Ok(ticket), Ok(control)) => self
+                .serve(control, deadline, move |reply| session.finish(ticket, legacy::encode_reply(reply))),
+        }
+    }
+
+    /// Refuses a plain request that the client may not make.
+    fn check_plain(&mut self, request: PlainRequest, payload: &[u8]) -> Result<(), Refusal> {
+        if let Some(permit) = &self.permit {
+            let Gateway { shared, takes_batches, .. } = &*self.gateway;
+            let checked = permit.check_plain(request, payload, shared.routing_table(), *takes_batches);
+            checked.map_err(|reason| Refusal::Denied { reason })?;
+        }
+        self.check_rows()
+    }
+
+    fn check_rows(&mut self) -> Result<(), Refusal> {
+        if self.may_have_rows() {
+            Ok(())
+        } else {
+            Err(Refusal::Unavailable { reason: self.gateway.too_many() })
+        }
     }
 
     /// Counts a request in, unless it is answered at once.
@@ -124,15 +181,13 @@ impl Visit {
         if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
-        if matches!(request, Request::Read { .. } | Request::Write { .. }) && !self.may_have_rows() {
-            return Err(Answer::Refused(Refusal::Unavailable { reason: self.gateway.too_many() }));
+        if matches!(request, Request::Read { .. } | Request::Write { .. }) {
+            self.check_rows().map_err(Answer::Refused)?;
         }
         let ticket = self.session.begin(id, &request).map_err(Answer::Refused)?;
         Ok(Taken { ticket, request, deadline, knows_splits: self.knows_splits })
     }
 }
-
-type Reads = std::vec::IntoIter<Taken>;
 
 impl RequestSink for Gateway {
     fn routing_table(&self) -> &RoutingTable {
@@ -149,7 +204,7 @@ impl RequestSink for Gateway {
 }
 
 /// What a client is told of a route that couldn't be mended here.
-fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answer {
+pub(super) fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answer {
     const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
     Answer::Refused(match answer {
         Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. }) if !knows_splits => {
@@ -169,13 +224,16 @@ fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answ
 }
 
 impl Gateway {
-    fn post(
+    /// Hands one request to a core, or to the node's readers.
+    pub(super) fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,
         Taken { ticket, request, deadline, knows_splits }: Taken,
     ) {
         let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
-        let done = move |answer| asker.finish(ticket, unmended(answer, knows_splits, &gateway));
+        let finish =
+            if matches!(request, Request::Read { .. }) { Session::finish_read } else { Session::finish };
+        let done = move |answer| finish(&asker, ticket, unmended(answer, knows_splits, &gateway));
         let shows_keys = match &request {
             Request::Read { query: Query::Get { .. }, .. } => true,
             Request::Write { .. } => self.takes_batches,
@@ -186,32 +244,5 @@ impl Gateway {
             false => self.send(request, deadline, Slot::calling(Box::new(done))),
         };
         posted.unwrap_or_else(|refusal| session.finish(ticket, Answer::Refused(refusal)));
-    }
-
-    fn read_later(self: &Arc<Self>, session: &Arc<Session>, reads: Reads) -> Result<(), String> {
-        if reads.len() == 0 || session.is_closed() {
-            return Ok(());
-        }
-        let (gateway, session) = (Arc::clone(self), Arc::clone(session));
-        self.readers.run(move || gateway.read(&session, reads))
-    }
-
-    /// Reads on a reader's thread. What can't be read under a lease, or is too late, goes to the shard's core.
-    fn read(self: &Arc<Self>, session: &Arc<Session>, mut reads: Reads) {
-        let began = clock::now();
-        let mut now = began;
-        while now < began + READ_TURN_NS
-            && let Some(read) = reads.next()
-        {
-            match (now < read.deadline).then(|| self.shared.read_here(&read.request)).flatten() {
-                Some(answer) => session.finish_unsent(read.ticket, answer),
-                None => self.post(session, read),
-            }
-            now = clock::now();
-        }
-        session.send();
-        if self.read_later(session, reads).is_err() {
-            session.close();
-        }
     }
 }

@@ -1,25 +1,39 @@
 use super::*;
+use crate::access::dispatch::Rerouter;
 use crate::access::mailbox::Slot;
+use crate::client::remote::Remote;
+use crate::client::remote::call::PlainCall;
+use crate::codec::PlainRequest;
 use crate::transport::RefusalCode;
-use floe_shard::request::{Consistency, Query};
+use floe_shard::request::{Consistency, Request};
+use std::sync::Weak;
 
 const SEC: Nanos = 1_000 * MS;
+const GET: PlainRequest =
+    PlainRequest::Get { shard: ShardId(1), range_epoch: 1, consistency: Consistency::Linearizable };
+const WRITE: PlainRequest = PlainRequest::Write { shard: ShardId(1) };
 
-fn write() -> Request {
-    Request::Write { shard: ShardId(1), command: "c".into() }
+fn plain(request: PlainRequest) -> Call {
+    let completion = Places::default().next(0, || Weak::<Remote>::new() as Weak<dyn Rerouter>);
+    let (block, place) = (Arc::clone(completion.block()), completion.place());
+    Call::Plain(PlainCall { request, payload: b"p".into(), block, place })
+}
+
+fn general(request: PlainRequest) -> Call {
+    Call::Shard(Box::new(request.with("p".into())), Slot::new())
 }
 
 /// A request that has left at second 100, on the first of two connections. The second one is always alive.
-fn sent(request: Request) -> Table {
+fn sent(call: Call) -> Table {
     let mut table = Table::default();
     for (at, node) in [(0, 1), (1, 2)] {
         table.links.add_endpoint(format!("{node}"));
         table.up(at, NodeId(node), true);
     }
     table.links[1].moved_at = Nanos::MAX;
-    table.leaders.insert(ShardId(1), NodeId(1));
-    table.start(Call::Shard(request, Slot::new()), Nanos::MAX);
-    assert_eq!(table.take_requests(0, 0).0.len(), 1);
+    table.leaders.set(ShardId(1), 1);
+    table.start(call, Nanos::MAX);
+    assert_eq!(table.take_requests(0, 0).message_count(), 1);
     table.tick(100 * SEC);
     table
 }
@@ -30,8 +44,7 @@ fn places(table: &Table) -> Vec<Place> {
 
 #[test]
 fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
-    let (query, consistency) = (Query::Get { key: "k".into() }, Consistency::Linearizable);
-    let mut table = sent(Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency });
+    let mut table = sent(plain(GET));
     for second in 101..160 {
         table.links[0].moved_at = second * SEC - SEC / 2;
         table.tick(second * SEC);
@@ -46,11 +59,13 @@ fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
 
 #[test]
 fn a_write_that_a_stopping_node_leaves_unanswered_goes_to_another_one() {
-    let mut table = sent(write());
-    table.on_control(0, ControlMessage::Farewell);
-    table.down(0, "closed".into());
-    table.tick(100 * SEC);
-    assert_eq!(places(&table), [Place::Queued(1)], "its outcome isn't unknown");
+    for call in [plain(WRITE), general(WRITE)] {
+        let mut table = sent(call);
+        table.on_control(0, ControlMessage::Farewell);
+        table.down(0, "closed".into());
+        table.tick(100 * SEC);
+        assert_eq!(places(&table), [Place::Queued(1)], "its outcome isn't unknown");
+    }
 }
 
 #[test]
@@ -59,7 +74,55 @@ fn a_request_that_no_node_has_room_for_is_told_so() {
     table.links.add_endpoint("1".into());
     let full = format!("{:?}: too many clients", RefusalCode::ManyClients);
     assert!(table.down(0, full.clone()).is_empty());
-    table.start(Call::Shard(write(), Slot::new()), 100 * SEC);
+    table.start(general(WRITE), 100 * SEC);
     let Done::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
-    assert_eq!(answer, Answer::Refused(Refusal::Unavailable { reason: full }));
+    assert_eq!(*answer, Answer::Refused(Refusal::Unavailable { reason: full }));
+}
+
+/// What comes of a plain answer to the table's one request, on the connection `at`.
+fn answered(table: &mut Table, at: usize, answer: PlainAnswer) -> Vec<Done> {
+    let id = table.requests.ids_of(|_| true)[0];
+    table.on_answers(at, vec![ClientMessage::Answer { id, answer }])
+}
+
+#[test]
+fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fits() {
+    let (written, value) = (PlainAnswer::Written { version: 1 }, PlainAnswer::Value(None));
+    for (request, fitting, other) in [(GET, &value, &written), (WRITE, &written, &value)] {
+        let mut table = sent(plain(request));
+        assert!(answered(&mut table, 1, fitting.clone()).is_empty());
+        assert!(
+            matches!(&answered(&mut table, 0, fitting.clone())[..], [Done::Succeeded(.., it)] if it == fitting)
+        );
+        assert_eq!((table.requests.len(), table.bytes), (0, 0));
+        let [Done::Ended(.., answer)] = &answered(&mut sent(plain(request)), 0, other.clone())[..] else {
+            panic!("{other:?} was taken for the answer to {request:?}")
+        };
+        assert_eq!(**answer == Answer::Unknown(UnknownReason::BadAnswer), request == WRITE);
+    }
+}
+
+#[test]
+fn a_plain_call_whose_route_is_refused_is_handed_back_whole() {
+    let mut table = sent(plain(WRITE));
+    let (id, refusal) = (table.requests.ids_of(|_| true)[0], Refusal::NoSuchShard { shard: ShardId(1) });
+    let Some(Done::Misrouted(.., misrouted)) = table.on_answer(0, id, Answer::Refused(refusal)) else {
+        panic!("the call has ended")
+    };
+    assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()), Nanos::MAX));
+}
+
+#[test]
+fn a_plain_request_overtakes_no_other_one() {
+    let mut table = sent(plain(GET));
+    [plain(GET), general(WRITE), plain(GET)].into_iter().for_each(|call| table.start(call, Nanos::MAX));
+    let outgoing = table.take_requests(0, 0);
+    assert_eq!(outgoing.plain.len(), 1);
+    assert!(matches!(
+        &outgoing.messages[..],
+        [
+            PeerMessage::Request { request: Request::Write { .. }, .. },
+            PeerMessage::Request { request: Request::Read { .. }, .. }
+        ]
+    ));
 }

@@ -1,0 +1,76 @@
+//! How gets, puts and deletes begin. A short one is written straight into a core's mailbox or a remote client's table,
+//! and shares its completions with others. Any other one is a routed request from the start.
+
+use super::{Backend, Call, Client, decide_unconditional};
+use crate::access::routed_request::RoutingKey;
+use crate::access::writes::COMMAND_BYTES_MAX;
+use crate::codec::{COPY_BYTES_MAX, PlainRequest};
+use crate::error::{ReadError, WriteError};
+use bytes::Bytes;
+use floe_shard::command::{append_delete, append_put};
+use floe_shard::request::{Answer, Query};
+use floe_shard::{CommandError, KEY_BYTES_MAX, encode_delete, encode_put};
+
+/// A put's command has at most this many bytes besides its key and value.
+const FIXED_BYTES: usize = 48;
+/// A key or a command is short below this length.
+const SHORT_BYTES: usize = COPY_BYTES_MAX;
+
+const _: () = assert!(SHORT_BYTES <= COMMAND_BYTES_MAX, "a mailbox takes every short command");
+
+impl Client {
+    pub(super) fn put_or_delete(&self, key: &[u8], value: Option<&[u8]>) -> Call<u64, WriteError> {
+        let (shard, range_epoch) = self.locate(key);
+        let bytes = FIXED_BYTES + key.len() + value.map_or(0, <[u8]>::len);
+        // A remote client that knows no range for the key must look it up first.
+        let is_routed = range_epoch > 0 || matches!(self.backend, Backend::Node(_));
+        if self.once.is_none() && is_routed && !key.is_empty() && bytes < SHORT_BYTES {
+            let append = |buffer: &mut Vec<u8>| {
+                let appended = match value {
+                    Some(value) => append_put(buffer, range_epoch, key, value),
+                    None => append_delete(buffer, range_epoch, key),
+                };
+                appended.expect("a short write with a key breaks no limit");
+            };
+            let started = match &self.backend {
+                Backend::Node(node) => node.write(shard, self.deadline(), bytes, append),
+                Backend::Remote(remote) => {
+                    remote.start_plain(PlainRequest::Write { shard }, self.deadline(), bytes, append)
+                }
+            };
+            return Call::shared(started.map_err(WriteError::from_refusal), decide_unconditional);
+        }
+        let command = || match value {
+            Some(value) => encode_put(range_epoch, key, value),
+            None => encode_delete(range_epoch, key),
+        };
+        Call::new(self.start_write(shard, RoutingKey::Inside, command), decide_unconditional)
+    }
+
+    /// Begins a get that this thread doesn't answer.
+    pub(super) fn start_get<T>(
+        &self,
+        key: &[u8],
+        decide: fn(Answer) -> Result<T, ReadError>,
+    ) -> Call<T, ReadError> {
+        match key.len() {
+            0 => return Call::new(Err(CommandError::EmptyKey.into()), decide),
+            len if len > KEY_BYTES_MAX => {
+                return Call::new(Err(CommandError::KeyTooLong(len).into()), decide);
+            }
+            _ => {}
+        }
+        let ((shard, range_epoch), deadline) = (self.locate(key), self.deadline());
+        if let Backend::Remote(remote) = &self.backend
+            && range_epoch > 0
+            && key.len() < SHORT_BYTES
+        {
+            let get = PlainRequest::Get { shard, range_epoch, consistency: self.consistency };
+            let started =
+                remote.start_plain(get, deadline, key.len(), |buffer| buffer.extend_from_slice(key));
+            return Call::shared(started.map_err(ReadError::from_refusal), decide);
+        }
+        let request = self.read(shard, range_epoch, Query::Get { key: Bytes::copy_from_slice(key) });
+        Call::new(self.start_read(request, deadline).map_err(ReadError::from_refusal), decide)
+    }
+}

@@ -1,0 +1,115 @@
+//! [`Slab`]: the requests under way, by their ids on the wire.
+//!
+//! ```text
+//! id = sequence number (48 bits) | place in the slab (16 bits)
+//! ```
+//!
+//! So an answer finds its request without a search, a late answer never finds a newer request, and ids sort by age.
+
+const PLACE_BITS: u32 = 16;
+/// The most values in a slab.
+pub(super) const LEN_MAX: usize = 1 << PLACE_BITS;
+/// The most places that an empty slab keeps.
+const IDLE_PLACES_MAX: usize = 4096;
+
+/// Values under ids that the slab chooses. Each operation on one value is O(1).
+pub(super) struct Slab<T> {
+    places: Vec<Option<(u64, T)>>,
+    /// The place that was freed last is used first, while it is in the cache.
+    free: Vec<u16>,
+    inserted: u64,
+}
+
+impl<T> Default for Slab<T> {
+    fn default() -> Self {
+        Self { places: Vec::new(), free: Vec::new(), inserted: 0 }
+    }
+}
+
+fn place_of(id: u64) -> u16 {
+    id as u16
+}
+
+impl<T> Slab<T> {
+    pub(super) fn len(&self) -> usize {
+        self.places.len() - self.free.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the value's id.
+    ///
+    /// # Panics
+    /// If the slab has [`LEN_MAX`] values already.
+    #[inline]
+    pub(super) fn insert(&mut self, value: T) -> u64 {
+        let place = self.free.pop().unwrap_or_else(|| {
+            self.places.push(None);
+            u16::try_from(self.places.len() - 1).expect("the caller keeps within the bound")
+        });
+        self.inserted += 1;
+        let id = self.inserted << PLACE_BITS | u64::from(place);
+        self.places[usize::from(place)] = Some((id, value));
+        id
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&T> {
+        let (held, value) = self.places.get(usize::from(place_of(id)))?.as_ref()?;
+        (*held == id).then_some(value)
+    }
+
+    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut T> {
+        let (held, value) = self.places.get_mut(usize::from(place_of(id)))?.as_mut()?;
+        (*held == id).then_some(value)
+    }
+
+    #[inline]
+    pub(super) fn remove(&mut self, id: u64) -> Option<T> {
+        let (_, value) = self.places.get_mut(usize::from(place_of(id)))?.take_if(|(held, _)| *held == id)?;
+        self.free.push(place_of(id));
+        if self.is_empty() && self.places.len() > IDLE_PLACES_MAX {
+            (self.places, self.free) = Default::default();
+        }
+        Some(value)
+    }
+
+    /// All values, in no order.
+    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
+        self.places.iter().flatten().map(|(_, value)| value)
+    }
+
+    /// The ids of the values that match, the oldest first.
+    pub(super) fn ids_of(&self, matches: impl Fn(&T) -> bool) -> Vec<u64> {
+        let matching = self.places.iter().flatten().filter(|(_, value)| matches(value));
+        let mut ids = Vec::from_iter(matching.map(|(id, _)| *id));
+        ids.sort_unstable();
+        ids
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_id_finds_nothing_in_a_place_that_is_used_again() {
+        let mut slab = Slab::default();
+        let (first, second) = (slab.insert("first"), slab.insert("second"));
+        assert_eq!(slab.remove(first), Some("first"));
+        let third = slab.insert("third");
+        assert_eq!(place_of(third), place_of(first));
+        assert!(slab.get(first).is_none() && slab.get_mut(first).is_none() && slab.remove(first).is_none());
+        assert_eq!(slab.ids_of(|_| true), [second, third], "by age, not by place");
+    }
+
+    #[test]
+    fn a_full_slab_gives_its_memory_back_when_it_is_empty_and_repeats_no_id() {
+        let mut slab = Slab::default();
+        let ids = Vec::from_iter((0..LEN_MAX).map(|value| slab.insert(value)));
+        assert!(ids.iter().map(|id| slab.remove(*id)).eq((0..LEN_MAX).map(Some)));
+        assert_eq!(slab.places.capacity(), 0);
+        assert!(slab.insert(0) > ids[LEN_MAX - 1]);
+    }
+}

@@ -1,0 +1,177 @@
+//! The gets of a client's frame. Those that find their rows in memory are answered by the thread that has read the
+//! frame, usually a core. The others are posted one by one, to the node's readers or to the shard's core.
+//!
+//! A core reads for a short time in each turn. The gets that are left then go to a helper thread together. Posting them
+//! one by one would take the core longer than reading them.
+//!
+//! Gets of one shard share a view and a reading of the clock. All calls of a frame began before the frame was read. So
+//! a view that is right at some moment after that is right for each of them.
+
+use super::requests::{Plain, Taken};
+use super::{Gateway, Visit};
+use crate::access::read_cell::{Open, ReadCells};
+use crate::access::session::{Session, Ticket};
+use crate::clock;
+use crate::codec::PlainRequest;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::ShardId;
+use floe_shard::request::Versioned;
+use std::sync::Arc;
+
+/// How long a thread reads before other work is due: a core in one turn, a helper for one frame.
+const TURN_NS: Nanos = 1_000_000;
+/// Gets between two looks at the clock.
+const CLOCK_EVERY: usize = 16;
+/// Views that are at hand at once. Each shard has one place among them, by its id.
+const VIEWS_MAX: usize = 64;
+
+/// Gets that their session has counted in.
+struct Gets {
+    left: std::vec::IntoIter<Plain>,
+    /// The frame's body, which has their keys.
+    body: Bytes,
+}
+
+/// A shard's view, and a time after it was taken.
+struct Loaded {
+    shard: ShardId,
+    open: Arc<Open>,
+    at: Nanos,
+}
+
+impl Gets {
+    /// Reads until the clock shows `until`. Returns what was found without a wait. `on_miss` gets the others.
+    fn read(
+        &mut self,
+        cells: &ReadCells,
+        until: Nanos,
+        mut clock: impl FnMut() -> Nanos,
+        mut on_miss: impl FnMut(Plain, Bytes),
+    ) -> Vec<(Ticket, Option<Versioned>)> {
+        let mut views = [const { None::<Loaded> }; VIEWS_MAX];
+        let mut hits = Vec::with_capacity(self.left.len());
+        while self.left.len() > 0
+            && let now = clock()
+            && now < until
+        {
+            for get in self.left.by_ref().take(CLOCK_EVERY) {
+                let PlainRequest::Get { shard, range_epoch, consistency } = get.request else {
+                    unreachable!("a write is among the gets")
+                };
+                let (loaded, key) =
+                    (&mut views[shard.0 as usize % VIEWS_MAX], &self.body[get.payload.clone()]);
+                if loaded.as_ref().is_none_or(|loaded| loaded.shard != shard) {
+                    *loaded = cells.load(shard, consistency).map(|open| Loaded { shard, open, at: clock() });
+                }
+                let in_time = loaded.as_ref().filter(|_| now < get.deadline);
+                match in_time
+                    .and_then(|it| it.open.view_with(range_epoch, key, consistency, it.at)?.get_now(key))
+                {
+                    Some(found) => hits.push((get.ticket, found)),
+                    None => {
+                        let key = self.body.slice(get.payload.clone());
+                        on_miss(get, key);
+                    }
+                }
+            }
+        }
+        hits
+    }
+}
+
+impl Visit {
+    /// Counts gets in and serves them, in a turn that began at `began`. Their keys lie in `body`. The caller sends the
+    /// answers.
+    pub(super) fn serve_gets(&self, mut all: Vec<Plain>, body: Bytes, began: Nanos) -> Result<(), String> {
+        self.session.begin_all(&mut all, |get| get.ticket);
+        if all.is_empty() {
+            return Ok(());
+        }
+        self.gateway.read(&self.session, Gets { left: all.into_iter(), body }, self.knows_splits, began)
+    }
+}
+
+impl Gateway {
+    /// Reads for one turn, and leaves the rest to a helper.
+    fn read(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        mut gets: Gets,
+        knows_splits: bool,
+        began: Nanos,
+    ) -> Result<(), String> {
+        let post = |Plain { ticket, deadline, request, .. }, key| {
+            self.post(session, Taken { ticket, request: request.with(key), deadline, knows_splits });
+        };
+        session.finish_gets(gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
+        if gets.left.len() == 0 || session.is_closed() {
+            return Ok(());
+        }
+        let (gateway, session) = (Arc::clone(self), Arc::clone(session));
+        self.helpers.run(move || match gateway.read(&session, gets, knows_splits, clock::now()) {
+            Ok(()) => session.send(),
+            Err(_) => session.close(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::Backend;
+    use crate::{Config, Engine};
+    use floe_shard::request::Consistency;
+
+    /// Gets of one-byte keys, each at the shard that is named beside it.
+    fn gets(all: &[(u8, u64, Nanos)]) -> Gets {
+        let get = |(at, &(_, shard, deadline)): (usize, &(u8, u64, Nanos))| Plain {
+            ticket: Ticket::of_plain(at as u64, b"k", true),
+            deadline,
+            request: PlainRequest::Get {
+                shard: ShardId(shard),
+                range_epoch: 1,
+                consistency: Consistency::ANY_AGE,
+            },
+            payload: at..at + 1,
+        };
+        let left = Vec::from_iter(all.iter().enumerate().map(get)).into_iter();
+        Gets { left, body: all.iter().map(|(key, ..)| *key).collect() }
+    }
+
+    #[test]
+    fn gets_share_views_and_clock_readings_and_stop_when_the_turn_is_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(Config { shards: 2, cores: 1, ..Config::embedded(dir.path()) }).unwrap();
+        let client = engine.client();
+        let Backend::Node(node) = &client.backend else { panic!("the client is embedded") };
+        for (key, shard) in [(0x10, 1), (0xF0, 2)] {
+            client.put_blocking([key], [key]).unwrap();
+            while node.cells.load(ShardId(shard), Consistency::ANY_AGE).is_none() {
+                client.get_blocking([key]).unwrap();
+            }
+        }
+        // Each reading of the clock takes a nanosecond.
+        let read = |gets: &mut Gets, until| {
+            let (mut now, mut missed) = (0, Vec::new());
+            let clock = || {
+                now += 1;
+                now
+            };
+            let hits = gets.read(&node.cells, until, clock, |_, key| missed.push(key[0]));
+            (Vec::from_iter(hits.into_iter().map(|(_, found)| found.map(|it| it.value[0]))), missed, now)
+        };
+
+        let mut many = gets(&[(0x10, 1, Nanos::MAX), (0xF0, 2, Nanos::MAX)].repeat(3 * CLOCK_EVERY));
+        assert_eq!(read(&mut many, 1), (vec![], vec![], 1), "the turn is over already");
+        let values = |looks| [Some(0x10), Some(0xF0)].repeat(looks * CLOCK_EVERY / 2);
+        assert_eq!(read(&mut many, 5), (values(2), vec![], 5), "two views, and three looks at the time");
+        assert_eq!(read(&mut many, Nanos::MAX), (values(4), vec![], 6));
+
+        let same_place = 1 + VIEWS_MAX as u64;
+        let mut odd = gets(&[(0x11, 1, 9), (0x10, same_place, 9), (0xF0, 1, 9), (0x12, 1, 1), (0x10, 1, 9)]);
+        let (hits, missed, _) = read(&mut odd, Nanos::MAX);
+        assert_eq!(hits, [None, Some(0x10)]);
+        assert_eq!(missed, [0x10, 0xF0, 0x12], "no such shard, another shard's key, too late");
+    }
+}

@@ -1,0 +1,69 @@
+//! The short writes of a client's frame. They go to each core in groups, and share one recipient for their answers.
+
+use super::requests::{PARK_NS, Plain, unmended};
+use super::{Gateway, Visit};
+use crate::access::dispatch::Rerouter;
+use crate::access::mailbox::Recipient;
+use crate::access::session::{Session, Ticket};
+use crate::access::writes::{WRITES_MAX, Writes};
+use crate::seam::Misrouted;
+use floe_raft::Nanos;
+use floe_shard::Answer;
+use std::sync::{Arc, Weak};
+
+/// Gives a session the answers to its writes. A write's place is that of its ticket.
+struct Tickets {
+    tickets: Vec<Ticket>,
+    session: Arc<Session>,
+    gateway: Weak<Gateway>,
+    knows_splits: bool,
+}
+
+impl Recipient for Tickets {
+    fn receive(&self, place: u32, answer: Answer) {
+        self.session.finish(self.tickets[place as usize], unmended(answer, self.knows_splits, &self.gateway));
+    }
+
+    /// Only the client knows the key of a custom machine's command.
+    fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
+        match self.gateway.upgrade().filter(|gateway| gateway.takes_batches) {
+            Some(gateway) => gateway.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
+            None => self.receive(place, Answer::Refused(misrouted.refusal)),
+        }
+    }
+}
+
+impl Visit {
+    /// Counts writes in and posts them, each core's in their order. Their commands lie in `body`. `all` is empty
+    /// afterwards.
+    pub(super) fn post_writes(&self, all: &mut Vec<Plain>, body: &[u8], now: Nanos) {
+        self.session.begin_all(all, |write| write.ticket);
+        if all.is_empty() {
+            return;
+        }
+        let node = &self.gateway.shared;
+        let core_of = |write: &Plain| usize::from(write.request.shard().core(node.cores));
+        if node.cores > 1 {
+            all.sort_by_cached_key(core_of);
+        }
+        let recipient = Arc::new(Tickets {
+            tickets: all.iter().map(|write| write.ticket).collect(),
+            session: Arc::clone(&self.session),
+            gateway: Arc::downgrade(&self.gateway),
+            knows_splits: self.knows_splits,
+        });
+        let mut place = 0;
+        while let Some(first) = all.get(place) {
+            let (core, mut group) =
+                (core_of(first), Writes::new(recipient.clone(), place as u32, now + PARK_NS));
+            group.reserve((all.len() - place).min(WRITES_MAX), first.payload.len());
+            while let Some(write) = all.get(place).filter(|write| !group.is_full() && core_of(write) == core)
+            {
+                group.push(write.request.shard(), write.deadline, &body[write.payload.clone()]);
+                place += 1;
+            }
+            node.mailboxes[core].post_writes(group);
+        }
+        all.clear();
+    }
+}
