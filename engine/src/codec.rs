@@ -34,7 +34,7 @@
 mod archive;
 mod decode;
 mod encode;
-
+mod gather;
 mod info;
 mod pieces;
 mod plain;
@@ -46,7 +46,9 @@ mod wire;
 pub(crate) use archive::{decode_archive, encode_archive};
 pub(crate) use decode::client::{ClientBatch, ClientMessage, decode_client_batch};
 pub use decode::decode;
+pub(crate) use encode::Encoder;
 pub use encode::encode;
+pub(crate) use gather::Gather;
 pub use info::{CoreStatus, Info, MapInfo, NodeStatus, ReplicaStatus, decode_info, encode_info};
 pub use pieces::{PIECE_BYTES, PIECES_VERSION, PeerHead, cut, parse_peer_header};
 pub(crate) use plain::{PlainAnswer, PlainFrames, PlainRequest};

@@ -2,6 +2,7 @@
 
 use crate::follower::can_wait_for_room;
 use crate::leader::View;
+use crate::lend::{LentAppend, SendAppend};
 use crate::message::{Body, LeaderStamp};
 use crate::output::Outbox;
 use crate::planted::{self, Planted};
@@ -31,6 +32,7 @@ fn send_append(
     max_bytes: Option<usize>,
     view: &View<'_>,
     outbox: &mut Outbox,
+    send: &mut SendAppend<'_>,
 ) -> Option<(Index, usize)> {
     let prev = Mark::new(view.log.term_at(peer.next - 1)?, peer.next - 1);
     let entries_max = if max_bytes.is_some() { view.append_entries_max } else { 0 };
@@ -40,24 +42,30 @@ fn send_append(
     let can_wait = |entry: &Entry| can_wait_for_room(entry, view.term, view.tellable);
     let first_to_wait = || view.log.slice(peer.next, to, usize::MAX).position(can_wait);
     let room = is_full.then(first_to_wait).flatten().unwrap_or(usize::MAX);
-    let entries: Vec<_> = slice.take(room).cloned().collect();
+    let entries = view.log.lend(peer.next..peer.next + slice.len().min(room) as u64);
     let sent = (prev.index + entries.len() as u64, entries.iter().map(Entry::size).sum());
     peer.note_sent(sent.0, view.tellable, view.now);
     peer.told_commit = view.tellable;
     let stamp = stamp_for(peer, view);
-    let commit = view.tellable;
-    outbox.send(view, peer.id, Body::Append { prev, commit, held_by_all, entries, stamp });
+    let (from, to, term, commit) = (view.id, peer.id, view.term, view.tellable);
+    send(&mut outbox.messages, LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp });
     Some(sent)
 }
 
 /// Sends one append, or asks for a snapshot, if nothing is outstanding.
-pub(crate) fn feed_probe(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
+pub(crate) fn feed_probe(
+    peer: &mut Progress,
+    held_by_all: Index,
+    view: &View<'_>,
+    outbox: &mut Outbox,
+    send: &mut SendAppend<'_>,
+) {
     let Feed::Probe { sent_at: None, bare } = peer.feed else { return };
     if peer.full_until.is_some_and(|until| view.now < until) {
         return;
     }
     let max_bytes = (!bare).then_some(view.config.append_bytes_max);
-    if send_append(peer, held_by_all, max_bytes, view, outbox).is_some() {
+    if send_append(peer, held_by_all, max_bytes, view, outbox, send).is_some() {
         peer.feed = Feed::Probe { sent_at: Some(view.now), bare };
     } else if is_worth_a_snapshot(peer, view) {
         peer.become_snapshot();
@@ -73,7 +81,13 @@ fn is_worth_a_snapshot(peer: &Progress, view: &View<'_>) -> bool {
 
 /// Sends as many entries as the window allows, or else the new commit index if the follower waits for it. Under memory
 /// pressure, a follower that is behind the commit index gets one append at a time.
-pub(crate) fn feed_replicate(peer: &mut Progress, held_by_all: Index, view: &View<'_>, outbox: &mut Outbox) {
+pub(crate) fn feed_replicate(
+    peer: &mut Progress,
+    held_by_all: Index,
+    view: &View<'_>,
+    outbox: &mut Outbox,
+    send: &mut SendAppend<'_>,
+) {
     let is_paced = view.pressed && peer.matched < view.commit;
     let mut sent = false;
     loop {
@@ -87,9 +101,9 @@ pub(crate) fn feed_replicate(peer: &mut Progress, held_by_all: Index, view: &Vie
         }
         *nudge = false;
         let max_bytes = has_entries.then_some(view.config.append_bytes_max);
-        let Some((last, bytes)) = send_append(peer, held_by_all, max_bytes, view, outbox) else {
+        let Some((last, bytes)) = send_append(peer, held_by_all, max_bytes, view, outbox, send) else {
             peer.become_probe(peer.next);
-            return feed_probe(peer, held_by_all, view, outbox);
+            return feed_probe(peer, held_by_all, view, outbox, send);
         };
         sent = true;
         if has_entries {

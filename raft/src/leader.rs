@@ -8,6 +8,7 @@ use crate::error::Refused;
 use crate::feed::{feed_probe, feed_replicate, send_heartbeat};
 use crate::lazy::Lazy;
 use crate::lease;
+use crate::lend::SendAppend;
 use crate::log::Log;
 use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp};
@@ -187,7 +188,7 @@ impl Leader {
     }
 
     /// Sends everything that is due to everybody. Answers what [`Leader::prove_stamps`] does.
-    pub(crate) fn flush(&mut self, view: &View<'_>, outbox: &mut Outbox) -> Nanos {
+    pub(crate) fn flush(&mut self, view: &View<'_>, outbox: &mut Outbox, send: &mut SendAppend<'_>) -> Nanos {
         self.needs_flush = false;
         self.told = self.told.max(view.tellable);
         let led_at = self.prove_stamps(view);
@@ -196,8 +197,8 @@ impl Leader {
         let held = self.held_by_all().unwrap_or(0);
         for peer in &mut self.peers {
             match peer.feed {
-                Feed::Probe { .. } => feed_probe(peer, held, view, outbox),
-                Feed::Replicate { .. } => feed_replicate(peer, held, view, outbox),
+                Feed::Probe { .. } => feed_probe(peer, held, view, outbox, send),
+                Feed::Replicate { .. } => feed_replicate(peer, held, view, outbox, send),
                 Feed::Snapshot => {}
             }
         }

@@ -138,6 +138,7 @@ mod freshness;
 mod lazy;
 mod leader;
 mod lease;
+mod lend;
 mod log;
 mod membership;
 mod membership_entry;
@@ -167,6 +168,8 @@ pub use config::{Config, ConfigError};
 pub use error::{ChangeError, NotHeld, Refused};
 pub use lazy::{Lazy, Part};
 pub use lease::Lease;
+#[doc(hidden)]
+pub use lend::{Entries, LentAppend};
 pub use membership::{Change, Membership};
 pub use membership_entry::MEMBERSHIP_VERSION;
 pub use message::{Body, FollowerStamp, LeaderStamp, Message};

@@ -4,6 +4,7 @@
 //! fall from one entry to the next, nor below the base's. So the conflict hint is a binary search over
 //! the entries themselves. (Once cold entries are left on disk, where each term begins must stay here.)
 
+use crate::lend::Entries;
 use crate::prefetch::prefetch;
 use crate::types::{Entry, Index, Mark, Term};
 use bytes::Bytes;
@@ -164,6 +165,17 @@ impl Log {
         *self = Self::new(base, Vec::new());
     }
 
+    /// The entries at `indexes`, which must be in the log.
+    #[inline]
+    pub(crate) fn lend(&self, indexes: Range<Index>) -> Entries<'_> {
+        if indexes.is_empty() {
+            return Entries::default();
+        }
+        let (front, back) = self.entries.as_slices();
+        let (_, rest) = Entries(front, back).split_at((indexes.start - self.first_index()) as usize);
+        rest.split_at((indexes.end - indexes.start) as usize).0
+    }
+
     /// Entries `from..=to`, cut where their sizes would exceed `max_bytes`; the first one is always
     /// admitted. Empty if `from > to` or `from` isn't in memory.
     pub(crate) fn slice(
@@ -263,6 +275,23 @@ mod tests {
         assert_eq!(log.slice(1, 3, 2 * size).len(), 2);
         assert_eq!(log.slice(2, 9, usize::MAX).len(), 2);
         assert_eq!(log.slice(4, 9, usize::MAX).len(), 0);
+    }
+
+    #[test]
+    fn every_range_is_lent_as_it_is_sliced_wherever_the_ring_wraps() {
+        let (mut log, mut has_wrapped) = (log_of(Mark::ZERO, &[1; 7]), false);
+        for first in 2..20 {
+            let entry = log.slice(first, first, 0).next().expect("one entry").clone();
+            log.compact(first - 1);
+            log.push(Entry { mark: Mark::new(1, first + 6), ..entry });
+            has_wrapped |= !log.entries.as_slices().1.is_empty();
+            for (from, end) in
+                (first..first + 8).flat_map(|from| (from..first + 8).map(move |end| (from, end)))
+            {
+                assert!(log.lend(from..end).iter().eq(log.slice(from, end - 1, usize::MAX)), "{from}..{end}");
+            }
+        }
+        assert!(has_wrapped);
     }
 
     #[test]

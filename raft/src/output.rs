@@ -3,6 +3,7 @@
 use crate::error::NotHeld;
 use crate::lazy::Part;
 use crate::leader::View;
+use crate::lend::{Entries, LentAppend};
 use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::planted::{self, Bug, Planted};
@@ -91,15 +92,30 @@ impl Raft {
 
     /// Fills `out` (cleared first) with everything that is to be done, in one batch.
     pub fn ready(&mut self, out: &mut Ready) {
+        let written = self.ready_lent(out, |messages, append| messages.push(append.to_message()));
+        out.entries.extend(self.lend(written).iter().cloned());
+    }
+
+    /// [`Raft::ready`] without a clone of any entry.
+    ///
+    /// Each append goes to `send`, together with [`Ready::messages`] as far as they come before it.
+    /// [`Ready::entries`] stays empty. The indexes of the entries to persist are returned instead: read them with
+    /// [`Raft::lend`] before the replica's next input.
+    #[doc(hidden)]
+    pub fn ready_lent(
+        &mut self,
+        out: &mut Ready,
+        mut send: impl FnMut(&mut Vec<Message>, LentAppend<'_>),
+    ) -> Range<Index> {
         out.clear();
         // First: it decides what followers are told.
         self.put_committed(out);
         let led_at = self.with_leader(|leader, view, outbox| {
-            // Appends go straight into the caller's buffer, so that a replica needs no outbox of its own for them.
+            // Messages go straight into the caller's buffer, so that a replica needs no outbox of its own for them.
             let mut all = outbox.take();
             out.messages.append(&mut all.messages);
             std::mem::swap(&mut out.messages, &mut all.messages);
-            let led_at = leader.flush(view, &mut all);
+            let led_at = leader.flush(view, &mut all, &mut send);
             std::mem::swap(&mut out.messages, &mut all.messages);
             if !all.is_empty() {
                 **outbox = all;
@@ -107,33 +123,33 @@ impl Raft {
             led_at
         });
         self.note_fresh(self.commit, led_at);
-        self.put_write(out);
+        let written = self.put_write(out);
         self.put_messages(out);
         let (term, leader) = (self.term, self.leader());
         if std::mem::replace(&mut self.announced, (term, leader)) != (term, leader) {
             out.leadership = Some(Leadership { term, leader, is_self: self.is_leader() });
         }
+        written
     }
 
-    /// The hard state, entries and snapshot that were not handed out yet, as one write.
-    fn put_write(&mut self, out: &mut Ready) {
+    /// The hard state, entries and snapshot that were not handed out yet, as one write. Returns the entries' indexes.
+    fn put_write(&mut self, out: &mut Ready) -> Range<Index> {
         let ballot = self.ballot();
         if ballot != self.writes.handed_ballot() {
             let keep = !planted::is(Planted::VoteNotPersisted);
             let vote = ballot.vote.filter(|_| keep);
             out.hard_state = Some(HardState { term: ballot.term, vote, commit: self.commit });
         }
-        if self.has_log_to_write() {
-            out.entries.extend(self.log.slice(self.writes.handed() + 1, Index::MAX, usize::MAX).cloned());
-        }
+        let handed = self.writes.handed();
+        let last = if self.has_log_to_write() { self.log.last_index().max(handed) } else { handed };
         if let Some(installing) = self.installing.as_mut().filter(|installing| !installing.handed) {
             installing.handed = true;
             out.snapshot = Some(installing.install.clone());
         }
-        if out.hard_state.is_some() || !out.entries.is_empty() || out.snapshot.is_some() {
-            let last = out.entries.last().map_or(self.writes.handed(), |entry| entry.mark.index);
+        if out.hard_state.is_some() || last > handed || out.snapshot.is_some() {
             out.write = Some(self.writes.begin(last, out.hard_state.map(|_| ballot)));
         }
+        handed + 1..last + 1
     }
 
     /// Entries to apply: never above our own durable index, or the state could be ahead of the log
@@ -150,7 +166,11 @@ impl Raft {
 
     /// Empties the outbox. Messages that reveal the ballot wait until it is durable.
     fn put_messages(&mut self, out: &mut Ready) {
-        let (mut outbox, ack) = (self.outbox.take(), self.take_ack());
+        let ack = self.take_ack();
+        if ack.is_none() && !self.outbox.is_there() {
+            return;
+        }
+        let mut outbox = self.outbox.take();
         out.messages.append(&mut outbox.messages);
         out.reads.append(&mut outbox.reads);
         out.reads_dropped.append(&mut outbox.reads_dropped);
@@ -294,6 +314,16 @@ impl Raft {
             return Err(NotHeld::Beyond { last });
         }
         Ok(self.log.slice(range.start, range.end.saturating_sub(1), usize::MAX))
+    }
+
+    /// The entries at `indexes`, as they lie in the log.
+    ///
+    /// # Panics
+    /// If one of them isn't there.
+    #[doc(hidden)]
+    #[inline]
+    pub fn lend(&self, indexes: Range<Index>) -> Entries<'_> {
+        self.log.lend(indexes)
     }
 
     /// Bytes of the entries held in memory, by [`Entry::size`].

@@ -23,5 +23,5 @@ pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
 pub(crate) use members::{Asked, AskedChange};
 pub(crate) use reads::PendingRead;
-pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OnDurable, Replica};
+pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OnDurable, Replica, route_in};
 pub(crate) use work::Fetching;

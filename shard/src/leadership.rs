@@ -36,7 +36,7 @@ use crate::ids::{CoreAddr, NodeId};
 use crate::table::Table;
 use apply_stall::ApplyStalls;
 use elections::Elections;
-use floe_raft::{Entry, Nanos, ReplicaId};
+use floe_raft::{Entries, Nanos, ReplicaId};
 use lists::Lists;
 use older::Older;
 use pauses::Pauses;
@@ -217,7 +217,7 @@ impl Leadership {
     }
 
     /// These entries have entered the replica's log.
-    pub(crate) fn on_appended(&mut self, slot: usize, entries: &[Entry], table: &Table) {
+    pub(crate) fn on_appended(&mut self, slot: usize, entries: Entries<'_>, table: &Table) {
         if self.pauses.note(slot, entries) {
             self.supports.announce_pause(self.pauses.longest_ahead(table));
         }

@@ -82,6 +82,7 @@ mod query;
 pub mod request;
 mod results;
 mod sessions;
+mod sink;
 mod snapshot;
 mod split;
 mod status;
@@ -116,6 +117,8 @@ pub use request::{
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
 pub use results::{Expiry, Results};
+#[doc(hidden)]
+pub use sink::Sink;
 pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub use split::{Half, Split, SplitEvent, SplitLimits};
 #[doc(hidden)]

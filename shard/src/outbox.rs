@@ -11,6 +11,7 @@ use crate::machine::{Job, StateView};
 use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
 use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, RequestId};
+use crate::sink::Sink;
 use crate::status::Stats;
 use callers::Callers;
 use floe_raft::ReplicaId;
@@ -104,9 +105,9 @@ impl Outbox {
             && self.next.refused.is_empty()
     }
 
-    pub(crate) fn move_to(&mut self, out: &mut Output) {
+    pub(crate) fn move_to(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         for (to, message) in self.sends.drain(..) {
-            out.sends.entry(to).or_default().messages.push(message);
+            sink.send(to, message);
         }
         out.answers.append(&mut self.next.answers);
         out.dump_saves.append(&mut self.next.dump_saves);

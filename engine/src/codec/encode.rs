@@ -1,15 +1,17 @@
-//! Encodes a batch into the parts of a frame.
+//! Encodes messages into the parts of a frame.
+//!
+//! An [`Encoder`] takes one message at a time, and keeps no reference to it. Its rows and columns are archived when the
+//! frame ends. Its payloads are gathered apart, since the length of the metadata before them isn't known until then.
 
 use super::wire::*;
-use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, HEADER_LEN, KIND_BATCH, PROLOGUE_LEN, write_header};
+use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, Gather, HEADER_LEN, KIND_BATCH, PROLOGUE_LEN, write_header};
 use crate::codec::OutFrame;
 use bytes::Bytes;
-use floe_raft::{Body, Entry, FollowerStamp, LeaderStamp, Mark, Membership, Message, ReplicaId};
-use floe_shard::ShardId;
+use floe_raft::{Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::peer::{Beat, BeatReply, GroupQuiet, PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Rest, ViewId};
-use std::ops::Range;
+use floe_shard::{Epoch, ShardId};
 use std::time::Duration;
 
 /// Encodes a batch, normally as one frame. A batch over [`FRAME_BYTES_MAX`] becomes several frames, back to back and in
@@ -18,43 +20,17 @@ use std::time::Duration;
 /// Entries of an append must be contiguous from `prev.index + 1`, with terms that don't go back and
 /// don't exceed the message's: the receiver refuses anything else.
 pub fn encode(batch: &PeerBatch) -> OutFrame {
-    let mut out = OutFrame::default();
-    let mut beats = true;
-    let mut from = 0;
-    loop {
-        let (range, next) = next_frame(batch, beats, from);
-        let gather = Gather::new(batch, beats, &batch.messages[range]);
-        gather.write(&mut out.parts);
-        beats = false;
-        from = next;
-        if from >= batch.messages.len() {
-            return out;
-        }
-    }
+    let rows = batch.messages.len();
+    let mut encoder = Encoder { payloads: Gather::expecting(rows * ROW_BYTES), ..Encoder::default() };
+    encoder.meta.messages.reserve_exact(rows);
+    encoder.push_batch(batch);
+    encoder.finish()
 }
 
-/// The messages that go into the next frame, and where the one after that begins.
-fn next_frame(batch: &PeerBatch, beats: bool, from: usize) -> (Range<usize>, usize) {
-    let mut size = PROLOGUE_LEN + ROOT_BYTES + 2 * BEAT_BYTES;
-    if beats {
-        let rows = batch.beat.as_ref().map_or(0, |beat| beat.groups.len() + beat.quiet.len())
-            + batch.beat_reply.as_ref().map_or(0, |reply| reply.groups.len());
-        size += rows * BEAT_ROW_BYTES;
-    }
-    for (at, message) in batch.messages.iter().enumerate().skip(from) {
-        let more = message_bytes(message);
-        if size + more > FRAME_BYTES_MAX {
-            if at == from && !beats {
-                tracing::error!(bytes = more, "a message over the frame limit is not sent");
-                return (at..at, at + 1);
-            }
-            return (from..at, at);
-        }
-        size += more;
-    }
-    (from..batch.messages.len(), batch.messages.len())
-}
-
+/// Bytes of a frame's body that its messages and heartbeats may take.
+const ROOM_BYTES: usize = FRAME_BYTES_MAX - PROLOGUE_LEN - ROOT_BYTES;
+/// After a frame with more metadata than this, an encoder gives back the memory of its columns.
+const KEPT_BYTES_MAX: usize = 128 << 10;
 const BEAT_BYTES: usize = 120;
 const BEAT_ROW_BYTES: usize = 64;
 /// The most metadata that an entry takes: kind, version, length and a term run of its own, rounded up for alignment.
@@ -69,9 +45,7 @@ fn message_bytes(message: &PeerMessage) -> usize {
     };
     let extra = match message {
         PeerMessage::Raft { message, .. } => match &message.body {
-            Body::Append { entries, .. } => {
-                entries.iter().map(|entry| padded(entry.data.len()) + ENTRY_BYTES).sum()
-            }
+            Body::Append { entries, .. } => entries_bytes(Entries::of(entries)),
             Body::InstallSnapshot { membership: m, .. } => {
                 let lists = [&m.voters, &m.voters_outgoing, &m.learners, &m.learners_next];
                 ITEM_BYTES + 8 * lists.iter().map(|list| list.len()).sum::<usize>()
@@ -103,64 +77,133 @@ fn message_bytes(message: &PeerMessage) -> usize {
     ROW_BYTES + ITEM_BYTES + extra
 }
 
+fn entries_bytes(entries: Entries<'_>) -> usize {
+    entries.iter().map(|entry| padded(entry.data.len()) + ENTRY_BYTES).sum()
+}
+
 fn padded(len: usize) -> usize {
     len.next_multiple_of(8)
 }
 
-/// Converts a length that `next_frame` has bounded.
+/// Converts a length that `make_room` has bounded.
 fn narrow(len: usize) -> u32 {
     u32::try_from(len).expect("bounded by FRAME_BYTES_MAX when the frame was planned")
 }
 
-enum Payload<'a> {
-    Shared(&'a Bytes),
-    Text(&'a str),
-}
-
-impl Payload<'_> {
-    fn bytes(&self) -> &[u8] {
-        match self {
-            Self::Shared(bytes) => bytes,
-            Self::Text(text) => text.as_bytes(),
-        }
-    }
-}
-
-/// The metadata and the payloads of one frame.
-struct Gather<'a> {
+/// Frames in the making. It can be reused, and then allocates only what leaves with a frame.
+#[derive(Default)]
+pub(crate) struct Encoder {
+    /// The metadata and the payloads of the open frame.
     meta: WireBatch,
-    payloads: Vec<Payload<'a>>,
+    payloads: Gather,
+    /// An upper bound of the bytes that they take.
+    planned_bytes: usize,
+    /// The frames that were full.
+    ended: OutFrame,
 }
 
-impl<'a> Gather<'a> {
-    fn new(batch: &'a PeerBatch, beats: bool, messages: &'a [PeerMessage]) -> Self {
-        let mut meta = WireBatch::default();
-        if beats {
-            meta.beat = batch.beat.as_ref().map(wire_beat);
-            meta.beat_reply = batch.beat_reply.as_ref().map(wire_beat_reply);
-        }
-        meta.messages.reserve_exact(messages.len());
-        let mut gather = Self { meta, payloads: Vec::new() };
-        for message in messages {
-            let row = gather.message(message);
-            gather.meta.messages.push(row);
-        }
-        gather
+impl Encoder {
+    /// Whether nothing was added since the last [`Encoder::finish`].
+    pub(crate) fn is_empty(&self) -> bool {
+        self.planned_bytes == 0 && self.ended.parts.is_empty()
     }
 
-    fn shared(&mut self, bytes: &'a Bytes) {
+    /// Adds a batch. Only one batch before each [`Encoder::finish`] may have heartbeats or answers to them.
+    pub(crate) fn push_batch(&mut self, batch: &PeerBatch) {
+        if let Some(beat) = &batch.beat
+            && self.make_room(BEAT_BYTES + (beat.groups.len() + beat.quiet.len()) * BEAT_ROW_BYTES)
+        {
+            self.meta.beat = Some(wire_beat(beat));
+        }
+        if let Some(reply) = &batch.beat_reply
+            && self.make_room(BEAT_BYTES + reply.groups.len() * BEAT_ROW_BYTES)
+        {
+            self.meta.beat_reply = Some(wire_beat_reply(reply));
+        }
+        batch.messages.iter().for_each(|message| self.push(message));
+    }
+
+    /// Adds a message.
+    pub(crate) fn push(&mut self, message: &PeerMessage) {
+        if self.make_room(message_bytes(message)) {
+            let row = self.message(message);
+            self.meta.messages.push(row);
+        }
+    }
+
+    /// Adds an append. The receiver can't tell that its entries were borrowed.
+    pub(crate) fn push_append(&mut self, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
+        let LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp, .. } = append;
+        if self.make_room(ROW_BYTES + ITEM_BYTES + entries_bytes(entries)) {
+            let body = self.append(prev, commit, held_by_all, entries, stamp);
+            self.meta.messages.push(raft_row(route(shard, from, to), epoch, term, body));
+        }
+    }
+
+    /// Returns all that was added, as one frame or several. The encoder is empty then.
+    pub(crate) fn finish(&mut self) -> OutFrame {
+        self.end_frame();
+        std::mem::take(&mut self.ended)
+    }
+
+    /// Ends the open frame if so many more bytes don't fit. Returns whether they fit into any frame.
+    fn make_room(&mut self, bytes: usize) -> bool {
+        if bytes > ROOM_BYTES {
+            tracing::error!(bytes, "a message over the frame limit is not sent");
+            return false;
+        }
+        if self.planned_bytes + bytes > ROOM_BYTES {
+            self.end_frame();
+        }
+        self.planned_bytes += bytes;
+        true
+    }
+
+    fn end_frame(&mut self) {
+        let meta = &self.meta;
+        let rows = meta.messages.len() * ROW_BYTES + ROOT_BYTES;
+        let columns = meta.lens.len() * 8 + meta.run_terms.len() * 12 + meta.entry_kinds.len() * 2;
+        let mut head =
+            Vec::with_capacity(rows + columns + 256 + self.payloads.copied_len().min(COPY_BYTES_MAX));
+        head.resize(HEADER_LEN + PROLOGUE_LEN, 0);
+        let mut head = rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(meta, head)
+            .unwrap_or_else(|never| match never {});
+        let meta_len = narrow(head.len() - HEADER_LEN - PROLOGUE_LEN);
+        let payload_len = narrow(meta.lens.iter().map(|&len| padded(len as usize)).sum());
+        head[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
+        head[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&payload_len.to_le_bytes());
+        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        digest.update(&head[HEADER_LEN..]);
+        self.payloads.for_each_slice(|slice| digest.update(slice));
+        write_header(&mut head[..HEADER_LEN], KIND_BATCH, meta_len, payload_len, digest.finalize() as u32);
+        self.payloads.move_behind(head, &mut self.ended.parts);
+        match meta_len as usize > KEPT_BYTES_MAX {
+            true => self.meta = WireBatch::default(),
+            false => self.meta.clear(),
+        }
+        self.planned_bytes = 0;
+    }
+
+    #[inline]
+    fn shared(&mut self, bytes: &Bytes) {
         self.meta.lens.push(narrow(bytes.len()));
-        self.payloads.push(Payload::Shared(bytes));
+        self.payloads.put_payload(bytes, COPY_BYTES_MAX);
     }
 
-    fn text(&mut self, text: &'a str) {
+    fn text(&mut self, text: &str) {
         self.meta.lens.push(narrow(text.len()));
-        self.payloads.push(Payload::Text(text));
+        self.payloads.put(text.as_bytes());
+        self.payloads.pad(text.len());
     }
 
-    fn message(&mut self, message: &'a PeerMessage) -> WireMessage {
+    fn message(&mut self, message: &PeerMessage) -> WireMessage {
         match message {
-            PeerMessage::Raft { shard, epoch, message } => self.raft(*shard, *epoch, message),
+            PeerMessage::Raft { shard, epoch, message } => raft_row(
+                route(*shard, message.from, message.to),
+                *epoch,
+                message.term,
+                self.body(&message.body),
+            ),
             PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len } => {
                 WireMessage::DumpOffer {
                     route: route(*shard, *from, *to),
@@ -200,30 +243,15 @@ impl<'a> Gather<'a> {
         }
     }
 
-    fn raft(&mut self, shard: ShardId, epoch: floe_shard::Epoch, message: &'a Message) -> WireMessage {
-        WireMessage::Raft {
-            route: route(shard, message.from, message.to),
-            epoch_range: epoch.range,
-            epoch_membership: epoch.membership,
-            term: message.term,
-            body: self.body(&message.body),
-        }
-    }
-
-    fn body(&mut self, body: &'a Body) -> WireBody {
+    fn body(&mut self, body: &Body) -> WireBody {
         match body {
             Body::PreVote { last } => WireBody::PreVote { last: wire_mark(*last) },
             Body::PreVoteReply { granted } => WireBody::PreVoteReply { granted: *granted },
             Body::Vote { last, transfer } => WireBody::Vote { last: wire_mark(*last), transfer: *transfer },
             Body::VoteReply { granted } => WireBody::VoteReply { granted: *granted },
-            Body::Append { prev, commit, held_by_all, entries, stamp } => WireBody::Append {
-                prev: wire_mark(*prev),
-                commit: *commit,
-                held_by_all: *held_by_all,
-                entries: narrow(entries.len()),
-                runs: self.entries(*prev, entries),
-                stamp: leader_stamp(*stamp),
-            },
+            Body::Append { prev, commit, held_by_all, entries, stamp } => {
+                self.append(*prev, *commit, *held_by_all, Entries::of(entries), *stamp)
+            }
             Body::AppendAccepted { matched, stamp } => {
                 WireBody::AppendAccepted { matched: *matched, stamp: follower_stamp(*stamp) }
             }
@@ -257,17 +285,18 @@ impl<'a> Gather<'a> {
         }
     }
 
-    /// Puts entries into the columns; returns the number of term runs.
-    fn entries(&mut self, prev: Mark, entries: &'a [Entry]) -> u32 {
-        let meta = &mut self.meta;
-        meta.entry_kinds.reserve(entries.len());
-        meta.entry_versions.reserve(entries.len());
-        meta.lens.reserve(entries.len());
-        self.payloads.reserve(entries.len());
-        let mut runs = 0;
-        let mut term = None;
+    fn append(
+        &mut self,
+        prev: Mark,
+        commit: u64,
+        held_by_all: u64,
+        entries: Entries<'_>,
+        stamp: LeaderStamp,
+    ) -> WireBody {
+        let (mut runs, mut term) = (0, None);
         for (entry, index) in entries.iter().zip(prev.index.wrapping_add(1)..) {
             debug_assert_eq!(entry.mark.index, index, "entries of an append are contiguous");
+            let meta = &mut self.meta;
             if term != Some(entry.mark.term) {
                 term = Some(entry.mark.term);
                 meta.run_terms.push(entry.mark.term);
@@ -279,10 +308,10 @@ impl<'a> Gather<'a> {
             }
             meta.entry_kinds.push(entry.kind as u8);
             meta.entry_versions.push(entry.version);
-            meta.lens.push(narrow(entry.data.len()));
-            self.payloads.push(Payload::Shared(&entry.data));
+            self.shared(&entry.data);
         }
-        runs
+        let (prev, entries, stamp) = (wire_mark(prev), narrow(entries.len()), leader_stamp(stamp));
+        WireBody::Append { prev, commit, held_by_all, entries, runs, stamp }
     }
 
     fn membership(&mut self, membership: &Membership) -> [u32; 4] {
@@ -293,7 +322,7 @@ impl<'a> Gather<'a> {
             })
     }
 
-    fn request(&mut self, request: &'a Request) -> WireRequest {
+    fn request(&mut self, request: &Request) -> WireRequest {
         match request {
             Request::Write { shard, command } => {
                 self.shared(command);
@@ -338,7 +367,7 @@ impl<'a> Gather<'a> {
         }
     }
 
-    fn answer(&mut self, answer: &'a Answer) -> WireAnswer {
+    fn answer(&mut self, answer: &Answer) -> WireAnswer {
         match answer {
             Answer::Written { version } => WireAnswer::Written { version: *version },
             Answer::ConditionFailed { condition } => WireAnswer::ConditionFailed { condition: *condition },
@@ -366,7 +395,7 @@ impl<'a> Gather<'a> {
         }
     }
 
-    fn refusal(&mut self, refusal: &'a Refusal) -> WireAnswer {
+    fn refusal(&mut self, refusal: &Refusal) -> WireAnswer {
         match refusal {
             Refusal::Busy(reason) => WireAnswer::Busy { reason: *reason as u8 },
             Refusal::NotLeader { leader } => WireAnswer::NotLeader { leader: leader.map(|node| node.0) },
@@ -411,7 +440,7 @@ impl<'a> Gather<'a> {
         }
     }
 
-    fn descriptor(&mut self, descriptor: &'a Descriptor) -> WireDescriptor {
+    fn descriptor(&mut self, descriptor: &Descriptor) -> WireDescriptor {
         self.shared(&descriptor.range.start);
         self.shared(&descriptor.range.end);
         for place in &*descriptor.replicas {
@@ -428,74 +457,10 @@ impl<'a> Gather<'a> {
             places: narrow(descriptor.replicas.len()),
         }
     }
-
-    /// Writes the frame into one buffer, which is cut into parts where a big payload comes between.
-    fn write(self, parts: &mut Vec<Bytes>) {
-        let mut buffer = self.start();
-        let meta_len = buffer.len() - HEADER_LEN - PROLOGUE_LEN;
-        let mut cuts: Vec<(usize, &Bytes)> = Vec::new();
-        let mut payload_len = 0;
-        for payload in &self.payloads {
-            let bytes = payload.bytes();
-            payload_len += padded(bytes.len());
-            match payload {
-                Payload::Shared(big) if big.len() >= COPY_BYTES_MAX => cuts.push((buffer.len(), big)),
-                _ => buffer.extend_from_slice(bytes),
-            }
-            buffer.extend_from_slice(&[0; 8][..padded(bytes.len()) - bytes.len()]);
-        }
-        let (meta_len, payload_len) = (narrow(meta_len), narrow(payload_len));
-        buffer[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
-        buffer[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&payload_len.to_le_bytes());
-        let crc = body_checksum(&buffer, &cuts);
-        write_header(&mut buffer[..HEADER_LEN], KIND_BATCH, meta_len, payload_len, crc);
-        cut(Bytes::from(buffer), &cuts, parts);
-    }
-
-    /// A buffer with room for everything that is copied, with the metadata behind the (empty) header.
-    fn start(&self) -> Vec<u8> {
-        let small = |payload: &Payload<'_>| match payload {
-            Payload::Shared(big) if big.len() >= COPY_BYTES_MAX => 8,
-            other => padded(other.bytes().len()),
-        };
-        let meta = &self.meta;
-        let rows = meta.messages.len() * ROW_BYTES + ROOT_BYTES;
-        let columns = meta.lens.len() * 8 + meta.run_terms.len() * 12 + meta.entry_kinds.len() * 2;
-        let guess = rows + columns + 256 + self.payloads.iter().map(small).sum::<usize>();
-        let mut buffer = Vec::with_capacity(HEADER_LEN + PROLOGUE_LEN + guess);
-        buffer.resize(HEADER_LEN + PROLOGUE_LEN, 0);
-        rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(&self.meta, buffer)
-            .unwrap_or_else(|never| match never {})
-    }
 }
 
-fn body_checksum(buffer: &[u8], cuts: &[(usize, &Bytes)]) -> u32 {
-    if cuts.is_empty() {
-        return super::checksum(&buffer[HEADER_LEN..]);
-    }
-    let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
-    let mut from = HEADER_LEN;
-    for (at, big) in cuts {
-        digest.update(&buffer[from..*at]);
-        digest.update(big);
-        from = *at;
-    }
-    digest.update(&buffer[from..]);
-    digest.finalize() as u32
-}
-
-fn cut(buffer: Bytes, cuts: &[(usize, &Bytes)], parts: &mut Vec<Bytes>) {
-    let mut from = 0;
-    for (at, big) in cuts {
-        if *at > from {
-            parts.push(buffer.slice(from..*at));
-        }
-        parts.push((*big).clone());
-        from = *at;
-    }
-    if from < buffer.len() {
-        parts.push(buffer.slice(from..));
-    }
+fn raft_row(route: WireRoute, epoch: Epoch, term: u64, body: WireBody) -> WireMessage {
+    WireMessage::Raft { route, epoch_range: epoch.range, epoch_membership: epoch.membership, term, body }
 }
 
 fn route(shard: ShardId, from: ReplicaId, to: ReplicaId) -> WireRoute {

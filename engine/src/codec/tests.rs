@@ -374,6 +374,17 @@ fn every_batch_comes_back_exactly() {
 }
 
 #[test]
+fn a_reused_encoder_makes_the_same_bytes_as_a_new_one() {
+    let mut encoder = Encoder::default();
+    for seed in 1..=300 {
+        let batch = Prng::new(seed).batch();
+        encoder.push_batch(&batch);
+        assert_eq!(encoder.is_empty(), batch.is_empty(), "seed {seed}");
+        assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)), "seed {seed}");
+    }
+}
+
+#[test]
 fn payloads_are_aligned_and_big_ones_are_not_copied() {
     let big = Bytes::from(vec![7; COPY_BYTES_MAX]);
     let from = ReplicaId::new(1).unwrap();

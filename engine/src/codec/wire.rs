@@ -29,6 +29,25 @@ pub(super) struct WireBatch {
     pub(super) members: Vec<u64>,
 }
 
+impl WireBatch {
+    /// Empties it. The columns that appends and requests use keep their memory.
+    pub(super) fn clear(&mut self) {
+        fn emptied<T>(column: &mut Vec<T>) -> Vec<T> {
+            column.clear();
+            std::mem::take(column)
+        }
+        *self = Self {
+            messages: emptied(&mut self.messages),
+            lens: emptied(&mut self.lens),
+            run_terms: emptied(&mut self.run_terms),
+            run_counts: emptied(&mut self.run_counts),
+            entry_kinds: emptied(&mut self.entry_kinds),
+            entry_versions: emptied(&mut self.entry_versions),
+            ..Self::default()
+        };
+    }
+}
+
 /// A heartbeat, one column per field of its rows.
 #[derive(Archive, Serialize, Default)]
 pub(super) struct WireBeat {

@@ -3,7 +3,7 @@
 
 use super::record::INDEX_MAX;
 use super::{Record, ShardState};
-use floe_raft::{Entry, Index, Mark, ReplicaId, Term};
+use floe_raft::{Entries, Index, Mark, ReplicaId, Term};
 
 /// The part of a shard's state that the next record must fit. Invariant: `flushed.index <= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Bounds {
         if state.flushed.index > INDEX_MAX {
             return Err("a flushed mark's index is above the limit");
         }
-        contiguous(&state.entries, state.flushed.index + 1)?;
+        contiguous(Entries::of(&state.entries), state.flushed.index + 1)?;
         if state.replica.get() < state.lowest_replica {
             return Err("a reset's replica is below the lowest one it accepts");
         }
@@ -47,7 +47,7 @@ impl Bounds {
     /// Checks the shard's next record, and takes it in.
     pub fn step(&mut self, record: &Record) -> Checked {
         match record {
-            Record::Entries { replica, entries, .. } => self.on_entries(*replica, entries),
+            Record::Entries { replica, entries, .. } => self.on_entries(*replica, Entries::of(entries)),
             Record::HardState { replica, state, .. } => {
                 self.check_replica(*replica)?;
                 if state.term < self.term {
@@ -76,9 +76,10 @@ impl Bounds {
         }
     }
 
-    fn on_entries(&mut self, replica: ReplicaId, entries: &[Entry]) -> Checked {
+    /// [`Bounds::step`] for a record of entries.
+    pub fn on_entries(&mut self, replica: ReplicaId, entries: Entries<'_>) -> Checked {
         self.check_replica(replica)?;
-        let first = entries.first().ok_or("a record without entries")?.mark.index;
+        let first = entries.iter().next().ok_or("a record without entries")?.mark.index;
         if first <= self.flushed.index {
             return Err("entries replace what was flushed");
         }
@@ -126,9 +127,9 @@ impl Bounds {
 }
 
 /// Checks that entries start at `first`, leave no gap, and never go back in term.
-fn contiguous(entries: &[Entry], first: Index) -> Result<(), &'static str> {
+fn contiguous(entries: Entries<'_>, first: Index) -> Result<(), &'static str> {
     let mut term = 0;
-    for (index, entry) in (first..).zip(entries) {
+    for (index, entry) in (first..).zip(entries.iter()) {
         if entry.mark.index != index {
             return Err("entries leave a gap");
         }

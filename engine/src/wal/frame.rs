@@ -1,12 +1,14 @@
 //! Frames: one group commit, one aligned write.
 //!
-//! The driver encodes each frame once, straight into an aligned buffer, and may encode frames in any order. But each
-//! frame also names the one before it, by its *link*. So a link covers only what is known when the frame is issued: it
-//! is a checksum of the header without the two checksums that depend on the encoded records.
+//! A record is encoded when it is appended, since its entries may be borrowed. Its checksum depends on its place, which
+//! isn't known then. The driver adds the checksums as it copies a frame into an aligned buffer, and may do that for
+//! frames in any order. But each frame also names the one before it, by its *link*. So a link covers only what is known
+//! when the frame is issued: it is a checksum of the header without the two checksums that depend on the records.
 
 use super::FrameSeq;
 use super::layout::{all_zero, checksum, mix, put_u32, put_u64, u32_at, u64_at};
 use super::record::{self, Item, RECORD_HEAD, RecordFault};
+use crate::codec::Gather;
 use crate::seam::disk::{BLOCK, Recipe};
 use floe_shard::ShardId;
 
@@ -177,7 +179,8 @@ pub(super) struct FrameRecipe {
     pub header: FrameHeader,
     pub salt: u64,
     pub offset: u64,
-    pub items: Vec<Item>,
+    /// The records, without their checksums.
+    pub body: Gather,
 }
 
 impl Recipe for FrameRecipe {
@@ -187,20 +190,15 @@ impl Recipe for FrameRecipe {
 
     fn encode_into(&self, buffer: &mut [u8]) {
         assert_eq!(buffer.len(), self.len(), "the buffer is as long as the frame");
-        let mut crcs = Vec::with_capacity(self.items.len() * 4);
-        let mut at = FRAME_HEAD;
-        for item in &self.items {
-            let end = at + record::item_len(item);
+        let (mut at, body_end) = (FRAME_HEAD, FRAME_HEAD + self.header.body_bytes as usize);
+        self.body.copy_to(&mut buffer[at..body_end]);
+        let mut crcs = Vec::with_capacity(self.header.records as usize * 4);
+        while let Some(len) = record::claimed_len(&buffer[at..body_end]) {
             let seed = record_seed(self.salt, self.header.seq, self.offset + at as u64);
-            let crc = record::encode_item(item, seed, &mut buffer[at..end]);
-            crcs.extend_from_slice(&crc.to_le_bytes());
-            at = end;
+            crcs.extend_from_slice(&record::put_checksum(seed, &mut buffer[at..at + len]).to_le_bytes());
+            at += len;
         }
-        assert_eq!(
-            at,
-            FRAME_HEAD + self.header.body_bytes as usize,
-            "the body is as long as it was measured"
-        );
+        assert_eq!(at, body_end, "each record is as long as it was measured");
         buffer[at..].fill(0);
         self.header.put(buffer);
         put_u32(buffer, 68, checksum(self.salt, &crcs));

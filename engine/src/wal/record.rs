@@ -5,8 +5,9 @@
 
 use super::layout::{aligned, checksum, put_u32, put_u64, u32_at, u64_at};
 use super::{Record, ShardState};
+use crate::codec::Gather;
 use bytes::Bytes;
-use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
+use floe_raft::{Entries, Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ShardId;
 
 /// Length of a record's fixed head.
@@ -19,6 +20,8 @@ const RESET_FIXED: usize = 80;
 /// Bytes of a tombstone.
 pub(super) const TOMBSTONE_BYTES: u64 = RECORD_HEAD as u64 + 8;
 const MUST_UNDERSTAND: u8 = 1;
+/// A payload of this many bytes is shared until its frame is issued. A shorter one is copied at once, and again then.
+const SHARED_FROM: usize = 512;
 
 /// Kind numbers; part of the format. `CheckpointLease` and `SegmentFooter` are reserved.
 mod kind {
@@ -120,39 +123,54 @@ pub(super) fn bare_reset_len(state: &ShardState) -> usize {
     RECORD_HEAD + RESET_FIXED + aligned(state.descriptor.len())
 }
 
+/// Writes a record into exactly [`item_len`] bytes and returns its checksum.
+pub fn encode_item(item: &Item, seed: u64, out: &mut [u8]) -> u32 {
+    let mut record = Gather::default();
+    put_item(item, &mut record);
+    record.copy_to(out);
+    put_checksum(seed, out)
+}
+
+/// Completes an encoded record by its checksum, and returns that.
+pub(super) fn put_checksum(seed: u64, record: &mut [u8]) -> u32 {
+    let crc = checksum(seed, &record[4..]);
+    put_u32(record, 0, crc);
+    crc
+}
+
+/// Encodes a record, except for its checksum.
+pub(super) fn put_item(item: &Item, out: &mut Gather) {
+    let len = item_len(item);
+    match item {
+        Item::Record(record) => put_record(record, len, out),
+        Item::Reset(part) => put_reset(part, len, out),
+        Item::Seal => Head::of_stream(kind::SEAL).put(len, out),
+        Item::Skipped => unreachable!("a skipped record is never written"),
+    }
+}
+
+/// [`put_item`] for a [`Record::Entries`] of `len` bytes.
+pub(super) fn put_entries_record(
+    shard: ShardId,
+    replica: ReplicaId,
+    entries: Entries<'_>,
+    len: usize,
+    out: &mut Gather,
+) {
+    let (Some(first), Some(last)) = (entries.iter().next(), entries.iter().next_back()) else {
+        panic!("{shard}: a record without entries");
+    };
+    let mark = Mark::new(last.mark.term, first.mark.index);
+    Head { count: entries.len() as u32, ..Head::of(kind::ENTRIES, shard, replica, mark) }.put(len, out);
+    put_entries(entries, out);
+}
+
 struct Head {
     kind: u8,
     count: u32,
     shard: ShardId,
     replica: u64,
     mark: Mark,
-}
-
-/// Writes a record into exactly [`item_len`] bytes and returns its checksum.
-pub fn encode_item(item: &Item, seed: u64, out: &mut [u8]) -> u32 {
-    let head = encode_body(item, out);
-    out[4] = head.kind;
-    out[5] = MUST_UNDERSTAND;
-    out[6..8].fill(0);
-    put_u32(out, 8, u32::try_from(out.len()).expect("a record is at most 17 MiB long"));
-    put_u32(out, 12, head.count);
-    put_u64(out, 16, head.shard.0);
-    put_u64(out, 24, head.replica);
-    put_u64(out, 32, head.mark.index);
-    put_u64(out, 40, head.mark.term);
-    let crc = checksum(seed, &out[4..]);
-    put_u32(out, 0, crc);
-    crc
-}
-
-fn encode_body(item: &Item, out: &mut [u8]) -> Head {
-    let body = &mut out[RECORD_HEAD..];
-    match item {
-        Item::Record(record) => encode_record(record, body),
-        Item::Reset(part) => encode_reset(part, body),
-        Item::Seal => Head::of_stream(kind::SEAL),
-        Item::Skipped => unreachable!("a skipped record is never written"),
-    }
 }
 
 impl Head {
@@ -163,44 +181,56 @@ impl Head {
     fn of(kind: u8, shard: ShardId, replica: ReplicaId, mark: Mark) -> Self {
         Self { kind, count: 0, shard, replica: replica.get(), mark }
     }
-}
 
-fn encode_record(record: &Record, body: &mut [u8]) -> Head {
-    match record {
-        Record::Entries { shard, replica, entries } => {
-            let mark = Mark::new(entries[entries.len() - 1].mark.term, entries[0].mark.index);
-            encode_entries(entries, body);
-            Head { count: entries.len() as u32, ..Head::of(kind::ENTRIES, *shard, *replica, mark) }
-        }
-        Record::HardState { shard, replica, state } => {
-            put_u64(body, 0, state.vote.map_or(0, ReplicaId::get));
-            Head::of(kind::HARD_STATE, *shard, *replica, Mark::new(state.term, state.commit))
-        }
-        Record::TruncatePrefix { shard, replica, flushed, generation } => {
-            put_u64(body, 0, *generation);
-            Head::of(kind::TRUNCATE_PREFIX, *shard, *replica, *flushed)
-        }
-        Record::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix } => {
-            put_u64(body, 0, *generation);
-            put_u32(body, 8, u32::from(*keep_suffix));
-            put_u32(body, 12, descriptor.len() as u32);
-            put_padded(descriptor, &mut body[16..]);
-            Head::of(kind::SNAPSHOT_INSTALL, *shard, *replica, *mark)
-        }
-        Record::ShardTombstone { shard, lowest_replica } => {
-            put_u64(body, 0, *lowest_replica);
-            Head { shard: *shard, ..Head::of_stream(kind::SHARD_TOMBSTONE) }
-        }
-        Record::Promise { largest_ns } => {
-            put_u64(body, 0, *largest_ns);
-            Head::of_stream(kind::PROMISE)
-        }
-        Record::ShardReset(_) => unreachable!("a reset is written in parts"),
+    /// Begins a record of `len` bytes.
+    fn put(self, len: usize, out: &mut Gather) {
+        let mut head = [0; RECORD_HEAD];
+        (head[4], head[5]) = (self.kind, MUST_UNDERSTAND);
+        put_u32(&mut head, 8, u32::try_from(len).expect("a record is at most 17 MiB long"));
+        put_u32(&mut head, 12, self.count);
+        put_u64(&mut head, 16, self.shard.0);
+        put_u64(&mut head, 24, self.replica);
+        put_u64(&mut head, 32, self.mark.index);
+        put_u64(&mut head, 40, self.mark.term);
+        out.put(&head);
     }
 }
 
-fn encode_reset(part: &ResetPart, body: &mut [u8]) -> Head {
+fn put_record(record: &Record, len: usize, out: &mut Gather) {
+    let (head, number) = match record {
+        Record::Entries { shard, replica, entries } => {
+            return put_entries_record(*shard, *replica, Entries::of(entries), len, out);
+        }
+        Record::HardState { shard, replica, state } => {
+            let head = Head::of(kind::HARD_STATE, *shard, *replica, Mark::new(state.term, state.commit));
+            (head, state.vote.map_or(0, ReplicaId::get))
+        }
+        Record::TruncatePrefix { shard, replica, flushed, generation } => {
+            (Head::of(kind::TRUNCATE_PREFIX, *shard, *replica, *flushed), *generation)
+        }
+        Record::SnapshotInstall { shard, replica, mark, generation, .. } => {
+            (Head::of(kind::SNAPSHOT_INSTALL, *shard, *replica, *mark), *generation)
+        }
+        Record::ShardTombstone { shard, lowest_replica } => {
+            (Head { shard: *shard, ..Head::of_stream(kind::SHARD_TOMBSTONE) }, *lowest_replica)
+        }
+        Record::Promise { largest_ns } => (Head::of_stream(kind::PROMISE), *largest_ns),
+        Record::ShardReset(_) => unreachable!("a reset is written in parts"),
+    };
+    head.put(len, out);
+    out.put(&number.to_le_bytes());
+    if let Record::SnapshotInstall { descriptor, keep_suffix, .. } = record {
+        out.put(&u32::from(*keep_suffix).to_le_bytes());
+        out.put(&(descriptor.len() as u32).to_le_bytes());
+        out.put_payload(descriptor, SHARED_FROM);
+    }
+}
+
+fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
     let state = &part.state;
+    let count = state.entries.len() as u32;
+    Head { count, ..Head::of(kind::SHARD_RESET, state.shard, state.replica, state.flushed) }.put(len, out);
+    let body = &mut [0; RESET_FIXED];
     put_u64(body, 0, part.id);
     put_u32(body, 8, part.part);
     put_u32(body, 12, u32::from(part.last));
@@ -212,31 +242,20 @@ fn encode_reset(part: &ResetPart, body: &mut [u8]) -> Head {
     put_u64(body, 56, state.lowest_replica);
     put_u64(body, 64, state.entries.first().map_or(0, |entry| entry.mark.index));
     put_u32(body, 72, state.descriptor.len() as u32);
-    put_u32(body, 76, 0);
-    let rest = &mut body[RESET_FIXED..];
-    put_padded(&state.descriptor, rest);
-    encode_entries(&state.entries, &mut rest[aligned(state.descriptor.len())..]);
-    let count = state.entries.len() as u32;
-    Head { count, ..Head::of(kind::SHARD_RESET, state.shard, state.replica, state.flushed) }
+    out.put(body);
+    out.put_payload(&state.descriptor, SHARED_FROM);
+    put_entries(Entries::of(&state.entries), out);
 }
 
-/// Copies `data` to the front of `out`, with zeros up to the next multiple of 8.
-fn put_padded(data: &[u8], out: &mut [u8]) {
-    out[..data.len()].copy_from_slice(data);
-    out[data.len()..aligned(data.len())].fill(0);
-}
-
-fn encode_entries(entries: &[Entry], out: &mut [u8]) {
-    let (table, mut payloads) = out.split_at_mut(entries.len() * TABLE_ROW);
-    for (row, entry) in table.chunks_exact_mut(TABLE_ROW).zip(entries) {
+fn put_entries(entries: Entries<'_>, out: &mut Gather) {
+    entries.iter().for_each(|entry| {
+        let row = &mut [0; TABLE_ROW];
         put_u64(row, 0, entry.mark.term);
         put_u32(row, 8, entry.data.len() as u32);
         put_u32(row, 12, u32::from(entry.kind as u8) | u32::from(entry.version) << 8);
-        let (payload, rest) = payloads.split_at_mut(aligned(entry.data.len()));
-        put_padded(&entry.data, payload);
-        payloads = rest;
-    }
-    assert!(payloads.is_empty(), "a record was measured {} bytes too long", payloads.len());
+        out.put(row);
+    });
+    entries.iter().for_each(|entry| out.put_payload(&entry.data, SHARED_FROM));
 }
 
 /// The length that the record at the front of `bytes` claims, if it can be true.

@@ -21,6 +21,7 @@ use super::segment::{FRAMES_AT, SegmentFile};
 use super::stats::{WalFailure, WalStats};
 use super::supply::{Position, Supply};
 use super::{FrameSeq, StreamEnd, WalConfig, salt};
+use crate::codec::Gather;
 use crate::config::core_tuning::CoreTuning;
 use crate::seam::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
 use floe_raft::{Nanos, Planted, is_planted};
@@ -43,8 +44,11 @@ const REST_NS: Nanos = 15_000_000_000;
 /// A frame before it is issued.
 struct Open {
     seq: FrameSeq,
-    items: Vec<Item>,
+    /// The records, encoded except for their checksums.
+    body: Gather,
     body_bytes: usize,
+    records: u32,
+    ends_with_seal: bool,
     entries: u64,
     moves: Vec<PinMove>,
 }
@@ -88,6 +92,8 @@ pub struct Wal {
     current: Option<Current>,
     /// The frame that takes new records.
     open: Option<Open>,
+    /// The bytes that were copied into the last issued frame. The next one expects as many.
+    copied_last: usize,
     /// Closed frames that could not be issued yet.
     waiting: VecDeque<Open>,
     /// Ascending sequences without gaps, from `durable + 1`.
@@ -148,6 +154,7 @@ impl Wal {
             segments: left.used.into(),
             current: None,
             open: None,
+            copied_last: 0,
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
             seq_next,
@@ -253,7 +260,7 @@ impl Wal {
             boot_epoch: self.config.boot_epoch,
             oldest: self.oldest,
             body_bytes: frame.body_bytes as u32,
-            records: frame.items.len() as u32,
+            records: frame.records,
             frames_in_flight: self.config.frames_in_flight,
             flags: 0,
             previous: self.link,
@@ -261,7 +268,8 @@ impl Wal {
         };
         self.link = header.link(current.salt, current.offset);
         let frame_bytes = header.frame_bytes();
-        self.sealed = matches!(frame.items.last(), Some(Item::Seal));
+        self.sealed = frame.ends_with_seal;
+        self.copied_last = frame.body.copied_len();
         for &moved in &frame.moves {
             self.pins.on_issued(moved, current.file.id);
         }
@@ -273,14 +281,14 @@ impl Wal {
                 .min(ALLOWANCE_NS_MAX),
             body_bytes: frame.body_bytes,
             frame_bytes,
-            records: frame.items.len() as u64,
+            records: u64::from(frame.records),
             entries: frame.entries,
             segment: current.file.id,
             oldest: self.oldest,
             moves: frame.moves,
         });
         let (path, offset) = (current.file.path.clone(), current.offset);
-        let data = Box::new(FrameRecipe { header, salt: current.salt, offset, items: frame.items });
+        let data = Box::new(FrameRecipe { header, salt: current.salt, offset, body: frame.body });
         current.offset += frame_bytes;
         self.active_at = now;
         self.ops.issue(Purpose::Frame(frame.seq), DiskCall::Write { path, offset, data }, calls);

@@ -20,11 +20,11 @@ use crate::worker::settle::Settling;
 use crate::worker::snapshots::Snapshots;
 
 use crate::worker::stopping::Stopping;
-use floe_raft::Nanos;
+use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 use floe_shard::output::{LogWrite, Output, PersistToken, RefusedMessage};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Refusal, RequestId};
-use floe_shard::{CoreAddr, MultiRaft, NodeId, ShardId};
+use floe_shard::{CoreAddr, Epoch, MultiRaft, NodeId, ShardId, Sink};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 
@@ -41,6 +41,7 @@ pub enum Progress {
 }
 
 /// What waits until the stream is durable up to the frame `until`.
+#[derive(Default)]
 pub(crate) struct HeldBack {
     until: FrameSeq,
     persists: Vec<PersistToken>,
@@ -270,24 +271,33 @@ impl Core {
         }
     }
 
+    /// Keeps what has to wait until all records so far are durable. The turns of one frame share one list.
+    fn hold_back(&mut self, output: &mut Output) {
+        if output.persists.is_empty() && output.sends_after.is_empty() {
+            return;
+        }
+        let until = self.wal.barrier();
+        let mut held = self.held.pop_back_if(|held| held.until == until).unwrap_or_default();
+        held.until = until;
+        held.persists.append(&mut output.persists);
+        held.sends.append(&mut output.sends_after);
+        self.held.push_back(held);
+    }
+
     fn collect(&mut self, now: Nanos, effects: &mut Effects) {
         let mut output = std::mem::take(&mut self.output);
         output.turned.clear();
         backpressure::refuse_proposals(&self.config, &mut self.wal, &mut self.multi);
-        self.multi.collect(now, &mut output);
-        output.persists.iter().for_each(|written| self.wal.prefetch(written.shard));
+        self.multi.collect_into(
+            now,
+            &mut output,
+            &mut Encoding { wal: &mut self.wal, outbox: &mut self.outbox },
+        );
         for &shard in &output.turned {
             self.config.cells.refresh(shard, &self.multi);
         }
         self.pass_splits_on(now, effects);
-        for write in output.writes.drain(..) {
-            self.wal.append(record(write));
-        }
-        let (persists, sends) =
-            (std::mem::take(&mut output.persists), std::mem::take(&mut output.sends_after));
-        if !persists.is_empty() || !sends.is_empty() {
-            self.held.push_back(HeldBack { until: self.wal.barrier(), persists, sends });
-        }
+        self.hold_back(&mut output);
         for (peer, batch) in std::mem::take(&mut output.sends) {
             self.outbox.send_batch(peer, batch);
         }
@@ -476,6 +486,34 @@ fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
     add(&config.metrics.frames_sent, 1);
     add(&config.metrics.bytes_sent, frame.len() as u64);
     frame
+}
+
+/// Encodes a turn's records and messages as the replicas hand them out.
+struct Encoding<'a> {
+    wal: &'a mut Wal,
+    outbox: &'a mut Outbox,
+}
+
+impl Sink for Encoding<'_> {
+    fn write(&mut self, write: LogWrite) {
+        self.wal.append(record(write));
+    }
+
+    fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+        self.wal.append_entries(shard, replica, entries);
+    }
+
+    fn prefetch(&self, shard: ShardId) {
+        self.wal.prefetch(shard);
+    }
+
+    fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
+        self.outbox.send(peer, message);
+    }
+
+    fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
+        self.outbox.send_append(peer, shard, epoch, append);
+    }
 }
 
 fn record(write: LogWrite) -> Record {

@@ -16,6 +16,7 @@ use crate::machine::{CommandResult, MemoryStore, StateMachine};
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{EXPIRY_VERSION, Expiry, Results};
+use crate::sink::Sink;
 use crate::snapshot::{Incoming, Install, SaveState};
 use bytes::Bytes;
 use floe_raft::{
@@ -333,9 +334,9 @@ impl Replica {
     }
 
     /// Hands out the records of this crate's own, in the order in which they came up.
-    pub(crate) fn take_own_records(&mut self, out: &mut Output) {
+    pub(crate) fn take_own_records(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         if !self.work.own_records.is_empty() {
-            out.writes.append(&mut self.work.own_records);
+            self.work.own_records.drain(..).for_each(|record| sink.write(record));
             let last = self.work.own_writes.back();
             out.persists.extend(last.map(|&(write, _)| PersistToken { shard: self.shard, write }));
         }
@@ -383,7 +384,7 @@ impl Replica {
 
     /// Where `replica` can be reached, if it can.
     pub(crate) fn route(&self, replica: ReplicaId) -> Option<CoreAddr> {
-        self.routes.iter().find(|(id, _)| *id == replica).map(|&(_, addr)| addr)
+        route_in(&self.routes, replica)
     }
 
     /// The replica that is reached at `peer`, if any.
@@ -527,4 +528,9 @@ impl Replica {
     pub(crate) fn not_leader(&self, leader: Option<ReplicaId>) -> Refusal {
         Refusal::NotLeader { leader: leader.and_then(|id| self.descriptor.node_of(id)) }
     }
+}
+
+/// [`Replica::route`] for a caller that has borrowed another part of the replica.
+pub(crate) fn route_in(routes: &[(ReplicaId, CoreAddr)], replica: ReplicaId) -> Option<CoreAddr> {
+    routes.iter().find(|(id, _)| *id == replica).map(|&(_, addr)| addr)
 }

@@ -9,32 +9,40 @@ use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::outbox::Outbox;
 use crate::output::Output;
-use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerMessage};
+use crate::sink::Sink;
 use crate::status::Stats;
 use crate::table::Table;
 use floe_raft::{Body, Message, Nanos, Planted, is_planted};
 use std::sync::Arc;
 
-/// Puts one message of a group into a batch. Heartbeats and their answers become rows of one [`Beat`].
-pub(crate) fn post(batch: &mut PeerBatch, boot_epoch: u64, shard: ShardId, epoch: Epoch, message: Message) {
-    let Message { from, to, term, body } = message;
-    match body {
+/// Sends one message of a group. Heartbeats and their answers become rows of one [`Beat`] in `out`.
+pub(crate) fn post(
+    peer: CoreAddr,
+    boot_epoch: u64,
+    (shard, epoch): (ShardId, Epoch),
+    message: Message,
+    out: &mut Output,
+    sink: &mut dyn Sink,
+) {
+    let Message { from, to, term, .. } = message;
+    match message.body {
         Body::Heartbeat { commit, read_round, stamp } => {
-            let heartbeat = batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
+            let heartbeat =
+                out.sends.entry(peer).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
             heartbeat.groups.push(GroupBeat { shard, from, to, term, commit, read_round, stamp });
         }
         Body::Quiesce { last } => {
-            let heartbeat = batch.beat.get_or_insert_with(|| Beat::of(boot_epoch));
+            let heartbeat =
+                out.sends.entry(peer).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
             heartbeat.quiet.push(GroupQuiet { shard, from, to, term, last });
         }
         Body::HeartbeatReply { read_round, stamp } => {
+            let batch = out.sends.entry(peer).or_default();
             let reply = batch.beat_reply.get_or_insert_with(|| BeatReply { boot_epoch, groups: Vec::new() });
             reply.groups.push(GroupBeatReply { shard, from, to, term, read_round, stamp });
         }
-        body => {
-            let message = Message { from, to, term, body };
-            batch.messages.push(PeerMessage::Raft { shard, epoch, message });
-        }
+        _ => sink.send(peer, PeerMessage::Raft { shard, epoch, message }),
     }
 }
 

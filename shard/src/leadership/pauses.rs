@@ -2,7 +2,7 @@
 //! pause* in its heartbeats, from when the entry is in its log until it is applied. Peers then wait that much longer.
 
 use crate::table::Table;
-use floe_raft::{Entry, Index, Nanos};
+use floe_raft::{Entries, Index, Nanos};
 use std::collections::BTreeMap;
 
 /// A shorter entry is applied within a heartbeat interval, whatever it holds.
@@ -16,7 +16,7 @@ pub(super) struct Pauses(BTreeMap<usize, (Index, Nanos)>);
 
 impl Pauses {
     /// These entries have entered a replica's log. Returns whether a long one is among them.
-    pub(super) fn note(&mut self, slot: usize, entries: &[Entry]) -> bool {
+    pub(super) fn note(&mut self, slot: usize, entries: Entries<'_>) -> bool {
         let mut has_long = false;
         for entry in entries.iter().filter(|entry| entry.data.len() >= LONG_BYTES_MIN) {
             let (index, pause) = self.0.entry(slot).or_default();

@@ -5,20 +5,22 @@
 //! acknowledgement sends it without a turn.
 
 use super::MultiRaft;
-use crate::group::{Applied, Fetching};
+use crate::group::{Applied, Fetching, route_in};
 use crate::ids::ShardId;
 use crate::leadership::post;
 use crate::outbox::Waiter;
 use crate::output::{LogWrite, Output, PersistToken};
 use crate::peer::PeerMessage;
+use crate::sink::{Cloning, Sink};
 use crate::snapshot::end_transfers;
 use crate::table::PREFETCHED_MAX;
-use floe_raft::{EntryKind, Message, Nanos, Planted, Ready, SnapshotInstall, WriteId, is_planted};
+use floe_raft::{EntryKind, Index, Message, Nanos, Planted, Ready, SnapshotInstall, WriteId, is_planted};
+use std::ops::Range;
 
 /// What turns keep for themselves.
 #[derive(Default)]
 pub(super) struct Turn {
-    /// Reused by each replica's step.
+    /// Reused by each replica's step. It is taken out while a turn runs.
     ready: Ready,
     /// Followers that need no turn, but owe their leaders an acknowledgement.
     acking: Vec<usize>,
@@ -42,25 +44,36 @@ impl MultiRaft {
     /// Steps the replicas that are ready, each once at the most, and adds what they want done to `out`. What the caps
     /// leave over waits for the next call: see [`MultiRaft::has_work`].
     pub fn collect(&mut self, now: Nanos, out: &mut Output) {
+        let mut sink = Cloning::default();
+        self.collect_into(now, out, &mut sink);
+        sink.move_to(out);
+    }
+
+    /// [`MultiRaft::collect`] without a clone of any entry. Log records and messages go to `sink`. [`Output::writes`]
+    /// gets nothing, and [`Output::sends`] only heartbeats and their answers.
+    #[doc(hidden)]
+    pub fn collect_into(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
         self.advance_clock(now);
         self.turn.applied_bytes = 0;
         self.leadership.hand_over_next(&mut self.table);
-        self.send_acks(out);
+        self.send_acks(sink);
+        let mut ready = std::mem::take(&mut self.turn.ready);
         for turns in 0..self.table.queue().len().min(self.table.limits().turn_replicas_max) {
             if self.turn.applied_bytes >= self.table.config().turn_apply_bytes_max {
                 break;
             }
             if turns.is_multiple_of(PREFETCHED_MAX) {
-                self.table.prefetch_queued();
+                self.table.prefetch_queued(|shard| sink.prefetch(shard));
             }
             if let Some(slot) = self.table.pop_ready() {
-                self.step_replica(slot, out);
+                self.step_replica(slot, &mut ready, out, sink);
             }
         }
+        self.turn.ready = ready;
         self.snapshots.log_budget.update_levels(&mut self.table);
         self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox, out);
         self.leadership.post_older_heartbeats(out);
-        self.outbox.move_to(out);
+        self.outbox.move_to(out, sink);
     }
 
     /// Whether [`MultiRaft::collect`] would do something.
@@ -72,7 +85,7 @@ impl MultiRaft {
             || self.snapshots.schedule.has_work(self.table.config())
     }
 
-    fn send_acks(&mut self, out: &mut Output) {
+    fn send_acks(&mut self, sink: &mut dyn Sink) {
         for slot in self.turn.acking.drain(..) {
             let (is_queued, replica) = (self.table.queue().contains(slot), &mut self.table[slot]);
             if !is_queued
@@ -81,14 +94,14 @@ impl MultiRaft {
                 && let Some(addr) = replica.route(message.to)
             {
                 let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
-                out.sends.entry(addr).or_default().messages.push(PeerMessage::Raft { shard, epoch, message });
+                sink.send(addr, PeerMessage::Raft { shard, epoch, message });
             }
         }
     }
 
-    fn step_replica(&mut self, slot: usize, out: &mut Output) {
+    fn step_replica(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &mut self.table[slot];
-        replica.take_own_records(out);
+        replica.take_own_records(out, sink);
         out.turned.push(replica.shard);
         if replica.raft.is_candidate() {
             self.placement.on_needs_leader(slot, replica);
@@ -110,26 +123,48 @@ impl MultiRaft {
             let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);
             self.outbox.stats.read_rounds += u64::from(is_asked);
         }
-        let mut ready = std::mem::take(&mut self.turn.ready);
-        replica.raft.ready(&mut ready);
+        let written = self.take_ready(slot, ready, out, sink);
+        let replica = &mut self.table[slot];
         replica.turn_bytes = 0;
         if let Some(leadership) = ready.leadership {
             self.leadership.on_leader_changed();
             self.outbox.stats.elections += u64::from(leadership.is_self && replica.shard != ShardId::META);
             replica.on_leader_changed(leadership, &mut self.outbox, out);
         }
-        self.write(slot, &mut ready, out);
-        self.send(slot, &mut ready, out);
-        self.apply(slot, &ready, out);
+        self.write(slot, ready, written, out, sink);
+        self.send(slot, ready, out, sink);
+        self.apply(slot, ready, out);
         if !ready.reads.is_empty() && self.table[slot].leads {
             self.leadership.note_use(slot, false, &self.table);
         }
-        self.table[slot].answer_reads(now, &ready, &mut self.outbox, out);
+        self.table[slot].answer_reads(now, ready, &mut self.outbox, out);
         for &follower in &ready.snapshots_needed {
             self.snapshots.begin_transfer(slot, follower, &mut self.table, &mut self.outbox);
         }
-        self.turn.ready = ready;
         self.end_step(slot);
+    }
+
+    /// Fills `ready`. A leader's appends are sent meanwhile, each after the messages that come before it. Returns the
+    /// indexes of the entries to write.
+    fn take_ready(
+        &mut self,
+        slot: usize,
+        ready: &mut Ready,
+        out: &mut Output,
+        sink: &mut dyn Sink,
+    ) -> Range<Index> {
+        let (replica, boot_epoch) = (&mut self.table[slot], self.leadership.boot_epoch());
+        let (shard, epoch, routes) = (replica.shard, replica.descriptor.epoch, &replica.routes);
+        replica.raft.ready_lent(ready, |earlier, append| {
+            for message in earlier.drain(..) {
+                if let Some(addr) = route_in(routes, message.to) {
+                    post(addr, boot_epoch, (shard, epoch), message, out, sink);
+                }
+            }
+            if let Some(addr) = route_in(routes, append.to) {
+                sink.send_append(addr, shard, epoch, append);
+            }
+        })
     }
 
     fn end_step(&mut self, slot: usize) {
@@ -191,7 +226,14 @@ impl MultiRaft {
 
     /// Writes what Raft wants durable. The record of a snapshot that is installed comes after the entries: of them it
     /// keeps those after its mark.
-    fn write(&mut self, slot: usize, ready: &mut Ready, out: &mut Output) {
+    fn write(
+        &mut self,
+        slot: usize,
+        ready: &mut Ready,
+        written: Range<Index>,
+        out: &mut Output,
+        sink: &mut dyn Sink,
+    ) {
         let install = ready.snapshot.take();
         if install.is_none() {
             self.snapshots.receiver.drop_unwanted(&mut self.table[slot], &mut self.outbox);
@@ -199,23 +241,30 @@ impl MultiRaft {
         let Some(write) = ready.write else { return };
         let (shard, replica) = (self.table[slot].shard, self.table[slot].id);
         if let Some(state) = ready.hard_state {
-            out.writes.push(LogWrite::HardState { shard, replica, state });
+            sink.write(LogWrite::HardState { shard, replica, state });
         }
-        if !ready.entries.is_empty() {
-            self.leadership.on_appended(slot, &ready.entries, &self.table);
-            let entries = ready.entries.drain(..).collect();
-            out.writes.push(LogWrite::Entries { shard, replica, entries });
+        if !written.is_empty() {
+            let entries = self.table[slot].raft.lend(written);
+            self.leadership.on_appended(slot, entries, &self.table);
+            sink.write_entries(shard, replica, entries);
         }
         if let Some(install) = install {
-            self.install(slot, write, install, out);
+            self.install(slot, write, install, out, sink);
         }
         out.persists.push(PersistToken { shard, write });
     }
 
-    fn install(&mut self, slot: usize, write: WriteId, install: SnapshotInstall, out: &mut Output) {
+    fn install(
+        &mut self,
+        slot: usize,
+        write: WriteId,
+        install: SnapshotInstall,
+        out: &mut Output,
+        sink: &mut dyn Sink,
+    ) {
         let replica = &mut self.table[slot];
         let Some(record) = self.snapshots.receiver.install(replica, write, install) else { return };
-        out.writes.push(record);
+        sink.write(record);
         replica.skip_proposals(&mut self.outbox, out);
         self.splits.on_descriptor(&replica.descriptor);
         self.table.refresh_routes(slot, self.leadership.peers());
@@ -224,12 +273,12 @@ impl MultiRaft {
         }
     }
 
-    fn send(&self, slot: usize, ready: &mut Ready, out: &mut Output) {
+    fn send(&self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &self.table[slot];
         let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
         let routed = |message: Message| Some((replica.route(message.to)?, message));
         for (addr, message) in ready.messages.drain(..).filter_map(routed) {
-            post(out.sends.entry(addr).or_default(), self.leadership.boot_epoch(), shard, epoch, message);
+            post(addr, self.leadership.boot_epoch(), (shard, epoch), message, out, sink);
         }
         for (addr, message) in ready.messages_after_persist.drain(..).filter_map(routed) {
             out.sends_after.push((addr, PeerMessage::Raft { shard, epoch, message }));

@@ -33,12 +33,12 @@ impl Table {
         replicas().for_each(|replica| replica.raft.prefetch(2));
     }
 
-    /// Prefetches the replicas that get the next turns.
-    pub(crate) fn prefetch_queued(&mut self) {
+    /// Prefetches the replicas that get the next turns, and tells `expect` their shards.
+    pub(crate) fn prefetch_queued(&mut self, expect: impl Fn(ShardId)) {
         if self.replicas.len() < REPLICAS_MIN {
             return;
         }
-        let queued = self.queue.iter().take(PREFETCHED_MAX);
+        let queued = self.queue.iter().take(PREFETCHED_MAX).inspect(|&slot| expect(self[slot].shard));
         let applying = queued.filter(|&slot| self[slot].raft.prefetch_committed());
         let (slots, len) = batch(applying.inspect(|&slot| {
             prefetch(&*self[slot].machine);

@@ -4,10 +4,11 @@
 use super::crash::STORE;
 use super::disk::Rng;
 use super::model::{Model, random_record};
+use crate::codec::Gather;
 use crate::seam::disk::{BLOCK, Recipe};
 use crate::wal::frame::{FRAME_HEAD, FrameHeader, FrameRecipe, parse_frame, parse_frame_header};
 use crate::wal::layout::{checksum, mix, put_u32, u32_at};
-use crate::wal::record::{Item, ResetPart, encode_item, item_len, parse_item};
+use crate::wal::record::{Item, ResetPart, encode_item, item_len, parse_item, put_item};
 use crate::wal::replay::Replay;
 use crate::wal::segment::{HeaderFault, SegmentHeader, parse_segment_header};
 use crate::wal::{Record, StreamEnd, salt};
@@ -101,7 +102,9 @@ fn spoiled_frames_under_right_checksums_never_panic() {
             previous: 0,
             records_crc: 0,
         };
-        let recipe = FrameRecipe { header, salt, offset, items };
+        let mut body = Gather::default();
+        items.iter().for_each(|item| put_item(item, &mut body));
+        let recipe = FrameRecipe { header, salt, offset, body };
         let mut sound = vec![0; recipe.len()];
         recipe.encode_into(&mut sound);
         for _ in 0..500 {

@@ -1,14 +1,19 @@
 //! Appending: records are checked against those before them, split where they are long, and put into frames.
 
 use super::{Open, Wal};
+use crate::codec::Gather;
+use crate::wal::bounds::{Bounds, Effect};
 use crate::wal::frame::FRAME_HEAD;
 use crate::wal::layout::mix;
 use crate::wal::pins::PinMove;
-use crate::wal::record::{INDEX_MAX, Item, RECORD_HEAD, ResetPart, entry_len, item_len};
+use crate::wal::record::{
+    INDEX_MAX, Item, RECORD_HEAD, ResetPart, entry_len, item_len, put_entries_record, put_item,
+};
 use crate::wal::{RECORD_BYTES_MAX, Record, ShardState};
 use bytes::Bytes;
-use floe_raft::Entry;
+use floe_raft::{Entries, ReplicaId};
 use floe_shard::ShardId;
+use std::fmt::Debug;
 
 impl Wal {
     /// Appends a record to the open frame. A record that is too long for one frame is split.
@@ -24,12 +29,28 @@ impl Wal {
                 self.promise = Some(largest_ns);
                 self.push(Item::Record(Record::Promise { largest_ns }), Some(PinMove::Promise));
             }
-            Record::Entries { entries, .. } if entries.is_empty() => {}
-            record => {
-                self.has_entries |= matches!(record, Record::Entries { .. });
-                self.check(&record);
-                self.push_split(record);
+            Record::Entries { shard, replica, entries } => {
+                self.append_entries(shard, replica, Entries::of(&entries))
             }
+            record => {
+                let shard = record.shard().expect("the stream's own records are handled above");
+                self.check(shard, &record, |bounds| bounds.step(&record));
+                self.push(Item::Record(record), None);
+            }
+        }
+    }
+
+    /// [`Wal::append`] for a [`Record::Entries`] whose entries are borrowed.
+    pub(crate) fn append_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+        if entries.is_empty() {
+            return;
+        }
+        self.has_entries = true;
+        self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
+        for (run, bytes) in split_entries(entries, self.body_bytes_max() - RECORD_HEAD) {
+            let open = self.begin_record(RECORD_HEAD + bytes);
+            open.entries += run.len() as u64;
+            put_entries_record(shard, replica, run, RECORD_HEAD + bytes, &mut open.body);
         }
     }
 
@@ -38,27 +59,17 @@ impl Wal {
         self.bases.prefetch(shard);
     }
 
-    fn check(&mut self, record: &Record) {
-        let shard = record.shard().expect("the stream's own records are handled before");
+    fn check(
+        &mut self,
+        shard: ShardId,
+        record: &dyn Debug,
+        step: impl FnOnce(&mut Bounds) -> Result<Effect, &'static str>,
+    ) {
         let bounds = self.bases.bounds_mut(shard);
         let bounds = bounds.unwrap_or_else(|| panic!("{shard} has no base: a ShardReset comes first"));
         let before = *bounds;
-        if let Err(reason) = bounds.step(record) {
+        if let Err(reason) = step(bounds) {
             panic!("{shard}: {reason}: {record:?} after {before:?}");
-        }
-    }
-
-    fn push_split(&mut self, record: Record) {
-        let room = self.body_bytes_max();
-        let item = Item::Record(record);
-        if item_len(&item) <= room {
-            return self.push(item, None);
-        }
-        let Item::Record(Record::Entries { shard, replica, entries }) = item else {
-            return self.push(item, None);
-        };
-        for entries in split_entries(entries, room - RECORD_HEAD) {
-            self.push(Item::Record(Record::Entries { shard, replica, entries }), None);
         }
     }
 
@@ -86,11 +97,12 @@ impl Wal {
         let entries = std::mem::take(&mut state.entries);
         let fixed = item_len(&reset_item(state.clone(), 0, 0, true));
         let room = self.body_bytes_max().saturating_sub(fixed).max(1);
-        let mut shares = split_entries(entries, room);
+        let mut shares: Vec<_> =
+            split_entries(Entries::of(&entries), room).map(|(run, _)| run.to_vec()).collect();
         if shares.is_empty() {
             shares.push(Vec::new());
         }
-        let records_open = self.open.as_ref().map_or(0, |open| open.items.len() as u64);
+        let records_open = self.open.as_ref().map_or(0, |open| u64::from(open.records));
         let id = mix(mix(0, self.seq_next), records_open);
         let parts = shares.len();
         for (part, entries) in shares.into_iter().enumerate() {
@@ -132,22 +144,41 @@ impl Wal {
     }
 
     pub(super) fn push(&mut self, item: Item, moves: impl IntoIterator<Item = PinMove>) {
-        let len = item_len(&item);
+        let open = self.begin_record(item_len(&item));
+        if let Item::Reset(part) = &item {
+            open.entries += part.state.entries.len() as u64;
+        }
+        open.ends_with_seal = matches!(item, Item::Seal);
+        open.moves.extend(moves);
+        put_item(&item, &mut open.body);
+    }
+
+    /// Counts a record of `len` bytes in, and returns the frame that it is to be put into.
+    fn begin_record(&mut self, len: usize) -> &mut Open {
         assert!(len <= RECORD_BYTES_MAX, "a record of {len} bytes exceeds {RECORD_BYTES_MAX}");
         if self.open.as_ref().is_some_and(|open| open.body_bytes + len > self.body_bytes_max()) {
             let full = self.open.take();
             self.waiting.extend(full);
         }
-        let open = self.open.get_or_insert_with(|| {
-            self.seq_next += 1;
-            Open { seq: self.seq_next - 1, items: Vec::new(), body_bytes: 0, entries: 0, moves: Vec::new() }
-        });
-        open.body_bytes += len;
-        open.entries += entries_in(&item);
-        open.items.push(item);
-        open.moves.extend(moves);
         self.queued_bytes += len;
         self.sealed = false;
+        let open = self.open.get_or_insert_with(|| {
+            self.seq_next += 1;
+            let (seq, body) = (self.seq_next - 1, Gather::expecting(self.copied_last));
+            Open {
+                seq,
+                body,
+                body_bytes: 0,
+                records: 0,
+                ends_with_seal: false,
+                entries: 0,
+                moves: Vec::new(),
+            }
+        });
+        open.body_bytes += len;
+        open.records += 1;
+        open.ends_with_seal = false;
+        open
     }
 }
 
@@ -155,29 +186,20 @@ fn reset_item(state: ShardState, id: u64, part: u32, last: bool) -> Item {
     Item::Reset(Box::new(ResetPart { state, id, part, last }))
 }
 
-fn entries_in(item: &Item) -> u64 {
-    match item {
-        Item::Record(Record::Entries { entries, .. }) => entries.len() as u64,
-        Item::Reset(part) => part.state.entries.len() as u64,
-        _ => 0,
-    }
-}
-
-/// Cuts entries into runs of at most `room` encoded bytes. A longer entry gets a run of its own.
-fn split_entries(entries: Vec<Entry>, room: usize) -> Vec<Vec<Entry>> {
-    let mut runs: Vec<Vec<Entry>> = Vec::new();
-    let mut used = usize::MAX;
-    for entry in entries {
-        assert!(entry.mark.index <= INDEX_MAX, "{entry:?}");
-        let len = entry_len(&entry);
-        match runs.last_mut() {
-            Some(run) if used + len <= room => run.push(entry),
-            _ => {
-                runs.push(vec![entry]);
-                used = 0;
+/// Cuts entries into runs of at most `room` encoded bytes, and gives the bytes of each. A longer entry gets a run of
+/// its own.
+fn split_entries(mut rest: Entries<'_>, room: usize) -> impl Iterator<Item = (Entries<'_>, usize)> {
+    std::iter::from_fn(move || {
+        let (mut count, mut bytes) = (0, 0);
+        for entry in rest.iter() {
+            assert!(entry.mark.index <= INDEX_MAX, "{entry:?}");
+            if count > 0 && bytes + entry_len(entry) > room {
+                break;
             }
+            (count, bytes) = (count + 1, bytes + entry_len(entry));
         }
-        used += len;
-    }
-    runs
+        let (run, after) = rest.split_at(count);
+        rest = after;
+        (count > 0).then_some((run, bytes))
+    })
 }
