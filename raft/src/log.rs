@@ -165,6 +165,12 @@ impl Log {
         *self = Self::new(base, Vec::new());
     }
 
+    /// The entry at `index`, if it is in the log.
+    #[inline]
+    pub(crate) fn get(&self, index: Index) -> Option<&Entry> {
+        self.entries.get(index.checked_sub(self.first_index())? as usize)
+    }
+
     /// The entries at `indexes`, which must be in the log.
     #[inline]
     pub(crate) fn lend(&self, indexes: Range<Index>) -> Entries<'_> {

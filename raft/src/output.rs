@@ -316,6 +316,13 @@ impl Raft {
         Ok(self.log.slice(range.start, range.end.saturating_sub(1), usize::MAX))
     }
 
+    /// The entry at `index`, if it is in the log. O(1).
+    #[doc(hidden)]
+    #[inline]
+    pub fn entry(&self, index: Index) -> Option<&Entry> {
+        self.log.get(index)
+    }
+
     /// The entries at `indexes`, as they lie in the log.
     ///
     /// # Panics

@@ -42,14 +42,12 @@ impl Part for Proposals {
 impl Proposals {
     /// O(1), except for the first proposals after a lost and regained leadership.
     pub(crate) fn push(&mut self, mark: Mark, id: RequestId) {
-        let at = match self.waiting.last() {
-            Some((last, _)) if last.index > mark.index => {
-                self.waiting.partition_point(|(other, _)| other.index <= mark.index)
-            }
-            _ => self.waiting.len(),
-        };
+        let is_overtaken = self.waiting.last().is_some_and(|(last, _)| last.index > mark.index);
+        let at = is_overtaken.then(|| self.waiting.partition_point(|(other, _)| other.index <= mark.index));
         self.waiting.push((mark, id));
-        self.waiting[at..].rotate_right(1);
+        if let Some(at) = at {
+            self.waiting[at..].rotate_right(1);
+        }
     }
 
     /// An entry was applied. Returns the next proposal that this settles; call until `None`.

@@ -256,30 +256,25 @@ impl Replica {
         self.applied.index > 0
     }
 
-    /// Breaks down at an entry that a later release wrote: the other replicas may apply it in a way that is unknown
-    /// here. Returns whether it did.
-    pub(crate) fn maybe_stop_at(&mut self, entry: &Entry) -> bool {
-        let known = match entry.kind {
+    /// Why the replica has to break down at this entry, if it has. A later release may have written it, and the other
+    /// replicas may then apply it in a way that is unknown here.
+    #[inline]
+    pub(crate) fn obstacle(&self, entry: &Entry) -> Option<String> {
+        let Entry { mark, kind, version, data } = entry;
+        let known = match kind {
             EntryKind::Command => CommandHead::VERSION_MAX,
             EntryKind::Admin => EXPIRY_VERSION,
             EntryKind::Membership => floe_raft::MEMBERSHIP_VERSION,
             EntryKind::Noop => 0,
         };
-        if entry.version > known {
-            let Entry { mark, kind, version, .. } = entry;
-            self.break_down(format!(
+        if *version > known {
+            return Some(format!(
                 "entry {mark} ({kind:?}) has version {version}, and this build knows {known}: upgrade this node"
             ));
         }
-        let is_stamped = || CommandHead::split(&entry.data).is_some_and(|(head, _)| head.stamp.is_some());
-        if entry.kind == EntryKind::Command
-            && entry.version == known
-            && is_stamped()
-            && !self.keeps_sessions()
-        {
-            self.break_down(format!("entry {} is an exactly-once write, but {LACKS_SESSIONS}", entry.mark));
-        }
-        self.lifecycle == Lifecycle::Broken
+        let is_stamped = || CommandHead::split(data).is_some_and(|(head, _)| head.stamp.is_some());
+        (*kind == EntryKind::Command && *version == known && is_stamped() && !self.keeps_sessions())
+            .then(|| format!("entry {mark} is an exactly-once write, but {LACKS_SESSIONS}"))
     }
 
     /// Whether the session table outlasts a crash between a flush and its record.
@@ -399,22 +394,20 @@ impl Replica {
         reached > voters.len() / 2
     }
 
-    /// Applies one committed entry. A command must pass the range epoch, then the machine's own check of the range,
-    /// then its conditions; only then does it take effect.
-    pub(crate) fn apply(&mut self, entry: &Entry) -> Applied {
-        assert!(
-            entry.mark.index == self.applied.index + 1,
-            "{}: {} can't be applied after {}",
-            self.shard,
-            entry.mark,
-            self.applied
-        );
-        let command = (entry.kind == EntryKind::Command).then(|| self.apply_command(entry));
-        if matches!(command, Some(Applied::Pending)) {
-            return Applied::Pending;
-        }
-        self.applied = entry.mark;
-        self.save.unsaved_bytes += entry.size();
+    /// The committed entry that is to be applied next.
+    #[inline]
+    pub(crate) fn next_entry(&self) -> &Entry {
+        entry_after(&self.raft, self.applied, self.shard)
+    }
+
+    /// The next entry, of `size` bytes, is applied.
+    pub(crate) fn note_applied(&mut self, mark: Mark, size: usize) {
+        self.applied = mark;
+        self.save.unsaved_bytes += size;
+    }
+
+    /// Applies an entry that is no command, after [`Replica::note_applied`].
+    pub(crate) fn apply_other(&mut self, entry: &Entry) {
         match entry.kind {
             EntryKind::Admin if entry.version <= ADMIN_VERSION => self.apply_admin(entry),
             EntryKind::Admin => {
@@ -423,10 +416,12 @@ impl Replica {
             EntryKind::Membership => self.apply_membership(entry),
             EntryKind::Noop | EntryKind::Command => {}
         }
-        command.unwrap_or(Applied::Nothing)
     }
 
-    fn apply_command(&mut self, entry: &Entry) -> Applied {
+    /// Applies the next entry, a command, where it lies in the log. It must pass the range epoch, then the machine's
+    /// own check of the range, then its conditions; only then does it take effect.
+    pub(crate) fn apply_command(&mut self) -> Applied {
+        let entry = entry_after(&self.raft, self.applied, self.shard);
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
             return Applied::Command(CommandResult::Malformed);
         };
@@ -437,7 +432,11 @@ impl Replica {
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.sessions.admit(stamp)) {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
-        let (applied, version) = (self.execute(entry.mark, head.range_epoch, payload), entry.mark.index);
+        let applied = match is_routed_right {
+            true => execute(&mut *self.machine, entry.mark, payload, &self.descriptor.range),
+            false => Applied::WrongEpoch,
+        };
+        let version = entry.mark.index;
         let answer = match applied {
             Applied::Command(CommandResult::Written) if head.wants_reply => {
                 Answer::Value(Some(Versioned { version, value: self.machine.reply() }))
@@ -453,17 +452,6 @@ impl Replica {
         };
         head.stamp.into_iter().for_each(|stamp| self.sessions.note_at(version, stamp, &answer));
         Applied::Answered(Box::new(answer.without_long_reply()))
-    }
-
-    fn execute(&mut self, at: Mark, range_epoch: u64, payload: &[u8]) -> Applied {
-        if range_epoch != self.descriptor.epoch.range {
-            return Applied::WrongEpoch;
-        }
-        let anywhere = is_planted(Planted::RangeNotChecked).then(KeyRange::all);
-        match self.machine.apply(at, payload, anywhere.as_ref().unwrap_or(&self.descriptor.range)) {
-            CommandResult::Pending => Applied::Pending,
-            result => Applied::Command(result),
-        }
     }
 
     /// A newer descriptor of this shard with the same members takes the place of the one in force.
@@ -527,6 +515,20 @@ impl Replica {
     /// The refusal that names the leader's node.
     pub(crate) fn not_leader(&self, leader: Option<ReplicaId>) -> Refusal {
         Refusal::NotLeader { leader: leader.and_then(|id| self.descriptor.node_of(id)) }
+    }
+}
+
+#[inline]
+fn entry_after(raft: &Raft, applied: Mark, shard: ShardId) -> &Entry {
+    raft.entry(applied.index + 1)
+        .unwrap_or_else(|| panic!("{shard}: the entry after {applied} is gone from the log"))
+}
+
+fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &KeyRange) -> Applied {
+    let anywhere = is_planted(Planted::RangeNotChecked).then(KeyRange::all);
+    match machine.apply(at, payload, anywhere.as_ref().unwrap_or(range)) {
+        CommandResult::Pending => Applied::Pending,
+        result => Applied::Command(result),
     }
 }
 

@@ -297,24 +297,33 @@ impl MultiRaft {
         }
         let (first, mut has_written) = (replica.applied.index + 1, false);
         let members_before = replica.descriptor.epoch.membership;
-        for index in first..replica.apply_to + 1 {
-            let entry = replica.raft.slice(index..index + 1).map(|mut entries| entries.next().cloned());
-            let Ok(Some(entry)) = entry else {
-                panic!("{}: {index} is gone from the log, and not applied: {entry:?}", replica.shard);
-            };
-            if replica.maybe_stop_at(&entry) || !self.splits.maybe_apply(replica, &entry) {
+        while replica.applied.index < replica.apply_to && replica.takes_part() {
+            let entry = replica.next_entry();
+            let (mark, kind, size) = (entry.mark, entry.kind, entry.size());
+            if let Some(why) = replica.obstacle(entry) {
+                replica.break_down(why);
                 break;
             }
-            let applied = replica.apply(&entry);
+            // Other entries may change all of the replica, so they can't be borrowed from it.
+            let other = (kind != EntryKind::Command).then(|| entry.clone());
+            let applied = match &other {
+                None => replica.apply_command(),
+                Some(entry) if self.splits.maybe_apply(replica, entry) => Applied::Nothing,
+                Some(_) => break,
+            };
             if matches!(applied, Applied::Pending) {
                 let job =
                     outbox.start_job(Waiter::Command(replica.shard, replica.id), replica.machine.fetch());
                 replica.work.fetching = Some(Fetching::Runs(job));
                 break;
             }
+            replica.note_applied(mark, size);
+            if let Some(entry) = &other {
+                replica.apply_other(entry);
+            }
             outbox.stats.applied += 1;
-            self.turn.applied_bytes += entry.size();
-            has_written |= entry.kind != EntryKind::Noop;
+            self.turn.applied_bytes += size;
+            has_written |= kind != EntryKind::Noop;
             replica.settle_proposals(&applied, outbox, out);
         }
         replica.raft.applied(replica.applied.index);
