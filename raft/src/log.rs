@@ -136,10 +136,10 @@ impl Log {
         }
     }
 
-    /// Copies the data of these entries, which must be in the log. Long ones fill much of their buffer, and stay there.
+    /// Copies the data of those of these entries that are in the log. Long ones fill much of their buffer, and stay.
     pub(crate) fn detach(&mut self, indexes: Range<Index>) {
         const COPIED_BYTES_MAX: usize = 64 << 10;
-        for index in indexes {
+        for index in indexes.start.max(self.first_index())..indexes.end.min(self.last_index() + 1) {
             let entry = &mut self.entries[(index - self.base.index - 1) as usize];
             if entry.data.len() <= COPIED_BYTES_MAX {
                 entry.data = Bytes::copy_from_slice(&entry.data);

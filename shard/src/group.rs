@@ -5,12 +5,14 @@
 //! - `proposals`, `reads`: which request waits for which entry, and which read for which index;
 //! - `members`: who belongs to the shard, and how that changes;
 //! - `work`: what a replica has under way, of which an idle one has nothing;
+//! - `detach`: when an entry that stays in the log gets memory of its own;
 //! - `interner`: what replicas of one core have in common and hold once.
 //!
 //! The core's `Table` owns the replicas. Nothing here knows of another replica.
 //!
 //! Invariant: flushed <= applied <= min(commit, own durable index).
 
+mod detach;
 mod interner;
 mod members;
 mod proposals;

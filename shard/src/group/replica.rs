@@ -6,6 +6,7 @@
 //!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`].
 
+use super::detach::Attached;
 use super::proposals::Proposals;
 use super::work::Work;
 use crate::command::CommandHead;
@@ -120,6 +121,7 @@ pub(crate) struct Replica {
     /// Raft has handed out the committed entries up to here. They are beyond `applied` only while a command waits for
     /// the disk.
     pub(crate) apply_to: Index,
+    pub(super) attached: Attached,
     pub(crate) save: SaveState,
     /// Bytes that count for this replica in the core's budget: see `snapshot/log_budget.rs`.
     pub(crate) log_bytes_counted: usize,
@@ -177,6 +179,7 @@ impl Replica {
             led_term: 0,
             owes_releases: false,
             apply_to: state.flushed.index,
+            attached: Attached::default(),
             save: SaveState::default(),
             log_bytes_counted: 0,
             incoming: None,
@@ -208,6 +211,7 @@ impl Replica {
 
     /// Gives back memory that an idle replica doesn't need.
     pub(crate) fn shrink(&mut self) {
+        self.detach_applied();
         self.proposals.give_back();
         self.work.give_back();
         self.sessions.give_back();
@@ -404,6 +408,7 @@ impl Replica {
     pub(crate) fn note_applied(&mut self, mark: Mark, size: usize) {
         self.applied = mark;
         self.save.unsaved_bytes += size;
+        self.note_attached();
     }
 
     /// Applies an entry that is no command, after [`Replica::note_applied`].

@@ -285,7 +285,7 @@ impl Replica {
     /// Reports the new leader, and answers whoever has asked for a transfer.
     pub(crate) fn on_leader_changed(&mut self, new: Leadership, outbox: &mut Outbox, out: &mut Output) {
         out.leaders.push((self.shard, new.leader.and_then(|leader| self.descriptor.node_of(leader))));
-        let Some(leader) = new.leader else { return };
+        let Some(leader) = new.leader else { return self.detach_unapplied() };
         self.head_starts = 0;
         if let Some((id, target)) = self.work.handing_over.take_if(|_| !new.is_self) {
             let answer =

@@ -118,6 +118,7 @@ impl MultiRaft {
         // What a turn applies is still in the log after it, for whoever looks at the replica.
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
+        replica.detach_once_per_period(now);
         replica.propose_held(now, config.turn_bytes_max, &mut self.outbox, out);
         if replica.work.reads.are_unasked() {
             let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);
@@ -295,7 +296,7 @@ impl MultiRaft {
         if replica.apply_to <= replica.applied.index || replica.work.fetching.is_some() {
             return;
         }
-        let (first, mut has_written) = (replica.applied.index + 1, false);
+        let mut has_written = false;
         let members_before = replica.descriptor.epoch.membership;
         while replica.applied.index < replica.apply_to && replica.takes_part() {
             let entry = replica.next_entry();
@@ -327,7 +328,6 @@ impl MultiRaft {
             replica.settle_proposals(&applied, outbox, out);
         }
         replica.raft.applied(replica.applied.index);
-        let applied = first..replica.applied.index + 1;
         if has_written && replica.leads {
             leadership.note_use(slot, true, table);
         }
@@ -335,6 +335,6 @@ impl MultiRaft {
             table.refresh_routes(slot, leadership.peers());
             leadership.on_members_changed(&table[slot]);
         }
-        self.snapshots.log_budget.maybe_detach(slot, applied, table);
+        self.snapshots.log_budget.maybe_detach(slot, table);
     }
 }

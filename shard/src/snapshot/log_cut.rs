@@ -19,8 +19,7 @@ use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::table::Table;
-use floe_raft::{Entry, Index};
-use std::ops::Range;
+use floe_raft::Entry;
 
 /// A shard with at most this much log since its last snapshot is copied forward once, before it is saved.
 const RESET_BYTES_MAX: usize = 1 << 20;
@@ -68,12 +67,11 @@ impl LogBudget {
         }
     }
 
-    /// These entries were just applied. If they stay, since the shard keeps them or gets no further turn, they get
-    /// memory of their own. Otherwise each would keep the frame in which it came, with the entries of all other shards.
-    pub(crate) fn maybe_detach(&self, slot: usize, applied: Range<Index>, table: &mut Table) {
-        let (replica, config) = table.with_config(slot);
-        if (!self.is_busy(replica, config) || replica.raft.is_at_rest()) && replica.machine.has_files() {
-            replica.raft.detach(applied);
+    /// Entries were just applied. If the shard keeps them to be copied forward, they are detached while they are in the
+    /// processor's cache.
+    pub(crate) fn maybe_detach(&self, slot: usize, table: &mut Table) {
+        if !self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
+            table[slot].detach_applied();
         }
     }
 

@@ -20,6 +20,7 @@ mod quiescence;
 mod reads;
 mod sessions;
 mod shard_map;
+mod shared_buffers;
 mod staging;
 mod standstill;
 mod support;

@@ -1,0 +1,66 @@
+//! Commands come as slices of larger buffers. An entry that stays in a log must not keep such a buffer.
+
+use crate::S1;
+use crate::cluster::Cluster;
+use crate::support::idle_cluster;
+use bytes::Bytes;
+use floe_shard::*;
+
+/// Submits a put whose command is the front of a larger buffer, and returns that buffer.
+fn submit_slice(cluster: &mut Cluster, node: usize) -> Bytes {
+    let command = encode_put(1, b"a", b"1").unwrap();
+    let buffer = Bytes::from([&command[..], &[0; 1024]].concat());
+    cluster.submit(node, Request::Write { shard: S1, command: buffer.slice(..command.len()) });
+    buffer
+}
+
+/// How many entries of a node's log lie in the buffer. The fixture's network and disks share payloads, too.
+fn entries_in(cluster: &Cluster, node: usize, buffer: &Bytes) -> usize {
+    let raft = cluster.nodes[node].multi.raft(S1).unwrap();
+    let log = raft.slice(raft.first_index()..raft.last_mark().index + 1).unwrap();
+    log.filter(|entry| entry.data.as_ptr() == buffer.as_ptr()).count()
+}
+
+fn entries_on_all(cluster: &Cluster, buffer: &Bytes) -> [usize; 3] {
+    [0, 1, 2].map(|node| entries_in(cluster, node, buffer))
+}
+
+#[test]
+fn an_idle_shard_keeps_no_shared_buffer() {
+    let mut cluster = idle_cluster(3, 1);
+    let leader = cluster.await_leader(S1);
+    let buffer = submit_slice(&mut cluster, leader);
+    cluster.run_until("all have the entry", |cluster| entries_on_all(cluster, &buffer) == [1; 3]);
+    cluster.run(200);
+    assert_eq!(entries_on_all(&cluster, &buffer), [0; 3]);
+}
+
+#[test]
+fn a_shard_that_never_rests_copies_late_and_keeps_no_shared_buffer_for_a_dead_follower() {
+    let mut cluster = idle_cluster(3, 1);
+    let leader = cluster.await_leader(S1);
+    cluster.isolated.insert((leader + 1) % 3);
+    let mut buffers = Vec::new();
+    for _ in 0..200 {
+        buffers.push(submit_slice(&mut cluster, leader));
+        cluster.run(1);
+    }
+    for node in [leader, (leader + 2) % 3] {
+        let kept = |buffers: &[Bytes]| buffers.iter().map(|it| entries_in(&cluster, node, it)).sum::<usize>();
+        let raft = cluster.nodes[node].multi.raft(S1).unwrap();
+        let unapplied = (raft.last_mark().index - raft.applied_index()) as usize;
+        assert_eq!(kept(&buffers[..100]), 0, "node {node}");
+        assert!(kept(&buffers) > unapplied, "node {node} copies each entry as it applies it");
+    }
+}
+
+#[test]
+fn a_leader_that_loses_its_quorum_keeps_no_shared_buffer() {
+    let mut cluster = idle_cluster(3, 1);
+    let leader = cluster.await_leader(S1);
+    cluster.isolated.insert(leader);
+    let buffer = submit_slice(&mut cluster, leader);
+    assert_eq!(entries_in(&cluster, leader, &buffer), 1);
+    cluster.run(1000);
+    assert_eq!(entries_in(&cluster, leader, &buffer), 0);
+}
