@@ -1,6 +1,6 @@
 //! `floe-bench cluster`: a whole cluster under load, and every value verified.
 //!
-//! Open the cluster, wait for leaders; per phase: run it, then read every key back; at the end close
+//! Open the cluster, wait for leaders; run each phase, and read every key back if it wrote; at the end close
 //! the cluster, open it again and read every key back once more. A sweep does all that for each number of shards.
 
 mod options;
@@ -18,6 +18,7 @@ use crate::load::testbed::Testbed;
 use crate::load::ycsb::{Action, Distribution, Mix};
 use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
+use crate::measure::usage;
 use crate::report::page::Page;
 use crate::report::{Head, write_json};
 use crate::text::{micros, whole};
@@ -28,6 +29,8 @@ use std::time::Duration;
 const START_SECONDS: f64 = 4.0;
 /// Keys that are loaded once and read back after each phase, roughly, on two processors.
 const KEYS_PER_SECOND: f64 = 25_000.0;
+/// How often `cold-get` drops the files from the page cache. Dropped only once, they would be back within seconds.
+const DROP_EVERY: Duration = Duration::from_millis(100);
 
 /// Runs the benchmark. Returns false if anything was lost or wrong, or a phase got nothing done.
 pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
@@ -119,8 +122,17 @@ fn phase(
     let plan = Plan { rate, ..Plan::new(job, options.concurrency, options.warmup, options.seconds) };
     let dirs = testbed.places.dirs().to_vec();
     let mut sampler =
-        options.soak.map(|every| Sampler::new(dirs, Duration::from_secs_f64(every), plan.warmup));
+        options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
+    let mut next_drop = Duration::ZERO;
+    let mut keep_cold = |elapsed| {
+        if workload == Workload::ColdGet && elapsed >= next_drop {
+            dirs.iter().for_each(|dir| usage::drop_from_page_cache(dir));
+            next_drop = elapsed + DROP_EVERY;
+        }
+    };
+    keep_cold(Duration::ZERO);
     let outcome = testbed.measure_with(&workload.to_string(), &plan, |elapsed, steps| {
+        keep_cold(elapsed);
         sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
     });
     let soak = sampler.map(Sampler::finish).inspect(say_verdict);
@@ -135,7 +147,7 @@ fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
     let ycsb = |percent, first, second| Job::Ycsb(Mix { percent, first, second, distribution });
     match workload {
         Workload::Put => Job::Work { reads_percent: 0 },
-        Workload::Get => Job::Work { reads_percent: 100 },
+        Workload::Get | Workload::ColdGet => Job::Work { reads_percent: 100 },
         Workload::Mixed => Job::Work { reads_percent: 90 },
         Workload::YcsbA => ycsb(50, Action::Read, Action::Update),
         Workload::YcsbB => ycsb(95, Action::Read, Action::Update),

@@ -55,6 +55,7 @@ Examples:
   floe-bench cluster --mode open --rate 50000   latency at a given load, without coordinated omission
   floe-bench cluster --route any                two of three requests are forwarded to the leader
   floe-bench cluster --remote --clients 100     callers use clients that connect over TCP
+  floe-bench tables                             more data than the caches hold, also read from a cold disk
   floe-bench overload                           what ten times the peak load does to the cluster
   floe-bench ycsb --html ycsb.html              YCSB's workloads A to F, and a page with plots
   floe-bench compare old.json new.json          what changed between two runs
@@ -88,6 +89,12 @@ enum Benchmark {
     #[command(mut_arg("phases", |phases| phases.default_value("a,b,c,f,d,e").visible_alias("workloads")))]
     #[command(mut_arg("payload", |payload| payload.default_value("1000")))]
     Ycsb(Box<cluster::ClusterOptions>),
+    /// `cluster` with more data than the nodes' caches hold: gets from the page cache and from the disk, and a mix
+    #[command(mut_arg("phases", |phases| phases.default_value("get,cold-get,mixed")))]
+    #[command(mut_arg("keys", |keys| keys.default_value("3000000")))]
+    #[command(mut_arg("concurrency", |callers| callers.default_value("256")))]
+    #[command(mut_arg("client_threads", |threads| threads.default_value("1").help("Threads that drive the callers")))]
+    Tables(Box<cluster::ClusterOptions>),
     /// Finds the peak of puts, then offers 90 % of it and ten times as much, without waiting for answers
     Overload(Box<overload::OverloadOptions>),
     /// Sweeps batching and timeouts for one workload, and writes the best settings as a file for `floe node`
@@ -124,7 +131,9 @@ fn main() -> ExitCode {
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let measured = match Cli::parse().benchmark() {
-        Benchmark::Cluster(options) | Benchmark::Ycsb(options) => cluster::run(&options),
+        Benchmark::Cluster(options) | Benchmark::Tables(options) | Benchmark::Ycsb(options) => {
+            cluster::run(&options)
+        }
         Benchmark::Overload(options) => overload::run(&options),
         Benchmark::Compare(options) => compare::run(&options),
         Benchmark::Tune(options) => tune::run(&options),

@@ -80,12 +80,30 @@ fn ycsb_runs_its_six_workloads_and_the_page_has_their_plots() {
             "{phase}"
         );
     }
+    let (gets, scans) = (&report["phases"][2], &report["phases"][5]);
+    assert!(gets["ops_per_cpu_second_without_scan_checks"].is_null(), "{gets}");
+    assert!(
+        scans["ops_per_cpu_second_without_scan_checks"].as_f64() > scans["ops_per_cpu_second"].as_f64(),
+        "{scans}"
+    );
     assert!(report["after_reopen"]["verified"].as_u64() > Some(500), "inserted keys are read back, too");
     let page = std::fs::read_to_string(html).unwrap();
     assert_eq!(page.matches("<svg").count(), 6 * 3);
     for unwanted in ["src=", "href=", "<script", "<b>", "NaN"] {
         assert!(!page.contains(unwanted), "the page has {unwanted}");
     }
+}
+
+#[test]
+fn cold_gets_read_from_the_disk_and_others_from_the_page_cache() {
+    let line =
+        "tables --phases get,cold-get --nodes 1 --payload 32000 --concurrency 8 --seconds 0.5 --warmup 0";
+    let caches = ["--set", "store.cache_bytes=1MiB", "--set", "store.write_buffer_bytes=8MiB"];
+    let (report, text) = report_of("cold", line, &caches);
+    let bytes = |phase: usize| report["phases"][phase]["disk_bytes_per_op"].as_f64().unwrap();
+    assert!(bytes(1) > 10.0 * bytes(0), "{text}");
+    assert!(report["phases"][1]["caller_disk_bytes"].is_u64(), "{text}");
+    assert_eq!(report["after_reopen"]["verified"], 500);
 }
 
 #[test]

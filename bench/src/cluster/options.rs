@@ -1,4 +1,4 @@
-//! The options of `cluster` and `ycsb`.
+//! The options of `cluster`, `tables` and `ycsb`.
 
 use crate::load::ycsb::Distribution;
 use crate::options::{not_negative, positive};
@@ -25,7 +25,7 @@ pub struct ClusterOptions {
     /// Seconds at the start of each phase that are verified but not measured
     #[arg(long, default_value = "1", value_parser = not_negative)]
     pub warmup: f64,
-    /// Phases in order: put, get, mixed (nine reads to one write), or YCSB's workloads (a is short for ycsb-a)
+    /// Phases in order: put, get, cold-get, mixed (nine reads to one write), or YCSB's workloads (a means ycsb-a)
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,mixed")]
     pub phases: Vec<Workload>,
     /// How YCSB's workloads choose keys [default: latest in D, zipfian in the others]
@@ -47,6 +47,8 @@ pub enum Workload {
     Put,
     /// Linearizable reads only.
     Get,
+    /// The same, while the nodes' files are kept out of the page cache.
+    ColdGet,
     /// Nine reads to one write.
     Mixed,
     /// YCSB A: 50 % reads, 50 % updates.

@@ -87,6 +87,14 @@ pub struct PhaseReport {
     pub cpu_seconds: f64,
     /// The same time by kind of thread.
     pub cpu_seconds_by_part: Parts,
+    /// The part of `cpu_seconds` in which callers checked the rows of scans.
+    pub scan_check_cpu_seconds: f64,
+    /// Like `ops_per_cpu_second`, but without that part; `None` in a phase without scans.
+    pub ops_per_cpu_second_without_scan_checks: Option<f64>,
+    /// Bytes that the whole process had fetched from the disk, per operation.
+    pub disk_bytes_per_op: Option<f64>,
+    /// Bytes that the threads which poll the callers had fetched from the disk themselves, warm-up included.
+    pub caller_disk_bytes: u64,
     /// From the call (closed) or the due time (open) to the answer.
     pub latency_us: Latency,
     /// Latency of puts alone.
@@ -139,7 +147,7 @@ impl PhaseReport {
     ) -> Self {
         let Outcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
         let (seconds, cpu_seconds) = (elapsed.as_secs_f64(), cpu.as_secs_f64());
-        let ops = tally.ops();
+        let (ops, checks) = (tally.ops(), tally.scan_checks.as_secs_f64());
         Self {
             workload,
             distribution: if let Job::Ycsb(mix) = job { Some(mix.distribution) } else { None },
@@ -166,6 +174,10 @@ impl PhaseReport {
             ops_per_cpu_second: ratio(ops, cpu_seconds).unwrap_or(0.0),
             cpu_seconds,
             cpu_seconds_by_part: outcome.parts.clone(),
+            scan_check_cpu_seconds: checks,
+            ops_per_cpu_second_without_scan_checks: ratio(ops, cpu_seconds - checks).filter(|_| checks > 0.0),
+            disk_bytes_per_op: ratio(outcome.disk_bytes, ops as f64),
+            caller_disk_bytes: tally.disk_bytes,
             latency_us: latency(&tally.latencies()),
             put_latency_us: (!tally.puts.is_empty()).then(|| latency(&tally.puts)),
             get_latency_us: (!tally.gets.is_empty()).then(|| latency(&tally.gets)),
@@ -229,6 +241,11 @@ pub fn figures(phases: &[&PhaseReport]) -> String {
     };
     row("ops/s", &|phase| whole(phase.ops_per_second));
     row("ops per CPU second", &|phase| whole(phase.ops_per_cpu_second));
+    if phases.iter().any(|phase| phase.scan_check_cpu_seconds > 0.0) {
+        row("  without checks of scans", &|phase| {
+            phase.ops_per_cpu_second_without_scan_checks.map_or("-".into(), whole)
+        });
+    }
     row("CPU seconds", &|phase| format!("{:.1}", phase.cpu_seconds));
     row("latency p50", &|phase| micros(phase.latency_us.p50));
     row("latency p99", &|phase| micros(phase.latency_us.p99));
@@ -240,6 +257,8 @@ pub fn figures(phases: &[&PhaseReport]) -> String {
     row("WAL bytes per user byte", &|phase| optional(phase.wal_bytes_per_user_byte));
     row("apply p99.9", &|phase| optional_micros(phase.apply_us.p999));
     row("apply max", &|phase| optional_micros(phase.apply_us.max));
+    row("disk bytes read per op", &|phase| phase.disk_bytes_per_op.map_or("-".into(), whole));
+    row("disk bytes read by callers", &|phase| whole(phase.caller_disk_bytes as f64));
     row("resident memory", &|phase| format!("{} MiB", phase.rss_bytes >> 20));
     row("elections", &|phase| phase.elections.to_string());
     row("hand-overs", &|phase| phase.hand_overs.to_string());

@@ -4,6 +4,7 @@ use crate::load::caller::Book;
 use crate::load::members::{Members, WalCounters};
 use crate::load::shift::{Pacer, Shift, Site, Window};
 use crate::load::tally::Tally;
+use crate::load::workload::key;
 use crate::load::ycsb::{self, Mix, Table};
 use crate::load::{executor, flood};
 use crate::measure::parts::{self, Parts, Threads};
@@ -72,6 +73,8 @@ pub struct Outcome {
     pub elapsed: Duration,
     /// Processor time of the whole process in the measured part.
     pub cpu: Duration,
+    /// Bytes that the whole process had fetched from the disk in the measured part.
+    pub disk_bytes: u64,
     /// The logs' counters for the measured part.
     pub wal: WalCounters,
     /// Resident memory at its end.
@@ -95,13 +98,20 @@ impl Outcome {
 struct Gauges {
     at: Instant,
     cpu: Duration,
+    disk_bytes: u64,
     wal: WalCounters,
     threads: Threads,
 }
 
 impl Gauges {
     fn read(members: &Members) -> Self {
-        Self { at: Instant::now(), cpu: usage::cpu_time(), wal: members.wal(), threads: Threads::read() }
+        Self {
+            at: Instant::now(),
+            cpu: usage::cpu_time(),
+            disk_bytes: usage::disk_bytes(),
+            wal: members.wal(),
+            threads: Threads::read(),
+        }
     }
 }
 
@@ -126,6 +136,8 @@ impl Phase<'_> {
         match job {
             Job::Load => book.lend(callers, |all| self.drive(all, async |one, shift| one.load(shift).await)),
             Job::Verify => {
+                // In the order of the keys, each block of a table is read once.
+                book.keys.sort_by_cached_key(|state| key(state.id));
                 book.lend(callers, |all| self.drive(all, async |one, shift| one.verify(shift).await))
             }
             Job::Work { reads_percent } => book.lend(callers, |all| {
@@ -166,6 +178,8 @@ impl Phase<'_> {
             let pacer = plan.rate.map(|rate| Pacer::new(&window, rate, number, steps.len()));
             let shift = Shift::new(site, &steps[number].0, window, pacer);
             work(crew, &shift);
+            // The thread was started for this phase, so its count began at 0.
+            shift.tally.borrow_mut().disk_bytes = usage::disk_bytes_of_thread();
             working.fetch_sub(1, Ordering::Relaxed);
             // The thread stays until its processor time has been read.
             drop(exit.lock());
@@ -232,6 +246,7 @@ impl Watch<'_, '_> {
             tally: Tally::default(),
             elapsed: after.at - before.at,
             cpu,
+            disk_bytes: after.disk_bytes - before.disk_bytes,
             wal: after.wal.since(&before.wal),
             rss_bytes: usage::rss_bytes(),
             rss_bytes_max: self.rss_bytes_max,

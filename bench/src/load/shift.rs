@@ -3,6 +3,7 @@
 use crate::load::executor::Timers;
 use crate::load::tally::{ErrorKind, Operation, Tally};
 use crate::load::workload::{KeyState, fill_value, key};
+use crate::measure::usage;
 use crate::setup::Route;
 use floe::{Call, Client, ReadError, WriteError};
 use std::cell::{Cell, RefCell};
@@ -179,6 +180,16 @@ impl<'a> Shift<'a> {
         let kind = if matches!(error, ReadError::Busy(_)) { ErrorKind::Busy } else { ErrorKind::Read };
         self.tally.borrow_mut().error(kind, error);
         kind
+    }
+
+    /// Does a part of a scan's check, and counts its processor time apart.
+    pub fn check_scan<T>(&self, check: impl FnOnce() -> T) -> T {
+        let before = usage::cpu_time_of_thread();
+        let result = check();
+        if (self.window.begin..self.window.end).contains(&Instant::now()) {
+            self.tally.borrow_mut().scan_checks += usage::cpu_time_of_thread() - before;
+        }
+        result
     }
 
     /// Counts a step of progress.

@@ -64,6 +64,10 @@ pub struct Tally {
     pub offered_busy: u64,
     /// The longest time in a flood's measured window in which one thread saw no success.
     pub stall: Duration,
+    /// Processor time that the checks of scans took in the measured window.
+    pub scan_checks: Duration,
+    /// Bytes that the callers' own threads had fetched from the disk in the whole phase.
+    pub disk_bytes: u64,
     /// Failed operations of the whole phase, warm-up included.
     pub errors: BTreeMap<ErrorKind, u64>,
     /// Values read that were right.
@@ -91,6 +95,8 @@ impl Default for Tally {
             offered: 0,
             offered_busy: 0,
             stall: Duration::ZERO,
+            scan_checks: Duration::ZERO,
+            disk_bytes: 0,
             errors: BTreeMap::new(),
             verified: 0,
             lost: 0,
@@ -172,6 +178,8 @@ impl Tally {
     pub fn add(&mut self, other: &Self) {
         self.puts.add(&other.puts).expect("all have the same bounds");
         self.gets.add(&other.gets).expect("all have the same bounds");
+        self.scan_checks += other.scan_checks;
+        self.disk_bytes += other.disk_bytes;
         self.puts_done += other.puts_done;
         self.gets_done += other.gets_done;
         self.unserved.add(&other.unserved).expect("all have the same bounds");

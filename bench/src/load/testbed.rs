@@ -1,4 +1,4 @@
-//! A running cluster and the book of its keys. Each measurement on it ends with reading every key back.
+//! A running cluster and the book of its keys. Each measurement that writes ends with reading every key back.
 
 use crate::error::BenchError;
 use crate::load::caller::Book;
@@ -54,7 +54,7 @@ impl<'a> Testbed<'a> {
         Ok(Self { options, places, members, site, book })
     }
 
-    /// Runs a phase, and reads every key back.
+    /// Runs a phase, and reads every key back unless the phase has only gets.
     pub fn measure(&mut self, label: &str, plan: &Plan) -> Outcome {
         self.measure_with(label, plan, |_, _| None)
     }
@@ -74,7 +74,9 @@ impl<'a> Testbed<'a> {
             }
         });
         progress.finish(&per_second(outcome.tally.ops(), outcome.elapsed));
-        outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
+        if !matches!(plan.job, Job::Work { reads_percent: 100 }) {
+            outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
+        }
         outcome.tally.say_samples();
         outcome
     }

@@ -194,16 +194,13 @@ impl<'a> Caller<'a> {
         let (ledger, start, limit) =
             (&self.table.ledger, key(id), self.random.below(SCAN_ROWS_MAX) as usize + 1);
         let sorted = self.table.sorted.as_ref().expect("a workload with scans sorts its keys");
-        let expected: Vec<_> = sorted
-            .read()
-            .range(start..)
-            .take(limit)
-            .map(|(key, &id)| (*key, ledger.begin_read(id).1))
-            .collect();
+        let known = |(key, &id): (&[u8; KEY_LEN], &u32)| (*key, ledger.begin_read(id).1);
+        let expected =
+            shift.check_scan(|| Vec::from_iter(sorted.read().range(start..).take(limit).map(known)));
         let options = ScanOptions { start: start.to_vec().into(), limit, ..ScanOptions::default() };
         let call = shift.site.client(ledger.begin_read(id).0, &mut self.turn).scan(options);
         let rows = call.await.map_err(|error| shift.read_failed(&error))?;
-        let verdict = ledger.end_scan(&start, limit, &expected, &rows);
+        let verdict = shift.check_scan(|| ledger.end_scan(&start, limit, &expected, &rows));
         let describe = || format!("a scan for {limit} rows from key {id}, which returned {}", rows.len());
         shift.tally.borrow_mut().verdict(verdict, describe);
         Ok(Operation::Get)

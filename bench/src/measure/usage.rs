@@ -1,5 +1,8 @@
-//! Processor time and memory that processes have used. Calls into C make it `unsafe`, as in `allocator.rs`.
+//! Processor time, memory and disk reads of processes, and the benchmark's other calls into C. These make it `unsafe`,
+//! as in `allocator.rs`.
 
+use std::os::fd::AsRawFd;
+use std::path::Path;
 use std::time::Duration;
 
 /// Processor time of all threads, in user and kernel mode.
@@ -10,6 +13,14 @@ pub fn cpu_time() -> Duration {
 /// Processor time of child processes that have ended and were waited for, and of their own children.
 pub fn cpu_time_of_ended_children() -> Duration {
     cpu_time_of(libc::RUSAGE_CHILDREN)
+}
+
+/// Processor time of this thread.
+pub fn cpu_time_of_thread() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is to a live `timespec` of ours, which the call fills.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
+    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 fn cpu_time_of(whom: libc::c_int) -> Duration {
@@ -33,6 +44,28 @@ pub fn precise_timers() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1_000 as libc::c_ulong) };
 }
 
+/// Bytes that this process has had fetched from a disk; 0 if the kernel doesn't tell.
+pub fn disk_bytes() -> u64 {
+    proc_number("self/io", "read_bytes:")
+}
+
+/// The part of [`disk_bytes`] that this thread has asked for. It includes read-ahead that the thread didn't wait for.
+pub fn disk_bytes_of_thread() -> u64 {
+    proc_number("thread-self/io", "read_bytes:")
+}
+
+/// Drops the synced pages of all files below `dir` from the page cache. Files that vanish meanwhile are left out.
+pub fn drop_from_page_cache(dir: &Path) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            drop_from_page_cache(&entry.path());
+        } else if let Ok(file) = std::fs::File::open(entry.path()) {
+            // SAFETY: takes numbers only, and the file is open. A failure shows in `disk_bytes`.
+            unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        }
+    }
+}
+
 /// Resident memory in bytes; 0 if the kernel doesn't tell.
 pub fn rss_bytes() -> u64 {
     status_bytes("self", "VmRSS:")
@@ -44,11 +77,14 @@ pub fn peak_rss_bytes(process: u32) -> u64 {
 }
 
 fn status_bytes(process: &str, name: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let kib =
-        line.and_then(|line| line.split_whitespace().next()).and_then(|number| number.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+    proc_number(&format!("{process}/status"), name) * 1024
+}
+
+/// The number after `name` in a file below `/proc`, or 0.
+fn proc_number(file: &str, name: &str) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{file}")).unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
