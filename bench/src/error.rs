@@ -1,6 +1,13 @@
-//! Why a measurement couldn't be made.
+//! Why a measurement couldn't be made, and the exit statuses.
 
 use std::path::PathBuf;
+
+/// Something acknowledged was lost, a value was wrong, or something grew without end.
+pub const EXIT_UNSOUND: u8 = 1;
+/// The measurement couldn't be made.
+pub const EXIT_FAILED: u8 = 2;
+/// A peer's program isn't installed.
+pub const EXIT_NOT_INSTALLED: u8 = 3;
 
 /// Why a measurement couldn't be made. Errors of single operations are counted, not raised.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +38,10 @@ pub enum BenchError {
     NoCommand { path: PathBuf },
     #[error("{said}")]
     Command { said: String },
+    #[error("{program} is not installed")]
+    NotInstalled { program: String },
+    #[error("{0}")]
+    Figures(String),
     #[error("node {node} has ended: {said}")]
     Node { node: usize, said: String },
     #[error(

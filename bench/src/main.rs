@@ -11,7 +11,7 @@
 //! - [`text`], [`progress`]: numbers, tables and progress for a terminal.
 //!
 //! Exit status: 0 = measured, and all data was there; 1 = an acknowledged write was lost, a value was wrong, or memory
-//! or log space kept growing; 2 = the benchmark couldn't run.
+//! or log space kept growing; 2 = the benchmark couldn't run; 3 = a peer's program isn't installed.
 
 mod allocator;
 mod cluster;
@@ -19,6 +19,7 @@ mod compare;
 mod counters;
 mod elastic;
 mod error;
+mod figures;
 mod home;
 mod idle;
 mod import;
@@ -28,8 +29,10 @@ mod lsm;
 mod measure;
 mod options;
 mod overload;
+mod peer;
 mod processes;
 mod progress;
+mod put_floor;
 mod raft;
 mod report;
 mod setup;
@@ -38,13 +41,9 @@ mod text;
 mod traffic;
 mod tune;
 
+use crate::error::{BenchError, EXIT_FAILED, EXIT_NOT_INSTALLED, EXIT_UNSOUND};
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
-
-/// Something acknowledged was lost, a value was wrong, or something grew without end.
-const EXIT_UNSOUND: u8 = 1;
-/// The measurement couldn't be made.
-const EXIT_FAILED: u8 = 2;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -61,6 +60,7 @@ Examples:
   floe-bench compare old.json new.json          what changed between two runs
   floe-bench cluster --set wal.spares=4         the nodes run with another setting
   floe-bench tune --goal latency                good settings for this machine, as floe-tuned.toml
+  floe-bench figures --out figures              all figures of the documents, for this machine
   floe-bench raft                               the consensus core alone, in memory
   floe-bench idle                               what 1,000 idle shards cost: processor, frames, memory
   floe-bench lsm                                reads of one hot shard's tables while it flushes
@@ -117,6 +117,12 @@ enum Benchmark {
     Inserts(inserts::InsertOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
     Idle(idle::IdleOptions),
+    /// The least processor time that the put job needs: a bare program that replicates, syncs and applies
+    PutFloor(put_floor::PutFloorOptions),
+    /// Redis, RocksDB, etcd or fio on work like Floe's; exits with 3 if the program isn't installed
+    Peer(peer::PeerOptions),
+    /// Measures all figures of the documents, with medians and ranges; writes their tables and a page with plots
+    Figures(figures::FiguresOptions),
 }
 
 impl Cli {
@@ -145,6 +151,9 @@ fn main() -> ExitCode {
         Benchmark::Counters(options) => counters::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
+        Benchmark::PutFloor(options) => put_floor::run(&options),
+        Benchmark::Peer(options) => peer::run(&options),
+        Benchmark::Figures(options) => figures::run(&options),
     };
     match measured {
         Ok(true) => ExitCode::SUCCESS,
@@ -156,7 +165,8 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             eprintln!("floe-bench: {error}");
-            ExitCode::from(EXIT_FAILED)
+            let is_missing = matches!(error, BenchError::NotInstalled { .. });
+            ExitCode::from(if is_missing { EXIT_NOT_INSTALLED } else { EXIT_FAILED })
         }
     }
 }

@@ -1,9 +1,10 @@
 //! What all reports share: their head, and the JSON file. [`page`] and [`plot`] write the HTML page, and [`change`]
-//! compares runs.
+//! compares runs. [`rate`] is the report of a peer and of the floor.
 
 pub mod change;
 pub mod page;
 pub mod plot;
+pub mod rate;
 
 use crate::error::BenchError;
 use crate::measure::machine::{self, Machine};
@@ -22,7 +23,7 @@ pub struct Head {
     /// The commit of the source.
     commit: String,
     /// The command line.
-    command: String,
+    pub command: String,
     /// The settings that `--set` has changed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     settings: BTreeMap<String, String>,

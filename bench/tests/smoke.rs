@@ -106,6 +106,48 @@ fn cold_gets_read_from_the_disk_and_others_from_the_page_cache() {
     assert_eq!(report["after_reopen"]["verified"], 500);
 }
 
+/// Runs `figures` with tiny sizes and no peer in the path. Returns the exit status and what was printed.
+fn figures(out: &std::path::Path, line: &str) -> (Option<i32>, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_floe-bench"));
+    command.args(["figures", "--quick", "--out"]).arg(out).arg("--dir").arg(out).args(line.split(' '));
+    let output = command.env("PATH", out).output().expect("the benchmark was built for this test");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+}
+
+#[test]
+fn figures_skip_a_missing_peer_by_name_and_resume_with_the_missing_runs() {
+    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let read = |name: &str| std::fs::read_to_string(out.path().join(name)).unwrap();
+    let (status, text) = figures(out.path(), "--only floor,fio --runs 1");
+    assert!(status == Some(0) && text.contains("fio is skipped: fio is not installed"), "{text}");
+    let (status, text) = figures(out.path(), "--only floor,puts --runs 1 --resume");
+    assert!(status == Some(0) && text.contains("puts, run 1") && !text.contains("floor, run"), "{text}");
+    let results: serde_json::Value = serde_json::from_str(&read("figures.json")).unwrap();
+    for job in ["floor", "puts"] {
+        assert!(results["runs"][job][0]["phases"][0]["ops_per_cpu_second"].as_f64() > Some(0.0), "{text}");
+    }
+    assert!(!read("figures.json").contains(env!("CARGO_TARGET_TMPDIR")));
+    let page = read("figures.html");
+    assert!(page.matches("<svg").count() == 3 && page.contains("a trial") && !page.contains("NaN"));
+    std::fs::write(out.path().join("figures.json"), read("figures.json").replace("unknown", "other"))
+        .unwrap();
+    let (status, text) = figures(out.path(), "--only floor --resume");
+    assert!(status == Some(2) && text.contains("another commit"), "{text}");
+    let (ok, text) = run(&["figures"]);
+    assert!(!ok && text.contains("can't be published"), "{text}");
+}
+
+#[test]
+fn each_installed_peer_is_measured() {
+    for peer in ["redis", "rocksdb", "etcd", "fio"] {
+        let (ok, text) = run(&["peer", peer, "--seconds", "0.05", "--keys", "1000"]);
+        assert!(
+            if ok { text.contains("ops per CPU second") } else { text.contains("is not installed") },
+            "{text}"
+        );
+    }
+}
+
 #[test]
 fn a_sweep_measures_each_number_of_shards_and_plots_them() {
     let (json, html) = (file("sweep.json"), file("sweep.html"));

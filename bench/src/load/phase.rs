@@ -9,7 +9,7 @@ use crate::load::ycsb::{self, Mix, Table};
 use crate::load::{executor, flood};
 use crate::measure::parts::{self, Parts, Threads};
 use crate::measure::usage;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ impl Plan {
 }
 
 /// The throughput between the point before and this one.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Point {
     /// Time since the end of the warm-up.
     pub seconds: f64,

@@ -1,11 +1,11 @@
 //! The machine and the commit that a report names.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
 
 /// The machine.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Model name of the first processor.
     pub cpu: String,
@@ -20,7 +20,7 @@ pub struct Machine {
 }
 
 /// Where the data directory lies.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
     /// Type of the file system.
     pub file_system: String,
@@ -79,7 +79,8 @@ fn disk_of(mountinfo: &str, dir: &Path) -> Disk {
     best.1
 }
 
-/// The commit of the source in the working directory, marked if there are changes on top of it.
+/// The commit of the source in the working directory, marked if there are changes on top of it. Documents and results
+/// don't count, since `figures` writes them.
 pub fn commit() -> String {
     let git = |arguments: &[&str]| {
         let output =
@@ -87,7 +88,8 @@ pub fn commit() -> String {
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let Some(commit) = git(&["rev-parse", "--short=12", "HEAD"]) else { return "unknown".into() };
-    let changed = git(&["status", "--porcelain", "--untracked-files=no"]).is_none_or(|list| !list.is_empty());
+    let status = ["status", "--porcelain", "--untracked-files=no", "--", ":/", ":/!*.md", ":/!bench/results"];
+    let changed = git(&status).is_none_or(|list| !list.is_empty());
     if changed { format!("{commit}-dirty") } else { commit }
 }
 

@@ -40,6 +40,12 @@ impl Threads {
     }
 }
 
+/// The processor time of another process so far; 0 if it is gone.
+pub fn cpu_time_of_process(id: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+    Duration::from_secs_f64(parse(&stat).map_or(0.0, |(_, (_, ticks))| ticks as f64 / TICKS_PER_SECOND))
+}
+
 /// Reads `id (name) state ...`, whose fields 14 and 15 are the ticks in user and kernel mode.
 fn parse(stat: &str) -> Option<(u32, (&'static str, u64))> {
     let (id, rest) = stat.split_once(" (")?;

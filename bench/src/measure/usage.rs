@@ -2,7 +2,9 @@
 //! as in `allocator.rs`.
 
 use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 /// Processor time of all threads, in user and kernel mode.
@@ -42,6 +44,17 @@ fn of_timeval(time: libc::timeval) -> Duration {
 pub fn precise_timers() {
     // SAFETY: takes numbers only, and concerns this thread only. A failure leaves the default.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1_000 as libc::c_ulong) };
+}
+
+/// Has the kernel kill the command's process when this thread ends, so that a killed benchmark leaves no server behind.
+pub fn end_with_this_thread(command: &mut Command) {
+    let ask = || {
+        // SAFETY: takes numbers only.
+        unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong) };
+        Ok(())
+    };
+    // SAFETY: `ask` makes one system call. It takes no lock and allocates nothing, so it may run after a fork.
+    unsafe { command.pre_exec(ask) };
 }
 
 /// Bytes that this process has had fetched from a disk; 0 if the kernel doesn't tell.

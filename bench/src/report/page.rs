@@ -9,6 +9,9 @@ const STYLE: &str = "\
 body { font-family: sans-serif; color: #222; background: #fff; max-width: 1300px; margin: 2em auto; padding: 0 1em }
 pre { background: #f4f6f8; padding: 1em; overflow-x: auto }
 figure { display: inline-block; vertical-align: top; margin: 0 0 1em; max-width: 100% }
+table { border-collapse: collapse; margin: 1em 0 }
+td { border-bottom: 1px solid #ddd; padding: 0.3em 1em }
+tr:first-child { font-weight: bold }
 figcaption { text-align: center }
 svg { max-width: 100%; height: auto }";
 
@@ -35,6 +38,13 @@ impl Page {
         for (caption, svg) in figures {
             self.sections += &format!("<figure><figcaption>{}</figcaption>{svg}</figure>\n", escape(caption));
         }
+    }
+
+    /// Adds a table, whose first row is its head.
+    pub fn add_table(&mut self, rows: &[Vec<String>]) {
+        let cell = |text: &String| format!("<td>{}", escape(text));
+        let row = |cells: &Vec<String>| format!("<tr>{}\n", String::from_iter(cells.iter().map(cell)));
+        self.sections += &format!("<table>\n{}</table>\n", String::from_iter(rows.iter().map(row)));
     }
 
     /// Adds all that another page has.

@@ -127,6 +127,25 @@ pub fn parts(parts: &Parts) -> String {
     })
 }
 
+/// A bar for each named median, with a line from the lowest to the highest value. `label` writes a value.
+pub fn ranges(bars: &[(String, [f64; 3])], label: impl Fn(f64) -> String) -> String {
+    svg((3 * SIZE.0 / 2, 60 + 44 * bars.len() as u32), |builder| {
+        builder.y_label_area_size(15);
+        let mut chart =
+            builder.build_cartesian_2d(axis(bars.iter().map(|bar| bar.1[2])), 0.0..bars.len() as f64)?;
+        let mut mesh = chart.configure_mesh();
+        mesh.disable_mesh().disable_y_axis().label_style(FONT);
+        mesh.x_labels(6).x_label_formatter(&|it| label(*it)).draw()?;
+        for (row, &(ref name, [low, median, high])) in bars.iter().rev().enumerate() {
+            let (area, row) = (chart.plotting_area(), row as f64);
+            area.draw(&Rectangle::new([(0.0, row + 0.15), (median, row + 0.55)], INK.mix(0.6).filled()))?;
+            area.draw(&PathElement::new([(low, row + 0.35), (high, row + 0.35)], BLACK.stroke_width(2)))?;
+            area.draw(&Text::new(format!("{name}: {}", label(median)), (0.0, row + 0.9), FONT))?;
+        }
+        Ok(())
+    })
+}
+
 /// Trials as dots of throughput and p99 in microseconds. The dots of the front are joined, and numbered from 1.
 pub fn front(all: &[(f64, f64)], defaults: &[(f64, f64)], front: &[(f64, f64)]) -> String {
     svg((2 * SIZE.0, 3 * SIZE.1 / 2), |builder| {

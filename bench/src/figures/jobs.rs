@@ -1,0 +1,65 @@
+//! What `figures` runs. Each job is a command line of `floe-bench`.
+
+/// A command, which is run several times.
+pub struct Job {
+    pub name: &'static str,
+    /// Seconds that one run takes on two processors, roughly.
+    pub seconds: u32,
+    pub line: &'static str,
+}
+
+const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
+    Job { name, seconds, line }
+}
+
+/// The jobs, in the order of a round. Those that are compared with each other run side by side in time.
+pub const JOBS: [Job; 20] = [
+    job("floor", 6, "put-floor --seconds 4"),
+    job("puts", 37, "cluster --phases put --seconds 30"),
+    job("gets", 16, "cluster --phases get,mixed --seconds 4"),
+    job("memory-store", 13, "cluster --store memory --phases put,get --seconds 3"),
+    job("1kib", 18, "cluster --phases put --payload 1024 --seconds 10"),
+    job("8192-callers", 21, "cluster --phases put --payload 16 --concurrency 8192 --seconds 15"),
+    job("one-caller", 8, "cluster --phases put --concurrency 1 --keys 10000 --seconds 3"),
+    job("epoll", 8, "cluster --phases put --concurrency 1 --keys 10000 --seconds 3 --driver epoll"),
+    job("remote", 16, "cluster --remote --phases put,get --seconds 4"),
+    job("tls", 16, "cluster --remote --phases put,get --seconds 4 --tls"),
+    job("redis", 8, "peer redis --seconds 2"),
+    job("etcd", 10, "peer etcd --seconds 3"),
+    job("rocksdb", 25, "peer rocksdb --keys 3000000 --seconds 3"),
+    job("tables", 80, "tables --seconds 3 --warmup 2"),
+    job("fio", 9, "peer fio --keys 3000000 --seconds 3"),
+    job("shards", 32, "cluster --shards 10000 --phases put,get --seconds 6"),
+    job("idle", 28, "idle --shards 1,10000 --seconds 4"),
+    job("overload", 20, "overload --concurrency 4096 --seconds 3"),
+    job("split", 15, "split --splits 30 --megabytes 50"),
+    job("import", 20, "import --rows 1500000 --fit-shards --kill-every 0"),
+];
+
+impl Job {
+    /// The words after `floe-bench`. `is_quick` replaces all sizes and times by tiny ones.
+    pub fn arguments(&self, is_quick: bool) -> Vec<&'static str> {
+        let mut words = Vec::from_iter(self.line.split(' '));
+        let tiny = match words[0] {
+            _ if !is_quick => return words,
+            "put-floor" => "--seconds 0.3",
+            "peer" => "--seconds 0.1 --keys 1000",
+            "idle" => "--seconds 0.3 --shards 1,3",
+            "import" => "--rows 1000 --shards 3",
+            "split" => "--splits 2 --megabytes 1 --rate 100",
+            _ => "--seconds 0.5 --warmup 0 --keys 500 --concurrency 8 --shards 3",
+        };
+        for flag in tiny.split(' ').step_by(2) {
+            if let Some(at) = words.iter().position(|word| *word == flag) {
+                words.drain(at..at + 2);
+            }
+        }
+        words.extend(tiny.split(' '));
+        words
+    }
+
+    /// Whether it runs nodes as processes of the command `floe`.
+    pub fn needs_floe(&self) -> bool {
+        self.line.starts_with("split") || self.line.starts_with("import")
+    }
+}

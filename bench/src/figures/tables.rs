@@ -1,0 +1,200 @@
+//! The tables of the documents: which figure of which job stands where.
+
+use crate::text::{micros, whole};
+
+/// A table. A document shows it between the markers of its name.
+pub struct Table {
+    pub name: &'static str,
+    pub title: &'static str,
+    pub columns: &'static [Column],
+    pub rows: &'static [Row],
+}
+
+/// A title, a JSON pointer that continues that of each row, and the unit.
+pub struct Column(pub &'static str, pub &'static str, pub Option<Unit>);
+
+/// A label, a job, a JSON pointer into the job's report, and the unit for columns that name none.
+pub struct Row(pub &'static str, pub &'static str, pub &'static str, pub Unit);
+
+/// Writes a number.
+pub type Unit = fn(f64) -> String;
+
+/// Three digits are all that runs agree on.
+fn count(number: f64) -> String {
+    let step = 10f64.powi(number.max(100.0).log10() as i32 - 2);
+    whole((number / step).round() * step)
+}
+
+fn bytes(number: f64) -> String {
+    match number {
+        ..1e3 => format!("{number:.0} B"),
+        ..1e6 => format!("{:.1} KB", number / 1e3),
+        _ => format!("{} MB", count(number / 1e6)),
+    }
+}
+
+fn percent(number: f64) -> String {
+    format!("{number:.1} %")
+}
+
+/// A row of counts, except in columns that have a unit of their own.
+const fn row(label: &'static str, job: &'static str, at: &'static str) -> Row {
+    Row(label, job, at, count)
+}
+
+const FIRST: &str = "/phases/0";
+const SECOND: &str = "/phases/1";
+const THIRD: &str = "/phases/2";
+
+const PER_SECOND: Column = Column("per second", "/ops_per_second", None);
+const PER_CPU_SECOND: Column = Column("per CPU second", "/ops_per_cpu_second", None);
+const P50: Column = Column("p50", "/latency_us/p50", Some(micros));
+const P99: Column = Column("p99", "/latency_us/p99", Some(micros));
+const RATES: &[Column] = &[PER_SECOND, PER_CPU_SECOND, P50, P99];
+const ONE_FIGURE: &[Column] = &[Column("figure", "", None)];
+
+/// The README's table.
+pub const HEADLINE: Table = Table {
+    name: "headline",
+    title: "Headline",
+    columns: &[PER_SECOND, PER_CPU_SECOND],
+    rows: &[
+        row("**puts**, synced on a majority; 1,024 callers in the nodes' process", "puts", FIRST),
+        row("**gets from memory**: lease reads of 14 MB; 1,024 callers in the nodes' process", "gets", FIRST),
+        row(
+            "**gets from tables**: 432 MB in the page cache; 256 callers in the nodes' process",
+            "tables",
+            FIRST,
+        ),
+        row("**remote gets** of 14 MB; 1,024 callers of one client, over loopback TCP", "remote", SECOND),
+        row("**10,000 shards**: puts as above, all shards in use", "shards", FIRST),
+    ],
+};
+
+/// The tables of the page on performance.
+pub const TABLES: [Table; 11] = [
+    Table {
+        name: "puts",
+        title: "Puts",
+        columns: RATES,
+        rows: &[
+            row("the main job", "puts", FIRST),
+            row("values of 1 KiB", "1kib", FIRST),
+            row("values of 16 B, 8,192 callers", "8192-callers", FIRST),
+            row("`store.kind = \"memory\"`", "memory-store", FIRST),
+            row("*the floor of the main job, without Floe*", "floor", FIRST),
+        ],
+    },
+    Table {
+        name: "memory",
+        title: "Gets from memory",
+        columns: RATES,
+        rows: &[
+            row("gets", "gets", FIRST),
+            row("gets with `store.kind = \"memory\"`", "memory-store", SECOND),
+            row("nine gets to one put", "gets", SECOND),
+        ],
+    },
+    Table {
+        name: "tables",
+        title: "Gets from tables",
+        columns: RATES,
+        rows: &[
+            row("gets from the page cache", "tables", FIRST),
+            row("*RocksDB: `readrandom` from the page cache*", "rocksdb", FIRST),
+            row("nine gets to one put", "tables", THIRD),
+            row("cold gets", "tables", SECOND),
+            row("*fio: random reads of 4 KiB*", "fio", FIRST),
+        ],
+    },
+    Table {
+        name: "cold",
+        title: "What cold gets read",
+        columns: ONE_FIGURE,
+        rows: &[
+            Row("read from the disk per cold get", "tables", "/phases/1/disk_bytes_per_op", bytes),
+            Row(
+                "read from the disk by the polling thread, in all",
+                "tables",
+                "/phases/1/caller_disk_bytes",
+                bytes,
+            ),
+        ],
+    },
+    Table {
+        name: "remote",
+        title: "Remote clients",
+        columns: RATES,
+        rows: &[
+            row("puts", "remote", FIRST),
+            row("puts with TLS", "tls", FIRST),
+            row("*etcd: puts*", "etcd", FIRST),
+            row("*Redis, not replicated: `SET`*", "redis", FIRST),
+            row("gets", "remote", SECOND),
+            row("gets with TLS", "tls", SECOND),
+            row("*etcd: gets*", "etcd", SECOND),
+            row("*Redis, not replicated: `GET`*", "redis", SECOND),
+        ],
+    },
+    Table {
+        name: "one-caller",
+        title: "One caller",
+        columns: &[P50, P99],
+        rows: &[
+            row("a put, with the default driver", "one-caller", FIRST),
+            row("a put, with epoll", "epoll", FIRST),
+        ],
+    },
+    Table {
+        name: "shards",
+        title: "10,000 shards",
+        columns: RATES,
+        rows: &[row("puts", "shards", FIRST), row("gets from memory", "shards", SECOND)],
+    },
+    Table {
+        name: "footprint",
+        title: "Memory and idle shards",
+        columns: ONE_FIGURE,
+        rows: &[
+            Row("memory under puts, 48 shards", "puts", "/phases/0/rss_bytes", bytes),
+            Row("memory under puts, 10,000 shards", "shards", "/phases/0/rss_bytes", bytes),
+            Row("memory per idle replica", "idle", "/figures/1/rss_bytes_per_replica", bytes),
+            Row("share of one processor, one idle shard", "idle", "/figures/0/cpu_percent", percent),
+            Row("share of one processor, 10,000 idle shards", "idle", "/figures/1/cpu_percent", percent),
+        ],
+    },
+    Table {
+        name: "overload",
+        title: "Overload",
+        columns: &[PER_SECOND, P50, P99],
+        rows: &[
+            row("puts of 4,096 callers: the peak", "overload", FIRST),
+            row("90 % of the peak is offered", "overload", SECOND),
+            row("ten times the peak is offered", "overload", THIRD),
+        ],
+    },
+    Table {
+        name: "splits",
+        title: "Longest waits around a split",
+        columns: &[
+            Column("with a split", "/during_split_us/0", Some(micros)),
+            Column("without", "/without_split_us/0", Some(micros)),
+        ],
+        rows: &[
+            row("write of a key that goes to the new shard", "split", "/waits/0"),
+            row("read of such a key", "split", "/waits/1"),
+            row("write of a key that stays", "split", "/waits/2"),
+            row("read of such a key", "split", "/waits/3"),
+        ],
+    },
+    Table {
+        name: "import",
+        title: "Import and restart",
+        columns: ONE_FIGURE,
+        rows: &[
+            Row("import", "import", "/import_mb_per_second", |it| format!("{it:.1} MB/s")),
+            Row("a node's peak memory", "import", "/node_memory_peak_bytes", bytes),
+            Row("restart after `kill -9`", "import", "/recovery_seconds", |it| micros(it * 1e6)),
+        ],
+    },
+];

@@ -1,0 +1,141 @@
+//! `floe-bench peer`: another program on work like Floe's, with keys of 16 B and values of 128 B.
+//!
+//! Servers are started on loopback ports, with their data in the run's directory. They are asked nothing before their
+//! own log says that they listen, so a stranger on the same port gets no request. The processor time of servers and
+//! clients is counted. A peer's values aren't verified.
+
+mod etcd;
+mod grpc;
+mod program;
+
+use self::program::{Server, run_to_end};
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::load::members::free_ports;
+use crate::options::{Output, positive};
+use crate::report::Head;
+use crate::report::rate::{self, Rate};
+use clap::{Args, ValueEnum, value_parser};
+use std::path::Path;
+
+/// Requests that Redis gets per `--seconds`, since its benchmark takes a count.
+const REDIS_REQUESTS_PER_SECOND: f64 = 400_000.0;
+/// Bytes of `fio`'s file per key: three replicas of a row.
+const FIO_BYTES_PER_KEY: u64 = 3 * 144;
+
+/// The options of `peer`.
+#[derive(Args, Clone, Debug)]
+pub struct PeerOptions {
+    /// The peer
+    #[arg(value_enum)]
+    peer: Peer,
+    /// Seconds measured in each phase; for Redis, that many times 400,000 requests
+    #[arg(long, default_value = "5", value_parser = positive)]
+    seconds: f64,
+    /// Number of keys; fio's file is as large as three replicas of them
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(100..))]
+    keys: u32,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Peer {
+    /// One redis-server that syncs every write, under redis-benchmark with 1,024 pipelined requests
+    Redis,
+    /// RocksDB's db_bench: random reads by one thread, from tables in the page cache
+    Rocksdb,
+    /// Three members of etcd, with 1,024 calls under way on one connection to the leader
+    Etcd,
+    /// Direct random reads of 4 KiB, 256 under way
+    Fio,
+}
+
+/// Runs the benchmark. A peer that isn't installed is [`BenchError::NotInstalled`].
+pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
+    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let (dir, &PeerOptions { peer, seconds, keys, .. }) = (home.path(), options);
+    let (program, measure): (_, fn(&Path, f64, u32) -> _) = match peer {
+        Peer::Redis => ("redis-server", redis),
+        Peer::Rocksdb => ("db_bench", rocksdb),
+        Peer::Etcd => ("etcd", etcd::measure),
+        Peer::Fio => ("fio", fio),
+    };
+    let (said, _) = run_to_end(dir, &format!("{program} --version"))?;
+    let mut words = said.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
+    let version =
+        format!("{program} {}", words.find(|word| word.contains('.')).unwrap_or("of unknown version"));
+    eprintln!("{:>14}  {version}", "measures");
+    let phases = measure(dir, seconds, keys)?;
+    rate::report(Head::new("peer", dir), Some(&version), &phases, options.output.json.as_deref())?;
+    Ok(true)
+}
+
+fn unexpected(program: &str, said: &str) -> BenchError {
+    BenchError::Command { said: format!("{program} printed no figures that are understood: {said}") }
+}
+
+fn redis(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
+    let port = free_ports(1)?[0];
+    let line =
+        format!("redis-server --bind 127.0.0.1 --port {port} --appendonly yes --appendfsync always --save");
+    let mut server = [Server::start(dir, "redis", &line)?];
+    program::await_log(&mut server, "Ready to accept connections")?;
+    let requests = (seconds * REDIS_REQUESTS_PER_SECOND).ceil();
+    let phase = |workload, test| {
+        let load = format!("-t {test} -n {requests} -r {keys} -d 128 -c 16 -P 64");
+        let before = server[0].cpu_time();
+        let (said, cpu) = run_to_end(dir, &format!("redis-benchmark -h 127.0.0.1 -p {port} --csv {load}"))?;
+        let cells = said.lines().next_back().unwrap_or_default().split(',');
+        let numbers = Vec::from_iter(cells.filter_map(|cell| cell.trim_matches('"').parse::<f64>().ok()));
+        let [per_second, _mean, _min, p50_ms, _p95, p99_ms, _max] = numbers[..] else {
+            return Err(unexpected("redis-benchmark", &said));
+        };
+        let rate =
+            Rate::new(workload, requests, requests / per_second, cpu + (server[0].cpu_time() - before))?;
+        Ok(rate.with_latency(p50_ms * 1e3, p99_ms * 1e3))
+    };
+    Ok(vec![phase("put", "set")?, phase("get", "get")?])
+}
+
+fn rocksdb(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
+    let bench = format!(
+        "db_bench --db=db --num={keys} --key_size=16 --value_size=128 --compression_type=none --bloom_bits=10 \
+         --cache_size={}",
+        floe::LsmSettings::default().cache_bytes
+    );
+    run_to_end(dir, &format!("{bench} --disable_wal=1 --benchmarks=filluniquerandom,flush"))?;
+    let read = format!(
+        "{bench} --use_existing_db=1 --readonly=1 --benchmarks=readrandom --duration={}",
+        seconds.ceil()
+    );
+    let (said, cpu) = run_to_end(dir, &read)?;
+    // "readrandom : 3.078 micros/op 319642 ops/sec 5.006 seconds 1600128 operations; ..."
+    let words = Vec::from_iter(said.split_whitespace().skip_while(|word| *word != "readrandom"));
+    let before = |unit: &str| words.windows(2).find(|pair| pair[1] == unit)?[0].parse::<f64>().ok();
+    let (ops, seconds) =
+        before("operations;").zip(before("seconds")).ok_or_else(|| unexpected("db_bench", &said))?;
+    Ok(vec![Rate::new("get", ops, seconds, cpu)?])
+}
+
+fn fio(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
+    let job = format!(
+        "fio --name=reads --size={} --rw=randread --bs=4k --direct=1 --ioengine=libaio --iodepth=256 --norandommap",
+        u64::from(keys) * FIO_BYTES_PER_KEY
+    );
+    run_to_end(dir, &format!("{job} --create_only=1"))?;
+    let (said, cpu) =
+        run_to_end(dir, &format!("{job} --time_based --runtime={} --output-format=json", seconds.ceil()))?;
+    let report: serde_json::Value =
+        serde_json::from_str(&said[said.find('{').unwrap_or(0)..]).unwrap_or_default();
+    let number = |path: &str| {
+        report["jobs"][0]["read"]
+            .pointer(path)
+            .and_then(|it| it.as_f64())
+            .ok_or_else(|| unexpected("fio", &said))
+    };
+    let micros =
+        |percent: u8| number(&format!("/clat_ns/percentile/{percent}.000000")).map(|nanos| nanos / 1e3);
+    let rate = Rate::new("read", number("/total_ios")?, number("/runtime")? / 1e3, cpu)?;
+    Ok(vec![rate.with_latency(micros(50)?, micros(99)?)])
+}

@@ -1,0 +1,80 @@
+//! Three members of etcd under puts and linearizable gets.
+//!
+//! The distributions don't pack etcd's own benchmark, and `etcdctl check perf` limits its rate. The JSON gateway would
+//! cost etcd processor time that its users don't pay. So the calls go through a small gRPC client ([`super::grpc`]).
+
+use super::grpc::Connection;
+use super::program::{Server, await_log};
+use crate::error::BenchError;
+use crate::load::members::free_ports;
+use crate::load::workload::{KEY_LEN, Random, fill_value, key};
+use crate::measure::latency::{histogram, latency, record};
+use crate::measure::usage;
+use crate::report::rate::Rate;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const MEMBERS: usize = 3;
+const UNDER_WAY: usize = 1024;
+const VALUE: usize = 128;
+
+pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
+    let ports = free_ports(2 * MEMBERS)?;
+    let url = |place: usize| format!("http://127.0.0.1:{}", ports[place]);
+    let cluster = Vec::from_iter((0..MEMBERS).map(|place| format!("etcd-{place}={}", url(MEMBERS + place))));
+    let start = |place| {
+        let (name, clients, peers) = (format!("etcd-{place}"), url(place), url(MEMBERS + place));
+        let line = format!(
+            "etcd --name {name} --data-dir {name} --listen-client-urls {clients} --advertise-client-urls {clients} \
+             --listen-peer-urls {peers} --initial-advertise-peer-urls {peers} --initial-cluster {}",
+            cluster.join(",")
+        );
+        Server::start(dir, &name, &line)
+    };
+    let mut members = (0..MEMBERS).map(start).collect::<Result<Vec<_>, _>>()?;
+    let leader = await_log(&mut members, "became leader")?;
+    await_log(&mut members[leader..=leader], "ready to serve client requests")?;
+    let failed = |error| BenchError::Command { said: format!("a call to etcd has failed: {error}") };
+    let mut connection = Connection::open(ports[leader]).map_err(failed)?;
+    let cpu_time = || usage::cpu_time() + members.iter().map(Server::cpu_time).sum::<Duration>();
+    let mut phase = |workload, method, answer_bytes_min, request: &mut dyn FnMut() -> Vec<u8>| {
+        let (begun, cpu, mut latencies) = (Instant::now(), cpu_time(), histogram());
+        while begun.elapsed().as_secs_f64() < seconds || connection.under_way() > 0 {
+            while begun.elapsed().as_secs_f64() < seconds && connection.under_way() < UNDER_WAY {
+                connection.call(method, &request());
+            }
+            let (called, bytes) = connection.next_answer().map_err(failed)?;
+            if bytes < answer_bytes_min {
+                return Err(failed(io::Error::other(format!("a {workload} got an answer of {bytes} bytes"))));
+            }
+            record(&mut latencies, called);
+        }
+        let (rate, latency) = (
+            Rate::new(workload, latencies.len() as f64, begun.elapsed().as_secs_f64(), cpu_time() - cpu)?,
+            latency(&latencies),
+        );
+        Ok(rate.with_latency(latency.p50, latency.p99))
+    };
+    // Puts take the keys in turn, so that gets know which keys exist.
+    let (mut puts, mut random) = (0, Random::new(0));
+    let put = phase("put", "/etcdserverpb.KV/Put", 1, &mut || {
+        puts += 1;
+        put_request((puts - 1) % keys)
+    })?;
+    let get =
+        phase("get", "/etcdserverpb.KV/Range", VALUE, &mut || range_request(random.below(puts.min(keys))))?;
+    Ok(vec![put, get])
+}
+
+/// The protobuf message whose field 1 is the key.
+fn range_request(id: u32) -> Vec<u8> {
+    [&[0x0a, KEY_LEN as u8][..], &key(id)].concat()
+}
+
+/// The protobuf message whose field 1 is the key, and whose field 2 is the value. Its length is a varint.
+fn put_request(id: u32) -> Vec<u8> {
+    let mut value = [0; VALUE];
+    fill_value(id, 1, &mut value);
+    [&range_request(id)[..], &[0x12, VALUE as u8 | 0x80, (VALUE >> 7) as u8], &value].concat()
+}

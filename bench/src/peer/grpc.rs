@@ -1,0 +1,128 @@
+//! As much of gRPC over plain HTTP/2 (RFC 9113) as many small unary calls on one connection need.
+//!
+//! The headers of answers aren't decoded. A call that fails has no message, so it shows as an answer of 0 bytes.
+//!
+//! ```text
+//! frame:  length 3 | type 1 | flags 1 | stream 4 | payload          message:  compressed 1 | length 4 | protobuf
+//! ```
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+/// The flag `END_STREAM` of data and headers, and the flag `ACK` of settings and pings.
+const END: u8 = 1;
+const END_HEADERS: u8 = 4;
+const FRAME_HEAD: usize = 9;
+/// The bytes of data that each side may send at first.
+const FIRST_WINDOW: usize = 65_535;
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A connection to a server on this machine.
+pub struct Connection {
+    socket: BufReader<TcpStream>,
+    /// Frames that are sent before the next wait.
+    out: Vec<u8>,
+    next_stream: u32,
+    /// The calls under way, by stream: when each began, and the bytes of its answer so far.
+    calls: BTreeMap<u32, (Instant, usize)>,
+    /// Messages that wait for `window`, each with its stream.
+    unsent: VecDeque<(u32, Vec<u8>)>,
+    /// Bytes of data that the server will still take.
+    window: usize,
+    /// Bytes of data that were received since the server's window was last raised.
+    received: u32,
+}
+
+impl Connection {
+    pub fn open(port: u16) -> io::Result<Self> {
+        let socket = TcpStream::connect(("127.0.0.1", port))?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        let (socket, out) =
+            (BufReader::with_capacity(1 << 16, socket), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into());
+        let (calls, unsent) = Default::default();
+        let mut this = Self { socket, out, next_stream: 1, calls, unsent, window: FIRST_WINDOW, received: 0 };
+        this.frame(SETTINGS, 0, 0, &[]);
+        this.frame(WINDOW_UPDATE, 0, 0, &(1u32 << 24).to_be_bytes());
+        Ok(this)
+    }
+
+    pub fn under_way(&self) -> usize {
+        self.calls.len()
+    }
+
+    /// Begins a call. The method's path has less than 127 bytes.
+    pub fn call(&mut self, method: &str, request: &[u8]) {
+        let stream = self.next_stream;
+        self.next_stream += 2;
+        // HPACK's static table has `:method POST`, `:scheme http`, and the names `:path` (4), `:authority` (1) and
+        // `content-type` (31).
+        let (path, others) =
+            ([0x83, 0x86, 0x04, method.len() as u8], b"\x01\x04etcd\x0f\x10\x10application/grpc");
+        self.frame(HEADERS, END_HEADERS, stream, &[&path[..], method.as_bytes(), others].concat());
+        self.unsent.push_back((stream, [&[0][..], &(request.len() as u32).to_be_bytes(), request].concat()));
+        self.calls.insert(stream, (Instant::now(), 0));
+    }
+
+    /// Waits for the end of any call. Returns when it began, and the bytes of its answer.
+    pub fn next_answer(&mut self) -> io::Result<(Instant, usize)> {
+        loop {
+            if self.socket.buffer().len() < FRAME_HEAD {
+                self.send()?;
+            }
+            let mut head = [0; FRAME_HEAD];
+            self.socket.read_exact(&mut head)?;
+            let [high, middle, low, kind, flags, stream @ ..] = head;
+            let (len, stream) = (u32::from_be_bytes([0, high, middle, low]), u32::from_be_bytes(stream));
+            let mut payload = vec![0; len as usize];
+            self.socket.read_exact(&mut payload)?;
+            match kind {
+                DATA => {
+                    self.calls.entry(stream).and_modify(|call| call.1 += payload.len());
+                    self.received += len;
+                }
+                SETTINGS if flags & END == 0 => self.frame(SETTINGS, END, 0, &[]),
+                PING if flags & END == 0 => self.frame(PING, END, 0, &payload),
+                WINDOW_UPDATE if stream == 0 => {
+                    self.window += payload.first_chunk().map_or(0, |more| u32::from_be_bytes(*more) as usize);
+                }
+                GOAWAY => return Err(io::ErrorKind::ConnectionAborted.into()),
+                _ => {}
+            }
+            let is_last = kind == RST_STREAM || kind == HEADERS && flags & END != 0;
+            if is_last && let Some(call) = self.calls.remove(&stream) {
+                return Ok(call);
+            }
+        }
+    }
+
+    fn send(&mut self) -> io::Result<()> {
+        while let Some((stream, message)) = self.unsent.pop_front_if(|next| next.1.len() <= self.window) {
+            self.window -= message.len();
+            self.frame(DATA, END, stream, &message);
+        }
+        if self.received as usize > FIRST_WINDOW {
+            let more = std::mem::take(&mut self.received);
+            self.frame(WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
+        }
+        self.socket.get_mut().write_all(&self.out)?;
+        self.out.clear();
+        Ok(())
+    }
+
+    fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.out.extend(&(payload.len() as u32).to_be_bytes()[1..]);
+        self.out.extend([kind, flags]);
+        self.out.extend(stream.to_be_bytes());
+        self.out.extend(payload);
+    }
+}

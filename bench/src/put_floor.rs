@@ -1,0 +1,257 @@
+//! `floe-bench put-floor`: the least processor time that the put job of `cluster` needs, without Floe.
+//!
+//! One thread plays 1,024 callers, each with one put (16 B key, 128 B value) under way, on 100,000 keys in 48 shards. A
+//! leader thread makes a frame of per-shard runs with a CRC-32C, and sends it over loopback TCP to two follower
+//! threads. All three write it with `O_DIRECT | O_DSYNC`, and apply it to their shards ([`shard`]). At the end the
+//! replicas are compared with each other and with what was acknowledged.
+//!
+//! It leaves out elections, leases, deadlines, retries, validation, readers, table files, compaction and recovery. One
+//! frame is in flight, every frame is full, and the leader waits for both followers. So it measures processor time per
+//! put, not throughput or latency.
+//!
+//! ```text
+//! frame:  CRC 4 | length 4 | runs          run:  shard 4 | rows 4 | first index 8 | rows
+//! ```
+
+mod shard;
+
+use self::shard::{KEYS, ROW, Row, SHARDS, Shard, Stored, key_number, shard_of};
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::load::workload::{KEY_LEN, Random};
+use crate::measure::usage;
+use crate::options::{Output, positive};
+use crate::report::Head;
+use crate::report::rate::{self, Rate};
+use clap::Args;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const CALLERS: u32 = 1024;
+/// Puts per frame: about as many as Floe has in one write of its log.
+const BATCH: usize = 220;
+const BLOCK: usize = 4096;
+/// The log is one zero-filled file of this size, which is written in a circle.
+const LOG_BYTES: usize = 8 << 20;
+const FRAME_HEAD: usize = 8;
+const RUN_HEAD: usize = 16;
+const FRAME_BYTES: usize = (FRAME_HEAD + SHARDS * RUN_HEAD + BATCH * ROW).next_multiple_of(BLOCK);
+
+/// The options of `put-floor`.
+#[derive(Args, Clone, Debug)]
+pub struct PutFloorOptions {
+    /// Seconds measured
+    #[arg(long, default_value = "5", value_parser = positive)]
+    seconds: f64,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// The puts of one frame. It goes to the leader, comes back with their versions, and is used again.
+struct Batch {
+    /// The rows of each shard, each with the number of its key.
+    runs: Vec<Vec<(u32, Row)>>,
+    /// The number of each key, and the version that its put got.
+    versions: Vec<(u32, u64)>,
+}
+
+/// Memory from which direct writes can be made.
+#[repr(align(4096))]
+struct Frame([u8; FRAME_BYTES]);
+
+impl Frame {
+    fn new() -> Box<Self> {
+        Box::new(Self([0; FRAME_BYTES]))
+    }
+
+    fn number(&self, at: usize) -> usize {
+        u32::from_le_bytes(*self.0[at..].first_chunk().expect("heads lie within the frame")) as usize
+    }
+
+    fn len(&self) -> usize {
+        self.number(4)
+    }
+
+    /// Takes the rows out of `batch`, and notes their versions there.
+    fn encode(&mut self, batch: &mut Batch, shards: &[Shard]) {
+        let mut at = FRAME_HEAD;
+        for (shard, run) in batch.runs.iter_mut().enumerate().filter(|(_, run)| !run.is_empty()) {
+            let first = shards[shard].applied + 1;
+            let head = shard as u128 | (run.len() as u128) << 32 | u128::from(first) << 64;
+            self.0[at..at + RUN_HEAD].copy_from_slice(&head.to_le_bytes());
+            at += RUN_HEAD;
+            for ((id, row), version) in run.iter().zip(first..) {
+                self.0[at..at + ROW].copy_from_slice(row);
+                batch.versions.push((*id, version));
+                at += ROW;
+            }
+            run.clear();
+        }
+        let sum = crc_fast::crc32_iscsi(&self.0[FRAME_HEAD..at]);
+        self.0[..FRAME_HEAD].copy_from_slice(&(u64::from(sum) | (at as u64) << 32).to_le_bytes());
+    }
+
+    /// Reads the next frame. Returns false at the end of the connection.
+    fn receive(&mut self, socket: &mut TcpStream) -> io::Result<bool> {
+        let mut have = 0;
+        while have < FRAME_HEAD || have < self.len() {
+            match socket.read(&mut self.0[have..])? {
+                0 => return Ok(false),
+                got => have += got,
+            }
+        }
+        let is_whole = crc_fast::crc32_iscsi(&self.0[FRAME_HEAD..have]) as usize == self.number(0);
+        if is_whole { Ok(true) } else { Err(io::ErrorKind::InvalidData.into()) }
+    }
+}
+
+struct Replica {
+    shards: Vec<Shard>,
+    log: File,
+    offset: usize,
+}
+
+impl Replica {
+    fn open(path: &Path) -> io::Result<Self> {
+        fs::write(path, vec![0; LOG_BYTES])?;
+        let log = File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC).open(path)?;
+        log.sync_all()?;
+        Ok(Self { shards: (0..SHARDS).map(Shard::warm).collect(), log, offset: 0 })
+    }
+
+    fn write(&mut self, frame: &Frame) -> io::Result<()> {
+        let len = frame.len().next_multiple_of(BLOCK);
+        let at = if self.offset + len > LOG_BYTES { 0 } else { self.offset };
+        self.offset = at + len;
+        self.log.write_all_at(&frame.0[..len], at as u64)
+    }
+
+    fn apply(&mut self, frame: &Frame) {
+        let mut at = FRAME_HEAD;
+        while at < frame.len() {
+            let (shard, bytes) = (&mut self.shards[frame.number(at)], frame.number(at + 4) * ROW);
+            frame.0[at + RUN_HEAD..][..bytes].as_chunks().0.iter().for_each(|row| shard.apply(row));
+            at += RUN_HEAD + bytes;
+        }
+    }
+
+    fn into_rows(self) -> Vec<Stored> {
+        self.shards.into_iter().flat_map(Shard::into_rows).collect()
+    }
+
+    /// The next frame, or the end of the connection, says that the last one is committed.
+    fn follow(mut self, mut socket: TcpStream) -> io::Result<Vec<Stored>> {
+        let (mut frame, mut last) = (Frame::new(), Frame::new());
+        loop {
+            let has_next = frame.receive(&mut socket)?;
+            self.apply(&last);
+            if !has_next {
+                return Ok(self.into_rows());
+            }
+            self.write(&frame)?;
+            socket.write_all(&[1])?;
+            std::mem::swap(&mut frame, &mut last);
+        }
+    }
+
+    fn lead(
+        mut self,
+        mut followers: [TcpStream; 2],
+        batches: Receiver<Batch>,
+        answers: SyncSender<Batch>,
+    ) -> io::Result<Vec<Stored>> {
+        let mut frame = Frame::new();
+        for mut batch in batches {
+            frame.encode(&mut batch, &self.shards);
+            followers.iter_mut().try_for_each(|socket| socket.write_all(&frame.0[..frame.len()]))?;
+            self.write(&frame)?;
+            followers.iter_mut().try_for_each(|socket| socket.read_exact(&mut [0]))?;
+            self.apply(&frame);
+            if answers.send(batch).is_err() {
+                break;
+            }
+        }
+        Ok(self.into_rows())
+    }
+}
+
+/// What the callers saw.
+struct Called {
+    puts: usize,
+    elapsed: Duration,
+    cpu: Duration,
+    /// The last acknowledged version of each key.
+    acknowledged: Vec<u64>,
+}
+
+/// Plays the callers, each on keys of its own, until the time is over or the leader has failed.
+fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) -> Called {
+    let new_batch = || Batch { runs: vec![Vec::new(); SHARDS], versions: Vec::new() };
+    let (mut open, mut filled, mut spare) = (new_batch(), 0, None);
+    let (mut acknowledged, mut random, mut puts) = (vec![0; KEYS as usize], Random::new(0), 0);
+    let mut turn = Vec::from_iter((0..CALLERS).map(|caller| (caller, 0u64)));
+    let (begun, cpu) = (Instant::now(), usage::cpu_time());
+    while begun.elapsed() < length {
+        for (done, version) in turn.drain(..) {
+            acknowledged[done as usize] = version;
+            let caller = done % CALLERS;
+            let id = caller + CALLERS * random.below((KEYS - caller).div_ceil(CALLERS));
+            let (key, mut row) = (key_number(id), [0; ROW]);
+            row[..KEY_LEN].copy_from_slice(&key.to_be_bytes());
+            row[KEY_LEN..].as_chunks_mut().0.fill(version.to_le_bytes());
+            open.runs[shard_of(key)].push((id, row));
+            filled = (filled + 1) % BATCH;
+            if filled == 0 {
+                // A leader that has failed is noticed below.
+                let _ = batches.send(std::mem::replace(&mut open, spare.take().unwrap_or_else(new_batch)));
+            }
+        }
+        let Ok(mut answered) = answers.recv() else { break };
+        std::mem::swap(&mut turn, &mut answered.versions);
+        (puts, spare) = (puts + turn.len(), Some(answered));
+    }
+    Called { puts, elapsed: begun.elapsed(), cpu: usage::cpu_time() - cpu, acknowledged }
+}
+
+/// Returns what the callers saw, and whether every replica holds what was acknowledged.
+fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
+    let open = |node: u8| Replica::open(&dir.join(format!("{node}.log")));
+    let (leader, second, third) = (open(1)?, open(2)?, open(3)?);
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let connect = || {
+        let (near, far) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0);
+        near.set_nodelay(true).and(far.set_nodelay(true)).map(|()| (near, far))
+    };
+    let ((to_second, of_second), (to_third, of_third)) = (connect()?, connect()?);
+    let [(batches, to_lead), (led, answers)] = [(); 2].map(|()| sync_channel(CALLERS as usize / BATCH));
+    let threads = [
+        thread::spawn(move || leader.lead([to_second, to_third], to_lead, led)),
+        thread::spawn(move || second.follow(of_second)),
+        thread::spawn(move || third.follow(of_third)),
+    ];
+    let called = call(length, batches, answers);
+    let [rows, second, third] = threads.map(|thread| thread.join().expect("a replica doesn't panic"));
+    let (second, third, rows) = (second?, third?, rows?);
+    let is_held = |(id, &version): (u32, &u64)| {
+        rows.binary_search_by_key(&key_number(id), |row| row.0).is_ok_and(|at| rows[at].1 >= version)
+    };
+    let is_sound = rows == second && rows == third && (0..).zip(&called.acknowledged).all(is_held);
+    Ok((called, is_sound))
+}
+
+/// Runs the benchmark. Returns false if the replicas differ, or an acknowledged put is lost.
+pub fn run(options: &PutFloorOptions) -> Result<bool, BenchError> {
+    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let (Called { puts, elapsed, cpu, .. }, is_sound) =
+        measure(home.path(), Duration::from_secs_f64(options.seconds))
+            .map_err(BenchError::file(home.path()))?;
+    let rate = Rate::new("put", puts as f64, elapsed.as_secs_f64(), cpu)?;
+    rate::report(Head::new("put-floor", home.path()), None, &[rate], options.output.json.as_deref())?;
+    Ok(is_sound)
+}
