@@ -1,11 +1,16 @@
 //! A few threads for work that may wait, which a core must not do. Threads start when they are needed, and end when
 //! they have been idle for a while. They don't inherit the processor that a core is pinned to.
 //!
+//! One thread at a time is *called*: woken or started. When it takes a task and sees more, it calls the next one. So a
+//! burst costs whoever hands it in one system call, and short tasks are done by the threads that run already. Tasks
+//! that wait for the disk still get a thread each.
+//!
 //! The queue has no bound of its own: whoever hands work in bounds it.
 
 use crate::sys;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::VecDeque;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -44,8 +49,17 @@ struct State {
     serving: usize,
     /// Those of them that wait for one.
     idle: usize,
+    /// A thread was woken or started, and hasn't looked at the tasks yet.
+    is_calling: bool,
     threads: Vec<JoinHandle<()>>,
     is_closed: bool,
+}
+
+impl State {
+    fn keep(&mut self, thread: JoinHandle<()>) {
+        self.threads.retain(|thread| !thread.is_finished());
+        self.threads.push(thread);
+    }
 }
 
 impl Pool {
@@ -84,40 +98,50 @@ impl Pool {
 
     fn hand_in(self: &Arc<Self>, task: Task) -> Result<(), (Task, String)> {
         let mut state = self.lock();
-        if let Err(reason) = self.find_thread(&mut state) {
-            return Err((task, reason));
+        if state.is_closed {
+            return Err((task, "the node has shut down".into()));
+        }
+        // A task is queued only if a thread is sure to come for it. So the first thread is started under the lock.
+        if state.serving == 0 {
+            match self.spawn() {
+                Ok(thread) => state.keep(thread),
+                Err(error) => return Err((task, format!("no thread can be started: {error}"))),
+            }
+            (state.serving, state.is_calling) = (1, true);
         }
         state.tasks.push_back(task);
-        let must_wake = state.tasks.len() <= state.idle;
-        drop(state);
-        if must_wake {
-            self.changed.notify_one();
-        }
+        self.maybe_call_thread(state);
         Ok(())
     }
 
-    /// Starts a thread for one more task, unless one is free or all are there.
-    fn find_thread(self: &Arc<Self>, state: &mut State) -> Result<(), String> {
-        if state.is_closed {
-            return Err("the node has shut down".into());
+    /// Wakes or starts a thread for the tasks that wait, unless one is on its way or all are busy. Unlocks first.
+    fn maybe_call_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        if state.tasks.is_empty() || state.is_calling || state.idle == 0 && state.serving == self.threads_max
+        {
+            return;
         }
-        if state.tasks.len() < state.idle || state.serving == self.threads_max {
-            return Ok(());
+        state.is_calling = true;
+        if state.idle > 0 {
+            drop(state);
+            return self.changed.notify_one();
         }
-        let pool = Arc::clone(self);
-        match thread::Builder::new().name(self.name.clone()).spawn(move || pool.serve()) {
-            Ok(thread) => {
-                state.threads.retain(|thread| !thread.is_finished());
-                state.threads.push(thread);
-                state.serving += 1;
-                Ok(())
-            }
-            Err(error) if state.serving == 0 => Err(format!("no thread can be started: {error}")),
-            Err(_) => Ok(()),
+        state.serving += 1;
+        drop(state);
+        let started = self.spawn();
+        let mut state = self.lock();
+        match started {
+            Ok(thread) => state.keep(thread),
+            // The threads that there are do the tasks.
+            Err(_) => (state.serving, state.is_calling) = (state.serving - 1, false),
         }
     }
 
-    fn serve(&self) {
+    fn spawn(self: &Arc<Self>) -> io::Result<JoinHandle<()>> {
+        let pool = Arc::clone(self);
+        thread::Builder::new().name(self.name.clone()).spawn(move || pool.serve())
+    }
+
+    fn serve(self: &Arc<Self>) {
         if let Some(Err(error)) = self.processors.as_ref().map(|all| sched_setaffinity(None, all)) {
             tracing::debug!(%error, "a thread keeps the processors of the one that started it");
         }
@@ -126,6 +150,7 @@ impl Pool {
         {
             tracing::debug!(%error, "a thread keeps its priority");
         }
+        self.lock().is_calling = false;
         while let Some(task) = self.next_task() {
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
                 tracing::error!(pool = self.name, "work panicked; its requests end at their deadlines");
@@ -134,16 +159,24 @@ impl Pool {
     }
 
     /// `None` = the calling thread is to end.
-    fn next_task(&self) -> Option<Task> {
-        let mut state = self.lock();
-        state.idle += 1;
-        let waited =
-            self.changed.wait_timeout_while(state, IDLE_MAX, |it| it.tasks.is_empty() && !it.is_closed);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let task = state.tasks.pop_front();
-        state.idle -= 1;
-        state.serving -= usize::from(task.is_none());
-        task
+    fn next_task(self: &Arc<Self>) -> Option<Task> {
+        let (mut state, mut has_waited_enough) = (self.lock(), false);
+        loop {
+            if let Some(task) = state.tasks.pop_front() {
+                self.maybe_call_thread(state);
+                return Some(task);
+            }
+            if state.is_closed || has_waited_enough {
+                state.serving -= 1;
+                return None;
+            }
+            state.idle += 1;
+            let (woken, wait) =
+                self.changed.wait_timeout(state, IDLE_MAX).unwrap_or_else(PoisonError::into_inner);
+            (state, has_waited_enough) = (woken, wait.timed_out());
+            state.idle -= 1;
+            state.is_calling = false;
+        }
     }
 
     /// Drops the tasks that wait, and returns when the threads have ended.
@@ -155,14 +188,19 @@ impl Pool {
 
     /// Takes no more tasks, and returns when all are done and the threads have ended.
     pub(crate) fn finish(&self) {
-        let mut state = self.lock();
-        state.is_closed = true;
-        let threads = std::mem::take(&mut state.threads);
-        drop(state);
+        self.lock().is_closed = true;
         self.changed.notify_all();
-        for thread in threads {
-            // The threads catch their tasks' panics.
-            let _ = thread.join();
+        loop {
+            let mut state = self.lock();
+            let (thread, serving) = (state.threads.pop(), state.serving);
+            drop(state);
+            match thread {
+                // The threads catch their tasks' panics.
+                Some(thread) => drop(thread.join()),
+                None if serving == 0 => return,
+                // A thread is being started.
+                None => thread::sleep(Duration::from_millis(1)),
+            }
         }
     }
 }
