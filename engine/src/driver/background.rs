@@ -1,5 +1,5 @@
 //! Blocking file calls on a few threads, for everything but the direct writes of the log. The threads have a low
-//! priority, unless the log waits for them.
+//! priority, unless the log or a caller waits for them.
 //!
 //! What may take long has threads of its own, so that nothing waits behind it: a flush, which keeps to a rate, must
 //! hold up neither a reader nor the log's next segment. What is written is synced piece by piece: tens of megabytes
@@ -98,11 +98,12 @@ impl Kind {
         }
     }
 
-    /// Normal if the log may wait for such calls: for a segment, or for the flush that frees one.
+    /// Normal if the log may wait for such calls: for a segment, or for the flush that frees one. Callers wait for
+    /// reads, and on a busy machine a thread of low priority gets a processor only every few hundred milliseconds.
     fn priority(self) -> Priority {
         match self {
-            Self::File | Self::Create | Self::Write | Self::Save => Priority::Normal,
-            Self::Remove | Self::Long | Self::Read => Priority::Low,
+            Self::File | Self::Create | Self::Write | Self::Save | Self::Read => Priority::Normal,
+            Self::Remove | Self::Long => Priority::Low,
         }
     }
 
@@ -111,7 +112,8 @@ impl Kind {
             Self::File | Self::Create | Self::Write | Self::Remove | Self::Long => 1,
             // One flush at a time is what leaves the disk to the log.
             Self::Save => 1,
-            Self::Read => 2,
+            // Each has one read at the disk. They start only while others wait.
+            Self::Read => 16,
         }
     }
 }
