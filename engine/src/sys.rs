@@ -11,6 +11,7 @@ use rustix::thread::CpuSet;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Parts that one `sendmsg` takes; the kernel's bound is 1024.
@@ -82,6 +83,30 @@ pub(crate) fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
     let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: no pointers. A length of 0 means up to the end.
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
+}
+
+/// Whether the page cache has all these bytes of a file, or is reading them. It starts no read.
+///
+/// # Errors
+/// Linux is older than 6.5, or the process may not ask. A process with a seccomp filter doesn't try: the call is new,
+/// and systemd's filters kill a process for a call that they don't list.
+pub(crate) fn is_in_page_cache(file: &std::fs::File, offset: u64, len: u64) -> io::Result<bool> {
+    /// libc names it for a few architectures only.
+    const SYS_CACHESTAT: libc::c_long = 451;
+    // SAFETY: no pointers.
+    static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| unsafe { libc::prctl(libc::PR_GET_SECCOMP) } > 0);
+    if *IS_FILTERED {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    let (range, mut pages) = ([offset, len], [0_u64; 5]);
+    let (file, flags) = (libc::c_long::from(file.as_raw_fd()), libc::c_long::from(0));
+    // SAFETY: the kernel reads a `cachestat_range`, which is two u64, and writes a `cachestat`, which is five.
+    if unsafe { libc::syscall(SYS_CACHESTAT, file, range.as_ptr(), pages.as_mut_ptr(), flags) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: no pointers.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
+    Ok(pages[0] >= (offset + len).div_ceil(page_bytes) - offset / page_bytes)
 }
 
 /// Binds the calling thread to a processor.

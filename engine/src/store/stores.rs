@@ -243,6 +243,7 @@ impl Drop for Janitor {
         self.stores.due.stop();
         self.stores.compactors.finish();
         self.stores.cleanup.finish();
+        self.stores.shared.files.remover.finish();
     }
 }
 

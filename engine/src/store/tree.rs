@@ -4,7 +4,8 @@
 //! threads only. It isn't asked to *read*: its `get` takes a lock that it holds across those syncs, which put p99.9 at
 //! 12 to 16 ms on a hot shard. Instead the tables of its newest version are published after each change ([`Tables`]).
 //! Readers hold them as long as they like, and need no lock: a table that compaction has replaced is unlinked when its
-//! last holder lets go. So nothing needs old versions inside the tree, and every compaction may drop them.
+//! last holder lets go. So nothing needs old versions inside the tree, and every compaction may drop them. `lookup.rs`
+//! and `cursor.rs` read published tables, and `files.rs` says how they do so without waiting.
 //!
 //! Reads of published tables stay below 0.2 ms. The price is that Floe depends on undocumented parts of the library, so
 //! its version is pinned.
@@ -20,10 +21,14 @@
 //! Invariant: published tables hold every ingestion that has returned: they are read from the tree and stored under
 //! one lock.
 
+mod cursor;
 mod descriptors;
+mod files;
 mod halves;
+mod lookup;
 mod outline;
 
+pub(super) use files::Reach;
 pub(super) use halves::Kept;
 
 use super::changes::Changes;
@@ -36,16 +41,13 @@ use crate::space::Needs;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use descriptors::Descriptors;
+use files::Files;
 use floe_shard::{StoredKey, Versioned};
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::PartitioningPolicy;
-use lsm_tree::merge::{BoxedIterator, Merger};
-use lsm_tree::mvcc_stream::MvccStream;
-use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::{
-    AbstractTree, AnyIngestion, AnyTree, Cache, Config, DescriptorTable, InternalValue, SeqNo,
-    SequenceNumberCounter, Slice, Table,
+    AbstractTree, AnyIngestion, AnyTree, Cache, Config, SeqNo, SequenceNumberCounter, Slice, Table,
 };
 use outline::Outline;
 use parking_lot::{Mutex, RwLock};
@@ -53,7 +55,6 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -81,7 +82,7 @@ pub(super) const TABLES: &str = "tables";
 /// What the trees of a node share.
 pub(super) struct TreeResources {
     cache: Arc<Cache>,
-    files: Arc<DescriptorTable>,
+    pub(super) files: Arc<Files>,
     pub(super) limiter: Arc<Limiter>,
     /// What each tree has published.
     trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
@@ -91,7 +92,7 @@ impl TreeResources {
     pub(super) fn new(settings: &LsmSettings, memory: &Arc<Budget>) -> Self {
         Self {
             cache: Arc::new(Cache::with_capacity_bytes(settings.cache_bytes)),
-            files: Arc::new(DescriptorTable::new(settings.open_files_max)),
+            files: Files::new(settings.open_files_max),
             limiter: Arc::new(Limiter::new(settings.background_bytes_per_second, memory.clone())),
             trees: Mutex::default(),
         }
@@ -112,7 +113,7 @@ impl TreeResources {
             .filter_block_partitioning_policy(PartitioningPolicy::all(true))
             .index_block_partitioning_policy(PartitioningPolicy::all(true))
             .use_cache(self.cache.clone())
-            .use_descriptor_table(Some(self.files.clone()))
+            .use_descriptor_table(Some(self.files.open.clone()))
             .with_compaction_filter_factory(Some(Arc::new(Throttle::new(
                 self.limiter.clone(),
                 changes.clone(),
@@ -305,6 +306,11 @@ impl Tree {
         published.retain(|tables| tables.strong_count() > 0);
         published.push(Arc::downgrade(&tables));
         self.tables.store(tables);
+        drop(published);
+        // This thread may wait for the disk, so the space is free when it goes on.
+        if let Some(mut unread) = Arc::into_inner(before) {
+            unread.runs.clear();
+        }
     }
 }
 
@@ -354,6 +360,19 @@ pub(super) struct Tables {
     /// Keys of all tables, of which `deleted` say "deleted". A key counts once per table that has it.
     keys: u64,
     deleted: u64,
+}
+
+/// The last holder of a replaced table is mostly a core or a caller, and neither may wait for its file to be removed.
+impl Drop for Tables {
+    fn drop(&mut self) {
+        if self.runs.iter().flatten().any(|table| table.is_deleted.load(Ordering::Acquire)) {
+            let files = self.descriptors.files().clone();
+            let open = std::mem::replace(&mut self.descriptors, Descriptors::new(&files));
+            let held = (std::mem::take(&mut self.runs), open);
+            // Without a thread they are dropped here.
+            let _ = files.remover.run(move || drop(held));
+        }
+    }
 }
 
 /// A value as it is stored: see [`Tables::versioned`].
@@ -469,57 +488,6 @@ impl Tables {
     /// The snapshot file that the last flush brought along.
     pub(super) fn meta(&self) -> Result<Option<Bytes>, String> {
         Ok(self.find(&META_KEY)?.map(|found| Bytes::copy_from_slice(&found)))
-    }
-
-    /// A key's value. May wait for the disk.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
-        self.find(&stored(key))?.map(|value| self.versioned(&value)).transpose()
-    }
-
-    /// The tables within whose keys a stored key lies, from new to old.
-    fn around(&self, key: &[u8]) -> impl Iterator<Item = &Table> {
-        self.runs.iter().filter_map(move |run| {
-            let at = run.partition_point(|table| &**table.metadata.key_range.max() < key);
-            run.get(at).filter(|table| &**table.metadata.key_range.min() <= key)
-        })
-    }
-
-    fn find(&self, key: &[u8]) -> Result<Option<Slice>, String> {
-        let hash = Builder::get_hash(key);
-        for table in self.around(key) {
-            let found = table.get(key, NEWEST, hash).map_err(|error| failure(&table.path, &error))?;
-            if let Some(found) = found {
-                return Ok((!found.is_tombstone()).then_some(found.value));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The keys from `low`, inclusive, to `high`, exclusive (`None` = all), in order or in reverse; deleted ones, too.
-    pub(super) fn rows(
-        &self,
-        low: &[u8],
-        high: Option<&[u8]>,
-        reverse: bool,
-    ) -> Box<dyn Iterator<Item = TableRow> + '_> {
-        let high = high.map_or(Slice::from(&META_KEY), |high| Slice::from(&*stored(high)));
-        let low = Slice::from(&*stored(low));
-        let runs = self.runs.iter().map(|run| {
-            let from = run.partition_point(|table| *table.metadata.key_range.max() < low);
-            let to = run.partition_point(|table| *table.metadata.key_range.min() < high);
-            let tables = run[from..to.max(from)].iter().cloned();
-            let bounds = (Bound::Included(low.clone()), Bound::Excluded(high.clone()));
-            Box::new(tables.flat_map(move |table| table.range(bounds.clone()))) as BoxedIterator<'_>
-        });
-        let mut newest = MvccStream::new(Merger::new(runs.collect()));
-        let next = std::iter::from_fn(move || if reverse { newest.next_back() } else { newest.next() });
-        Box::new(next.map(|item| self.row(item)))
-    }
-
-    fn row(&self, item: lsm_tree::Result<InternalValue>) -> TableRow {
-        let item = item.map_err(|error| failure(&self.dir, &error))?;
-        let value = (!item.is_tombstone()).then_some(item.value);
-        Ok((users(&item.key.user_key), value))
     }
 
     pub(super) fn versioned(&self, value: &[u8]) -> Result<Versioned, String> {

@@ -9,7 +9,7 @@ use super::gaps::{Gaps, Search};
 use super::memtable::{Entry, Memtable, Range, Sealed, covering, successor};
 use super::ranges::Ranges;
 use super::stores::Home;
-use super::tree::{TableRow, TableValue, Tables};
+use super::tree::{Reach, TableRow, TableValue, Tables};
 use bytes::Bytes;
 use floe_raft::Index;
 use floe_shard::{KeyRange, Query, QueryResult, Row, RowTree, StoredKey, Versioned, View};
@@ -76,9 +76,21 @@ impl LsmView {
     }
 
     /// Shows the rows of `low..high` (`None` = to the end) in order, or in reverse, until `see` says false or
-    /// `deleted_max` deleted rows were walked through.
+    /// `deleted_max` deleted rows were walked through. May wait for the disk.
     pub(super) fn visit(
         &self,
+        bounds: (&[u8], Option<&[u8]>),
+        reverse: bool,
+        deleted_max: u64,
+        see: &mut dyn FnMut(Bytes, Versioned) -> bool,
+    ) -> Result<Walk, String> {
+        self.visit_within(Reach::Disk, bounds, reverse, deleted_max, see)
+    }
+
+    /// [`LsmView::visit`], which fails at a block that is out of reach.
+    fn visit_within(
+        &self,
+        reach: Reach,
         (low, high): (&[u8], Option<&[u8]>),
         reverse: bool,
         deleted_max: u64,
@@ -86,7 +98,7 @@ impl LsmView {
     ) -> Result<Walk, String> {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
         let known = self.gaps.of(self.at, &bounds);
-        let mut layers = self.layers(&known, &bounds, reverse);
+        let mut layers = self.layers(&known, &bounds, reverse, reach);
         let (mut walk, mut deleted) = (Walk::default(), Deleted::new(self, bounds, reverse));
         while let Some(key) = next_key(&mut layers, reverse)? {
             let found = take(&mut layers, &key, &mut walk.looked_at)?;
@@ -111,11 +123,17 @@ impl LsmView {
 
     /// The layers of the state, from new to old. The gaps come first: they are true of the state as a whole, and so
     /// overrule each of its parts.
-    fn layers<'a>(&'a self, known: &'a [Range], bounds: &Range, reverse: bool) -> Vec<Layer<'a>> {
+    fn layers<'a>(
+        &'a self,
+        known: &'a [Range],
+        bounds: &Range,
+        reverse: bool,
+        reach: Reach,
+    ) -> Vec<Layer<'a>> {
         let of_memtable =
             |memtable: &'a Memtable| (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
         let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).map(of_memtable);
-        let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables)));
+        let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables, reach)));
         let all = std::iter::once((Empty::Gaps(known), Source::Nothing)).chain(memtables).chain(tables);
         all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
     }
@@ -126,6 +144,45 @@ impl LsmView {
             (Value::InTable(bytes), Some(tables)) => tables.versioned(&bytes),
             (Value::InTable(_), None) => unreachable!("it came out of the tables"),
         }
+    }
+
+    /// A page of a scan. A get finds nothing here.
+    fn page(&self, query: &Query, range: &KeyRange, reach: Reach) -> Result<QueryResult, String> {
+        let Query::Scan { start, end, limit, bytes_max, reverse, .. } = query else {
+            return Ok(QueryResult::Value(None));
+        };
+        let Some(bounds) = clip(start, end, range) else {
+            return Ok(QueryResult::Rows(Vec::new(), false));
+        };
+        let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
+        let (mut rows, mut bytes, mut more) = (Vec::new(), 0, false);
+        let mut place: Option<Bytes> = None;
+        loop {
+            let bounds = match &place {
+                Some(place) if *reverse => (bounds.0, Some(&place[..])),
+                Some(place) => (&place[..], bounds.1),
+                None => bounds,
+            };
+            let walk = self.visit_within(reach, bounds, *reverse, DELETED_MAX, &mut |key, value| {
+                bytes += key.len() + value.value.len();
+                more = rows.len() >= limit || (bytes > *bytes_max as usize && !rows.is_empty());
+                if !more {
+                    rows.push(Row { key, value });
+                }
+                !more
+            })?;
+            let Some(stopped_at) = walk.stopped_at else { break };
+            more = true;
+            if query.takes_places() && rows.len() < limit {
+                rows.push(Row::place(stopped_at.to_bytes()));
+            }
+            if !rows.is_empty() {
+                break;
+            }
+            // A client that knows no places goes on behind the last row of a page, so each page needs a row.
+            (more, place) = (false, Some(stopped_at.to_bytes()));
+        }
+        Ok(QueryResult::Rows(rows, more))
     }
 
     /// Finds the stretch without rows around a deleted row, and has it remembered as a gap.
@@ -158,47 +215,26 @@ impl View for LsmView {
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String> {
-        let Query::Scan { start, end, limit, bytes_max, reverse, .. } = query else {
-            let Query::Get { key } = query else { unreachable!("a query is a get or a scan") };
-            let value = if range.contains(key) { self.get(key)? } else { None };
-            return Ok(QueryResult::Value(value));
-        };
-        let Some(bounds) = clip(start, end, range) else {
-            return Ok(QueryResult::Rows(Vec::new(), false));
-        };
-        let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
-        let (mut rows, mut bytes, mut more) = (Vec::new(), 0, false);
-        let mut place: Option<Bytes> = None;
-        loop {
-            let bounds = match &place {
-                Some(place) if *reverse => (bounds.0, Some(&place[..])),
-                Some(place) => (&place[..], bounds.1),
-                None => bounds,
-            };
-            let walk = self.visit(bounds, *reverse, DELETED_MAX, &mut |key, value| {
-                bytes += key.len() + value.value.len();
-                more = rows.len() >= limit || (bytes > *bytes_max as usize && !rows.is_empty());
-                if !more {
-                    rows.push(Row { key, value });
-                }
-                !more
-            })?;
-            let Some(stopped_at) = walk.stopped_at else { break };
-            more = true;
-            if query.takes_places() && rows.len() < limit {
-                rows.push(Row::place(stopped_at.to_bytes()));
-            }
-            if !rows.is_empty() {
-                break;
-            }
-            // A client that knows no places goes on behind the last row of a page, so each page needs a row.
-            (more, place) = (false, Some(stopped_at.to_bytes()));
+        match query {
+            Query::Get { key } if range.contains(key) => self.get(key).map(QueryResult::Value),
+            _ => self.page(query, range, Reach::Disk),
         }
-        Ok(QueryResult::Rows(rows, more))
     }
 
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        self.get_in_memory(&StoredKey::new(key)).cloned()
+        match (self.get_in_memory(&StoredKey::new(key)), &self.tables) {
+            (Some(entry), _) => Some(entry.clone()),
+            (None, Some(tables)) => tables.get_now(key),
+            (None, None) => Some(None),
+        }
+    }
+
+    /// A page that meets a block on the disk is given up. Its blocks so far are in the cache when it is read again.
+    fn read_now(&self, query: &Query, range: &KeyRange) -> Option<QueryResult> {
+        match query {
+            Query::Get { key } if range.contains(key) => self.get_now(key).map(QueryResult::Value),
+            _ => self.page(query, range, Reach::Memory).ok(),
+        }
     }
 
     /// A view is outdated after each flush and each merge of tables.
@@ -280,7 +316,7 @@ type Entries<'a> = Box<dyn Iterator<Item = Result<(StoredKey, Option<Value>), St
 enum Source<'a> {
     Nothing,
     Memtable(&'a RowTree<Entry>),
-    Tables(&'a Tables),
+    Tables(&'a Tables, Reach),
 }
 
 /// The ranges in which a layer hides all older ones.
@@ -359,10 +395,10 @@ impl<'a> Source<'a> {
                 let steps = Steps { rows, low, high, reverse, ready: VecDeque::new(), done: false };
                 Box::new(steps.map(|(key, entry)| Ok((key, entry.map(Value::InMemory)))))
             }
-            Self::Tables(tables) => {
+            Self::Tables(tables, reach) => {
                 let high = high.as_ref().map(StoredKey::to_bytes);
                 let entry = |row: TableRow| row.map(|(key, value)| (key, value.map(Value::InTable)));
-                Box::new(tables.rows(&low.to_bytes(), high.as_deref(), reverse).map(entry))
+                Box::new(tables.rows_within(&low.to_bytes(), high.as_deref(), reverse, reach).map(entry))
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Filters and indexes in partitions: what a get reads, and that every reader finds its way through them.
 
 use super::super::memtable::Budget;
-use super::super::tree::{Step, Tables, Tree, TreeResources};
+use super::super::tree::{Reach, Step, Tables, Tree, TreeResources};
 use super::*;
 use lsm_tree::AnyTree;
 use std::ops::Range;
@@ -139,4 +139,46 @@ fn opening_a_tiny_table_reads_nothing_for_its_outline() {
     let [released, new] = paths.map(|path| counted("syscr", || drop(Tree::open(&path, &shared).unwrap())));
     // The file's table of contents has two more entries, and lsm-tree reads each in four calls.
     assert!(new <= released + 8, "{new} reads instead of {released}");
+}
+
+#[test]
+fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
+    const END: u64 = 20_000;
+    // Beside the program, because the directory for temporary files may have no disk.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let tree = Tree::create(&dir.path().join("tree"), &resources(32 << 10)).unwrap();
+    ingest(&tree, 0..END, 100);
+    let tables = tree.tables();
+    let scan = |reverse| tables.rows_within(b"", None, reverse, Reach::Memory).map_while(Result::ok).count();
+    for number in 0..END {
+        assert_eq!(tables.get_now(&key(number)), Some(tables.get(&key(number)).unwrap()), "{number}");
+    }
+    assert_eq!([false, true].map(scan), [END as usize / 2; 2]);
+
+    for table in std::fs::read_dir(dir.path().join("tree/tables")).unwrap() {
+        let table = std::fs::File::open(table.unwrap().path()).unwrap();
+        rustix::fs::fadvise(table, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    }
+    assert_eq!(tables.get_now(&key(END / 2)), None);
+    let read = counted("read_bytes", || assert!(tables.get(&key(END / 4)).unwrap().is_some()));
+    assert!((1..=32 << 10).contains(&read), "{read} bytes for three blocks");
+    assert!(tables.get_now(&key(END / 4)).is_some());
+    assert!(scan(true) < END as usize / 4);
+}
+
+#[test]
+fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    (0..4).for_each(|_| ingest(&tree, 0..100, 100));
+    let held = tree.tables();
+    while tree.compact().unwrap() == Step::Done {}
+    let (go_on, gate) = std::sync::mpsc::channel::<()>();
+    shared.files.remover.run(move || _ = gate.recv()).unwrap();
+    let files = || std::fs::read_dir(dir.path().join("tree/tables")).unwrap().count();
+    drop(held);
+    assert_eq!(files(), 5, "the remover is held up");
+    drop(go_on);
+    shared.files.remover.finish();
+    assert_eq!(files(), 1);
 }
