@@ -4,10 +4,13 @@
 //! A call encodes its command once and finds the shard by key. It posts the command to the core that owns the shard,
 //! or, in a remote client (`remote.rs`), sends it to a node that can serve it. The call returns a plain future.
 //!
-//! Some reads are done on the caller's thread, before the call returns (`read_cell.rs`): linearizable ones of a shard
-//! that this node leads under a lease, and stale ones if the replica here is fresh enough.
+//! Some reads need no core (`read_cell.rs`): linearizable ones of a shard that this node leads under a lease, and stale
+//! ones if the replica here is fresh enough. If their rows are in memory, the caller's thread reads them before the
+//! call returns. Otherwise a future leaves them to the node's readers (`readers.rs`), and a blocking call waits for the
+//! disk itself.
 //!
-//! Every call has a deadline, which the core enforces. Dropping a future abandons the wait, not the command.
+//! Every call has a deadline, which the core or the readers enforce. Dropping a future abandons the wait, not the
+//! command.
 
 mod admin;
 mod bounds;
@@ -204,11 +207,12 @@ impl Client {
         self.command(key, payload).wait()
     }
 
-    /// Reads a value.
+    /// Reads a value. Neither the call nor its future waits for the disk: a row that isn't in memory is read by another
+    /// thread, and many of them at a time.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Call<Option<Bytes>, ReadError> {
         let value = |found: Option<Versioned>| found.map(|found| found.value);
         let decide = |answer| Ok(decide_get(answer)?.map(|found| found.value));
-        match self.get_here(key.as_ref()) {
+        match self.get_now(key.as_ref()) {
             Some(found) => Call::known(value(found)),
             None => self.start_get(key.as_ref(), decide),
         }
@@ -219,12 +223,12 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ReadError> {
-        self.get(key).wait()
+        Ok(self.get_versioned_blocking(key)?.map(|found| found.value))
     }
 
     /// Reads a value together with its version, which a condition can name.
     pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Call<Option<Versioned>, ReadError> {
-        match self.get_here(key.as_ref()) {
+        match self.get_now(key.as_ref()) {
             Some(found) => Call::known(found),
             None => self.start_get(key.as_ref(), decide_get),
         }
@@ -235,7 +239,11 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub fn get_versioned_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, ReadError> {
-        self.get_versioned(key).wait()
+        let key = key.as_ref();
+        let here = |node: &NodeAccess| node.cells.get(self.locate(key), key, self.consistency, clock::now);
+        self.node_for(key)
+            .and_then(here)
+            .map_or_else(|| Call::new(self.start_get(key), decide_get).wait(), Ok)
     }
 
     /// Reads a range into memory. The rows of one shard are from one consistent view; each shard has a view of
@@ -415,13 +423,17 @@ impl Client {
         self.dispatch(routed_request, deadline).map_err(WriteError::from_refusal)
     }
 
-    /// A get on this thread; `None` = ask the core.
-    fn get_here(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        if key.is_empty() {
-            return None;
+    /// A get that needs no wait; `None` = post it.
+    fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
+        self.node_for(key)?.cells.get_now(self.locate(key), key, self.consistency, clock::now)
+    }
+
+    /// The node in this process, if there is one and the key may be looked up in its views.
+    fn node_for(&self, key: &[u8]) -> Option<&NodeAccess> {
+        match &self.backend {
+            Backend::Node(shared) if !key.is_empty() => Some(shared),
+            _ => None,
         }
-        let Backend::Node(shared) = &self.backend else { return None };
-        shared.cells.get(self.locate(key), key, self.consistency, clock::now)
     }
 
     /// A read request with this client's consistency.

@@ -165,3 +165,91 @@ impl Place {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use floe_shard::request::{Consistency, Versioned};
+    use floe_shard::{KeyRange, NodeId, QueryResult, ShardId, View};
+    use std::sync::{Barrier, RwLock};
+
+    const GUARD_NS: Nanos = 30_000_000_000;
+    const NOTHING: Answer = Answer::Value(None);
+
+    /// A view whose gets do this, and find nothing.
+    struct Slow<F>(F);
+
+    impl<F: Fn() -> Result<(), String> + Send + Sync> View for Slow<F> {
+        fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
+            self.0().map(|()| None)
+        }
+
+        fn read(&self, _: &Query, _: &KeyRange) -> Result<QueryResult, String> {
+            unreachable!("nothing is scanned")
+        }
+    }
+
+    struct Node {
+        readers: Arc<Readers>,
+        mailbox: Arc<Mailbox>,
+        state: StateView,
+    }
+
+    impl Node {
+        fn new(reads_max: usize, get: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
+            let readers = Readers::new(&ReadCells::new(NodeId(1), 1, &[]), reads_max);
+            let state = StateView { view: Arc::new(Slow(get)), range: KeyRange::all() };
+            Self { readers, mailbox: Arc::new(Mailbox::new(1)), state }
+        }
+
+        fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Refusal> {
+            let (query, consistency) =
+                (Query::Get { key: Bytes::from_static(b"a") }, Consistency::Linearizable);
+            let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
+            let (slot, deadline) = (Slot::new(), clock::now() + within_ns);
+            let post = Post { request, deadline, park_until: deadline, slot: slot.clone() };
+            self.readers.take(post, self.state.clone(), &self.mailbox).map(|()| slot)
+        }
+    }
+
+    fn answer(slot: &Arc<Slot>) -> Answer {
+        slot.wait(clock::now() + GUARD_NS)
+    }
+
+    #[test]
+    fn many_reads_are_at_the_disk_at_once() {
+        let all_read = Barrier::new(THREADS_MAX);
+        let node = Node::new(1000, move || {
+            all_read.wait();
+            Ok(())
+        });
+        let slots = Vec::from_iter((0..4 * THREADS_MAX).map(|_| node.get(GUARD_NS).unwrap()));
+        assert!(slots.iter().all(|slot| answer(slot) == NOTHING));
+    }
+
+    #[test]
+    fn while_the_disk_hangs_reads_end_at_their_deadlines_and_are_bounded() {
+        static DISK: RwLock<()> = RwLock::new(());
+        let hanging = DISK.write().unwrap();
+        let node = Node::new(THREADS_MAX + 2, || DISK.read().map(drop).map_err(|error| error.to_string()));
+        let patient = Vec::from_iter((0..THREADS_MAX).map(|_| node.get(2 * GUARD_NS).unwrap()));
+        for _ in 0..2 {
+            assert_eq!(answer(&node.get(1_000_000).unwrap()), Answer::Refused(Refusal::DeadlinePassed));
+        }
+        assert_eq!(node.get(GUARD_NS).err(), Some(Refusal::Busy(BusyReason::Requests)));
+        drop(hanging);
+        assert!(patient.iter().all(|slot| answer(slot) == NOTHING));
+        assert_eq!(answer(&node.get(GUARD_NS).unwrap()), NOTHING);
+        node.readers.close();
+        assert!(matches!(node.get(GUARD_NS), Err(Refusal::Unavailable { .. })));
+    }
+
+    #[test]
+    fn a_read_that_fails_goes_to_the_core() {
+        let node = Node::new(1, || Err("damaged".into()));
+        let slot = node.get(GUARD_NS).unwrap();
+        node.readers.threads.finish();
+        assert!(Arc::ptr_eq(&node.mailbox.take_post().unwrap().slot, &slot));
+    }
+}

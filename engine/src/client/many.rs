@@ -22,8 +22,9 @@ const GETS_MAX: usize = 256;
 impl Client {
     /// Reads many keys, from any shards. The result has a value or `None` for each key, in the order of the keys.
     ///
-    /// Each key is read as by [`Client::get`], up to 256 at a time. So the values are **not one snapshot**: a batch
-    /// that is written meanwhile may show in some of them only. One deadline holds for the whole call.
+    /// Each key is read as by [`Client::get`], up to 256 at a time, so rows on the disk are read in parallel. The
+    /// values are **not one snapshot**: a batch that is written meanwhile may show in some of them only. One deadline
+    /// holds for the whole call.
     ///
     /// # Errors
     /// The error of the first key that can't be read.

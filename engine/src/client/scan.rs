@@ -6,6 +6,7 @@
 use crate::access::mailbox::Wait;
 use crate::access::page_size::{self, PAGE_BYTES_MAX};
 use crate::client::bounds::successor;
+use crate::client::call::Waiting;
 use crate::client::{Backend, Client, read_failure};
 use crate::clock;
 use crate::error::ReadError;
@@ -90,7 +91,7 @@ pub struct Pages {
 enum Page {
     /// Read on this thread.
     Read(Answer),
-    /// A core will answer.
+    /// A reader or a core will answer.
     Asked(Wait),
 }
 
@@ -125,7 +126,7 @@ impl Pages {
         let until = clock::now() + LOOK_FOR_ROWS_NS;
         self.rerouted_until = None;
         loop {
-            let answer = match self.ask()? {
+            let answer = match self.ask(Waiting::Async)? {
                 Ok(Page::Read(answer)) => {
                     yield_now().await;
                     answer
@@ -144,7 +145,7 @@ impl Pages {
         let until = clock::now() + LOOK_FOR_ROWS_NS;
         self.rerouted_until = None;
         loop {
-            let answer = match self.ask()? {
+            let answer = match self.ask(Waiting::Blocking)? {
                 Ok(Page::Read(answer)) => answer,
                 Ok(Page::Asked(wait)) => wait.wait(),
                 Err(error) => return Some(Err(error)),
@@ -176,8 +177,8 @@ impl Pages {
         (!has_no_rows || clock::now() >= until).then_some(page)
     }
 
-    /// Reads the next page, or asks a core for it; `None` after the last one.
-    fn ask(&mut self) -> Option<Result<Page, ReadError>> {
+    /// Reads the next page, or asks a reader or a core for it; `None` after the last one.
+    fn ask(&mut self, waiting: Waiting) -> Option<Result<Page, ReadError>> {
         if self.done {
             return None;
         }
@@ -193,7 +194,7 @@ impl Pages {
         };
         let request = self.request(&descriptor, (self.start.clone(), self.end.clone()));
         self.current = Some(descriptor);
-        Some(match self.read_here(&request) {
+        Some(match self.read_here(&request, waiting) {
             Some(answer) => Ok(Page::Read(answer)),
             None => {
                 self.client.start_read(request, deadline).map(Page::Asked).map_err(ReadError::from_refusal)
@@ -213,10 +214,12 @@ impl Pages {
         self.client.read(descriptor.shard, descriptor.epoch.range, query)
     }
 
-    fn read_here(&self, request: &Request) -> Option<Answer> {
-        match &self.client.backend {
-            Backend::Node(shared) => shared.read_here(request),
-            Backend::Remote(_) => None,
+    /// Reads a page on this thread, if that is possible. Only a blocking call waits for the disk.
+    fn read_here(&self, request: &Request, waiting: Waiting) -> Option<Answer> {
+        let Backend::Node(shared) = &self.client.backend else { return None };
+        match waiting {
+            Waiting::Async => shared.cells.page_now(request, clock::now),
+            Waiting::Blocking => shared.read_here(request),
         }
     }
 
@@ -282,7 +285,7 @@ impl Drop for Pages {
         let (Some(_), Some(descriptor)) = (self.view, &self.current) else { return };
         let nowhere = Bytes::from_static(b"\0");
         let request = self.request(descriptor, (nowhere.clone(), nowhere));
-        if self.read_here(&request).is_none() {
+        if self.read_here(&request, Waiting::Async).is_none() {
             // Nobody waits for the answer. If the request can't be sent, the view expires by its age.
             let _ = self.client.post(request);
         }
@@ -449,9 +452,9 @@ mod tests {
         assert_eq!(keys(&found), [b"y"], "a resume marker doesn't count as a row");
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::range("a", "z").reverse());
-        assert!(matches!(pages.ask(), Some(Ok(Page::Asked(_)))));
+        assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
         assert_eq!(pages.take(place("k", Rest::Held(VIEW))), Ok(Vec::new()));
-        assert!(matches!(pages.ask(), Some(Ok(Page::Asked(_)))));
+        assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
         mailbox.take_post().expect("the first page");
         let post = mailbox.take_post().expect("the second one");
         let Request::Read { query: Query::Scan { start, end, .. }, .. } = &post.request else { panic!() };
@@ -516,7 +519,7 @@ mod tests {
     fn a_view_that_is_not_read_to_its_end_is_let_go() {
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::default());
-        assert!(matches!(pages.ask(), Some(Ok(Page::Asked(_)))));
+        assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
         assert_eq!(pages.take(rows(&["a"], Rest::Held(VIEW))).map(|rows| rows.len()), Ok(1));
         asked(&mailbox);
         drop(pages);
@@ -541,7 +544,7 @@ mod tests {
         let no_rows = rows(&[], Rest::More);
         for answer in [no_rows, Answer::Value(None), Answer::Written { version: 1 }, Answer::Done] {
             let mut pages = client(1).0.pages(ScanOptions::default());
-            assert!(matches!(pages.ask(), Some(Ok(Page::Asked(_)))));
+            assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
             assert_eq!(
                 pages.take(answer.clone()),
                 Err(ReadError::from_unknown(UnknownReason::BadAnswer)),

@@ -6,6 +6,7 @@
 mod answers;
 mod api;
 mod check_history;
+mod cold_reads;
 mod command_line;
 mod commands;
 mod conditions;

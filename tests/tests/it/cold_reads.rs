@@ -1,0 +1,110 @@
+//! A future never waits for the disk on the thread that polls it. The kernel counts what each thread reads.
+
+use crate::processes::GUARD;
+use floe::{Client, Engine, ScanOptions, WriteBatch};
+use std::fs::{self, File};
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+const ROWS: u32 = 20_000;
+
+fn key(row: u32) -> String {
+    format!("row/{row:08}")
+}
+
+fn value(row: u32) -> String {
+    key(row).repeat(30)
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
+        }
+    }
+}
+
+/// Drops all files below a directory from the page cache.
+fn evict(path: &Path) {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().for_each(|entry| evict(&entry.path())),
+        Err(_) => File::open(path).iter().for_each(|file| {
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        }),
+    }
+}
+
+/// Bytes that this thread has had the disk read.
+fn read_bytes() -> u64 {
+    let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+}
+
+fn load(client: &Client) {
+    for from in (0..ROWS).step_by(500) {
+        let mut batch = WriteBatch::new();
+        (from..from + 500).for_each(|row| _ = batch.put(key(row), value(row)));
+        while let Err(error) = client.write_blocking(&batch) {
+            assert!(error.is_surely_not_done(), "{error}");
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+#[test]
+fn no_future_reads_the_disk_on_the_thread_that_polls_it() {
+    // The directory for temporary files may have no disk.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    // No merge reads or writes tables meanwhile.
+    let open = || {
+        let builder = Engine::builder(dir.path()).set("cores", 1).set("store.compact_after_tables", 16);
+        builder.set("store.cache_bytes", "1MiB").configure(|it| it.flush_log_bytes = 1 << 20).open().unwrap()
+    };
+    load(&open().client().with_timeout(GUARD));
+    let engine = open();
+    let client = engine.client().with_timeout(GUARD);
+
+    let rows = || (0..ROWS).step_by(40);
+    let values = || Vec::from_iter(rows().map(|row| Some(value(row).into())));
+    let cold = |read: &dyn Fn()| {
+        // The first time has the shard's view published, and the program's own pages read.
+        read();
+        client.scan_blocking(ScanOptions::default()).unwrap();
+        evict(&dir.path().join("store"));
+        let before = read_bytes();
+        read();
+        read_bytes() - before
+    };
+    let blocking = cold(&|| rows().for_each(|row| assert!(client.get_blocking(key(row)).unwrap().is_some())));
+    assert!(blocking > 0, "the rows are on the disk");
+
+    let gets = cold(&|| {
+        let gets = Vec::from_iter(rows().map(|row| client.get(key(row))));
+        assert_eq!(Vec::from_iter(gets.into_iter().map(|get| block_on(get).unwrap())), values());
+    });
+    let get_many = cold(&|| assert_eq!(block_on(client.get_many(rows().map(key))).unwrap(), values()));
+    let scans = [ScanOptions::default(), ScanOptions::default().reverse()].map(|options| {
+        cold(&|| {
+            let mut found = block_on(client.scan(options.clone())).unwrap();
+            if options.reverse {
+                found.reverse();
+            }
+            assert!(
+                found.iter().map(|row| &row.value.value[..]).eq((0..ROWS).map(|row| value(row).into_bytes()))
+            );
+        })
+    });
+    assert_eq!((gets, get_many, scans), (0, 0, [0, 0]), "bytes that the polling thread has read");
+}
