@@ -1,7 +1,7 @@
 //! Where callers' threads and the cores of a node meet. Requests go in through mailboxes, and answers come back through
-//! shared completions or slots. Views that a core has published are read without asking the core. Client pollers serve remote clients. A
-//! routed request is retried when the routing table has a newer route for it, or when it is an exactly-once write whose
-//! outcome is unknown.
+//! shared completions or slots. Views that a core has published are read without asking the core. Client pollers serve
+//! remote clients. A routed request is retried when the routing table has a newer route for it, or when it is an
+//! exactly-once write whose outcome is unknown.
 //!
 //! Neither side knows the other: [`client`](crate::client) and the gateway are on the callers' side, a driver on the
 //! cores'.

@@ -241,9 +241,7 @@ impl Client {
     pub fn get_versioned_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, ReadError> {
         let key = key.as_ref();
         let here = |node: &NodeAccess| node.cells.get(self.locate(key), key, self.consistency, clock::now);
-        self.node_for(key)
-            .and_then(here)
-            .map_or_else(|| Call::new(self.start_get(key), decide_get).wait(), Ok)
+        self.node_for(key).and_then(here).map_or_else(|| self.start_get(key, decide_get).wait(), Ok)
     }
 
     /// Reads a range into memory. The rows of one shard are from one consistent view; each shard has a view of

@@ -11,7 +11,6 @@ use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
-use crate::access::readers::Readers;
 use crate::client::remote::Connector;
 use crate::client::{Client, LocalNode};
 use crate::clock::{self, random};
@@ -170,19 +169,8 @@ impl Engine {
             })
             .collect::<Result<_, _>>()?;
         drop(events);
-        let Parts { mailboxes, metrics, identity, stores, cells, entry, .. } = parts;
-
-        let (node, cores, cluster_state) = (config.node, config.cores, Some(entry.cluster_state));
-        let readers = Readers::new(&cells, config.requests_max);
-        let shared = Arc::new(NodeAccess {
-            mailboxes: mailboxes.clone(),
-            cores,
-            driver,
-            cells,
-            readers,
-            node,
-            cluster_state,
-        });
+        let shared = parts.access(config, driver);
+        let Parts { mailboxes, metrics, identity, stores, entry, .. } = parts;
         let local = Arc::new(LocalNode { tuner, keyring: entry.keyring });
         let client = Client::embedded(shared.clone(), &local, config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));

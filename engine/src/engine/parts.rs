@@ -2,10 +2,12 @@
 
 use super::entry::Entry;
 use super::random;
+use crate::access::NodeAccess;
 use crate::access::mailbox::Mailbox;
 use crate::access::read_cell::ReadCells;
+use crate::access::readers::Readers;
 use crate::config::core_tuning::CoreTuning;
-use crate::config::{Config, Settings};
+use crate::config::{Config, DriverKind, Settings};
 use crate::driver::CoreSetup;
 use crate::metrics::CoreMetrics;
 use crate::seam::Event;
@@ -21,7 +23,7 @@ pub(super) struct Parts {
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub metrics: Vec<Arc<CoreMetrics>>,
     descriptors: Arc<Vec<Descriptor>>,
-    pub cells: Arc<ReadCells>,
+    cells: Arc<ReadCells>,
     pub identity: Arc<OnceLock<HelloIdentity>>,
     pub stores: Arc<PeerStores>,
     machines: MachineFactory,
@@ -46,6 +48,19 @@ impl Parts {
             tuning: settings.core_tuning(),
             entry,
         }
+    }
+
+    /// What callers' threads reach of the node.
+    pub fn access(&self, config: &Config, driver: DriverKind) -> Arc<NodeAccess> {
+        Arc::new(NodeAccess {
+            mailboxes: self.mailboxes.clone(),
+            cores: config.cores,
+            driver,
+            cells: self.cells.clone(),
+            readers: Readers::new(&self.cells, config.requests_max),
+            node: config.node,
+            cluster_state: Some(self.entry.cluster_state.clone()),
+        })
     }
 
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {
