@@ -134,7 +134,8 @@ pub struct Config {
     /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped, and Raft sends
     /// again. Default 64 MiB.
     pub send_queue_bytes_max: usize,
-    /// Size of a shard's in-memory log at which the shard flushes its state. Default 4 MiB.
+    /// Bytes of log after which a shard flushes its state. 0 = by need: when its memtable is large, when memory is
+    /// short, or when it keeps an old part of the log. Other bounds then take this one for 4 MiB. Default 0.
     pub flush_log_bytes: usize,
     /// Size of a shard's in-memory log above which slow followers must catch up by a snapshot. A log that is smaller
     /// than half of the shard's state is still kept for them. A large shard flushes when its log has reached half of
@@ -174,7 +175,7 @@ impl Config {
             requests_max: 1 << 16,
             clients_max: 128,
             send_queue_bytes_max: 64 << 20,
-            flush_log_bytes: 4 << 20,
+            flush_log_bytes: 0,
             log_bytes_max: 128 << 20,
             log_memory_bytes: 512 << 20,
             wal: WalSettings::default(),
@@ -234,6 +235,11 @@ impl Config {
         Settings::from(self.clone()).validate()
     }
 
+    /// The least size at which a shard flushes.
+    pub(crate) fn flush_bytes_min(&self) -> usize {
+        floe_shard::ShardConfig::flush_bytes_min(self.flush_log_bytes)
+    }
+
     /// Checks the rules that the bounds in the table can't state.
     fn validate_relations(&self) -> Result<(), ConfigError> {
         let check = |field, ok: bool, reason: &str| {
@@ -242,13 +248,13 @@ impl Config {
         check("dir", !self.dir.as_os_str().is_empty(), "must name a directory")?;
         check(
             "log_bytes_max",
-            self.log_bytes_max >= self.flush_log_bytes,
-            "must be at least flush_log_bytes",
+            self.log_bytes_max >= self.flush_bytes_min(),
+            "must be at least flush_log_bytes, or 4 MiB if that is 0",
         )?;
         check(
             "log_memory_bytes",
-            self.log_memory_bytes / usize::from(self.cores) / 2 >= self.flush_log_bytes,
-            "must be at least twice flush_log_bytes for each core",
+            self.log_memory_bytes / usize::from(self.cores) / 2 >= self.flush_bytes_min(),
+            "must be at least twice flush_log_bytes for each core, or 8 MiB if that is 0",
         )?;
         check(
             "wal.segment_bytes_min",

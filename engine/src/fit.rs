@@ -23,7 +23,7 @@ pub(crate) fn resolve_cores(settings: &mut Settings) {
 
 /// One core for each processor, as far as `log_memory_bytes` allows.
 fn cores_for(config: &Config, processors: usize) -> u16 {
-    let with_room = config.log_memory_bytes / 2 / config.flush_log_bytes.max(1);
+    let with_room = config.log_memory_bytes / 2 / config.flush_bytes_min();
     processors.min(with_room).clamp(1, CORES_MAX as usize) as u16
 }
 

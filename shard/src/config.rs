@@ -6,6 +6,9 @@ use floe_raft::{ConfigError, Nanos};
 #[doc(alias = "SNAPSHOT_PULL_BYTES_MAX")]
 pub const DUMP_PULL_BYTES_MAX: u32 = 4 << 20;
 
+/// The size from which on a shard is worth saving, unless `flush_log_bytes` says otherwise.
+const FLUSH_BYTES: usize = 4 << 20;
+
 /// Settings of one core's [`crate::MultiRaft`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardConfig {
@@ -16,6 +19,9 @@ pub struct ShardConfig {
     /// A shard is saved when this much was applied since its last snapshot, or half of its state's size, if
     /// that is more (big states aren't saved all the time), but never more than `log_bytes_max`.
     /// Default 4 MiB.
+    ///
+    /// 0 = by need: a machine with files is flushed by the memory that this frees, and each replica at a size of its
+    /// own, from 4 MiB on. Other bounds then take this one for 4 MiB.
     pub flush_log_bytes: usize,
     /// A shard whose log in memory takes more than this, and more than half of its state, drops what is saved, even
     /// if a follower still needs it. That follower gets the snapshot. Default 32 MiB.
@@ -47,7 +53,7 @@ impl Default for ShardConfig {
         Self {
             raft: floe_raft::Config::default(),
             cores: 1,
-            flush_log_bytes: 4 << 20,
+            flush_log_bytes: FLUSH_BYTES,
             log_bytes_max: 32 << 20,
             core_log_bytes_max: 256 << 20,
             dump_chunk_bytes: 1 << 20,
@@ -99,6 +105,12 @@ impl Default for SessionLimits {
 }
 
 impl ShardConfig {
+    /// The least size at which a shard is saved under this `flush_log_bytes`.
+    #[doc(hidden)]
+    pub fn flush_bytes_min(flush_log_bytes: usize) -> usize {
+        if flush_log_bytes == 0 { FLUSH_BYTES } else { flush_log_bytes }
+    }
+
     /// Checks every bound.
     ///
     /// # Errors
@@ -113,21 +125,21 @@ impl ShardConfig {
                 format!("{chunk} must be a multiple of 4096, from 4096 to {DUMP_PULL_BYTES_MAX}"),
             );
         }
-        if self.flush_log_bytes > self.log_bytes_max {
+        let flush_bytes = Self::flush_bytes_min(self.flush_log_bytes);
+        if flush_bytes > self.log_bytes_max {
             return fail(
                 "flush_log_bytes",
-                format!("{} must not exceed log_bytes_max ({})", self.flush_log_bytes, self.log_bytes_max),
+                format!("{flush_bytes} must not exceed log_bytes_max ({})", self.log_bytes_max),
             );
         }
-        if self.core_log_bytes_max / 2 < self.flush_log_bytes {
+        if self.core_log_bytes_max / 2 < flush_bytes {
             return fail(
                 "core_log_bytes_max",
-                format!("{} must be at least twice {}", self.core_log_bytes_max, self.flush_log_bytes),
+                format!("{} must be at least twice {flush_bytes}", self.core_log_bytes_max),
             );
         }
         for (field, value) in [
             ("cores", usize::from(self.cores)),
-            ("flush_log_bytes", self.flush_log_bytes),
             ("dumps_in_flight", self.dumps_in_flight),
             ("turn_bytes_max", self.turn_bytes_max),
             ("turn_apply_bytes_max", self.turn_apply_bytes_max),

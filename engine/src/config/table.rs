@@ -95,8 +95,10 @@ table! {
     "clients_max": [config.clients_max], Count, 0..=4096, AtStart;
     /// Bytes that may wait to be sent to one core of another node. Frames beyond that are dropped and sent again.
     "send_queue_bytes_max": [config.send_queue_bytes_max], Bytes, 32 * MIB..=ANY, AtStart;
-    /// Size of a shard's in-memory log at which the shard flushes its state. More means fewer flushes, but more memory.
-    "flush_log_bytes": [config.flush_log_bytes], Bytes, 1..=ANY, Live;
+    /// Bytes of log after which a shard flushes its state. Less means shorter restarts, but more flushes. 0 = by need:
+    /// when its memtable is large, when memory is short, or when it keeps an old part of the log. Other bounds then
+    /// take this one for 4 MiB.
+    "flush_log_bytes": [config.flush_log_bytes], Bytes, 0..=ANY, Live;
     /// Size of a shard's in-memory log above which slow followers must catch up by a snapshot: at least
     /// `flush_log_bytes`. A log that is smaller than half of the shard's state is still kept for them. A large shard
     /// flushes at half of its state, or at this size: less takes less memory, but more compaction.

@@ -23,7 +23,9 @@ use floe_raft::Entry;
 
 /// A shard with at most this much log since its last snapshot is copied forward once, before it is saved.
 const RESET_BYTES_MAX: usize = 1 << 20;
-/// A shard is busy once this part of `flush_log_bytes` was applied since its last snapshot.
+/// A shard is busy once this much was applied since its last snapshot.
+const BUSY_BYTES: usize = 128 << 10;
+/// The same, as a part of a small `flush_log_bytes`, at which the shard would be saved before it is busy.
 const BUSY_PART: usize = 32;
 /// Beyond so many bytes of logs in memory, every shard that is written counts as busy.
 const CROWDED_BYTES: usize = 4 << 20;
@@ -79,7 +81,8 @@ impl LogBudget {
     fn is_busy(&self, replica: &Replica, config: &ShardConfig) -> bool {
         let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_PART);
         let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
-        let kept_bytes = if is_crowded || has_dropped { 0 } else { config.flush_log_bytes / BUSY_PART };
+        let busy_bytes = BUSY_BYTES.min(ShardConfig::flush_bytes_min(config.flush_log_bytes) / BUSY_PART);
+        let kept_bytes = if is_crowded || has_dropped { 0 } else { busy_bytes };
         replica.save.unsaved_bytes > kept_bytes
     }
 }

@@ -4,6 +4,11 @@
 //! of what its snapshot or its files hold was deleted. It then waits in a queue, from which each turn of the core takes
 //! as many as may be saved at a time.
 //!
+//! With a `flush_log_bytes` of 0 shards are saved *by need*. A machine with files that overwrites the same rows again
+//! and again gains no memory by a flush, and its shard has dropped that log already. So it is flushed when its
+//! unflushed state is large. Its log counts only where a restart would have too much to replay. Under an even load all
+//! replicas would reach such a bound at the same moment, so each stretches the bound by a factor of its own.
+//!
 //! A machine without files hands out its whole state. One with files *flushes*: it writes its state into them, and its
 //! snapshot merely names them, so that snapshot is of no use to another node. When a follower needs a snapshot of such
 //! a machine, the whole state is saved for it. That takes as long as the state is large. So these snapshots have a
@@ -41,6 +46,10 @@ const LOOK_FOR_DELETED_NS: Nanos = 5_000_000_000;
 const DELETED_LOOKS_MAX: usize = 16;
 /// A snapshot that could shrink by less isn't made anew for that.
 const SNAPSHOT_SHRINKS_MIN: u64 = 1 << 20;
+/// The fraction of the golden ratio, in 64 bits.
+const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
+/// So many steps of the golden ratio come to about a third, which keeps three replicas of a shard furthest apart.
+const REPLICA_STRIDE: u64 = 7;
 
 /// What a snapshot holds, and for whom it is made.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +66,7 @@ pub(super) enum SnapshotKind {
 /// Why a snapshot is wanted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// The shard keeps an old segment of the log.
+    /// The shard keeps an old segment of the log, or more log than a restart should replay.
     PinsLog,
     /// A search for the largest shards has picked it.
     Picked,
@@ -144,15 +153,28 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Queues a shard whose applied log has grown beyond its bound.
+    /// Queues a shard whose applied log or unflushed state has grown beyond its bound.
     pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut Table) {
-        let (Replica { save, machine, .. }, config) = (&table[slot], table.config());
-        if save.unsaved_bytes < config.flush_log_bytes || !save.may_queue(table.now()) {
+        let (replica, config) = (&table[slot], table.config());
+        let (Replica { save, machine, .. }, is_by_need) = (replica, config.flush_log_bytes == 0);
+        let least = ShardConfig::flush_bytes_min(config.flush_log_bytes);
+        if save.unsaved_bytes < least || !save.may_queue(table.now()) {
             return;
         }
-        let half = (machine.size_bytes() / 2) as usize;
-        if save.unsaved_bytes >= config.flush_log_bytes.max(half).min(config.log_bytes_max) {
+        let reaches = |bytes: usize, bound: usize| {
+            let bound = bound.max(least);
+            bytes >= if is_by_need { replica.stretched(bound) } else { bound }.min(config.log_bytes_max)
+        };
+        // A machine that tells of no unflushed bytes may take as much memory as its log.
+        let unflushed = if is_by_need { machine.unflushed_bytes() as usize } else { 0 };
+        let held = if unflushed > 0 { unflushed } else { save.unsaved_bytes };
+        // A restart finds about half of each bound, and has to hold that much log in memory.
+        let replay_bytes = (config.core_log_bytes_max / table.len()).saturating_mul(4) / 3;
+        if held >= least && reaches(held, (machine.size_bytes() / 2) as usize) {
             self.want(slot, table);
+        } else if unflushed > 0 && reaches(save.unsaved_bytes, replay_bytes) {
+            table[slot].save.reset_after = true;
+            self.want_for(Reason::PinsLog, slot, &mut table[slot]);
         }
     }
 
@@ -284,6 +306,13 @@ impl Replica {
     /// Whether followers need another snapshot than the one that the log would name.
     fn needs_own_for_followers(&self) -> bool {
         self.machine.has_files() || self.work.splitting.is_some()
+    }
+
+    /// Stretches a bound by a factor from 1 to 2. Steps of the golden ratio spread neighbouring numbers evenly.
+    fn stretched(&self, bytes: usize) -> usize {
+        let number = self.shard.0.wrapping_add(self.id.get().wrapping_mul(REPLICA_STRIDE));
+        let part = (number.wrapping_mul(GOLDEN_RATIO) >> 54) as usize;
+        bytes.saturating_add(bytes / 1024 * part)
     }
 
     /// Not while a leader's snapshot is on its way in and has its number already: that one must stay the newest.

@@ -1,4 +1,5 @@
 //! A core with many written shards finds many to flush per search, and flushes none for its log's memory alone.
+//! By need it flushes shards for what their machines hold, and not all at once.
 
 use crate::cluster::addr;
 use bytes::Bytes;
@@ -9,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 const SHARDS: usize = 640;
+/// A put of this key replaces all that a machine holds.
+const HOT_KEY: &[u8] = b"hot";
 
 /// A machine with files that only counts: its unflushed bytes, and how often any machine was asked for them.
 struct Counting {
@@ -21,7 +24,8 @@ impl StateMachine for Counting {
         Ok(())
     }
     fn apply(&mut self, _: Mark, payload: &[u8], _: &KeyRange) -> CommandResult {
-        self.unflushed += payload.len() as u64;
+        let is_overwritten = payload.starts_with(HOT_KEY);
+        self.unflushed = payload.len() as u64 + if is_overwritten { 0 } else { self.unflushed };
         CommandResult::Written
     }
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
@@ -181,4 +185,41 @@ fn a_shard_that_only_pins_the_log_takes_a_checkpoint_and_is_still_flushed_for_it
         core.turns();
         assert_eq!(core.flushed, [7, 7], "the checkpoint has left its memory, and the flush takes it");
     }
+}
+
+/// After how many puts of 256 KiB each of the first shards is saved.
+fn rounds_until_saved(config: ShardConfig, shards: usize, key: &[u8]) -> Vec<usize> {
+    let (mut core, mut rounds) = (Core::new(config), vec![0; shards]);
+    let command = encode_put(1, key, &vec![7; 256 << 10]).expect("a put within the limits");
+    for (place, rounds) in rounds.iter_mut().enumerate() {
+        while !core.flushed.contains(&place) {
+            *rounds += 1;
+            assert!(*rounds < 1000, "shard {place} is never saved");
+            core.submit(place, command.clone());
+        }
+    }
+    rounds
+}
+
+#[test]
+fn by_need_shards_under_an_even_load_flush_at_different_times() {
+    let by_need = ShardConfig { flush_log_bytes: 0, core_log_bytes_max: 8 << 30, ..ShardConfig::default() };
+    let rounds = rounds_until_saved(by_need, 48, b"k");
+    assert!(rounds.iter().all(|round| (16..=32).contains(round)), "from 4 to 8 MiB: {rounds:?}");
+    let at_once = (16..=32).map(|round| rounds.iter().filter(|&&other| other == round).count()).max();
+    assert!(at_once <= Some(5), "{rounds:?}");
+}
+
+#[test]
+fn by_need_a_shard_that_overwrites_its_rows_is_saved_only_to_bound_the_replay() {
+    let (core_log_bytes_max, log_bytes_max) = (SHARDS * (15 << 20), 32 << 20);
+    let config = |flush_log_bytes| ShardConfig {
+        flush_log_bytes,
+        core_log_bytes_max,
+        log_bytes_max,
+        ..ShardConfig::default()
+    };
+    let rounds = rounds_until_saved(config(0), 8, HOT_KEY);
+    assert!(rounds.iter().all(|round| (80..=128).contains(round)), "from 20 to 32 MiB: {rounds:?}");
+    assert_eq!(rounds_until_saved(config(4 << 20), 8, HOT_KEY), [16; 8], "a bound that is set holds");
 }
