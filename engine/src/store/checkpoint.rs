@@ -2,6 +2,8 @@
 //! does, but makes no table. That takes two syncs instead of nine, and leaves nothing to compact. It needs no new kind
 //! of log record either. A shard takes one when it would be flushed only because it pins the log.
 //!
+//! Each checkpoint writes the whole memtable again. So a larger memtable gets one only if it is mostly overwritten.
+//!
 //! ```text
 //!  0  magic "FLOELSM3"
 //!  8  state hash u64
@@ -26,10 +28,18 @@ use std::sync::Arc;
 
 /// The first bytes of a checkpoint.
 pub(crate) const CHECKPOINT_MAGIC: &[u8; 8] = b"FLOELSM3";
-/// A larger memtable is flushed: it is worth a table, and every checkpoint writes all of it again.
-pub(super) const MEMTABLE_BYTES_MAX: u64 = 128 << 10;
+/// A memtable of this size isn't worth a table.
+const SMALL_BYTES: u64 = 128 << 10;
+/// A larger memtable is always flushed. A start reads a checkpoint in one piece.
+const MEMTABLE_BYTES_MAX: u64 = 4 << 20;
 /// No command has this index.
 const DELETED: u64 = 0;
+
+/// Whether a memtable of this size is better saved in a checkpoint than flushed. `applied_bytes` are those of the
+/// commands since the last of either. So checkpoints never write much more than half of what the log does.
+pub(super) fn suits_checkpoint(memtable_bytes: u64, applied_bytes: u64) -> bool {
+    memtable_bytes <= (applied_bytes / 2).clamp(SMALL_BYTES, MEMTABLE_BYTES_MAX)
+}
 
 /// A checkpoint that is to be saved.
 pub(super) struct Checkpoint {

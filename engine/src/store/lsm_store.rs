@@ -10,7 +10,7 @@
 //! the rows, which would take a read per write. The hash finds replicas that applied different things, and checksums
 //! find damaged rows.
 
-use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, MEMTABLE_BYTES_MAX, Saved};
+use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, Saved, suits_checkpoint};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
 use super::memtable::{Active, Charge, Memtable, Sealed, value};
@@ -62,6 +62,8 @@ pub struct LsmStore {
     /// A snapshot from a leader, not installed yet.
     staged: Option<Arc<StagedTree>>,
     hash: u64,
+    /// Bytes of the commands since the last flush or checkpoint.
+    applied_bytes: u64,
     /// The head and the results of the state that a restore found in the tree. The results may be large, so they are
     /// handed out once.
     found: Option<Box<(DumpHead, Mutex<Bytes>)>>,
@@ -84,6 +86,7 @@ impl LsmStore {
             retired: Vec::new(),
             staged: None,
             hash: 0,
+            applied_bytes: 0,
             found: None,
             origin: None,
             range: KeyRange::all(),
@@ -279,6 +282,7 @@ impl StateMachine for LsmStore {
         let result = applied.unwrap_or(CommandResult::Malformed);
         if result != CommandResult::Pending {
             self.hash = chain(self.hash, at, payload, result);
+            self.applied_bytes += payload.len() as u64;
             self.charge.set(self.active.get_mut().bytes());
         }
         if let Some(begun) = begun {
@@ -337,6 +341,7 @@ impl StateMachine for LsmStore {
             self.stores.compact(&self.home);
             return None;
         }
+        self.applied_bytes = 0;
         let active = std::mem::take(self.active.get_mut().sorted());
         if !active.is_empty() {
             self.charge.set(active.bytes());
@@ -360,7 +365,7 @@ impl StateMachine for LsmStore {
         self.release_flushed();
         let (tables, memtable) = (self.home.tables(), self.active.get_mut().sorted());
         self.charge.set(memtable.bytes());
-        let is_small = memtable.bytes() <= MEMTABLE_BYTES_MAX && memtable.ranges().is_empty();
+        let is_small = suits_checkpoint(memtable.bytes(), self.applied_bytes) && memtable.ranges().is_empty();
         let is_settled = self.sealed.is_empty()
             && self.origin.is_none()
             && self.retired.is_empty()
@@ -368,6 +373,7 @@ impl StateMachine for LsmStore {
         if !is_small || !is_settled {
             return None;
         }
+        self.applied_bytes = 0;
         Some(Box::new(Checkpoint {
             hash: self.hash,
             index: head.mark.index,
@@ -417,6 +423,7 @@ impl StateMachine for LsmStore {
         self.retire_home();
         (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
         self.charge.set(0);
+        self.applied_bytes = 0;
         self.range = KeyRange::all();
         if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
             return self.open_checkpoint(bytes).map_err(BadPayload::Malformed);

@@ -88,3 +88,21 @@ fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
     drop(store.flush(&head(3)));
     assert!(store.checkpoint(&head(3)).is_none(), "a flush has failed");
 }
+
+#[test]
+fn a_larger_memtable_takes_a_checkpoint_only_while_it_is_mostly_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let (mut store, mut index, value) = (LsmStore::new(shard(), &stores), 0, "v".repeat(1000));
+    let mut checkpoint_after = |store: &mut LsmStore, puts: u64| {
+        for _ in 0..puts {
+            index += 1;
+            put(store, index, &format!("k{}", index % 300), &value);
+        }
+        store.checkpoint(&head(index)).map(saved)
+    };
+    assert!(checkpoint_after(&mut store, 300).is_none());
+    let snapshot = checkpoint_after(&mut store, 600).unwrap();
+    assert_eq!(state(&restored(&stores, &snapshot)), state(&store));
+    assert!(checkpoint_after(&mut store, 300).is_none(), "little has changed since");
+}
