@@ -70,8 +70,8 @@ impl Dump for Checkpoint {
         out.write_all([self.hash, self.index, tree, tree_index].map(u64::to_le_bytes).as_flattened())?;
         let KeyRange { start, end } = &self.range;
         write_row(out, start, 0, end)?;
-        let (end, mut written) = ((!end.is_empty()).then(|| StoredKey::new(end)), Ok(()));
-        self.memtable.rows().visit(&StoredKey::new(start), end.as_ref(), false, &mut |key, entry| {
+        let mut written = Ok(());
+        self.memtable.visit(&self.range, &mut |key, entry| {
             let (version, value) =
                 entry.as_ref().map_or((DELETED, &[][..]), |row| (row.version, &row.value[..]));
             written = write_row(out, &key.to_bytes(), version, value);

@@ -86,8 +86,7 @@ fn write(memtable: &Memtable, range: &KeyRange, tables: &Tables, rows: &mut Rows
         Ok::<_, String>(())
     };
     let (mut result, mut bytes) = (Ok(()), Vec::new());
-    let end = (!range.end.is_empty()).then(|| StoredKey::new(&range.end));
-    memtable.rows().visit(&StoredKey::new(&range.start), end.as_ref(), false, &mut |key, entry| {
+    memtable.visit(range, &mut |key, entry| {
         bytes.clear();
         key.write_to(|part| bytes.extend_from_slice(part));
         result = delete_below(Some(&bytes), rows).and_then(|()| match entry {

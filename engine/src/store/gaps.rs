@@ -11,7 +11,7 @@
 //! Invariant: a gap is empty in every state from the command that it names until now. A put cuts the gap in which it
 //! lies before a view can show the new row. Puts that come during a search are noted, and cut what the search finds.
 
-use super::memtable::{Entry, Range, successor};
+use super::memtable::{Range, successor};
 use super::view::LsmView;
 use arc_swap::ArcSwap;
 use floe_raft::Index;
@@ -74,16 +74,17 @@ impl Gaps {
     }
 
     /// Command `at` puts these rows. Called by the store before a view shows them.
-    pub(super) fn on_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a StoredKey> + Clone) {
+    pub(super) fn on_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
         if keys.clone().next().is_none() {
             return;
         }
+        let keys = keys.map(StoredKey::new);
         // A search that begins at the same time either sees this put, or is seen here.
         self.last_put.store(at, Ordering::SeqCst);
         let is_searched = self.searches.load(Ordering::SeqCst) > 0;
         let is_in_gaps = || {
             let known = self.known.load();
-            keys.clone().any(|key| holding(&known, key).is_some())
+            keys.clone().any(|key| holding(&known, &key).is_some())
         };
         let is_of_interest = is_searched || self.had_any.load(Ordering::SeqCst) && is_in_gaps();
         if !is_of_interest {
@@ -91,14 +92,14 @@ impl Gaps {
         }
         let mut notes = self.notes.lock();
         if is_searched {
-            notes.puts.extend(keys.clone().map(|key| (at, key.clone())));
+            notes.puts.extend(keys.clone().map(|key| (at, key)));
         }
         if notes.puts.len() > NOTED_MAX {
             (notes.puts, notes.after) = (Vec::new(), at);
         }
         if is_in_gaps() {
             let mut known = Vec::clone(&self.known.load());
-            keys.for_each(|key| cut(&mut known, key));
+            keys.for_each(|key| cut(&mut known, &key));
             self.known.store(Arc::new(known));
         }
     }
@@ -242,13 +243,15 @@ impl Deletions {
         floe_raft::prefetch(&*self.gaps);
     }
 
-    /// The command puts and deletes these rows.
-    pub(super) fn on_rows(&mut self, rows: &[(StoredKey, Entry)]) {
-        self.gaps.on_put(self.at, rows.iter().filter(|(_, entry)| entry.is_some()).map(|(key, _)| key));
-        for (key, _) in rows.iter().filter(|(_, entry)| entry.is_none()) {
+    /// The command sets these keys to values, or deletes them.
+    #[inline]
+    pub(super) fn on_rows<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
+        let put = rows.clone().filter(|(_, value)| value.is_some());
+        self.gaps.on_put(self.at, put.map(|(key, _)| key));
+        for (key, _) in rows.filter(|(_, value)| value.is_none()) {
             self.count = self.count.wrapping_add(1);
             if self.count.is_multiple_of(DELETED_PER_LOOK) {
-                self.to_look_around = Some(key.clone());
+                self.to_look_around = Some(StoredKey::new(key));
             }
         }
     }
@@ -344,7 +347,7 @@ mod tests {
                     gaps.on_delete_range(at, (key(row), Some(key(high))));
                 }
                 1..4 => {
-                    gaps.on_put(at, [key(row)].iter());
+                    gaps.on_put(at, [&key(row).to_bytes()[..]].into_iter());
                     rows.insert(row);
                 }
                 _ => drop(rows.remove(&row)),
@@ -381,7 +384,7 @@ mod tests {
         let gaps = Gaps::default();
         gaps.on_delete_range(1, (key(100), Some(key(900))));
         for row in [300, 301, 302, 500, 400] {
-            gaps.on_put(row, [key(row)].iter());
+            gaps.on_put(row, [&key(row).to_bytes()[..]].into_iter());
         }
         let around = |low: &str, high: &str| (low.to_owned(), Some(high.to_owned()));
         assert_eq!(gaps_of(&gaps, 999), [around("0100", "0300"), around("0500\0", "0900")]);
@@ -399,7 +402,8 @@ mod tests {
         assert_eq!(gaps.of(999, &all()).len(), GAPS_MAX);
         let search = gaps.search(999).expect("nothing was put");
         let many = vec![key(1); NOTED_MAX + 1];
-        gaps.on_put(1000, many.iter());
+        let many = Vec::from_iter(many.iter().map(StoredKey::to_bytes));
+        gaps.on_put(1000, many.iter().map(|key| &key[..]));
         assert_eq!(gaps.notes.lock().puts.len(), 0);
         search.found(all());
         assert_eq!(gaps.of(1001, &all()).len(), GAPS_MAX, "it is too late for what the search found");

@@ -13,7 +13,7 @@
 use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, Saved, suits_checkpoint};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
-use super::memtable::{Active, Charge, Memtable, Sealed, value};
+use super::memtable::{Active, Charge, Memtable, Sealed};
 use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::stores::{Home, Stores};
@@ -44,7 +44,7 @@ const FREED_MIN: u64 = 1 << 20;
 pub struct LsmStore {
     shard: ShardId,
     stores: Arc<Stores>,
-    /// Only the core locks it: a read sorts the rows that wait.
+    /// Only the core locks it: a read adds the rows that wait.
     active: Mutex<Active>,
     deletions: Deletions,
     /// What `active` takes of the budget.
@@ -99,7 +99,7 @@ impl LsmStore {
     pub(super) fn current_view(&self) -> LsmView {
         let (at, gaps) = self.deletions.known();
         LsmView {
-            active: self.active.lock().sorted().clone(),
+            active: self.active.lock().settled().clone(),
             sealed: self.sealed.clone(),
             tables: self.home.tables().or_else(|| self.origin.as_ref()?.tables()),
             home: Arc::downgrade(&self.home),
@@ -121,45 +121,55 @@ impl LsmStore {
         }
         let Self { active, sealed, home, fetched, .. } = self;
         let judged = fetched.judge(batch, |key| {
-            let sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(key));
-            let known = active.lock().sorted().get(key).or_else(sealed).cloned();
-            known.or_else(|| {
-                home.tables().is_none_or(|tables| tables.surely_lack(&key.to_bytes())).then_some(None)
-            })
+            let key = key.to_bytes();
+            let sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
+            let known = active.lock().settled().get(&key).or_else(sealed);
+            known.or_else(|| home.tables().is_none_or(|tables| tables.surely_lack(&key)).then_some(None))
         });
-        self.sums = match judged {
+        let sums = match judged {
             Ok(sums) => sums,
             Err(result) => return result,
         };
-        self.apply_effects(at, batch.command, range);
+        self.apply_effects(at, batch.command, &sums, range);
+        self.sums = sums;
         CommandResult::Written
     }
 
-    fn apply_effects(&mut self, at: Mark, command: &CommandView, range: &KeyRange) {
+    fn apply_effects<'a>(&mut self, at: Mark, command: &'a CommandView, sums: &'a Sums, range: &KeyRange) {
         self.deletions.begin(at.index);
-        let row = |(effect, place): (&EffectView, usize)| match effect {
-            EffectView::Put { key, value: bytes } => {
-                Some((StoredKey::new(key), value(at.index, self.sums.value(place, bytes))))
-            }
-            EffectView::Delete { key } => Some((StoredKey::new(key), None)),
+        let row = |(effect, place): (&'a EffectView, usize)| match effect {
+            EffectView::Put { key, value } => Some((key.get(), Some(sums.value(place, value)))),
+            EffectView::Delete { key } => Some((key.get(), None)),
             EffectView::DeleteRange { .. } => None,
         };
-        let (active, mut places) = (self.active.get_mut(), 0..);
+        let mut first = 0;
         for effects in
             command.effects.split_inclusive(|effect| matches!(effect, EffectView::DeleteRange { .. }))
         {
-            active.set_all(effects.iter().zip(&mut places).filter_map(row), |rows| {
-                self.deletions.on_rows(rows)
-            });
-            active.maybe_sort(clock::now, self.stores.budget());
+            self.set_rows(at, effects.iter().zip(first..).filter_map(row));
+            first += effects.len();
             if let Some(EffectView::DeleteRange { start, end }) = effects.last()
                 && let Some((low, high)) = clip(start, end, range)
             {
                 let range = (StoredKey::new(low), high.map(StoredKey::new));
                 self.deletions.on_delete_range(range.clone());
-                active.sorted().delete_range(range.0, range.1);
+                self.active.get_mut().delete_range(range.0, range.1);
             }
         }
+        self.end_command();
+    }
+
+    /// Sets keys to values; `None` deletes a key.
+    #[inline]
+    fn set_rows<'a>(&mut self, at: Mark, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
+        let active = self.active.get_mut();
+        self.deletions.on_rows(rows.clone());
+        rows.for_each(|(key, value)| active.set(key, at.index, value));
+    }
+
+    #[inline]
+    fn end_command(&mut self) {
+        self.active.get_mut().end_command(clock::now, self.stores.budget());
         // This comes last, because gaps are looked for in the state that the whole command leaves.
         if let Some(row) = self.deletions.take_to_look_around()
             && self.deletions.lookout().add(self.current_view(), row)
@@ -211,9 +221,8 @@ impl LsmStore {
             }
         }
         (self.hash, self.range, self.found) = (saved.hash, saved.range, None);
-        let memtable = self.active.get_mut().sorted();
-        memtable.set_all(saved.rows);
-        self.charge.set(memtable.bytes());
+        self.active = Mutex::new(Active::restored(saved.rows));
+        self.charge.set(self.active.get_mut().bytes());
         Ok(())
     }
 
@@ -303,8 +312,8 @@ impl StateMachine for LsmStore {
     fn read_job(&self, query: &Query, range: &KeyRange) -> Option<Job> {
         let view = self.current_view();
         let in_memory = match query {
-            Query::Get { key } => view.get_in_memory(&StoredKey::new(key)).is_some(),
-            Query::Scan { .. } => view.tables.is_none(),
+            Query::Get { key } => view.get_in_memory(key).is_some(),
+            Query::Scan { .. } => view.tables.is_none() && view.is_quick_to_scan(),
         };
         if in_memory {
             return None;
@@ -342,7 +351,7 @@ impl StateMachine for LsmStore {
             return None;
         }
         self.applied_bytes = 0;
-        let active = std::mem::take(self.active.get_mut().sorted());
+        let active = self.active.get_mut().take();
         if !active.is_empty() {
             self.charge.set(active.bytes());
             let charge = std::mem::replace(&mut self.charge, Charge::new(self.stores.budget()));
@@ -363,9 +372,11 @@ impl StateMachine for LsmStore {
     /// `None` if the memtable is large or has deleted ranges, or if a failure or a split has left work for a flush.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        let (tables, memtable) = (self.home.tables(), self.active.get_mut().sorted());
+        let (tables, active) = (self.home.tables(), self.active.get_mut());
+        let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
+        let memtable = active.settled();
         self.charge.set(memtable.bytes());
-        let is_small = suits_checkpoint(memtable.bytes(), self.applied_bytes) && memtable.ranges().is_empty();
+        let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes) && memtable.ranges().is_empty();
         let is_settled = self.sealed.is_empty()
             && self.origin.is_none()
             && self.retired.is_empty()
@@ -454,7 +465,7 @@ impl StateMachine for LsmStore {
     }
 
     fn size_bytes(&self) -> u64 {
-        let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.bytes()).sum();
+        let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.row_bytes()).sum();
         self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
     }
 
@@ -474,7 +485,7 @@ impl StateMachine for LsmStore {
         let older = older.map(|sealed| {
             if is_planted(Planted::HalvesShareFlush) { sealed.clone() } else { own(&sealed.memtable) }
         });
-        let sealed = [own(self.active.lock().sorted())].into_iter().chain(older).collect();
+        let sealed = [own(self.active.lock().settled())].into_iter().chain(older).collect();
         let (origin, range) = (Some(self.home.clone()), range.clone());
         Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
     }

@@ -1,33 +1,33 @@
 //! A memtable holds what a shard's tables don't have yet: the newest row per key, and the ranges that were deleted.
 //!
-//! Rows lie in the same kind of tree as the memory store's ([`RowTree`]). A copy of the tree is a view and takes no
-//! time. A view is one reference, needs no garbage collection, and costs only the shards that are read.
+//! It has three layers, from new to old: a tree of rows, the deleted ranges, and hashed rows. Most memtables have rows
+//! in only one of them; `active` decides in which.
 //!
-//! As long as somebody holds a copy, writes copy the nodes that they touch. So the tree has one version per key, as a
-//! flush wants it, and a hot key doesn't make the memtable grow.
+//! - The tree is of the same kind as the memory store's ([`RowTree`]). It is ordered, and small if it has few rows. As
+//!   long as somebody holds a copy, writes copy the nodes that they touch.
+//! - Hashed rows (`hashed`, `packed`) are faster to write and to get, but must be sorted for a scan.
 //!
-//! Rows enter the tree in batches of up to 512, or at the next read ([`Active`]).
+//! A copy of a memtable is a view and takes no time. It costs only the shards that are read.
 //!
-//! Invariant: a row is newer than every range that covers it, because deleting a range removes the rows in it. So a
-//! key's row counts first. A key without a row is deleted if a range covers it. Otherwise the memtable doesn't know the
-//! key, and older layers must be asked. Ranges are disjoint, ascending, and not empty.
+//! Invariant: a row of the tree is newer than every range that covers it, because deleting a range removes the tree's
+//! rows in it. No hashed row is added once there is anything above them. So the first layer that knows a key counts.
+//! If none does, older memtables and the tables must be asked. Ranges are disjoint, ascending, and not empty.
+
+mod active;
+mod hashed;
+mod packed;
+
+pub(super) use active::Active;
+pub(super) use hashed::HashedRows;
 
 use super::ranges::Ranges;
 use bytes::Bytes;
-use floe_raft::Nanos;
-use floe_shard::{Pressure, RowTree, StoredKey, Versioned};
+use floe_shard::{KeyRange, Pressure, RowTree, StoredKey, Versioned};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// What a row or a range takes besides its bytes, roughly.
 const OVERHEAD_BYTES: u64 = 128;
-
-/// Rows that wait for the tree at the most. A read sorts them in first.
-const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
-/// The same for a shard that is seldom written. With thousands of such shards, long lists would fill the budget.
-const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 8 };
-/// A shard gets the long list if it would fill that within this time.
-const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
 
 /// A row: a value, or `None` for a key that was deleted.
 pub(super) type Entry = Option<Versioned>;
@@ -54,22 +54,41 @@ pub(super) fn successor(key: &StoredKey) -> StoredKey {
 pub(super) struct Memtable {
     rows: RowTree<Entry>,
     ranges: Ranges,
+    hashed: Option<Arc<HashedRows>>,
+    /// What the tree and the ranges take.
     bytes: u64,
-    /// Rows that say "deleted".
+    /// Rows of the tree that say "deleted".
     deleted: u64,
 }
 
 impl Memtable {
     /// Whether it has neither rows nor deleted ranges.
     pub(super) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.ranges.is_empty()
+        self.rows.is_empty() && self.ranges.is_empty() && self.hashed.is_none()
     }
 
     /// What it takes in memory, roughly.
+    #[inline]
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+        self.row_bytes() + self.hashed().map_or(0, HashedRows::garbage_bytes)
     }
 
+    /// The same without garbage.
+    #[inline]
+    pub(super) fn row_bytes(&self) -> u64 {
+        self.bytes + self.hashed().map_or(0, HashedRows::row_bytes)
+    }
+
+    /// Whether a scan needn't sort many keys.
+    pub(super) fn is_quick_to_scan(&self) -> bool {
+        self.hashed().is_none_or(HashedRows::is_quick_to_scan)
+    }
+
+    pub(super) fn hashed(&self) -> Option<&HashedRows> {
+        self.hashed.as_deref()
+    }
+
+    /// The rows of the tree.
     pub(super) fn rows(&self) -> &RowTree<Entry> {
         &self.rows
     }
@@ -78,13 +97,13 @@ impl Memtable {
         &self.ranges
     }
 
-    /// Sets these rows. Of rows with equal keys the last one stays.
+    /// Sets these rows in the tree. Of rows with equal keys the last one stays.
     pub(super) fn set_all(&mut self, rows: Vec<(StoredKey, Entry)>) {
-        self.bytes += rows.iter().map(|(key, entry)| row_bytes(key.len(), entry)).sum::<u64>();
+        self.bytes += rows.iter().map(|(key, entry)| entry_bytes(key, entry)).sum::<u64>();
         self.deleted += rows.iter().filter(|(_, entry)| entry.is_none()).count() as u64;
         let (bytes, deleted) = (&mut self.bytes, &mut self.deleted);
         self.rows.insert_all(rows, &mut |key, old| {
-            *bytes -= row_bytes(key.len(), &old);
+            *bytes -= entry_bytes(key, &old);
             *deleted -= u64::from(old.is_none());
         });
     }
@@ -93,7 +112,7 @@ impl Memtable {
     /// and range of the memtable that it removes.
     pub(super) fn delete_range(&mut self, low: StoredKey, high: Option<StoredKey>) {
         for (key, old) in self.rows.remove_range(&low, high.as_ref()) {
-            self.bytes -= row_bytes(key.len(), &old);
+            self.bytes -= entry_bytes(&key, &old);
             self.deleted -= u64::from(old.is_none());
         }
         let (joined, replaced) = self.ranges.add((low, high));
@@ -102,8 +121,32 @@ impl Memtable {
     }
 
     /// The entry for a key; `None` = the memtable doesn't know the key.
-    pub(super) fn get(&self, key: &StoredKey) -> Option<&Entry> {
-        self.rows.get(key).or_else(|| self.ranges.covering(key).map(|_| &None))
+    #[inline]
+    pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
+        let above = (!self.rows.is_empty() || !self.ranges.is_empty()).then(|| StoredKey::new(key));
+        let known = |key| self.rows.get(&key).cloned().or_else(|| self.ranges.covering(&key).map(|_| None));
+        above.and_then(known).or_else(|| self.hashed()?.get(key))
+    }
+
+    /// Shows the newest row of each key in `range`, in order, until `see` says false. Rows that a deleted range hides
+    /// are left out. Sorts the hashed rows, so it isn't for the core.
+    pub(super) fn visit(&self, range: &KeyRange, see: &mut dyn FnMut(&StoredKey, &Entry) -> bool) {
+        let range =
+            (StoredKey::new(&range.start), (!range.end.is_empty()).then(|| StoredKey::new(&range.end)));
+        let sorted = self.hashed().map(|hashed| (hashed, hashed.sort()));
+        let below = sorted.iter().flat_map(|(hashed, order)| hashed.in_order(order, &range));
+        let mut below = below.filter(|(key, _)| self.ranges.covering(key).is_none()).peekable();
+        let mut goes_on = true;
+        self.rows.visit(&range.0, range.1.as_ref(), false, &mut |key, entry| {
+            while goes_on && let Some((older, entry)) = below.next_if(|(older, _)| older <= key) {
+                goes_on = older == *key || see(&older, &entry);
+            }
+            goes_on = goes_on && see(key, entry);
+            goes_on
+        });
+        while goes_on && let Some((key, entry)) = below.next() {
+            goes_on = see(&key, &entry);
+        }
     }
 
     /// Lays a newer memtable over this one.
@@ -112,7 +155,7 @@ impl Memtable {
             self.delete_range(low, high);
         }
         let mut rows = Vec::with_capacity(newer.rows.len());
-        newer.rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
+        newer.visit(&KeyRange::all(), &mut |key, entry| {
             rows.push((key.clone(), entry.clone()));
             true
         });
@@ -120,84 +163,12 @@ impl Memtable {
     }
 }
 
-/// The memtable that commands write to.
-///
-/// A row's way through the tree misses the processor's cache at each step. So rows wait in a list until there are many
-/// of them or somebody reads, and then go into the tree together.
-#[derive(Default)]
-pub(super) struct Active {
-    memtable: Memtable,
-    /// From old to new, and newer than everything in `memtable`.
-    unsorted: Vec<(StoredKey, Entry)>,
-    unsorted_bytes: u64,
-    /// Whether the list was filled quickly the last time.
-    is_busy: bool,
-    /// When the list was last found full.
-    filled_at: Option<Nanos>,
+fn row_bytes(key_len: usize, value_len: usize) -> u64 {
+    (key_len + value_len) as u64 + OVERHEAD_BYTES
 }
 
-impl Active {
-    /// Sets these rows, and shows them to `see` together.
-    pub(super) fn set_all(
-        &mut self,
-        rows: impl Iterator<Item = (StoredKey, Entry)>,
-        see: impl FnOnce(&[(StoredKey, Entry)]),
-    ) {
-        let before = self.unsorted.len();
-        self.unsorted.extend(rows.inspect(|(key, entry)| self.unsorted_bytes += row_bytes(key.len(), entry)));
-        see(&self.unsorted[before..]);
-    }
-
-    /// Sorts the waiting rows in if there are enough of them. Only then it asks for the time.
-    pub(super) fn maybe_sort(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
-        let rows = self.unsorted.len();
-        if rows < if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW } {
-            return;
-        }
-        let (now, allowed_ns) = (now(), FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos);
-        self.is_busy = self.filled_at.replace(now).is_some_and(|at| now.saturating_sub(at) <= allowed_ns);
-        self.sorted();
-        if self.is_busy && budget.pressure() == Pressure::None {
-            self.unsorted.reserve_exact(UNSORTED_MAX);
-        }
-    }
-
-    /// The memtable with all rows in it. The list's memory is given back.
-    pub(super) fn sorted(&mut self) -> &mut Memtable {
-        let rows = std::mem::take(&mut self.unsorted);
-        if !rows.is_empty() {
-            self.memtable.set_all(rows);
-            self.unsorted_bytes = 0;
-        }
-        &mut self.memtable
-    }
-
-    /// Prefetches the place of the next row.
-    pub(super) fn prefetch(&mut self) {
-        self.unsorted.spare_capacity_mut().first().into_iter().for_each(floe_raft::prefetch);
-    }
-
-    /// What its rows and ranges take in memory, roughly.
-    pub(super) fn row_bytes(&self) -> u64 {
-        self.memtable.bytes() + self.unsorted_bytes
-    }
-
-    /// The same with the list's unused capacity.
-    pub(super) fn bytes(&self) -> u64 {
-        let spare = self.unsorted.capacity() - self.unsorted.len();
-        self.row_bytes() + (spare * size_of::<(StoredKey, Entry)>()) as u64
-    }
-
-    /// How many rows say "deleted", roughly, and the ranges that were deleted.
-    pub(super) fn deletions(&self) -> (u64, &Ranges) {
-        let unsorted = self.unsorted.iter().filter(|(_, entry)| entry.is_none()).count() as u64;
-        (self.memtable.deleted + unsorted, self.memtable.ranges())
-    }
-}
-
-fn row_bytes(key_len: usize, entry: &Entry) -> u64 {
-    let value = entry.as_ref().map_or(0, |versioned| versioned.value.len());
-    (key_len + value) as u64 + OVERHEAD_BYTES
+fn entry_bytes(key: &StoredKey, entry: &Entry) -> u64 {
+    row_bytes(key.len(), entry.as_ref().map_or(0, |versioned| versioned.value.len()))
 }
 
 fn range_bytes((low, high): &Range) -> u64 {
@@ -319,10 +290,10 @@ mod tests {
         memtable.set(b"b", value(1, b"old"));
         memtable.delete_range(key("a"), Some(key("d")));
         memtable.set(b"c", value(3, b"new"));
-        assert_eq!(memtable.get(&key("b")), Some(&None));
-        assert_eq!(memtable.get(&key("c")).unwrap().as_ref().unwrap().version, 3);
-        assert_eq!(memtable.get(&key("d")), None, "the end is not in it");
-        assert_eq!(memtable.get(&key("A")), None);
+        assert_eq!(memtable.get(b"b"), Some(None));
+        assert_eq!(memtable.get(b"c").unwrap().unwrap().version, 3);
+        assert_eq!(memtable.get(b"d"), None, "the end is not in it");
+        assert_eq!(memtable.get(b"A"), None);
     }
 
     #[test]
@@ -359,33 +330,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_shard_that_is_written_quickly_has_a_long_list_and_its_room_counts() {
-        let (budget, mut active, mut now) = (Budget::new(1 << 20), Active::default(), 0);
-        // Writes rows with this pause between them. Returns the most rows that waited.
-        let mut write = |active: &mut Active, rows: usize, pause_ns: Nanos| {
-            let one = |_| {
-                now += pause_ns;
-                active.set_all([(key("a"), None)].into_iter(), |_| {});
-                let waiting = active.unsorted.len();
-                active.maybe_sort(|| now, &budget);
-                waiting
-            };
-            (0..rows).map(one).max()
-        };
-        assert_eq!(write(&mut active, 4 * UNSORTED_SLOW, FILLED_WITHIN_NS), Some(UNSORTED_SLOW));
-        assert_eq!((active.unsorted.capacity(), active.bytes()), (0, active.row_bytes()));
-        assert_eq!(write(&mut active, UNSORTED_SLOW + UNSORTED_MAX, 1), Some(UNSORTED_MAX));
-        let reserved = (UNSORTED_MAX * size_of::<(StoredKey, Entry)>()) as u64;
-        assert_eq!(active.bytes(), active.row_bytes() + reserved);
-        write(&mut active, UNSORTED_MAX, FILLED_WITHIN_NS);
-        assert_eq!(active.unsorted.capacity(), 0, "it has cooled down");
-        let mut charge = Charge::new(&budget);
-        charge.set(1 << 20);
-        write(&mut active, UNSORTED_SLOW, 1);
-        assert_eq!(active.unsorted.capacity(), 0, "memory is short");
-    }
-
-    #[test]
     fn merging_keeps_the_newest_of_each_key() {
         let charge = || Charge::new(&Budget::new(1));
         let (mut old, mut new) = (Memtable::default(), Memtable::default());
@@ -395,7 +339,7 @@ mod tests {
         new.set(b"a", None);
         new.delete_range(key("b"), Some(key("c")));
         let all = Sealed::merged(&[Sealed::new(new, charge()), Sealed::new(old, charge())]);
-        assert_eq!((all.get(&key("a")), all.get(&key("b"))), (Some(&None), Some(&None)));
-        assert_eq!(all.get(&key("c")).unwrap().as_ref().unwrap().version, 3);
+        assert_eq!((all.get(b"a"), all.get(b"b")), (Some(None), Some(None)));
+        assert_eq!(all.get(b"c").unwrap().unwrap().version, 3);
     }
 }

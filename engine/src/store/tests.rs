@@ -20,6 +20,7 @@ mod checkpoints;
 mod disk_space;
 mod failures;
 mod file_calls;
+mod hashed;
 mod large_batches;
 mod partitions;
 mod splits;

@@ -6,7 +6,7 @@
 //! goes on.
 
 use super::gaps::{Gaps, Search};
-use super::memtable::{Entry, Memtable, Range, Sealed, covering, successor};
+use super::memtable::{Entry, HashedRows, Memtable, Range, Sealed, covering, successor};
 use super::ranges::Ranges;
 use super::stores::Home;
 use super::tree::{Reach, TableRow, TableValue, Tables};
@@ -60,7 +60,7 @@ impl LsmView {
     /// Shows keys with the bytes that they take on disk, or will: see [`floe_shard::Rows`].
     pub(super) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
         for memtable in self.memtables() {
-            memtable.rows().visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
+            memtable.visit(&KeyRange::all(), &mut |key, entry| {
                 entry.iter().for_each(|row| see(&key.to_bytes(), (key.len() + row.value.len()) as u64));
                 true
             });
@@ -68,11 +68,16 @@ impl LsmView {
         self.tables.as_ref().map_or(Ok(()), |tables| tables.sample(see))
     }
 
+    /// Whether a scan needn't sort many hashed rows first, which takes milliseconds.
+    pub(super) fn is_quick_to_scan(&self) -> bool {
+        self.memtables().all(Memtable::is_quick_to_scan)
+    }
+
     /// The memtables' entry for a key; `None` = they have none, and the tables must be asked.
-    pub(super) fn get_in_memory(&self, key: &StoredKey) -> Option<&Entry> {
+    pub(super) fn get_in_memory(&self, key: &[u8]) -> Option<Entry> {
         let said = self.memtables().find_map(|memtable| memtable.get(key));
         // Without tables there is nothing below.
-        said.or_else(|| self.tables.is_none().then_some(&None))
+        said.or_else(|| self.tables.is_none().then_some(None))
     }
 
     /// Shows the rows of `low..high` (`None` = to the end) in order, or in reverse, until `see` says false or
@@ -130,9 +135,12 @@ impl LsmView {
         reverse: bool,
         reach: Reach,
     ) -> Vec<Layer<'a>> {
-        let of_memtable =
-            |memtable: &'a Memtable| (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
-        let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).map(of_memtable);
+        let of_memtable = |memtable: &'a Memtable| {
+            let tree = (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
+            let hashed = memtable.hashed().map(|hashed| (Empty::Gaps(&[]), Source::Hashed(hashed)));
+            std::iter::once(tree).chain(hashed)
+        };
+        let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).flat_map(of_memtable);
         let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables, reach)));
         let all = std::iter::once((Empty::Gaps(known), Source::Nothing)).chain(memtables).chain(tables);
         all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
@@ -207,8 +215,8 @@ impl LsmView {
 
 impl View for LsmView {
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
-        match (self.get_in_memory(&StoredKey::new(key)), &self.tables) {
-            (Some(entry), _) => Ok(entry.clone()),
+        match (self.get_in_memory(key), &self.tables) {
+            (Some(entry), _) => Ok(entry),
             (None, Some(tables)) => tables.get(key),
             (None, None) => Ok(None),
         }
@@ -222,8 +230,8 @@ impl View for LsmView {
     }
 
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        match (self.get_in_memory(&StoredKey::new(key)), &self.tables) {
-            (Some(entry), _) => Some(entry.clone()),
+        match (self.get_in_memory(key), &self.tables) {
+            (Some(entry), _) => Some(entry),
             (None, Some(tables)) => tables.get_now(key),
             (None, None) => Some(None),
         }
@@ -233,6 +241,7 @@ impl View for LsmView {
     fn read_now(&self, query: &Query, range: &KeyRange) -> Option<QueryResult> {
         match query {
             Query::Get { key } if range.contains(key) => self.get_now(key).map(QueryResult::Value),
+            Query::Scan { .. } if !self.is_quick_to_scan() => None,
             _ => self.page(query, range, Reach::Memory).ok(),
         }
     }
@@ -316,6 +325,7 @@ type Entries<'a> = Box<dyn Iterator<Item = Result<(StoredKey, Option<Value>), St
 enum Source<'a> {
     Nothing,
     Memtable(&'a RowTree<Entry>),
+    Hashed(&'a HashedRows),
     Tables(&'a Tables, Reach),
 }
 
@@ -390,6 +400,11 @@ impl<'a> Source<'a> {
         }
         match self {
             Self::Nothing => Box::new(std::iter::empty()),
+            Self::Hashed(rows) => {
+                let rows = rows.scan(&(low.clone(), high.clone()));
+                let rows = rows.map(|(key, entry)| Ok((key, entry.map(Value::InMemory))));
+                if reverse { Box::new(rows.rev()) } else { Box::new(rows) }
+            }
             Self::Memtable(rows) => {
                 let (low, high) = (low.clone(), high.clone());
                 let steps = Steps { rows, low, high, reverse, ready: VecDeque::new(), done: false };

@@ -129,7 +129,7 @@ fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
     let value = || crate::store::memtable::value(1, b"value");
     view.active.set_all([0, MANY].map(|row| (key(row), value())).into());
     // A view of a state in which somebody has put something since: nothing can be remembered of it.
-    view.gaps.on_put(1, [StoredKey::new(b"z")].iter());
+    view.gaps.on_put(1, [&b"z"[..]].into_iter());
     let even = 1 << 20;
     for reverse in [false, true] {
         let all = pages(&view, even - 1, reverse);

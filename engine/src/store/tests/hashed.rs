@@ -1,0 +1,138 @@
+//! The durable store against the memory store, under commands that let its memtable keep hashed rows for long.
+
+use super::*;
+
+/// A store and its model, with the views that were taken of both.
+struct Pair {
+    store: LsmStore,
+    model: MemoryStore,
+    views: Vec<(Arc<dyn View>, Arc<dyn View>)>,
+    random: Random,
+    /// How many different keys are used, and the lengths of values.
+    keys: u64,
+    lengths: u64,
+    seed: u64,
+}
+
+/// Keys of many lengths. Some differ only in the zeros at their ends.
+fn key(number: u64) -> Vec<u8> {
+    let mut key = format!("{:03}", number / 2).into_bytes();
+    key.resize(3 + (number / 2 % 23 + number % 2) as usize, 0);
+    key
+}
+
+impl Pair {
+    fn key(&mut self) -> Vec<u8> {
+        key(self.random.below(self.keys))
+    }
+
+    fn batch(&mut self, index: u64) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        match self.random.below(20) {
+            0 => batch.if_absent(self.key()),
+            1 => batch.if_version(self.key(), index.saturating_sub(self.random.below(self.keys))),
+            _ => &mut batch,
+        };
+        for _ in 0..if self.random.below(8) == 0 { 1 + self.random.below(9) } else { 1 } {
+            let (key, other) = (self.key(), self.key());
+            let value = |len: u64| Vec::from_iter((index..index + len).map(|byte| byte as u8));
+            match self.random.below(1500) {
+                0 if key != other => batch.delete_range(key.clone().min(other.clone()), key.max(other)),
+                1 => batch.put(key, value(300)),
+                2..150 => batch.delete(key),
+                _ => batch.put(key, value(self.random.below(self.lengths))),
+            };
+        }
+        batch
+    }
+
+    fn write(&mut self, index: u64) {
+        let command = payload(&self.batch(index));
+        let expected = self.model.apply(Mark::new(1, index), &command, &KeyRange::all());
+        assert_eq!(apply(&mut self.store, index, &command).0, expected, "seed {}, {index}", self.seed);
+    }
+
+    fn take_views(&mut self) {
+        self.views.push((self.store.view().unwrap(), self.model.view().unwrap()));
+    }
+
+    /// Compares one of the held views by gets, and perhaps by a scan, and drops it.
+    fn check_a_view(&mut self, scans: bool) {
+        let at = self.random.index(self.views.len());
+        let (view, model) = self.views.swap_remove(at);
+        for key in (0..self.keys).map(key) {
+            assert_eq!(view.get(&key), model.get(&key), "seed {}: {key:?}", self.seed);
+        }
+        if scans {
+            let (start, end) =
+                (self.key().into(), if self.random.below(2) == 0 { self.key() } else { Vec::new() });
+            let reverse = self.random.below(2) == 0;
+            let query =
+                Query::Scan { start, end: end.into(), limit: 0, bytes_max: 1 << 20, reverse, view: None };
+            let all = KeyRange::all();
+            assert_eq!(view.read(&query, &all), model.read(&query, &all), "seed {}: {query:?}", self.seed);
+        }
+    }
+
+    /// Splits a child off that has all keys, and holds a view of it.
+    fn split(&mut self, index: u64) {
+        let mut child = self.store.split(ShardId(2), &KeyRange::all()).unwrap();
+        if self.random.below(2) == 0 {
+            saved(child.flush(&head(index)).unwrap());
+            child.flush_ended();
+        }
+        self.views.push((child.view().unwrap(), self.model.view().unwrap()));
+    }
+
+    /// Goes on from a checkpoint, if the store gives one.
+    fn restart(&mut self, index: u64, stores: &Arc<Stores>) {
+        if let Some(snapshot) = self.store.checkpoint(&head(index)).map(saved) {
+            self.store = LsmStore::new(shard(), stores);
+            self.store.restore(&snapshot).unwrap();
+        }
+    }
+}
+
+/// Looks at the memtable now and then. Returns how often all its rows were hashed ones, and how often only some.
+fn run(seed: u64) -> (u64, u64) {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, janitor) = stores(dir.path());
+    // Nobody compacts, so that a tree may be opened anew.
+    drop(janitor);
+    let (store, model, random) = (LsmStore::new(shard(), &stores), MemoryStore::new(), Random::new(seed));
+    let (keys, lengths) = ([20, 50, 90, 130][seed as usize % 4], [1, 9, 150][seed as usize % 3]);
+    let mut pair = Pair { store, model, views: Vec::new(), random, keys, lengths, seed };
+    let (mut all_hashed, mut some_hashed) = (0, 0);
+    for index in 1..3_000 {
+        pair.write(index);
+        match pair.random.below(1000) {
+            0..25 if pair.views.len() < 3 => pair.take_views(),
+            25..70 if !pair.views.is_empty() => pair.check_a_view(false),
+            70..73 if !pair.views.is_empty() => pair.check_a_view(true),
+            73..76 => {
+                pair.store.flush(&head(index)).map(saved);
+                pair.store.flush_ended();
+            }
+            76 => drop(pair.store.flush(&head(index))),
+            77 => pair.split(index),
+            78..80 => pair.restart(index, &stores),
+            80..100 => {
+                let active = pair.store.current_view().active;
+                all_hashed += u64::from(active.hashed().is_some() && active.rows().is_empty());
+                some_hashed += u64::from(active.hashed().is_some() && !active.rows().is_empty());
+            }
+            _ => {}
+        }
+    }
+    pair.take_views();
+    while !pair.views.is_empty() {
+        pair.check_a_view(true);
+    }
+    (all_hashed, some_hashed)
+}
+
+#[test]
+fn hashed_rows_do_what_the_memory_store_does_and_views_of_them_stay_as_they_were() {
+    let (all_hashed, some_hashed) = (0..12).map(run).fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
+    assert!(all_hashed > 100 && some_hashed > 100, "{all_hashed} and {some_hashed} of the looks");
+}
