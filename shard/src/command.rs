@@ -21,7 +21,7 @@ pub use batch::{ADDITIONS_MAX, Batch, Sums, with_batch};
 pub use data::Data;
 pub use head::{CommandHead, Stamp};
 #[doc(hidden)]
-pub use plain::{append_delete, append_put};
+pub use plain::{append_delete, append_put, as_plain};
 
 use bytes::Bytes;
 use rkyv::api::high::to_bytes_in;
@@ -323,6 +323,7 @@ fn checked_len(command: &Command<'_>) -> Result<usize, CommandError> {
     if len > BATCH_BYTES_MAX { Err(CommandError::BatchTooLarge(len)) } else { Ok(len) }
 }
 
+#[inline]
 fn check_key(key: &[u8]) -> Result<usize, CommandError> {
     match key.len() {
         0 => Err(CommandError::EmptyKey),
@@ -331,6 +332,7 @@ fn check_key(key: &[u8]) -> Result<usize, CommandError> {
     }
 }
 
+#[inline]
 fn check_pair(key: &[u8], value: &[u8]) -> Result<usize, CommandError> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(CommandError::ValueTooLong(value.len()));

@@ -24,6 +24,7 @@ use crate::clock;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
 use floe_raft::{Mark, Planted, is_planted};
+use floe_shard::command::as_plain;
 use floe_shard::{
     BadPayload, Batch, CommandResult, CommandView, Dump, DumpHead, EffectView, Fetched, Job, JobDone,
     KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoredKey, Sums, View,
@@ -113,6 +114,18 @@ impl LsmStore {
         while let Some(oldest) = self.sealed.pop_if(|oldest| oldest.is_flushed()) {
             self.stores.free(oldest);
         }
+    }
+
+    /// Applies one put or delete without conditions.
+    fn apply_plain(&mut self, at: Mark, key: &[u8], value: Option<&[u8]>, range: &KeyRange) -> CommandResult {
+        if !range.contains(key) {
+            return CommandResult::OutOfRange;
+        }
+        self.sums = Sums::default();
+        self.deletions.begin(at.index);
+        self.set_rows(at, std::iter::once((key, value)));
+        self.end_command();
+        CommandResult::Written
     }
 
     fn apply_command(&mut self, at: Mark, batch: &Batch<'_>, range: &KeyRange) -> CommandResult {
@@ -287,12 +300,15 @@ impl StateMachine for LsmStore {
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
         let begun = at.index.is_multiple_of(APPLIED_PER_MEASURED).then(clock::now);
         self.release_flushed();
-        let applied = with_batch(payload, |batch| self.apply_command(at, batch, range));
-        let result = applied.unwrap_or(CommandResult::Malformed);
+        let result = match as_plain(payload) {
+            Some((key, value)) => self.apply_plain(at, key, value, range),
+            None => with_batch(payload, |batch| self.apply_command(at, batch, range))
+                .unwrap_or(CommandResult::Malformed),
+        };
         if result != CommandResult::Pending {
             self.hash = chain(self.hash, at, payload, result);
             self.applied_bytes += payload.len() as u64;
-            self.charge.set(self.active.get_mut().bytes());
+            self.charge.follow(self.active.get_mut().bytes());
         }
         if let Some(begun) = begun {
             self.stores.apply_latency().record_all([clock::now().saturating_sub(begun)]);

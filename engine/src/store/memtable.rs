@@ -28,6 +28,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// What a row or a range takes besides its bytes, roughly.
 const OVERHEAD_BYTES: u64 = 128;
+/// A charge differs from its memtable's size by at most this part, and by at most so many bytes.
+const LAG_PART: u64 = 32;
+const LAG_BYTES_MAX: u64 = 32 << 10;
 
 /// A row: a value, or `None` for a key that was deleted.
 pub(super) type Entry = Option<Versioned>;
@@ -252,6 +255,14 @@ impl Charge {
         Self { budget: budget.clone(), bytes: 0 }
     }
 
+    /// [`Charge::set`], unless the difference is small. All cores share the budget, so not every row should change it.
+    #[inline]
+    pub(super) fn follow(&mut self, bytes: u64) {
+        if bytes.abs_diff(self.bytes) > (bytes / LAG_PART).min(LAG_BYTES_MAX) {
+            self.set(bytes);
+        }
+    }
+
     pub(super) fn set(&mut self, bytes: u64) {
         // If the charge shrinks, the difference wraps around, and the sum wraps back.
         self.budget.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
@@ -327,6 +338,19 @@ mod tests {
         assert_eq!(budget.used(), 510);
         drop(view);
         assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn a_charge_follows_its_memtable_closely_in_few_steps() {
+        let budget = Budget::new(1);
+        let (mut charge, mut steps) = (Charge::new(&budget), 0);
+        for bytes in (0..20_000).chain((0..20_000).rev()).map(|rows| rows * 200) {
+            let before = budget.used();
+            charge.follow(bytes);
+            steps += u64::from(budget.used() != before);
+            assert!(budget.used().abs_diff(bytes) <= (bytes / 32).min(32 << 10), "{bytes}");
+        }
+        assert!(steps < 1000, "{steps}");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Plain commands: one put or one delete, without conditions. Most commands are plain, and their archives differ only
-//! in two lengths. So they are written without rkyv's serializer, with the same bytes.
+//! in two lengths. So they are written without rkyv's serializer, with the same bytes, and read without its
+//! validator. Whatever isn't exactly such an archive is left to the validator.
 //!
 //! ```text
 //! key | value | zeros up to a multiple of 4 | effect: tag u32, key, value | root: conditions, effects
@@ -14,6 +15,23 @@ use super::{COMMAND_HEAD_BYTES, CommandError, CommandView, EffectView, check_key
 const TAIL_BYTES: usize = size_of::<EffectView>() + size_of::<CommandView>();
 const PUT: u32 = 0;
 const DELETE: u32 = 1;
+
+/// The key and the value of a payload that is a plain command within the limits; the value of a delete is `None`. The
+/// payload need not be aligned. `None` = it is anything else: [`with_batch`](super::with_batch) tells what.
+#[doc(hidden)]
+#[inline]
+pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
+    let (data, found) = payload.split_last_chunk::<TAIL_BYTES>()?;
+    let word = |at: usize| u32::from_le_bytes(found.as_chunks().0[at]);
+    let (key_len, value_len) = (word(2), (word(0) == PUT).then(|| word(4)));
+    let (key, rest) = data.split_at_checked(key_len as usize)?;
+    let (value, padding) = rest.split_at_checked(value_len.unwrap_or(0) as usize)?;
+    let is_plain = check_pair(key, value).is_ok()
+        && padding.len() < 4
+        && data.len().is_multiple_of(4)
+        && tail(key_len, value_len).as_flattened() == found;
+    is_plain.then_some((key, value_len.map(|_| value)))
+}
 
 /// Appends the bytes that [`encode_put`](super::encode_put) makes. Readers copy a command that doesn't begin at a
 /// multiple of 8 in memory.
@@ -68,7 +86,8 @@ fn tail(key_len: u32, value_len: Option<u32>) -> [[u8; 4]; TAIL_BYTES / 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WriteBatch, encode};
+    use crate::command::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WriteBatch, check_limits, encode, with_batch};
+    use floe_checker::random::Random;
 
     #[test]
     fn a_plain_command_has_the_bytes_that_the_serializer_makes() {
@@ -82,6 +101,66 @@ mod tests {
             let mut out = vec![9; 3];
             append_delete(&mut out, 77, &key).unwrap();
             assert_eq!(out[3..], encode(WriteBatch::new().delete(key), 77).unwrap());
+        }
+    }
+
+    /// What [`as_plain`] should find, by the full validation.
+    fn validated(payload: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
+        let only_row = with_batch(payload, |batch| {
+            check_limits(batch.command).ok().filter(|()| batch.keys_read().count() == 0)?;
+            match batch.command.effects.get() {
+                [EffectView::Put { key, value }] => Some((key.to_vec(), Some(value.to_vec()))),
+                [EffectView::Delete { key }] => Some((key.to_vec(), None)),
+                _ => None,
+            }
+        });
+        only_row.ok().flatten()
+    }
+
+    #[test]
+    fn what_is_taken_for_plain_is_what_the_validator_reads() {
+        let (mut random, mut still_plain) = (Random::new(3), 0);
+        for round in 0..30_000 {
+            let mut bytes =
+                |least| Vec::from_iter((0..least + random.below(12)).map(|_| random.below(3) as u8));
+            let (key, value, mut batch) = (bytes(1), bytes(0), WriteBatch::new());
+            match round % 8 {
+                0 => batch.add(key, 1),
+                1 => batch.if_absent(key.clone()).put(key, value),
+                2 => batch.delete_range(key, ""),
+                3 => batch.delete(key.clone()).put(key, value),
+                4 | 5 => batch.delete(key),
+                _ => batch.put(key, value),
+            };
+            let mut payload = encode(&batch, 1).unwrap()[COMMAND_HEAD_BYTES..].to_vec();
+            let owned =
+                |payload: &[u8]| as_plain(payload).map(|(key, value)| (key.to_vec(), value.map(Vec::from)));
+            assert_eq!(owned(&payload), validated(&payload), "{payload:?}");
+            for _ in 0..3 {
+                let at = random.index(payload.len());
+                match random.below(6) {
+                    0 => payload[at] ^= 1 << random.below(8),
+                    1 => payload[at] = payload[at].wrapping_add(1),
+                    2 => payload[at] = payload[at].wrapping_sub(1),
+                    3 => payload.insert(at, 0),
+                    4 => drop(payload.splice(at..at, [0; 4])),
+                    _ => _ = payload.remove(at),
+                }
+                if let Some(found) = owned(&payload) {
+                    assert_eq!(Some(found), validated(&payload), "{payload:?}");
+                    still_plain += 1;
+                }
+            }
+        }
+        assert!(still_plain > 1000, "{still_plain}");
+    }
+
+    #[test]
+    fn a_command_beyond_the_limits_is_not_plain() {
+        for (key_len, value_len) in [(0, 4), (KEY_BYTES_MAX + 1, 4), (1, VALUE_BYTES_MAX + 1)] {
+            let mut command = Vec::new();
+            append(&mut command, 1, &vec![1; key_len], Some(&vec![1; value_len]));
+            assert_eq!(as_plain(&command[COMMAND_HEAD_BYTES..]), None, "{key_len} and {value_len} bytes");
         }
     }
 

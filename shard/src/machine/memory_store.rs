@@ -19,7 +19,7 @@ use super::row_tree::{RowTree, Slot};
 use super::state_machine::{BadPayload, CommandResult, Dump, QueryResult, Rows, StateMachine, View};
 use super::stored_key::StoredKey;
 use crate::command::{
-    Batch, CommandView, ConditionView, EffectView, Sums, check_limits, with_batch, with_command,
+    Batch, CommandView, ConditionView, EffectView, Sums, as_plain, check_limits, with_batch, with_command,
 };
 use crate::cursor::Cursor;
 use crate::descriptor::KeyRange;
@@ -255,6 +255,9 @@ fn write_row(out: &mut dyn Write, key: &StoredKey, slot: &Slot) -> io::Result<()
 /// # Errors
 /// As there.
 pub fn check_command(payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
+    if let Some((key, _)) = as_plain(payload) {
+        return if range.contains(key) { Ok(()) } else { Err(BadPayload::OutOfRange) };
+    }
     let checked = with_batch(payload, |&Batch { command, .. }| {
         check_limits(command)?;
         Ok(is_within(command, range))
