@@ -76,7 +76,7 @@ macro_rules! totals {
             pub request_latency: Histogram<u64>,
             /// Nanoseconds from the issue of a WAL write to its completion.
             pub wal_write_latency: Histogram<u64>,
-            /// Nanoseconds that the durable store kept a core with a command, of every eighth command; empty with
+            /// Nanoseconds that the durable store kept a core with a command, of one command in 61; empty with
             /// another store.
             pub apply_latency: Histogram<u64>,
             /// How long each core's turns took, in order of the cores.

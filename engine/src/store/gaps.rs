@@ -36,7 +36,7 @@ pub(super) struct Gaps {
     known: ArcSwap<Vec<Gap>>,
     /// Is set before `known` gets its first gap. Until then a put needn't load it.
     had_any: AtomicBool,
-    /// The newest command that put a row.
+    /// A command that put a row. Of the states that views hold, only those from this command on have seen all puts.
     last_put: AtomicU64,
     /// Searches under way.
     searches: AtomicUsize,
@@ -75,12 +75,15 @@ impl Gaps {
 
     /// Command `at` puts these rows. Called by the store before a view shows them.
     pub(super) fn on_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
-        if keys.clone().next().is_none() {
-            return;
-        }
-        let keys = keys.map(StoredKey::new);
-        // A search that begins at the same time either sees this put, or is seen here.
+        // A search that begins at the same time either sees this put, or is seen below.
         self.last_put.store(at, Ordering::SeqCst);
+        self.on_further_put(at, keys);
+    }
+
+    /// [`Gaps::on_put`] where no view was taken since the put before. `last_put` is beyond every view already, and
+    /// storing it would wait for all earlier writes to memory.
+    fn on_further_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
+        let keys = keys.map(StoredKey::new);
         let is_searched = self.searches.load(Ordering::SeqCst) > 0;
         let is_in_gaps = || {
             let known = self.known.load();
@@ -218,6 +221,8 @@ pub(super) struct Deletions {
     ranges: usize,
     /// Number of deleted rows; it wraps around.
     count: u32,
+    /// Whether a row was put since the last view was taken. Only the core uses it.
+    has_put: AtomicBool,
     to_look_around: Option<StoredKey>,
 }
 
@@ -247,7 +252,13 @@ impl Deletions {
     #[inline]
     pub(super) fn on_rows<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
         let put = rows.clone().filter(|(_, value)| value.is_some());
-        self.gaps.on_put(self.at, put.map(|(key, _)| key));
+        if put.clone().next().is_some() {
+            let keys = put.map(|(key, _)| key);
+            match std::mem::replace(self.has_put.get_mut(), true) {
+                true => self.gaps.on_further_put(self.at, keys),
+                false => self.gaps.on_put(self.at, keys),
+            }
+        }
         for (key, _) in rows.filter(|(_, value)| value.is_none()) {
             self.count = self.count.wrapping_add(1);
             if self.count.is_multiple_of(DELETED_PER_LOOK) {
@@ -258,6 +269,7 @@ impl Deletions {
 
     /// For a view: the last command that the state contains, and the gaps.
     pub(super) fn known(&self) -> (Index, Arc<Gaps>) {
+        self.has_put.store(false, Ordering::Relaxed);
         (self.at, self.gaps.clone())
     }
 
@@ -410,5 +422,19 @@ mod tests {
         assert!(gaps.search(999).is_none());
         drop(search);
         assert!(gaps.search(1000).is_some());
+    }
+
+    #[test]
+    fn no_view_is_searched_after_a_put_that_nobody_noted() {
+        let (mut deletions, mut views) = (Deletions::default(), Vec::new());
+        for at in 1..=9 {
+            deletions.begin(at);
+            deletions.on_rows([(&b"k"[..], Some(&b"v"[..]))].into_iter());
+            assert!(views.iter().all(|&view| deletions.gaps.search(view).is_none()), "after put {at}");
+            if at % 3 == 0 {
+                views.push(deletions.known().0);
+                assert!(deletions.gaps.search(at).is_some());
+            }
+        }
     }
 }

@@ -35,8 +35,9 @@ use std::sync::Arc;
 
 /// [`StateMachine::kind_name`] of the durable store.
 pub(crate) const LSM_KIND: &str = "floe/lsm";
-/// One in this many commands is timed: reading the clock twice costs a percent of a small command.
-const APPLIED_PER_MEASURED: u64 = 8;
+/// One in this many commands is timed, which takes as long as a small command. It is a prime, so that it doesn't keep
+/// step with the batches in which rows enter the memtable.
+const APPLIED_PER_MEASURED: u64 = 61;
 
 /// Deletions cause no flush of their own unless they free this many bytes.
 const FREED_MIN: u64 = 1 << 20;

@@ -376,7 +376,7 @@ fn apply_is_timed() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, janitor) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
-    (1..=80).for_each(|index| put(&mut store, index, "a", "1"));
+    (1..=610).for_each(|index| put(&mut store, index, "a", "1"));
     let mut timed = crate::metrics::Metrics::sum([]).apply_latency;
     janitor.apply_latency().add_to(&mut timed);
     assert_eq!(timed.len(), 10);

@@ -49,7 +49,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
         (
             "apply_duration_seconds",
             "apply_seconds",
-            "Time that the durable store kept a core busy with a command; every eighth command is measured.",
+            "Time that the durable store kept a core busy with a command; one command in 61 is measured.",
             &counted.apply_latency,
         ),
     ] {
