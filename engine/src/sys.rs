@@ -1,7 +1,10 @@
 //! System calls that std doesn't offer. They go through rustix; only those that it lacks are unsafe.
+//! So is the use of instructions that a processor may lack.
 
 #![allow(unsafe_code)]
 
+#[cfg(target_arch = "x86_64")]
+mod crc64;
 pub(crate) mod poll;
 
 use bytes::Bytes;
@@ -32,6 +35,17 @@ const KEEPALIVE_PROBES: u32 = 3;
 
 fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+/// CRC-64/NVME.
+#[inline]
+pub(crate) fn crc64(bytes: &[u8]) -> u64 {
+    #[cfg(target_arch = "x86_64")]
+    if crc64::LENGTHS.contains(&bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
+        // SAFETY: the processor has the one feature that the function enables.
+        return unsafe { crc64::checksum(bytes) };
+    }
+    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes)
 }
 
 /// Sends parts back to back without waiting; returns how many bytes went, at least 1.

@@ -20,9 +20,8 @@ use super::stores::{Home, Stores};
 #[cfg(test)]
 use super::tree::Step;
 use super::view::{LsmView, clip};
-use crate::clock;
+use crate::{clock, sys};
 use bytes::Bytes;
-use crc_fast::{CrcAlgorithm, checksum};
 use floe_raft::{Mark, Planted, is_planted};
 use floe_shard::command::as_plain;
 use floe_shard::{
@@ -534,7 +533,7 @@ fn chain(hash: u64, at: Mark, payload: &[u8], result: CommandResult) -> u64 {
         CommandResult::ConditionFailed(number) => 4 + u64::from(number),
         CommandResult::Pending => unreachable!("it isn't applied"),
     };
-    let mut z = hash.rotate_left(23) ^ checksum(CrcAlgorithm::Crc64Nvme, payload);
+    let mut z = hash.rotate_left(23) ^ sys::crc64(payload);
     z = (z ^ at.index.rotate_left(32) ^ outcome).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     z = (z ^ (z >> 29)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 32)

@@ -1,0 +1,59 @@
+//! CRC-64/NVME of short inputs, by carry-less multiplication. For 180 bytes it takes a quarter of the time of
+//! `crc-fast`, which is made for long ones.
+//!
+//! The method is that of Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction":
+//! each block of 16 bytes is folded into the next, and a Barrett reduction ends it. All numbers are bit-reflected.
+
+use std::arch::x86_64::{
+    __m128i, _mm_clmulepi64_si128 as multiply, _mm_cvtsi128_si64, _mm_set_epi64x, _mm_srli_si128,
+    _mm_xor_si128 as xor,
+};
+use std::ops::Range;
+
+/// The lengths that [`checksum`] takes. Beyond them `crc-fast` is as fast.
+pub(super) const LENGTHS: Range<usize> = 16..768;
+/// x^127 and x^191, modulo the polynomial.
+const FOLD: u128 = 0x21E9_761E_2526_21AC_EADC_41FD_2BA3_D420;
+/// The polynomial, and x^128 divided by it.
+const BARRETT: u128 = 0x34D9_2653_5897_936B_27EC_FA32_9AEF_9F77;
+/// Inverts the first eight bytes.
+const INITIAL: u128 = u64::MAX as u128;
+
+#[target_feature(enable = "sse2")]
+#[inline]
+fn register(number: u128) -> __m128i {
+    _mm_set_epi64x((number >> 64) as i64, number as i64)
+}
+
+#[target_feature(enable = "pclmulqdq")]
+pub(super) fn checksum(bytes: &[u8]) -> u64 {
+    // The first block may be short. Zeros in front of it change nothing.
+    let first_len = (bytes.len() - 1) % 16 + 1;
+    let first = u128::from_le_bytes(*bytes.first_chunk().expect("no input is shorter than a block"));
+    let mut state = register((first ^ INITIAL) << (128 - 8 * first_len));
+    let mut initial_left = INITIAL.checked_shr(8 * first_len as u32).unwrap_or(0);
+    let (fold, barrett) = (register(FOLD), register(BARRETT));
+    for block in bytes[first_len..].as_chunks().0 {
+        let next = register(u128::from_le_bytes(*block) ^ std::mem::take(&mut initial_left));
+        state = xor(xor(multiply::<0x00>(state, fold), next), multiply::<0x11>(state, fold));
+    }
+    let folded = xor(multiply::<0x10>(state, fold), _mm_srli_si128::<8>(state));
+    let quotient = multiply::<0x00>(folded, barrett);
+    let rest = _mm_srli_si128::<8>(xor(folded, multiply::<0x10>(quotient, barrett)));
+    !(_mm_cvtsi128_si64(xor(rest, quotient)) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use crc_fast::{CrcAlgorithm, checksum};
+    use floe_checker::random::Random;
+
+    #[test]
+    fn every_length_has_the_checksum_that_the_library_gives() {
+        let mut random = Random::new(1);
+        for len in 0..super::LENGTHS.end + 20 {
+            let bytes = Vec::from_iter((0..len).map(|_| random.below(256) as u8));
+            assert_eq!(crate::sys::crc64(&bytes), checksum(CrcAlgorithm::Crc64Nvme, &bytes), "{len} bytes");
+        }
+    }
+}
