@@ -11,6 +11,9 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 
+/// Compaction leaves a buffer for so many entries as it is: a busy log's length varies that much from turn to turn.
+const KEPT_SLOTS: usize = 64;
+
 /// One replica's log after its snapshot.
 #[derive(Debug)]
 pub(crate) struct Log {
@@ -131,7 +134,7 @@ impl Log {
         }
         self.base = Mark::new(term, to);
         // By what it held before: a log that grows and is compacted in turns keeps its buffer.
-        if held < self.entries.capacity() / 4 {
+        if held.max(KEPT_SLOTS / 4) < self.entries.capacity() / 4 {
             self.entries.shrink_to(held * 2);
         }
     }
