@@ -80,6 +80,7 @@ fn no_future_reads_the_disk_on_the_thread_that_polls_it() {
     let values = || Vec::from_iter(rows().map(|row| Some(value(row).into())));
     let cold = |read: &dyn Fn()| {
         // The first time has the shard's view published, and the program's own pages read.
+        evict(&dir.path().join("store"));
         read();
         client.scan_blocking(ScanOptions::default()).unwrap();
         evict(&dir.path().join("store"));

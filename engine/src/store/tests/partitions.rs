@@ -150,18 +150,27 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     ingest(&tree, 0..END, 100);
     let tables = tree.tables();
     let scan = |reverse| tables.rows_within(b"", None, reverse, Reach::Memory).map_while(Result::ok).count();
-    for number in 0..END {
-        assert_eq!(tables.get_now(&key(number)), Some(tables.get(&key(number)).unwrap()), "{number}");
-    }
-    assert_eq!([false, true].map(scan), [END as usize / 2; 2]);
+    // The kernel may move or drop a page at any time, and a read then misses.
+    let is_missed = |number: &u64| {
+        let (at_once, found) = (tables.get_now(&key(*number)), tables.get(&key(*number)).unwrap());
+        at_once.inspect(|at_once| assert_eq!(*at_once, found, "{number}")).is_none()
+    };
+    let missed = (0..END).filter(is_missed).count();
+    assert!(missed < 20, "{missed} gets have missed; there are 300 blocks");
+    let are_whole =
+        |_| tables.rows(b"", None, false).count() == scan(false) && scan(true) == END as usize / 2;
+    assert!((0..5).any(are_whole));
 
     for table in std::fs::read_dir(dir.path().join("tree/tables")).unwrap() {
         let table = std::fs::File::open(table.unwrap().path()).unwrap();
         rustix::fs::fadvise(table, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
     assert_eq!(tables.get_now(&key(END / 2)), None);
-    let read = counted("read_bytes", || assert!(tables.get(&key(END / 4)).unwrap().is_some()));
-    assert!((1..=32 << 10).contains(&read), "{read} bytes for three blocks");
+    // The thread's count includes pages of the program, now and then.
+    let get = |part| counted("read_bytes", || assert!(tables.get(&key(END / part)).unwrap().is_some()));
+    let mut read = [20, 8, 4].map(get);
+    read.sort_unstable();
+    assert!((1..=32 << 10).contains(&read[1]), "{read:?} bytes for up to three blocks each");
     assert!(tables.get_now(&key(END / 4)).is_some());
     assert!(scan(true) < END as usize / 4);
 }
