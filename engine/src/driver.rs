@@ -26,6 +26,7 @@ mod epoll;
 #[cfg(feature = "glommio")]
 pub mod glommio;
 mod links;
+mod pacer;
 mod proactor;
 pub mod probe;
 mod requests;

@@ -7,9 +7,10 @@ pub type Assignment = (&'static str, &'static str);
 
 /// The knobs that are most likely to matter come first: a short sweep doesn't get to the last ones. No election
 /// timeout is longer than the default upper one, because a healthy cluster can't show what that would cost.
-const KNOBS: [(&str, &[&str]); 12] = [
+const KNOBS: [(&str, &[&str]); 13] = [
     ("wal.frames_in_flight", &["1", "2", "4", "8"]),
     ("wal.frame_gap", &["0s", "4ms"]),
+    ("turn.write_wait_max", &["0s"]),
     ("raft.inflight_messages_max", &["1", "2", "8"]),
     ("turn.requests_max", &["128", "16384"]),
     ("flush_log_bytes", &["1 MiB", "16 MiB"]),

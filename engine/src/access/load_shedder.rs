@@ -118,9 +118,14 @@ impl AdmissionController {
         self.open_at = now + CALM_NS;
     }
 
-    /// How many more writes the worker may be given. Of the `under_way` requests, `held` are in the backlog.
+    /// How many writes the worker has. Of the `under_way` requests, `held` are in the backlog.
+    pub fn in_worker(&self, under_way: usize, held: usize) -> usize {
+        under_way.min((self.arrived - self.passed) as usize).saturating_sub(held)
+    }
+
+    /// How many more writes the worker may be given.
     pub fn worker_room(&self, under_way: usize, held: usize) -> usize {
-        let in_worker = under_way.min((self.arrived - self.passed) as usize).saturating_sub(held);
+        let in_worker = self.in_worker(under_way, held);
         ((WORKER_TIMES_LIMIT * self.limit.max(LIMIT_MIN)) as usize).saturating_sub(in_worker)
     }
 

@@ -3,7 +3,8 @@
 //! A [`Mailbox`] is one bounded queue, so the core takes requests in the order in which they came. A short put is
 //! encoded straight into the [`Writes`] at the queue's end, under the queue's lock. Any other request is a [`Post`].
 //!
-//! A core that is about to sleep says so. Whoever then posts into an empty queue wakes it.
+//! A core that is about to sleep says so. Whoever then posts the first request that is due wakes it. Writes
+//! aren't due while the core lets them gather (`driver/pacer.rs`).
 
 pub use super::slot::{Outcome, Slot, Wait};
 
@@ -174,6 +175,10 @@ pub struct Mailbox {
     /// Requests in the queue. It changes only under the queue's lock, as `closed` does.
     len: AtomicUsize,
     closed: AtomicBool,
+    /// The queue may have a request that is no write. It changes only under the queue's lock.
+    is_urgent: AtomicBool,
+    /// Writes alone don't wake the core.
+    writes_wait: AtomicBool,
     control: SegQueue<Control>,
     asleep: AtomicBool,
     waker: Mutex<Option<Waker>>,
@@ -188,6 +193,8 @@ impl Mailbox {
             capacity,
             len: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
+            is_urgent: AtomicBool::new(false),
+            writes_wait: AtomicBool::new(false),
             control: SegQueue::new(),
             asleep: AtomicBool::new(false),
             waker: Mutex::new(None),
@@ -234,7 +241,7 @@ impl Mailbox {
                 queue.postings.push_back(Posting::Writes(writes));
             }
         }
-        self.count_in(guard, 1);
+        self.count_in(guard, 1, true);
         Ok(completion)
     }
 
@@ -256,11 +263,11 @@ impl Mailbox {
 
     #[allow(clippy::result_large_err, reason = "a refused posting is handed back")]
     fn push(&self, posting: Posting) -> Result<(), (Refusal, Posting)> {
-        let count = posting.count();
+        let (count, is_write) = (posting.count(), posting.is_write());
         match self.lock_for(count) {
             Ok(mut queue) => {
                 queue.postings.push_back(posting);
-                self.count_in(queue, count);
+                self.count_in(queue, count, is_write);
                 Ok(())
             }
             Err(refusal) => Err((refusal, posting)),
@@ -276,14 +283,38 @@ impl Mailbox {
         if self.len() + count > self.capacity { Err(Refusal::Busy(BusyReason::Requests)) } else { Ok(queue) }
     }
 
-    /// Unlocks the queue after requests were added. A core doesn't fall asleep while any wait.
-    fn count_in(&self, queue: MutexGuard<'_, Queue>, count: usize) {
+    /// Unlocks the queue after requests were added, and wakes the core if they are the first that are due.
+    fn count_in(&self, queue: MutexGuard<'_, Queue>, count: usize, is_write: bool) {
         let before = self.len();
         self.len.store(before + count, Ordering::Relaxed);
+        let is_first = if is_write { before == 0 } else { !self.is_urgent.swap(true, Ordering::Relaxed) };
         drop(queue);
-        if before == 0 {
-            self.wake();
+        if is_first {
+            // Either this thread sees that writes wait no longer, or the core sees the request before it sleeps.
+            fence(Ordering::SeqCst);
+            if self.has_requests_due() {
+                self.wake();
+            }
         }
+    }
+
+    /// The core says whether writes are to wait. It then looks for them by itself. Any other request is due at once,
+    /// and with it the writes before it.
+    pub fn let_writes_wait(&self, wait: bool) {
+        if self.writes_wait.load(Ordering::Relaxed) != wait {
+            self.writes_wait.store(wait, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the core should take requests.
+    pub fn has_requests_due(&self) -> bool {
+        self.len() > 0
+            && (!self.writes_wait.load(Ordering::Relaxed) || self.is_urgent.load(Ordering::Relaxed))
+    }
+
+    /// Whether the core should take anything.
+    pub fn has_due(&self) -> bool {
+        self.has_requests_due() || !self.control.is_empty()
     }
 
     /// Hands a meta request in. As many of them may wait as requests to shards.
@@ -338,6 +369,7 @@ impl Mailbox {
             postings.push(posting);
         }
         queue.taken = taken;
+        self.is_urgent.fetch_and(!queue.postings.is_empty(), Ordering::Relaxed);
         self.len.store(self.len() - taken, Ordering::Relaxed);
     }
 
@@ -390,7 +422,7 @@ impl Mailbox {
         }
         self.asleep.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        if self.is_empty() {
+        if !self.has_due() {
             return true;
         }
         self.asleep.store(false, Ordering::SeqCst);

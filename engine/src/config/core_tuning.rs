@@ -25,6 +25,8 @@ pub struct CoreTuning {
     pub frame_gap_ns: Nanos,
     /// Requests that the driver takes from the mailbox for one turn.
     pub turn_requests_max: usize,
+    /// While many writes are under way, new ones gather for at most this long.
+    pub write_wait_ns_max: Nanos,
 }
 
 impl Default for CoreTuning {
@@ -37,6 +39,7 @@ impl Default for CoreTuning {
             seal_after_ns: 10_000_000,
             frame_gap_ns: 1_000_000,
             turn_requests_max: 4096,
+            write_wait_ns_max: 10_000_000,
         }
     }
 }

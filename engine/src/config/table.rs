@@ -143,6 +143,9 @@ table! {
 
     /// Requests that a core takes from its mailbox in one turn. More make larger batches, but longer turns.
     "turn.requests_max": [core.turn_requests_max], Count, 1..=65_536, Live;
+    /// While a core has more than 64 writes under way, new ones wait until they are as many, but no longer than this.
+    /// A longer wait makes larger batches. With 0 no write waits.
+    "turn.write_wait_max": [core.write_wait_ns_max], Time, 0..=100 * MS, Live;
     /// Replicas that a core steps in one turn. More share one write to the log, but delay heartbeats.
     "turn.replicas_max": [core.limits.turn_replicas_max], Count, 16..=65_536, Live;
     /// A turn ends when it has applied this many bytes. More catch up faster, but delay heartbeats and answers.

@@ -8,6 +8,7 @@
 use super::CoreSetup;
 use super::background::{Background, NameChange};
 use super::backlog::Backlog;
+use super::pacer::Pacer;
 use super::requests::{Group, Requests};
 use crate::access::client_poller::PollerLoan;
 use crate::access::load_shedder::AdmissionController;
@@ -51,6 +52,7 @@ pub(super) struct CoreHost {
     askers: BTreeMap<RequestId, Asker>,
     admission: AdmissionController,
     backlog: Backlog,
+    pacer: Pacer,
     /// Empty between turns.
     postings: Vec<Posting>,
     worker: Worker,
@@ -88,6 +90,7 @@ impl CoreHost {
             askers: BTreeMap::new(),
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
+            pacer: Pacer::new(CoreTuning::default().write_wait_ns_max),
             postings: Vec::new(),
             worker,
             posts_max: CoreTuning::default().turn_requests_max,
@@ -140,11 +143,13 @@ impl CoreHost {
                 }
                 Control::Status(reply) => self.asked.push_back((reply, Vec::new())),
                 Control::Tune(tuning) => {
-                    self.posts_max = tuning.turn_requests_max;
+                    (self.posts_max, self.pacer.wait_ns_max) =
+                        (tuning.turn_requests_max, tuning.write_wait_ns_max);
                     self.inputs.push(Input::Tune(tuning));
                 }
                 Control::Shutdown => {
-                    // A stop finishes the writes that were taken in.
+                    // A stop finishes the writes that were handed in before it.
+                    self.take_requests(clock::now(), usize::MAX);
                     self.backlog.release(usize::MAX, &mut self.inputs);
                     self.inputs.push(Input::Shutdown);
                 }
@@ -156,11 +161,25 @@ impl CoreHost {
             self.admission.on_bound_reached(now);
         }
         self.backlog.release(self.worker_room(), &mut self.inputs);
+        self.pace(now);
+        if self.mailbox.has_requests_due() {
+            self.take_requests(now, self.posts_max);
+            self.pacer.on_taken(now);
+        }
+
+        collected
+    }
+
+    fn pace(&mut self, now: Nanos) {
+        let in_worker = self.admission.in_worker(self.requests.len(), self.backlog.len());
+        self.mailbox.let_writes_wait(self.pacer.decide(now, in_worker, self.mailbox.len()));
+    }
+
+    fn take_requests(&mut self, now: Nanos, count: usize) {
         let mut postings = std::mem::take(&mut self.postings);
-        self.mailbox.take(self.posts_max, &mut postings);
+        self.mailbox.take(count, &mut postings);
         postings.drain(..).for_each(|posting| self.on_posting(now, posting));
         self.postings = postings;
-        collected
     }
 
     /// Goes on with the answer to the oldest status request. Each turn adds a part, so that no heartbeat waits for
@@ -308,8 +327,7 @@ impl CoreHost {
         self.inputs.extend(peers.into_iter().map(|peer| Input::FrameDropped { peer }));
     }
 
-    fn adjust_admission(&mut self) {
-        let now = clock::now();
+    fn adjust_admission(&mut self, now: Nanos) {
         for (id, answer) in &self.effects.answers {
             match (answer, self.requests.arrival(*id)) {
                 (
@@ -330,13 +348,15 @@ impl CoreHost {
     /// Carries out the effects that need neither file nor socket.
     pub(super) fn carry_out(&mut self) {
         // The load shedder is adjusted first: a caller may send its next write as soon as it has its answer.
-        self.adjust_admission();
+        let now = clock::now();
+        self.adjust_admission(now);
         for (id, answer) in self.effects.answers.drain(..) {
             self.requests.answer(id, answer);
         }
         for (id, misrouted) in self.effects.misrouted.drain(..) {
             self.requests.reroute(id, misrouted);
         }
+        self.pace(now);
         for (id, reply) in self.effects.replies.drain(..) {
             if let Some(asker) = self.askers.remove(&id) {
                 asker.reply(reply);
@@ -361,7 +381,7 @@ impl CoreHost {
         self.stopped
             || !self.inputs.is_empty()
             || !self.asked.is_empty()
-            || !self.mailbox.is_empty()
+            || self.mailbox.has_due()
             || self.backlog.len() > 0 && self.worker_room() > 0
             || self.background.has_done()
             || self.worker.has_work()
@@ -369,7 +389,7 @@ impl CoreHost {
 
     /// When the worker wants a turn without input; `Nanos::MAX` = never.
     pub(super) fn deadline(&self) -> Nanos {
-        self.worker.deadline()
+        self.worker.deadline().min(self.pacer.deadline())
     }
 
     /// The worker has stopped: takes no requests any more, makes no new connections.

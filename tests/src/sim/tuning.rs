@@ -56,8 +56,16 @@ impl Cluster {
 }
 
 fn draw(random: &mut Random, tuning: &mut CoreTuning) {
-    let CoreTuning { shard, limits, sessions: _, wal, seal_after_ns, frame_gap_ns, turn_requests_max: _ } =
-        tuning;
+    let CoreTuning {
+        shard,
+        limits,
+        sessions: _,
+        wal,
+        seal_after_ns,
+        frame_gap_ns,
+        turn_requests_max: _,
+        write_wait_ns_max: _,
+    } = tuning;
     let raft = &mut shard.raft;
     let thirds = *random.pick(&[1, 3, 3, 6]);
     raft.election_timeout_min_ns = raft.election_timeout_min_ns * thirds / 3;

@@ -1,0 +1,94 @@
+//! Lets writes gather in the mailbox while a core is busy with earlier ones.
+//!
+//! Much of a write's cost is paid per batch: the frames for the peers, the log's write, and a turn of each replica. A
+//! core that takes writes as soon as they come makes many small batches, although under load they only queue up behind
+//! the earlier ones. So new writes wait until they are as many as those under way, and their callers don't wake the
+//! core meanwhile.
+//!
+//! Under a light load nothing waits. Reads, heartbeats and votes never do. To wait only for the log's write in flight
+//! gains nothing: the appends of other leaders keep the log busy anyway.
+
+use floe_raft::Nanos;
+
+/// With no more writes than this under way, the time of each matters more than the size of a batch.
+const UNPACED_MAX: usize = 64;
+
+/// Decides whether a core's writes wait.
+pub(super) struct Pacer {
+    /// See [`CoreTuning::write_wait_ns_max`](crate::config::core_tuning::CoreTuning::write_wait_ns_max).
+    pub(super) wait_ns_max: Nanos,
+    /// When the core last took requests.
+    taken_at: Nanos,
+    waits: bool,
+}
+
+impl Pacer {
+    pub(super) fn new(wait_ns_max: Nanos) -> Self {
+        Self { wait_ns_max, taken_at: 0, waits: false }
+    }
+
+    /// Decides whether writes wait, given how many the worker has and how many are in the mailbox.
+    pub(super) fn decide(&mut self, now: Nanos, in_worker: usize, in_mailbox: usize) -> bool {
+        self.waits = in_worker > in_mailbox.max(UNPACED_MAX) && now < self.taken_at + self.wait_ns_max;
+        self.waits
+    }
+
+    pub(super) fn on_taken(&mut self, now: Nanos) {
+        self.taken_at = now;
+    }
+
+    /// When the core must decide again at the latest; `Nanos::MAX` = writes wake it.
+    pub(super) fn deadline(&self) -> Nanos {
+        if self.waits { self.taken_at + self.wait_ns_max } else { Nanos::MAX }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::mailbox::{Mailbox, Post, Slot};
+    use bytes::Bytes;
+    use floe_shard::{NodeId, Request, ShardId};
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+    use std::task::{Wake, Waker};
+
+    #[test]
+    fn writes_wait_only_behind_many_and_only_until_they_are_as_many_or_the_time_is_over() {
+        let mut pacer = Pacer::new(10);
+        pacer.on_taken(100);
+        assert!(pacer.decide(109, 65, 64));
+        assert_eq!(pacer.deadline(), 110);
+        for (now, in_worker, in_mailbox) in [(109, 64, 0), (109, 65, 65), (110, 65, 1)] {
+            assert!(!pacer.decide(now, in_worker, in_mailbox), "{now}, {in_worker}, {in_mailbox}");
+            assert_eq!(pacer.deadline(), Nanos::MAX);
+        }
+    }
+
+    #[test]
+    fn writes_that_wait_let_the_core_sleep_and_any_other_request_wakes_it() {
+        struct Wakes(AtomicU32);
+        impl Wake for Wakes {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Relaxed);
+            }
+        }
+        let (mailbox, wakes) = (Mailbox::new(9), Arc::new(Wakes(AtomicU32::new(0))));
+        let (waker, shard) = (Waker::from(wakes.clone()), ShardId(1));
+        let post = |request| mailbox.post(Post { request, deadline: 0, park_until: 0, slot: Slot::new() });
+        for round in 0..2 {
+            mailbox.let_writes_wait(true);
+            assert!(mailbox.sleep(&waker));
+            post(Request::Write { shard, command: Bytes::new() }).unwrap();
+            assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round, true));
+            mailbox.let_writes_wait(false);
+            assert!(mailbox.has_due());
+            mailbox.let_writes_wait(true);
+            post(Request::TransferLeadership { shard, to: NodeId(1) }).unwrap();
+            assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round + 1, false));
+            let mut taken = Vec::new();
+            mailbox.take(9, &mut taken);
+            assert_eq!(Vec::from_iter(taken.iter().map(|posting| posting.is_write())), [true, false]);
+        }
+    }
+}
