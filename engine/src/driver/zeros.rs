@@ -23,12 +23,14 @@ use std::time::Duration;
 const LEAD: u64 = 3;
 /// The smallest piece.
 const PIECE_MIN: u64 = 64 << 10;
+/// A piece is worth at least this many of the log's writes. Each piece costs a system call and an interrupt.
+const PIECE_WRITES: u64 = 8;
 /// The largest piece. Pieces grow when the filling falls behind.
 const PIECE_MAX: u64 = 1 << 20;
 /// The pause after which the log's progress is looked at again.
-const PAUSE: Duration = Duration::from_millis(1);
+const PAUSE: Duration = Duration::from_millis(4);
 /// A log that wrote nothing during this many pauses is in nobody's way.
-const IDLE_PAUSES: u32 = 8;
+const IDLE_PAUSES: u32 = 2;
 
 /// Writes of this mean size count as large. Zeros gained 9 % with writes of 32 KiB, and lost 36 % with 1 MiB. (Measured
 /// with ext4 on virtio.)
@@ -70,14 +72,15 @@ impl Pace {
         Self { log_bytes, owed: 0, pauses: if log_bytes == 0 { IDLE_PAUSES } else { 0 } }
     }
 
-    /// Bytes to write now that the log has written `log_bytes` in all; `None` = pause.
-    fn next(&mut self, log_bytes: u64) -> Option<u64> {
+    /// Bytes to write now that the log has written `log_bytes` in all, lately `write_bytes` at a time; `None` = pause.
+    fn next(&mut self, log_bytes: u64, write_bytes: u64) -> Option<u64> {
         if log_bytes > self.log_bytes {
             self.owed += (log_bytes - self.log_bytes) * LEAD;
             (self.log_bytes, self.pauses) = (log_bytes, 0);
         }
-        if self.owed >= PIECE_MIN {
-            let piece = (self.owed / 4 / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
+        let least = (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
+        if self.owed >= least {
+            let piece = (self.owed / 4 / PIECE_MIN * PIECE_MIN).clamp(least, PIECE_MAX);
             self.owed -= piece;
             return Some(piece);
         }
@@ -106,7 +109,8 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         if log.are_large() && sys::reserve(&file, len).is_ok() {
             break;
         }
-        let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed)) else {
+        let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed), log.mean_bytes.load(Ordering::Relaxed))
+        else {
             std::thread::sleep(PAUSE);
             continue;
         };
@@ -134,12 +138,12 @@ mod tests {
 
     const SEGMENT: u64 = 64 << 20;
 
-    /// Fills a segment beside a log that writes `per_pause` bytes in each pause. Returns how much the log wrote
-    /// meanwhile, the number of pauses, and the largest piece.
+    /// Fills a segment beside a log that writes `per_pause` bytes in each pause, in four writes. Returns how much the
+    /// log wrote meanwhile, the number of pauses, and the largest piece.
     fn fill_beside(per_pause: u64) -> (u64, u32, u64) {
         let (mut pace, mut log, mut pauses, mut zeros, mut largest) = (Pace::new(1), 1, 0, 0, 0);
         while zeros < SEGMENT {
-            match pace.next(log) {
+            match pace.next(log, per_pause / 4) {
                 Some(piece) => (zeros, largest) = (zeros + piece, largest.max(piece)),
                 None => (log, pauses) = (log + per_pause, pauses + 1),
             }
@@ -172,6 +176,13 @@ mod tests {
     #[test]
     fn a_slow_log_meets_only_the_smallest_pieces() {
         assert_eq!(fill_beside(16 << 10).2, PIECE_MIN);
+    }
+
+    #[test]
+    fn pieces_grow_with_the_writes_of_the_log() {
+        let (mut pace, write) = (Pace::new(1), 32 << 10);
+        let pieces = (1..=64).filter_map(|writes| pace.next(1 + writes * write, write));
+        assert_eq!(Vec::from_iter(pieces), [PIECE_WRITES * write; 24]);
     }
 
     #[test]
