@@ -59,7 +59,8 @@ fn part_of(thread: &str) -> &'static str {
     match without_numbers.as_str() {
         CALLERS => CALLERS,
         "floe-n-c" => "cores",
-        "floe-store" | "floe-compact" => "compaction",
+        "floe-store" | "floe-compact" | "floe-remove" => "compaction",
+        "floe-read" | "floe-read-watch" | "floe-helper" => "readers",
         name if name.starts_with("floe-n-c-i") => "flushes and files",
         name if name.starts_with("floe-client") || name == "floe-hello" => "client connections",
         name if name.starts_with("floe-n-c-l") => "log writers",

@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// How long a thread reads before other work is due: a core in one turn, a helper for one frame.
 const TURN_NS: Nanos = 1_000_000;
 /// Gets between two looks at the clock.
-const CLOCK_EVERY: usize = 16;
+const GETS_PER_LOOK: usize = 16;
 /// Views that are at hand at once. Each shard has one place among them, by its id.
 const VIEWS_MAX: usize = 64;
 
@@ -55,7 +55,7 @@ impl Gets {
             && let now = clock()
             && now < until
         {
-            for get in self.left.by_ref().take(CLOCK_EVERY) {
+            for get in self.left.by_ref().take(GETS_PER_LOOK) {
                 let PlainRequest::Get { shard, range_epoch, consistency } = get.request else {
                     unreachable!("a write is among the gets")
                 };
@@ -162,9 +162,9 @@ mod tests {
             (Vec::from_iter(hits.into_iter().map(|(_, found)| found.map(|it| it.value[0]))), missed, now)
         };
 
-        let mut many = gets(&[(0x10, 1, Nanos::MAX), (0xF0, 2, Nanos::MAX)].repeat(3 * CLOCK_EVERY));
+        let mut many = gets(&[(0x10, 1, Nanos::MAX), (0xF0, 2, Nanos::MAX)].repeat(3 * GETS_PER_LOOK));
         assert_eq!(read(&mut many, 1), (vec![], vec![], 1), "the turn is over already");
-        let values = |looks| [Some(0x10), Some(0xF0)].repeat(looks * CLOCK_EVERY / 2);
+        let values = |looks| [Some(0x10), Some(0xF0)].repeat(looks * GETS_PER_LOOK / 2);
         assert_eq!(read(&mut many, 5), (values(2), vec![], 5), "two views, and three looks at the time");
         assert_eq!(read(&mut many, Nanos::MAX), (values(4), vec![], 6));
 
