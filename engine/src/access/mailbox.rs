@@ -308,7 +308,7 @@ impl Mailbox {
 
     /// Whether the core should take requests.
     pub fn has_requests_due(&self) -> bool {
-        self.len() > 0
+        self.has_requests()
             && (!self.writes_wait.load(Ordering::Relaxed) || self.is_urgent.load(Ordering::Relaxed))
     }
 
@@ -358,7 +358,7 @@ impl Mailbox {
 
     /// The core takes what waits, until it has `count` requests or a few more.
     pub fn take(&self, count: usize, postings: &mut Vec<Posting>) {
-        if self.len() == 0 {
+        if !self.has_requests() {
             return;
         }
         let (mut queue, mut taken) = (self.queue.lock(), 0);
@@ -393,9 +393,13 @@ impl Mailbox {
         self.len.load(Ordering::Relaxed)
     }
 
+    fn has_requests(&self) -> bool {
+        self.len.load(Ordering::Relaxed) > 0
+    }
+
     /// Whether nothing at all waits.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0 && self.control.is_empty()
+        !self.has_requests() && self.control.is_empty()
     }
 
     /// Refuses requests from now on. Those that are already in can still be taken.

@@ -8,7 +8,7 @@ use floe_shard::*;
 
 /// Submits a put whose command is the front of a larger buffer, and returns that buffer.
 fn submit_slice(cluster: &mut Cluster, node: usize) -> Bytes {
-    let command = encode_put(1, b"a", b"1").unwrap();
+    let command = encode_put(1, b"a", b"1").expect("the put is short");
     let buffer = Bytes::from([&command[..], &[0; 1024]].concat());
     cluster.submit(node, Request::Write { shard: S1, command: buffer.slice(..command.len()) });
     buffer
@@ -16,8 +16,8 @@ fn submit_slice(cluster: &mut Cluster, node: usize) -> Bytes {
 
 /// How many entries of a node's log lie in the buffer. The fixture's network and disks share payloads, too.
 fn entries_in(cluster: &Cluster, node: usize, buffer: &Bytes) -> usize {
-    let raft = cluster.nodes[node].multi.raft(S1).unwrap();
-    let log = raft.slice(raft.first_index()..raft.last_mark().index + 1).unwrap();
+    let raft = cluster.nodes[node].multi.raft(S1).expect("the replica is there");
+    let log = raft.slice(raft.first_index()..raft.last_mark().index + 1).expect("the entry is in the log");
     log.filter(|entry| entry.data.as_ptr() == buffer.as_ptr()).count()
 }
 
