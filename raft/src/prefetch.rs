@@ -5,10 +5,13 @@
 //! then fetches many cache lines at once.
 
 use crate::raft::{Raft, Role};
+use crate::types::Index;
 
 const LINE_BYTES: usize = 64;
 /// Of a longer value the processor fetches the rest by itself.
 const BYTES_MAX: usize = 1024;
+/// Commands that are fetched together.
+const COMMANDS_MAX: Index = 8;
 /// The level of the cache that is nearest to the processor.
 const NEAREST: i32 = 0;
 
@@ -39,6 +42,17 @@ impl Raft {
             (_, Role::Leader(leader)) => prefetch(&leader.peers[..]),
             _ => {}
         }
+    }
+
+    /// Prefetches the data of a few entries from `first` to `last`. Returns the last index that it has covered.
+    #[doc(hidden)]
+    #[inline]
+    pub fn prefetch_commands(&self, first: Index, last: Index) -> Index {
+        let last = last.min(first + COMMANDS_MAX - 1);
+        if let Ok(entries) = self.slice(first..last + 1) {
+            entries.for_each(|entry| prefetch(&entry.data[..]));
+        }
+        last
     }
 
     /// Prefetches the next command to apply. Returns whether there is one.

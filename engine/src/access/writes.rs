@@ -2,7 +2,7 @@
 
 use super::mailbox::Recipient;
 use bytes::Bytes;
-use floe_raft::Nanos;
+use floe_raft::{Nanos, prefetch};
 use floe_shard::{Answer, Refusal, Request, ShardId};
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ pub(crate) const COMMAND_BYTES_MAX: usize = 4 << 10;
 pub const WRITES_MAX: usize = u64::BITS as usize;
 /// Each command keeps the whole buffer alive.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
+const PREFETCHED_BYTES: usize = 384;
 /// Commands are read in place.
 const ALIGNMENT: usize = 8;
 
@@ -60,6 +61,9 @@ impl Writes {
         self.commands.resize(self.commands.len().next_multiple_of(ALIGNMENT), 0);
         append(&mut self.commands);
         self.writes.push(Write { shard, deadline, end: self.commands.len() });
+        // Otherwise the next caller waits for these bytes while it holds the mailbox's lock.
+        let spare = self.commands.spare_capacity_mut();
+        prefetch(&spare[..spare.len().min(PREFETCHED_BYTES)]);
     }
 
     /// Keeps the first `count` writes, and refuses the others.

@@ -32,6 +32,9 @@ pub(crate) const MS: Nanos = 1_000_000;
 /// How often a core looks after things that no event announces: parked requests and the log's space.
 pub(crate) const HOUSEKEEPING_NS: Nanos = 20 * MS;
 
+/// A request is prefetched this many answers before its own.
+const ANSWERS_AHEAD: usize = 4;
+
 /// How a turn ended.
 pub enum Progress {
     /// The core goes on.
@@ -301,9 +304,7 @@ impl Core {
         for (peer, batch) in std::mem::take(&mut output.sends) {
             self.outbox.send_batch(peer, batch);
         }
-        for (id, answer) in output.answers.drain(..) {
-            self.on_answer(now, id, answer, None, effects);
-        }
+        self.pass_answers_on(now, &mut output.answers, effects);
         self.note_leaders(&output.leaders, effects);
         self.unpark_split(now, &output.leaders, effects);
         output.leaders.clear();
@@ -335,6 +336,16 @@ impl Core {
             tracing::warn!(core = %me, %peer, %shard, %from, %why, "a peer's message is refused; is the peer faulty?");
         }
         self.output = output;
+    }
+
+    fn pass_answers_on(&mut self, now: Nanos, answers: &mut Vec<(RequestId, Answer)>, effects: &mut Effects) {
+        let mut answers = answers.drain(..);
+        while let Some((id, answer)) = answers.next() {
+            if let Some((ahead, _)) = answers.as_slice().get(ANSWERS_AHEAD) {
+                self.requests.prefetch(*ahead);
+            }
+            self.on_answer(now, id, answer, None, effects);
+        }
     }
 
     fn send(&mut self, effects: &mut Effects) {

@@ -5,7 +5,7 @@
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
 use crate::meta::MetaRequest;
-use floe_raft::{Nanos, Planted, is_planted};
+use floe_raft::{Nanos, Planted, is_planted, prefetch};
 use floe_shard::request::{Request, RequestId};
 use floe_shard::{CoreAddr, ShardId};
 use std::sync::Arc;
@@ -133,7 +133,14 @@ impl Requests {
         let Entry::Free { next } = *entry else { panic!("slot {at} of the free list is in use") };
         self.free = next;
         *entry = Entry::Used(pending);
-        id(at, *usage)
+        let inserted = id(at, *usage);
+        next.into_iter().for_each(|next| self.prefetch(id(next, 0)));
+        inserted
+    }
+
+    /// Says that a request is going to be looked at soon. It changes nothing but the time that this takes.
+    pub(crate) fn prefetch(&self, request: RequestId) {
+        self.slots.get(parts(request).0 as usize).into_iter().for_each(prefetch);
     }
 
     /// The request with this id, if it is still under way.

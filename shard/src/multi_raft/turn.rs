@@ -296,9 +296,12 @@ impl MultiRaft {
         if replica.apply_to <= replica.applied.index || replica.work.fetching.is_some() {
             return;
         }
-        let mut has_written = false;
+        let (mut has_written, mut prefetched) = (false, replica.applied.index);
         let members_before = replica.descriptor.epoch.membership;
         while replica.applied.index < replica.apply_to && replica.takes_part() {
+            if replica.applied.index == prefetched {
+                prefetched = replica.raft.prefetch_commands(prefetched + 1, replica.apply_to);
+            }
             let entry = replica.next_entry();
             let (mark, kind, size) = (entry.mark, entry.kind, entry.size());
             if let Some(why) = replica.obstacle(entry) {
