@@ -144,6 +144,10 @@ fn opening_a_tiny_table_reads_nothing_for_its_outline() {
 #[test]
 fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     const END: u64 = 20_000;
+    let program = std::fs::File::open(std::env::current_exe().unwrap()).unwrap();
+    if let Err(error) = crate::sys::is_in_page_cache(&program, 0, 1) {
+        return eprintln!("skipped: the kernel can't be asked what its page cache has: {error}");
+    }
     // Beside the program, because the directory for temporary files may have no disk.
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let tree = Tree::create(&dir.path().join("tree"), &resources(32 << 10)).unwrap();

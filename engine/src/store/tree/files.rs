@@ -8,7 +8,7 @@
 //! as expensive again, so a thread leaves it out during a streak of hits in quick succession.
 //!
 //! Some file systems refuse `RWF_NOWAIT`. tmpfs has no disk, and is read plainly. On the others, whatever the block
-//! cache lacks counts as a miss.
+//! cache lacks counts as a miss. So it does where the kernel can't be asked.
 //!
 //! The kernel is told not to read ahead, because a get needs one block. A scan asks for more by itself.
 
@@ -119,8 +119,7 @@ impl Files {
 fn read_cached(file: &File, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
     let (now, (hits, last_hit)) = (clock::now(), STREAK.take());
     let is_expected = hits >= STREAK_MIN && now.saturating_sub(last_hit) < QUICK_SUCCESSION_NS;
-    // If the kernel can't be asked, the read itself tells.
-    if !is_expected && sys::is_in_page_cache(file, offset, len as u64).is_ok_and(|is_in| !is_in) {
+    if !is_expected && !sys::is_in_page_cache(file, offset, len as u64).is_ok_and(|is_in| is_in) {
         return Err(Errno::AGAIN);
     }
     let mut bytes = vec![0; len];
