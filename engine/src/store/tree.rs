@@ -27,6 +27,7 @@ mod files;
 mod halves;
 mod lookup;
 mod outline;
+mod page_cache;
 
 pub(super) use files::Reach;
 pub(super) use halves::Kept;

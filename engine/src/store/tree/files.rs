@@ -1,45 +1,25 @@
 //! The files of a node's tables: they are opened, read and removed here.
 //!
-//! A read that must not wait ([`Reach::Memory`]) still takes what the page cache has. It opens a file only if the
-//! kernel knows its name (`RESOLVE_CACHED`), and reads with `RWF_NOWAIT`. That costs as much as a plain read.
-//!
-//! On newer kernels such a read starts the disk when it fails. That takes five times as long as asking, and it waits if
-//! the disk's queue is full. So a thread first asks whether the pages are there (`cachestat`). Asking makes a hit half
-//! as expensive again, so a thread leaves it out during a streak of hits in quick succession.
-//!
-//! Some file systems refuse `RWF_NOWAIT`. tmpfs has no disk, and is read plainly. On the others, whatever the block
-//! cache lacks counts as a miss. So it does where the kernel can't be asked.
+//! A read that must not wait ([`Reach::Memory`]) still takes what the page cache has (`page_cache.rs`). It opens a file
+//! only if the kernel knows its name (`RESOLVE_CACHED`).
 //!
 //! The kernel is told not to read ahead, because a get needs one block. A scan asks for more by itself.
 
+use super::page_cache::PageCache;
 use crate::clock;
 use crate::pool::{Pool, Priority};
-use crate::sys;
-use floe_raft::Nanos;
 use lsm_tree::table::{Block, BlockHandle};
 use lsm_tree::{CompressionType, DescriptorTable, GlobalTableId};
-use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, fstatfs, openat2};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
-use std::cell::Cell;
+use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A longer block takes longer to copy and check than to hand to a reader.
 const QUICK_BYTES_MAX: u32 = 256 << 10;
-/// After this many hits in a row, a thread expects the next read to hit as well.
-const STREAK_MIN: u32 = 1024;
-/// A read that comes later than this after the last one asks first, even during a streak.
-const QUICK_SUCCESSION_NS: Nanos = 500_000;
-
-thread_local! {
-    /// This thread's hits of the page cache in a row, and the time of the last one.
-    static STREAK: Cell<(u32, Nanos)> = const { Cell::new((0, 0)) };
-}
 
 /// How far a read may go for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,11 +35,7 @@ pub(in crate::store) struct Files {
     pub(super) open: Arc<DescriptorTable>,
     /// Lets go of tables that a merge has replaced. Removing a long file takes tens of milliseconds.
     pub(in crate::store) remover: Arc<Pool>,
-    is_on_tmpfs: AtomicBool,
-}
-
-fn would_wait() -> io::Error {
-    io::ErrorKind::WouldBlock.into()
+    page_cache: PageCache,
 }
 
 impl Files {
@@ -67,7 +43,7 @@ impl Files {
         Arc::new(Self {
             open: Arc::new(DescriptorTable::new(open_max)),
             remover: Pool::new("floe-remove", 1, Priority::Normal),
-            is_on_tmpfs: AtomicBool::new(false),
+            page_cache: PageCache::default(),
         })
     }
 
@@ -98,36 +74,19 @@ impl Files {
         compression: CompressionType,
         reach: Reach,
     ) -> lsm_tree::Result<Block> {
-        if reach == Reach::Memory && place.size() > QUICK_BYTES_MAX {
-            return Err(would_wait().into());
-        }
-        if reach == Reach::Disk || self.is_on_tmpfs.load(Ordering::Relaxed) {
-            return Block::from_file(file, place, compression);
-        }
-        match read_cached(file, *place.offset(), place.size() as usize) {
-            Ok(bytes) => Block::from_reader(&mut &bytes[..], compression),
-            Err(Errno::OPNOTSUPP) if fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC) => {
-                self.is_on_tmpfs.store(true, Ordering::Relaxed);
-                Block::from_file(file, place, compression)
-            }
-            Err(_) => Err(would_wait().into()),
+        let (cache, offset, len) = (&self.page_cache, *place.offset(), place.size() as usize);
+        let cached = match reach {
+            _ if place.size() > QUICK_BYTES_MAX => None,
+            Reach::Memory => cache.read(clock::now(), file, offset, len),
+            Reach::Disk if cache.wants_tries() => cache.try_read(clock::now(), file, offset, len),
+            Reach::Disk => None,
+        };
+        match (cached, reach) {
+            (Some(bytes), _) => Block::from_reader(&mut &bytes[..], compression),
+            (None, Reach::Memory) => Err(io::Error::from(io::ErrorKind::WouldBlock).into()),
+            (None, Reach::Disk) => Block::from_file(file, place, compression),
         }
     }
-}
-
-/// Bytes of a file, if the page cache has all of them.
-fn read_cached(file: &File, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
-    let (now, (hits, last_hit)) = (clock::now(), STREAK.take());
-    let is_expected = hits >= STREAK_MIN && now.saturating_sub(last_hit) < QUICK_SUCCESSION_NS;
-    if !is_expected && !sys::is_in_page_cache(file, offset, len as u64).is_ok_and(|is_in| is_in) {
-        return Err(Errno::AGAIN);
-    }
-    let mut bytes = vec![0; len];
-    if preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT)? < len {
-        return Err(Errno::AGAIN);
-    }
-    STREAK.set((hits.saturating_add(1), now));
-    Ok(bytes)
 }
 
 /// Has the kernel begin to read these bytes of a file.
