@@ -21,8 +21,8 @@ use std::time::Duration;
 
 /// Bytes of zeros for each byte that the log writes.
 const LEAD: u64 = 3;
-/// The smallest piece.
-const PIECE_MIN: u64 = 64 << 10;
+/// The smallest piece. With 64 KiB, every second write of a lone caller met a piece on one of its three nodes.
+const PIECE_MIN: u64 = 256 << 10;
 /// A piece is worth at least this many of the log's writes. Each piece costs a system call and an interrupt.
 const PIECE_WRITES: u64 = 8;
 /// The largest piece. Pieces grow when the filling falls behind.
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn pieces_grow_with_the_writes_of_the_log() {
-        let (mut pace, write) = (Pace::new(1), 32 << 10);
+        let (mut pace, write) = (Pace::new(1), 64 << 10);
         let pieces = (1..=64).filter_map(|writes| pace.next(1 + writes * write, write));
         assert_eq!(Vec::from_iter(pieces), [PIECE_WRITES * write; 24]);
     }
