@@ -31,6 +31,8 @@ const START_SECONDS: f64 = 4.0;
 const KEYS_PER_SECOND: f64 = 25_000.0;
 /// How often `cold-get` drops the files from the page cache. Dropped only once, they would be back within seconds.
 const DROP_EVERY: Duration = Duration::from_millis(100);
+/// How often it looks for new files. Doing so for each drop took 6 % of the phase's processor time.
+const LIST_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs the benchmark. Returns false if anything was lost or wrong, or a phase got nothing done.
 pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
@@ -123,12 +125,17 @@ fn phase(
     let dirs = testbed.places.dirs().to_vec();
     let mut sampler =
         options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
-    let mut next_drop = Duration::ZERO;
+    let (mut tables, mut next_listing, mut next_drop) = (Vec::new(), Duration::ZERO, Duration::ZERO);
     let mut keep_cold = |elapsed| {
-        if workload == Workload::ColdGet && elapsed >= next_drop {
-            dirs.iter().for_each(|dir| usage::drop_from_page_cache(dir));
-            next_drop = elapsed + DROP_EVERY;
+        if workload != Workload::ColdGet || elapsed < next_drop {
+            return;
         }
+        if elapsed >= next_listing {
+            tables = dirs.iter().flat_map(|dir| usage::table_files(dir)).collect();
+            next_listing = elapsed + LIST_EVERY;
+        }
+        tables.iter().for_each(|table| usage::drop_from_page_cache(table));
+        next_drop = elapsed + DROP_EVERY;
     };
     keep_cold(Duration::ZERO);
     let outcome = testbed.measure_with(&workload.to_string(), &plan, |elapsed, steps| {

@@ -3,7 +3,7 @@
 
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -67,15 +67,21 @@ pub fn disk_bytes_of_thread() -> u64 {
     proc_number("thread-self/io", "read_bytes:")
 }
 
-/// Drops the synced pages of all files below `dir` from the page cache. Files that vanish meanwhile are left out.
-pub fn drop_from_page_cache(dir: &Path) {
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            drop_from_page_cache(&entry.path());
-        } else if let Ok(file) = std::fs::File::open(entry.path()) {
-            // SAFETY: takes numbers only, and the file is open. A failure shows in `disk_bytes`.
-            unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-        }
+/// The files of all tables below `dir`.
+pub fn table_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    if dir.ends_with("tables") {
+        return entries.map(|entry| entry.path()).collect();
+    }
+    let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    dirs.flat_map(|entry| table_files(&entry.path())).collect()
+}
+
+/// Drops a file's synced pages from the page cache, unless the file is gone.
+pub fn drop_from_page_cache(path: &Path) {
+    if let Ok(file) = std::fs::File::open(path) {
+        // SAFETY: takes numbers only, and the file is open. A failure shows in `disk_bytes`.
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     }
 }
 
