@@ -84,6 +84,8 @@ fn no_future_reads_the_disk_on_the_thread_that_polls_it() {
         read();
         client.scan_blocking(ScanOptions::default()).unwrap();
         evict(&dir.path().join("store"));
+        // For half a millisecond after a streak of hits, a node expects another hit.
+        thread::sleep(Duration::from_millis(1));
         let before = read_bytes();
         read();
         read_bytes() - before
