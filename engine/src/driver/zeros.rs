@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// Bytes of zeros for each byte that the log writes.
 const LEAD: u64 = 3;
-/// The smallest piece. With 64 KiB, every second write of a lone caller met a piece on one of its three nodes.
+/// The smallest piece. It lasts for 21 of the log's smallest writes, so most puts of a lone caller meet no piece.
 const PIECE_MIN: u64 = 256 << 10;
 /// A piece is worth at least this many of the log's writes. Each piece costs a system call and an interrupt.
 const PIECE_WRITES: u64 = 8;
