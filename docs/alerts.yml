@@ -39,6 +39,10 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} has begun elections in every one of five minutes: leaders aren't heard in time"
+      - alert: FloeKeyStaysLocked
+        expr: floe_oldest_lock_age_seconds > 30
+        annotations:
+          summary: "A key on {{ $labels.instance }} stays locked; `floe status` names the shard that it waits for"
       - alert: FloeUnderReplicated
         expr: floe_cluster_under_replicated_shards > 0
         for: 30m

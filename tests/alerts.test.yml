@@ -12,6 +12,7 @@ tests:
       - { series: 'floe_shards_without_leader{job="db", instance="a"}', values: 0x160 }
       - { series: 'floe_replicas_standing{job="db", instance="a"}', values: 0x160 }
       - { series: 'floe_disk_full{job="db", instance="a"}', values: 0x160 }
+      - { series: 'floe_oldest_lock_age_seconds{job="db", instance="a"}', values: 1x160 }
       - { series: 'floe_elections_total{job="db", instance="a"}', values: 0+1x160 }
       - { series: 'floe_hand_overs_total{job="db", instance="a"}', values: 0+1x160 }
       - { series: 'floe_cluster_under_replicated_shards{job="db", instance="a"}', values: 0x160 }
@@ -89,6 +90,7 @@ tests:
       - { series: 'floe_shards_without_leader{job="db", instance="a"}', values: 1x160 }
       - { series: 'floe_replicas_standing{job="db", instance="a"}', values: 1x160 }
       - { series: 'floe_disk_full{job="db", instance="a"}', values: 1x160 }
+      - { series: 'floe_oldest_lock_age_seconds{job="db", instance="a"}', values: 60x160 }
       - { series: 'floe_elections_total{job="db", instance="a"}', values: 0+1x160 }
       - { series: 'floe_hand_overs_total{job="db", instance="a"}', values: 0x160 }
       - { series: 'floe_cluster_under_replicated_shards{job="db", instance="a"}', values: 1x160 }
@@ -104,6 +106,7 @@ tests:
           - { labels: '{alertname="FloeReplicaStanding"}', value: 1 }
           - { labels: '{alertname="FloeDiskFull"}', value: 1 }
           - { labels: '{alertname="FloeLeadersLost"}', value: 1 }
+          - { labels: '{alertname="FloeKeyStaysLocked"}', value: 1 }
           - { labels: '{alertname="FloeUnderReplicated"}', value: 1 }
           - { labels: '{alertname="FloeMetaShardUnheard"}', value: 1 }
           - { labels: '{alertname="FloeCertificateExpires"}', value: 1 }

@@ -7,6 +7,7 @@
 //! cores'.
 
 pub(crate) mod change;
+pub mod checkpoints;
 pub mod client_poller;
 pub(crate) mod completions;
 pub(crate) mod dispatch;
@@ -22,6 +23,8 @@ pub mod routed_request;
 pub mod routing_table;
 pub(crate) mod session;
 pub mod slot;
+pub mod task;
+pub mod transaction;
 pub mod writes;
 
 #[cfg(test)]
@@ -30,15 +33,17 @@ mod tests;
 use self::mailbox::{Mailbox, Post, Slot};
 use self::read_cell::ReadCells;
 use self::readers::Readers;
+use self::transaction::service::Service;
 use crate::clock;
 use crate::config::DriverKind;
+use crate::control::transaction::{Failure, TransactionRequest, TransactionResult};
 use crate::control::{ControlError, MetaResult};
 use crate::error::NODE_STOPPED;
 use crate::meta::{ClusterState, MemberState, MetaRequest};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
 use floe_shard::{NodeId, ShardId};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// What callers' threads reach of a node.
 pub(crate) struct NodeAccess {
@@ -50,6 +55,8 @@ pub(crate) struct NodeAccess {
     pub node: NodeId,
     /// `None` in tests of a client.
     pub cluster_state: Option<Arc<ClusterState>>,
+    /// Is set when the node has booted.
+    pub transactions: OnceLock<Arc<Service>>,
 }
 
 impl dispatch::RequestSink for NodeAccess {
@@ -67,6 +74,13 @@ impl dispatch::RequestSink for NodeAccess {
             return slot.answer(Err(ControlError::Unavailable(NODE_STOPPED.into())));
         }
         mailbox.ask(request, deadline, deadline, slot);
+    }
+
+    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
+        match self.transactions.get().filter(|_| !self.mailbox_of(request.shard()).is_closed()) {
+            Some(service) => service.serve(request, deadline, slot),
+            None => slot.answer(Err(Failure::Unavailable(NODE_STOPPED.into()))),
+        }
     }
 }
 

@@ -1,9 +1,11 @@
 //! [`Error`]: the one type into which all public errors convert. It is apart from `error.rs`, because it names errors
 //! of the client and of offline tools, which themselves use `error.rs`.
 
+use crate::backup::BackupError;
 use crate::client::remote::ConnectError;
 use crate::error::{
-    ClusterError, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransferError, WriteError,
+    ClusterError, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransactError, TransferError,
+    WriteError,
 };
 use crate::offline::OfflineError;
 use crate::tls::TlsError;
@@ -65,6 +67,12 @@ pub enum Error {
     /// Bytes are not a shard's descriptor.
     #[error(transparent)]
     Descriptor(#[from] BadDescriptor),
+    /// A transaction is not known to have committed.
+    #[error(transparent)]
+    Transact(#[from] TransactError),
+    /// A backup or a restore has failed.
+    #[error(transparent)]
+    Backup(#[from] BackupError),
 }
 
 impl Error {
@@ -81,6 +89,8 @@ impl Error {
             Self::DeleteRange(error) => error.is_retryable(),
             Self::Transfer(error) => error.is_retryable(),
             Self::Cluster(error) => error.is_retryable(),
+            Self::Transact(error) => error.is_retryable(),
+            Self::Backup(error) => error.is_retryable(),
             Self::ConditionFailed(_)
             | Self::Config(_)
             | Self::Invalid(_)
@@ -95,6 +105,9 @@ impl Error {
     pub fn is_surely_not_done(&self) -> bool {
         match self {
             Self::Write(error) => error.is_surely_not_done(),
+            Self::Transact(error) => error.is_surely_not_done(),
+            // A restore may have written some rows.
+            Self::Backup(_) => false,
             Self::DeleteRange(error) => error.is_surely_not_done(),
             // A transfer that ends as unavailable may have moved the leadership to a third node.
             Self::Transfer(error) => {

@@ -12,6 +12,7 @@
 //! Every call has a deadline, which the core or the readers enforce. Dropping a future abandons the wait, not the
 //! command.
 
+pub mod across;
 mod admin;
 mod bounds;
 mod call;
@@ -24,6 +25,8 @@ mod ranges;
 pub mod remote;
 mod rows;
 pub mod scan;
+mod snapshot;
+mod transaction;
 
 pub use self::admin::Admin;
 pub(crate) use self::admin::LocalNode;
@@ -34,6 +37,8 @@ pub use self::execute::Executed;
 use self::remote::{ConnectError, Connector, Remote};
 pub use self::rows::{Scan, ScanIter, ScanStream};
 use self::scan::{Collected, Pages, ScanOptions};
+pub use self::snapshot::Snapshot;
+pub use self::transaction::Transaction;
 use crate::access::NodeAccess;
 use crate::access::dispatch::{self, RequestSink};
 use crate::access::mailbox::{Slot, Wait};
@@ -176,7 +181,7 @@ impl Client {
     ///
     /// A failed condition is an outcome and no error. Call [`WriteOutcome::written`], so that `?` doesn't drop it.
     ///
-    /// A split may part keys that were together: see [`WriteError::SpansShards`], and [`Admin::pin`].
+    /// A split may part keys that were together. [`Client::write_across`] takes any keys; see also [`Admin::pin`].
     pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
         Call::new(self.start_batch(batch), decide_write)
     }

@@ -46,6 +46,7 @@ mod wire;
 pub(crate) use archive::{decode_archive, encode_archive};
 pub(crate) use decode::client::{ClientBatch, ClientMessage, decode_client_batch};
 pub use decode::decode;
+pub(crate) use decode::{busy_reason, unknown_reason};
 pub(crate) use encode::Encoder;
 pub use encode::encode;
 pub(crate) use gather::Gather;

@@ -21,9 +21,17 @@ pub use value::Unit;
 
 use crate::boot_record::Founding;
 use floe_raft::ConfigError;
-use floe_shard::NodeId;
+use floe_shard::{MEMORY_KIND, NodeId};
 use std::path::PathBuf;
 use std::time::Duration;
+
+/// The durable store's `StateMachine::kind_name`.
+pub(crate) const LSM_KIND: &str = "floe/lsm";
+
+/// Whether a kind of state machine is one of Floe's own stores.
+pub(crate) fn is_built_in(kind: &str) -> bool {
+    [MEMORY_KIND, LSM_KIND].contains(&kind)
+}
 
 /// One node of a cluster and where it listens.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,8 +8,10 @@
 
 pub mod legacy;
 pub(crate) mod listing;
+pub mod transaction;
 
 use self::listing::{Listing, Lookup};
+use self::transaction::{LockedKey, TransactionMessage};
 use crate::boot_record::Stage;
 use crate::codec::{self, CodecError, FrameKind};
 use crate::config::DriverKind;
@@ -40,6 +42,8 @@ pub enum ControlRequest {
     Founding,
     /// Between cores: which descriptors has the node's routing table learned, after the first so many?
     Ranges(u64),
+    /// Which keys stay locked in the shards that the node leads?
+    LockedKeys,
 }
 
 /// The reply to the [`ControlRequest`] of the same name.
@@ -60,6 +64,8 @@ pub enum ControlReply {
     Founding(Stage, Option<u64>),
     /// How many descriptors the asker has been told by now, and the new ones, encoded.
     Ranges(u64, Vec<Vec<u8>>),
+    /// Some of them, if there are many.
+    LockedKeys(Vec<LockedKey>),
 }
 
 /// Why a [`ControlRequest`] has no reply.
@@ -133,6 +139,8 @@ pub enum ControlMessage {
     Listing(Listing),
     /// The sender stops. It has answered every request that it took; all others, and all that come later, are refused.
     Farewell,
+    /// Requests and replies of transactions and snapshots.
+    Transactions(Vec<TransactionMessage>),
 }
 
 impl ControlMessage {

@@ -1,12 +1,14 @@
 //! A node: opens its directory, runs its cores, hands out clients.
 
 mod builder;
+mod checkpoint_files;
 mod entry;
 mod notes;
 mod parts;
 mod registry_watcher;
 
 pub use self::builder::EngineBuilder;
+use self::checkpoint_files::CheckpointFiles;
 use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
 use crate::access::NodeAccess;
@@ -52,6 +54,7 @@ pub struct Engine {
     shared: Arc<NodeAccess>,
     mailboxes: Vec<Arc<Mailbox>>,
     metrics: Vec<Arc<CoreMetrics>>,
+    checkpoints: Arc<CheckpointFiles>,
     report: StartReport,
     bound: Option<SocketAddr>,
     local: Arc<LocalNode>,
@@ -170,16 +173,17 @@ impl Engine {
             .collect::<Result<_, _>>()?;
         drop(events);
         let shared = parts.access(config, driver);
-        let Parts { mailboxes, metrics, identity, stores, entry, .. } = parts;
-        let local = Arc::new(LocalNode { tuner, keyring: entry.keyring });
+
+        let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
         let client = Client::embedded(shared.clone(), &local, config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
         let mut engine = Self {
             client,
             shared,
-            mailboxes,
-            metrics,
+            mailboxes: parts.mailboxes.clone(),
+            metrics: parts.metrics.clone(),
+            checkpoints: parts.checkpoints.clone(),
             report: StartReport::default(),
             bound: None,
             local,
@@ -196,7 +200,8 @@ impl Engine {
         if let Some(janitor) = engine.janitor.get_mut() {
             janitor.remove_strays();
         }
-        engine.connect(config, listener, &identity, stores)?;
+        parts.start_transactions(&engine.shared, &engine.report);
+        engine.connect(config, listener, &parts.identity, parts.stores)?;
         Ok(engine)
     }
 
@@ -436,6 +441,7 @@ impl Engine {
             gateway.close();
         }
         self.shared.readers.close();
+        self.checkpoints.close();
         drop(janitor);
         running.registry_watcher = None;
         running.lock = None;

@@ -179,6 +179,80 @@ impl WriteOutcome {
     }
 }
 
+/// The outcome of a batch across shards. Its keys get different versions, so it has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "a condition may have failed"]
+pub enum CommitOutcome {
+    /// All of the batch is applied.
+    Committed,
+    /// Nothing was changed.
+    ConditionFailed {
+        /// One of the conditions that didn't hold, counted from 0. Additions are numbered on behind them.
+        condition: u32,
+    },
+}
+
+impl CommitOutcome {
+    /// Turns a failed condition into an error.
+    ///
+    /// # Errors
+    /// A condition didn't hold, so nothing was changed.
+    pub fn committed(self) -> Result<(), ConditionFailed> {
+        match self {
+            Self::Committed => Ok(()),
+            Self::ConditionFailed { condition } => Err(ConditionFailed { condition }),
+        }
+    }
+}
+
+/// Why a transaction is not known to have committed. Only a [`WriteError::OutcomeUnknown`] leaves that open.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TransactError {
+    /// Something that it has read has changed, or that shard has split or changed its leader. Begin again.
+    #[error("conflict: something that the transaction has read has changed; run it again")]
+    Conflict,
+    /// It breaks the limit that the text names.
+    #[error("too large: {0}")]
+    TooLarge(String),
+    /// It adds to this key, whose value is no whole number in decimal. Or the sum overflows 64 bits.
+    #[error("key \"{}\" holds no whole number in decimal, or the sum overflows", crate::key_text::escape(.0))]
+    NotACounter(bytes::Bytes),
+    /// A read has failed.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// A write is invalid, or the commit has failed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+impl TransactError {
+    /// Whether the same transaction may succeed later, and surely hasn't committed.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Conflict => true,
+            Self::TooLarge(_) | Self::NotACounter(_) => false,
+            Self::Read(error) => error.is_retryable(),
+            Self::Write(error) => error.is_retryable(),
+        }
+    }
+
+    /// Whether the transaction surely hasn't committed.
+    pub fn is_surely_not_done(&self) -> bool {
+        !matches!(self, Self::Write(error) if !error.is_surely_not_done())
+    }
+
+    pub(crate) fn of_limit(limit: CommandError) -> Self {
+        match limit {
+            CommandError::TransactionTooLarge(_)
+            | CommandError::TooManyAdditions(_)
+            | CommandError::TooManyRangeDeletes(_) => Self::TooLarge(limit.to_string()),
+            _ => Self::Write(limit.into()),
+        }
+    }
+}
+
 /// A condition of a write didn't hold, so nothing was changed. Read again, and build a new batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("condition {condition} didn't hold, so nothing was written")]
@@ -195,8 +269,12 @@ pub enum WriteError {
     /// Surely not done: the command breaks a limit.
     #[error("invalid write: {0}")]
     Invalid(#[from] CommandError),
-    /// Surely not done: the keys belong to several shards; split the batch at the boundary.
-    #[error("the batch spans shards: split it at key \"{}\"", crate::key_text::escape(boundary))]
+    /// Surely not done: the keys belong to several shards; [`Client::write_across`](crate::Client::write_across) takes
+    /// such a batch.
+    #[error(
+        "the batch spans shards: split it at key \"{}\", or keep it atomic with `write_across` or `transact`",
+        crate::key_text::escape(boundary)
+    )]
     SpansShards {
         /// First key of the second shard.
         boundary: bytes::Bytes,

@@ -2,7 +2,6 @@
 //! bytes.
 
 use floe_shard::KEY_BYTES_MAX;
-use std::fmt::Write;
 
 /// Writes bytes as text. Tabs, line ends, backslashes, control characters and invalid UTF-8 become escapes.
 pub fn escape(bytes: &[u8]) -> String {
@@ -25,9 +24,18 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
+/// A row as a line of an export or a backup, its end included.
+pub(crate) fn tsv_line(key: &[u8], value: &[u8]) -> String {
+    // At a file's beginning, this character would be dropped as a byte-order mark.
+    match key.strip_prefix("\u{feff}".as_bytes()) {
+        Some(rest) => format!("\\xef\\xbb\\xbf{}\t{}\n", escape(rest), escape(value)),
+        None => format!("{}\t{}\n", escape(key), escape(value)),
+    }
+}
+
 fn escape_byte(out: &mut String, byte: u8) {
-    // Writing to a String can't fail.
-    let _ = write!(out, "\\x{byte:02x}");
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    out.extend(['\\', 'x', digit(byte >> 4), digit(byte & 15)]);
 }
 
 /// The inverse of [`escape`].

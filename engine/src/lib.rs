@@ -24,6 +24,7 @@
 //! | reach a cluster in other processes | [`Client::connect`], [`Client::connect_with`] |
 //! | read | [`Client::get`], [`Client::get_many`], [`Client::scan_range`] |
 //! | write | [`Client::put`], [`WriteBatch`], [`Client::delete_range`], [`Client::exactly_once`] |
+//! | work across shards | [`Client::transact`], [`Client::write_across`], [`Client::snapshot`], [`backup`] |
 //! | handle errors and retry | [`Error`], [`Error::is_retryable`] |
 //! | drain, move, split, pin and tune | [`Admin`] |
 //! | test against a cluster | `floe::testing`, with the cargo feature `testing` |
@@ -53,6 +54,7 @@
 #[doc(hidden)]
 pub mod access;
 mod any_error;
+pub mod backup;
 #[doc(hidden)]
 pub mod boot_record;
 #[cfg(feature = "cli")]
@@ -109,16 +111,19 @@ pub use any_error::Error;
 pub use cli::config_file;
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
-pub use client::{Admin, Call, Client, Executed, KeyBounds, Receipt, Scan, ScanIter, ScanStream};
+pub use client::{
+    Admin, Call, Client, Executed, KeyBounds, Receipt, Scan, ScanIter, ScanStream, Snapshot, Transaction,
+};
 pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use config::{
     Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,
 };
+pub use control::transaction::LockedKey;
 pub use control::{Notice, SettingSource, SettingStatus};
 pub use engine::{Engine, EngineBuilder};
 pub use error::{
-    ClusterError, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransferError, WriteError,
-    WriteOutcome,
+    ClusterError, CommitOutcome, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransactError,
+    TransferError, WriteError, WriteOutcome,
 };
 pub use meta::{
     Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, Policy, RangePin,
@@ -140,6 +145,7 @@ pub use floe_shard::request::{
     ViewId,
 };
 pub use floe_shard::state_machine;
+pub use floe_shard::transaction::TRANSACTION_BYTES_MAX;
 pub use floe_shard::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, BadDescriptor, CommandError, Data, DumpHead, Epoch, KEY_BYTES_MAX,
     NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch,

@@ -14,7 +14,8 @@
 //! kind. Until then, a snapshot that can't be restored shows which kind wrote it ([`unreadable`]).
 
 use crate::codec::checksum;
-use crate::store::{CHECKPOINT_MAGIC, LSM_KIND, LSM_SNAPSHOT_MAGIC};
+use crate::config::{LSM_KIND, is_built_in};
+use crate::store::{CHECKPOINT_MAGIC, LSM_SNAPSHOT_MAGIC};
 use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -112,11 +113,6 @@ pub(crate) fn unreadable(body: &[u8], is: &str) -> Option<String> {
                 .into(),
         ),
     }
-}
-
-/// Whether the kind is one of Floe's own stores.
-pub(crate) fn is_built_in(kind: &str) -> bool {
-    [MEMORY_KIND, LSM_KIND].contains(&kind)
 }
 
 /// The message for a machine of the kind `is` on a directory of the kind `was`, with what to do.

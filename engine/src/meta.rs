@@ -58,5 +58,5 @@ pub use meta_request::{Change, MetaRequest, NodeInfo, Reply, Report, ShardReport
 pub(crate) use meta_request::{pack, pack_behind, unpack, unpack_behind};
 pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
-pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry};
+pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry, Transactions};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};

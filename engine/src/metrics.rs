@@ -1,6 +1,7 @@
 //! The figures that a core counts. Only the core writes them, and any thread may read them. No decision uses them.
 
 use crate::control::Notice;
+use crate::control::transaction::LockedKey;
 use floe_shard::{NodeId, ShardId};
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
@@ -14,8 +15,18 @@ macro_rules! is_gauge {
     (counter) => {
         false
     };
-    (gauge) => {
+    ($gauge:ident) => {
         true
+    };
+}
+
+/// A node's number from those of two cores. `highest` is a gauge that isn't added up.
+macro_rules! combined {
+    (highest, $one:expr, $other:expr) => {
+        $one.max($other)
+    };
+    ($kind:ident, $one:expr, $other:expr) => {
+        $one.wrapping_add($other)
     };
 }
 
@@ -49,6 +60,8 @@ macro_rules! numbers {
             $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
             /// Rises with every change of [`CoreMetrics::leaders`].
             pub leader_changes: AtomicU64,
+            /// Keys that stay locked in the shards that the core leads.
+            pub(crate) locked_keys: Mutex<Vec<LockedKey>>,
         }
 
         totals! { $($(#[doc = $doc])* $kind $name,)* $($(#[doc = $added_doc])* $added_kind $added,)* }
@@ -105,7 +118,7 @@ macro_rules! totals {
                     turn_lengths: Vec::new(),
                 };
                 for core in cores {
-                    $(sum.$name += core.$name.load(Ordering::Relaxed);)*
+                    $(sum.$name = combined!($kind, sum.$name, core.$name.load(Ordering::Relaxed));)*
                     core.request_latency.add_to(&mut sum.request_latency);
                     core.wal_write_latency.add_to(&mut sum.wal_write_latency);
                     sum.turn_lengths.push(core.turn_lengths.read());
@@ -200,6 +213,18 @@ numbers! {
         gauge groups_settling,
         /// Bytes in memory of the results that shards keep of exactly-once writes.
         gauge session_bytes,
+        /// Transactions and batches across shards that this node has committed as their coordinator.
+        counter transaction_commits,
+        /// Commits whose conditions failed, and reads of transactions that found an earlier read changed.
+        counter transaction_conflicts,
+        /// Parts of transactions that hold locks in the shards that are led here.
+        gauge prepared_parts,
+        /// The age of the oldest of these parts, in steps of about 100 ms.
+        highest oldest_lock_age_milliseconds,
+        /// Bytes of prepared parts and commit records, in all replicas.
+        gauge lock_table_bytes,
+        /// Requests that wait for a lock, or for a snapshot's pause.
+        gauge requests_blocked,
     }
 }
 

@@ -13,11 +13,13 @@ pub use crate::codec::OutFrame;
 use crate::codec::{CodecError, FrameKind};
 use crate::config::core_tuning::CoreTuning;
 use crate::control::MetaResult;
+use crate::control::transaction::{TransactionRequest, TransactionResult};
 use crate::meta::MetaRequest;
 use crate::seam::disk::{DiskCalls, DiskResult, OpId};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, Refusal, Request, RequestId};
+use floe_shard::transaction::{Checkpoint, Recovery};
 use floe_shard::{CoreAddr, Half, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::fmt;
@@ -48,6 +50,17 @@ pub enum Input {
         park_until: Nanos,
         /// What is asked.
         request: Arc<MetaRequest>,
+    },
+    /// A transaction or a snapshot asks a leader or a node. What comes of it comes as `Effects::results` with this id.
+    Transaction {
+        /// The driver's number for it; never reused while unanswered.
+        id: RequestId,
+        /// When the caller stops waiting.
+        deadline: Nanos,
+        /// Until when the request may wait here for a leader to be known.
+        park_until: Nanos,
+        /// What is asked.
+        request: Arc<TransactionRequest>,
     },
     /// A connection to a core of another node is up, hellos exchanged and accepted.
     PeerUp {
@@ -184,12 +197,26 @@ pub struct Effects {
     pub misrouted: Vec<(RequestId, Misrouted)>,
     /// What came of their meta requests.
     pub replies: Vec<(RequestId, MetaResult)>,
+    /// What came of the requests of their transactions and snapshots.
+    pub results: Vec<(RequestId, TransactionResult)>,
+    /// What the node is to do for the core.
+    pub chores: Vec<Chore>,
     /// Messages for other cores of this node.
     pub to_cores: Vec<(u16, CoreMessage)>,
     /// Connections to close.
     pub disconnects: Vec<(CoreAddr, DisconnectReason)>,
     /// What the node must know.
     pub events: Vec<Event>,
+}
+
+/// Work for transactions and backups that reaches beyond one core. The core waits for none of it.
+pub enum Chore {
+    /// For the node's coordinator.
+    Recover(Recovery),
+    /// This backup's checkpoint with this number is to be made durable.
+    SaveCheckpoint(u128, u64, Box<Checkpoint>),
+    /// The files of the checkpoint with this number are to be removed.
+    RemoveCheckpoint(u64),
 }
 
 /// A request that is handed back with its refusal, so that its caller needn't keep a copy for another try.

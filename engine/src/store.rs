@@ -39,7 +39,7 @@ mod view;
 mod tests;
 
 pub(crate) use checkpoint::CHECKPOINT_MAGIC;
-pub(crate) use lsm_store::LSM_KIND;
+
 pub use lsm_store::LsmStore;
 pub(crate) use snapshot_format::LSM_SNAPSHOT_MAGIC;
 pub use stores::{Janitor, Stores};

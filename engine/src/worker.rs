@@ -34,6 +34,7 @@ pub mod snapshots;
 mod splits;
 pub mod start;
 mod stopping;
+mod transactions;
 mod tuning;
 
 use crate::access::read_cell::ReadCells;
@@ -258,6 +259,10 @@ impl Worker {
             }
             (phase, Input::Request { id, .. }) => {
                 effects.answers.push((id, Answer::Refused(Refusal::Unavailable { reason: phase.excuse() })));
+                Ok(())
+            }
+            (phase, Input::Transaction { id, .. }) => {
+                effects.results.push((id, Err(Refusal::Unavailable { reason: phase.excuse() }.into())));
                 Ok(())
             }
             (phase, Input::Meta { id, .. }) => {

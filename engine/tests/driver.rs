@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use floe::{access, clock, codec, config, error, metrics, open_files, seam, tls, transport};
+use floe::{access, clock, codec, config, control, error, metrics, open_files, seam, tls, transport};
 use src::{driver, pool, sys};
 
 #[allow(dead_code, unused_imports, reason = "a test has no use for all of it")]

@@ -345,6 +345,41 @@ pub enum Bug {
     NoLapsePass,
     /// No pass lists leaders when a peer returns or has a new epoch.
     NoSettlePass,
+    // --- transactions
+    /// A plain write is tested against locks only where it is proposed.
+    LocksTestedOnEntry,
+    /// A prepared part locks only what it writes.
+    ReadsNotLocked,
+    /// A `Prepare` whose outcome is unknown counts as a yes.
+    DoubtTakenForYes,
+    /// A coordinator aborts the parts although the `Commit` may have succeeded.
+    AbortAfterDoubt,
+    /// A `Commit` succeeds although `CheckStatus` has overtaken it.
+    WatermarkIgnored,
+    /// A commit record is forgotten although a part may be unresolved.
+    RecordForgottenEarly,
+    /// A batch in doubt is sent again without a probe.
+    SentAgainWithoutProbe,
+    /// A published view shows keys that are locked.
+    ViewIgnoresLocks,
+    /// A follower reads keys that are locked.
+    FollowerIgnoresLocks,
+    /// A write lock drops no optimistic lock.
+    WriteLockKeepsReaders,
+    /// Writes that come while a job reads a page drop no optimistic lock.
+    WritesDuringPageMissed,
+    /// A leader validates without confirming its term.
+    ValidatedByOldLeader,
+    /// A read doesn't validate its own shard, although another one was under way.
+    OwnShardNotValidated,
+    /// A range condition misses rows that were deleted.
+    RangeNotCounted,
+    /// A split child begins with an empty lock table.
+    LocksNotInherited,
+    /// A pause holds no writer back.
+    WritesPassPause,
+    /// A pause takes its view while a write lock lies in its ranges.
+    PauseIgnoresLocks,
 }
 
 impl Bug {
@@ -375,6 +410,22 @@ impl Bug {
         Self::NoCall,
         Self::NoLapsePass,
         Self::NoSettlePass,
+        Self::LocksTestedOnEntry,
+        Self::ReadsNotLocked,
+        Self::DoubtTakenForYes,
+        Self::AbortAfterDoubt,
+        Self::WatermarkIgnored,
+        Self::RecordForgottenEarly,
+        Self::SentAgainWithoutProbe,
+        Self::ViewIgnoresLocks,
+        Self::FollowerIgnoresLocks,
+        Self::WriteLockKeepsReaders,
+        Self::WritesDuringPageMissed,
+        Self::OwnShardNotValidated,
+        Self::RangeNotCounted,
+        Self::LocksNotInherited,
+        Self::WritesPassPause,
+        Self::PauseIgnoresLocks,
     ];
 
     /// All that the simulator hunts.

@@ -8,7 +8,8 @@
 //! encoded once ([`encode`]), copying each key and value once. From then on every replica reads it in place, validated.
 //! `archive` has its layout, `plain` a short way for one put or delete, and `data` what may be a key or a value.
 //!
-//! Version 2 has a longer head for exactly-once writes (`head`), and additions (`batch`).
+//! Version 2 has a longer head for exactly-once writes (`head`), and additions (`batch`). Version 3 has the steps of
+//! a commit across shards (`transaction/step.rs`).
 
 mod archive;
 mod batch;
@@ -17,13 +18,16 @@ mod head;
 mod plain;
 
 pub use archive::{Command, CommandView, Condition, ConditionView, Effect, EffectView};
+#[doc(hidden)]
+pub use batch::number;
 pub use batch::{ADDITIONS_MAX, Batch, Sums, with_batch};
 pub use data::Data;
 pub use head::{CommandHead, Stamp};
 #[doc(hidden)]
 pub use plain::{append_delete, append_put, as_plain};
 
-use bytes::Bytes;
+use crate::transaction::{Change, Check, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX};
+use bytes::{Buf, Bytes};
 use rkyv::api::high::to_bytes_in;
 use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
@@ -66,6 +70,12 @@ pub enum CommandError {
     Malformed,
     /// A batch with more than [`ADDITIONS_MAX`] additions; their number.
     TooManyAdditions(usize),
+    /// A transaction, or a batch across shards, of more than 4 MiB; its size.
+    TransactionTooLarge(usize),
+    /// A transaction, or a batch across shards, with more than 256 range deletes; their number.
+    TooManyRangeDeletes(usize),
+    /// A range delete without an end, in a transaction or in a batch across shards.
+    EndlessRange,
 }
 
 impl fmt::Display for CommandError {
@@ -80,6 +90,13 @@ impl fmt::Display for CommandError {
             Self::TooManyAdditions(count) => {
                 write!(f, "a batch with {count} additions; at most {ADDITIONS_MAX}")
             }
+            Self::TransactionTooLarge(len) => {
+                write!(f, "a transaction of {len} bytes; at most {TRANSACTION_BYTES_MAX}")
+            }
+            Self::TooManyRangeDeletes(count) => {
+                write!(f, "a transaction with {count} range deletes; at most {RANGE_DELETES_MAX}")
+            }
+            Self::EndlessRange => write!(f, "a range delete in a transaction needs an end"),
             Self::Malformed => write!(f, "the bytes are not a command"),
         }
     }
@@ -230,6 +247,26 @@ impl WriteBatch {
     }
 }
 
+#[doc(hidden)]
+impl From<&WriteBatch> for Part {
+    fn from(batch: &WriteBatch) -> Self {
+        let checks = batch.conditions.iter().map(|condition| match condition {
+            OwnedCondition::Equals(key, value) => Check::Equals(key.into(), value.into()),
+            OwnedCondition::Absent(key) => Check::Absent(key.into()),
+            OwnedCondition::Version(key, version) => Check::Version(key.into(), *version),
+        });
+        let changes = batch.effects.iter().zip(0..).map(|(effect, place)| match effect {
+            OwnedEffect::Put(key, amount) if batch.additions.binary_search(&place).is_ok() => {
+                Change::Add(key.into(), (&amount[..]).get_i64_le())
+            }
+            OwnedEffect::Put(key, value) => Change::Put(key.into(), value.into()),
+            OwnedEffect::Delete(key) => Change::Delete(key.into()),
+            OwnedEffect::DeleteRange(start, end) => Change::DeleteRange(start.into(), end.into()),
+        });
+        Self { checks: checks.collect(), changes: changes.collect() }
+    }
+}
+
 impl OwnedCondition {
     fn borrow(&self) -> Condition<'_> {
         match self {
@@ -285,7 +322,11 @@ pub fn encode_delete(range_epoch: u64, key: &[u8]) -> Result<Bytes, CommandError
     Ok(command.into())
 }
 
-fn encode_command(command: &Command<'_>, range_epoch: u64, additions: &[u8]) -> Result<Bytes, CommandError> {
+pub(crate) fn encode_command(
+    command: &Command<'_>,
+    range_epoch: u64,
+    additions: &[u8],
+) -> Result<Bytes, CommandError> {
     let len = checked_len(command)? + additions.len();
     let mut buffer = AlignedVec::<16>::with_capacity(len);
     let head = CommandHead { range_epoch, wants_reply: !additions.is_empty(), stamp: None };
@@ -324,7 +365,7 @@ fn checked_len(command: &Command<'_>) -> Result<usize, CommandError> {
 }
 
 #[inline]
-fn check_key(key: &[u8]) -> Result<usize, CommandError> {
+pub(crate) fn check_key(key: &[u8]) -> Result<usize, CommandError> {
     match key.len() {
         0 => Err(CommandError::EmptyKey),
         len if len > KEY_BYTES_MAX => Err(CommandError::KeyTooLong(len)),
@@ -341,7 +382,7 @@ fn check_pair(key: &[u8], value: &[u8]) -> Result<usize, CommandError> {
 }
 
 /// An empty start is allowed: the first shard begins there.
-fn check_bounds(start: &[u8], end: &[u8]) -> Result<usize, CommandError> {
+pub(crate) fn check_bounds(start: &[u8], end: &[u8]) -> Result<usize, CommandError> {
     for bound in [start, end] {
         if bound.len() > KEY_BYTES_MAX {
             return Err(CommandError::KeyTooLong(bound.len()));

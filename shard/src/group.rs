@@ -24,6 +24,6 @@ mod work;
 pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
 pub(crate) use members::{Asked, AskedChange};
-pub(crate) use reads::PendingRead;
+pub(crate) use reads::{PendingRead, Reading};
 pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OnDurable, Replica, route_in};
 pub(crate) use work::Fetching;

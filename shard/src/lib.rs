@@ -18,8 +18,9 @@
 //! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
 //! | `Placement` | `placement` | tombstones; changes of members, and moves |
 //! | `Sessions` | `sessions` | the memory and the expiry of session tables, for exactly-once writes |
+//! | `Watch` | `transaction` | the memory of locks, and the age of prepared parts and commit records |
 //!
-//! The last five borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
+//! The last six borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
 //! under way for a single replica lies in that `Replica` (`group`), and takes memory only while it lasts.
 //!
 //! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
@@ -87,6 +88,8 @@ mod snapshot;
 mod split;
 mod status;
 mod table;
+#[doc(hidden)]
+pub mod transaction;
 
 pub use command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Batch, COMMAND_HEAD_BYTES, COMMAND_VERSION, Command, CommandError,

@@ -24,6 +24,7 @@ mod stored_key;
 mod tests;
 
 pub use fetched::Fetched;
+pub(crate) use memory_store::mix;
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
 pub use row_tree::RowTree;
 pub use state_machine::{

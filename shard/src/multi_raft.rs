@@ -29,6 +29,7 @@ use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, Snapshots};
 use crate::split::{self, Splits};
 use crate::table::{PREFETCHED_MAX, Table};
+use crate::transaction::Watch;
 use floe_raft::{Nanos, ReplicaId, WriteId};
 use submit::Admission;
 use turn::Turn;
@@ -43,6 +44,7 @@ pub struct MultiRaft {
     splits: Splits,
     placement: Placement,
     sessions: Sessions,
+    transactions: Watch,
     admission: Admission,
     turn: Turn,
 }
@@ -63,6 +65,7 @@ impl MultiRaft {
             splits: Splits::default(),
             placement: Placement::new(me),
             sessions: Sessions::default(),
+            transactions: Watch::default(),
             admission: Admission::default(),
             turn: Turn::new(boot_epoch),
         }
@@ -128,6 +131,7 @@ impl MultiRaft {
         }
         self.leadership.hold_elections(&mut self.table, &mut self.outbox.stats);
         self.sessions.expire(&mut self.table);
+        self.transactions.tick(&mut self.table);
     }
 
     /// An interval has passed. A core that has given up leading does no more than send its heartbeats.
@@ -161,7 +165,11 @@ impl MultiRaft {
         if self.leadership.may_hold_election(self.table.config()) {
             return self.table.now();
         }
-        self.table.deadline().min(self.sessions.deadline()).min(self.leadership.deadline(&self.table))
+        self.table
+            .deadline()
+            .min(self.sessions.deadline())
+            .min(self.transactions.deadline())
+            .min(self.leadership.deadline(&self.table))
     }
 
     /// Takes the time, and returns the newest seen. If the core had no turn for a while, what its peers sent meanwhile
@@ -274,6 +282,10 @@ impl MultiRaft {
                 };
                 outbox.stats.reads += 1;
                 outbox.answer(id, answer);
+            }
+            Waiter::Page(shard, page) => {
+                let slot = table.running(shard).inspect(|&slot| table.enqueue(slot));
+                page.finish(done, slot.map(|slot| &mut table[slot]), outbox);
             }
             Waiter::SplitKey(shard) => self.splits.finder.on_job(shard, token, done, table),
             Waiter::Nobody => {}

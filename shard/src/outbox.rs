@@ -13,6 +13,7 @@ use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
+use crate::transaction::{Event, LeaderReply, PageUnderWay};
 use callers::Callers;
 use floe_raft::ReplicaId;
 use std::collections::BTreeMap;
@@ -26,6 +27,8 @@ pub(crate) enum Waiter {
     Command(ShardId, ReplicaId),
     /// A caller has asked this. `state` is what the job reads, if a scan can go on in it.
     Read { id: RequestId, query: Query, state: Option<StateView> },
+    /// A transaction has asked this shard for a page.
+    Page(ShardId, PageUnderWay),
     /// A replica receives a snapshot, and the job stages a chunk of it.
     Chunk(ShardId, ReplicaId),
     /// The job looks for the key at which this shard should split.
@@ -41,6 +44,11 @@ pub(crate) struct Outbox {
     next: Output,
     jobs: BTreeMap<u64, Waiter>,
     last_job: u64,
+    last_number: u64,
+    /// A request with a reply in here is open until the worker takes that.
+    pub(crate) transaction_events: Vec<Event>,
+    /// Reads and validations that have found their optimistic lock gone.
+    pub(crate) conflicts: u64,
     pub(crate) callers: Callers,
     pub(crate) stats: Stats,
 }
@@ -53,6 +61,21 @@ impl Outbox {
 
     pub(crate) fn answer(&mut self, id: RequestId, answer: Answer) {
         self.callers.answer(id, answer, &mut self.next);
+    }
+
+    pub(crate) fn reply(&mut self, id: RequestId, reply: LeaderReply) {
+        self.transaction_events.push(Event::Reply(id, reply));
+    }
+
+    pub(crate) fn reply_conflict(&mut self, id: RequestId) {
+        self.conflicts += 1;
+        self.reply(id, LeaderReply::Broken);
+    }
+
+    /// A number that this core has never given before.
+    pub(crate) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
     pub(crate) fn save_snapshot(&mut self, save: DumpSave) {
@@ -96,6 +119,7 @@ impl Outbox {
     pub(crate) fn is_empty(&self) -> bool {
         self.sends.is_empty()
             && self.next.answers.is_empty()
+            && self.transaction_events.is_empty()
             && self.next.dump_saves.is_empty()
             && self.next.dump_reads.is_empty()
             && self.next.dump_removes.is_empty()

@@ -365,6 +365,13 @@ pub enum Refusal {
         /// What is missing.
         reason: String,
     },
+    /// A transaction has locked a key, or a snapshot has paused it. No plain call gets to see this.
+    Locked {
+        /// Where a read can wait for the lock, if a follower has refused it.
+        leader: Option<NodeId>,
+    },
+    /// The transaction can't commit any more, because a shard has asked for its fate. No plain call gets to see this.
+    Aborted,
 }
 
 /// Which bound made a request be refused.
@@ -388,7 +395,8 @@ pub enum BusyReason {
     /// Too many scans that take more than a page are under way.
     Views = 7,
     /// Memory for the logs of this core's shards is used up: they are saved as fast as the disk takes them.
-    /// An exactly-once write also gets this when the memory for results is used up, until sessions expire.
+    /// An exactly-once write also gets this when the memory for results is used up, until sessions expire. So
+    /// does a transaction when the memory for locks is.
     LogMemory = 8,
     /// The log takes four times the disk space that it should (`wal.bytes_max`). Shards are saved meanwhile, so that
     /// it can be cut.
@@ -406,7 +414,7 @@ impl fmt::Display for BusyReason {
             Self::MemberChange => "another change of the shard's members is under way",
             Self::WriteBuffer => "the write buffer is full until more of it is in tables",
             Self::Views => "too many scans hold views of the shards' state",
-            Self::LogMemory => "the memory for logs, or for results of exactly-once writes, is full",
+            Self::LogMemory => "the memory for logs, locks or results of exactly-once writes is full",
             Self::LogSpace => "the log takes too much disk space until shards were flushed",
         })
     }

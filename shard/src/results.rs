@@ -4,6 +4,8 @@
 //! The table is a part of a shard's replicated state. Snapshots hold it, and both shards of a split keep all of it. It
 //! has one session for each exactly-once client that writes to the shard.
 //!
+//! The shard's lock table travels in it, so that both are durable with the rows, at one mark.
+//!
 //! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
 //! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is
 //! refused, and beyond 64 KiB the session with the lowest numbers is dropped.
@@ -18,6 +20,7 @@
 //! ```text
 //! before an Expiry:  horizon u64 | sessions                                      nothing if the table is empty
 //! since:             horizon u64 | 20 zeros | bound u32 | 0xFFFFFFFF | sessions  no session has that count
+//! with a lock table: 28 zeros | its length u32 | 0xFFFFFFFE | the lock table | one of the above
 //!
 //! session:  handle u128 | lowest open number u64 | count u32 | since an Expiry: index of its last use u64 | results
 //! result:   number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed
@@ -40,6 +43,7 @@ use floe_raft::{Index, Part, Planted, is_planted};
 use crate::command::Stamp;
 use crate::cursor::Cursor;
 use crate::request::{Answer, REPLY_BYTES_MAX, Refusal};
+use crate::transaction::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 use session::{Noted, Session, Size};
 
 /// Most bytes of the encoded sessions before the first [`Expiry`].
@@ -47,7 +51,10 @@ const UNEXPIRING_BYTES_MAX: usize = 64 << 10;
 /// The highest bound that an [`Expiry`] can set.
 pub(crate) const BOUND_MAX: u32 = 32 << 20;
 /// No encoded table is longer. The last write that was let in may have gone beyond the bound.
-pub(crate) const ENCODED_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX + 1024;
+const SESSIONS_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX + 1024;
+/// The same with a lock table.
+pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + HEAD_BYTES + LOCKS_ENCODED_BYTES_MAX;
+const LOCKS_TAG: [u8; 4] = (u32::MAX - 1).to_le_bytes();
 const HEAD_BYTES: usize = 36;
 
 /// A shard's session table: the results of its exactly-once writes.
@@ -59,11 +66,13 @@ pub struct Results {
     size: Size,
     /// The bound on [`Results::memory_bytes`]; 0 before the first [`Expiry`].
     bound: u32,
+    /// `None` if it is empty.
+    locks: Option<Box<LockTable>>,
 }
 
 impl Part for Results {
     fn empty() -> &'static Self {
-        const { &Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0 } }
+        const { &Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0, locks: None } }
     }
 
     fn is_empty(&self) -> bool {
@@ -72,6 +81,17 @@ impl Part for Results {
 }
 
 impl Results {
+    #[inline]
+    pub(crate) fn locks(&self) -> Option<&LockTable> {
+        self.locks.as_deref()
+    }
+
+    pub(crate) fn change_locks<T>(&mut self, change: impl FnOnce(&mut LockTable) -> T) -> T {
+        let result = change(self.locks.get_or_insert_default());
+        self.locks.take_if(|locks| locks.is_empty());
+        result
+    }
+
     /// The result of an earlier copy of the write.
     pub fn get(&self, stamp: Stamp) -> Option<Answer> {
         self.sessions.get(&stamp.handle)?.get(stamp.number)
@@ -182,7 +202,10 @@ impl Results {
 
     /// A cheap summary, equal on all replicas at one mark; 0 for an empty table.
     pub(crate) fn summary(&self) -> u64 {
-        self.horizon.rotate_left(20) ^ self.size.unexpiring_bytes() as u64 ^ (u64::from(self.bound) << 32)
+        self.horizon.rotate_left(20)
+            ^ self.size.unexpiring_bytes() as u64
+            ^ (u64::from(self.bound) << 32)
+            ^ self.locks().map_or(0, LockTable::summary)
     }
 
     /// The table as bytes.
@@ -191,6 +214,12 @@ impl Results {
             return Bytes::new();
         }
         let mut out = Vec::with_capacity(HEAD_BYTES + self.size.unexpiring_bytes() + 8 * self.sessions.len());
+        if let Some(locks) = self.locks().map(LockTable::encode) {
+            out.put_bytes(0, 28);
+            out.put_u32_le(locks.len() as u32);
+            out.put_slice(&LOCKS_TAG);
+            out.put_slice(&locks);
+        }
         out.put_u64_le(self.horizon);
         if self.expires() {
             out.put_bytes(0, 20);
@@ -209,15 +238,30 @@ impl Results {
         encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&[0xFF; 4])
     }
 
+    /// Whether an encoded table has a lock table.
+    pub(crate) fn has_locks(encoded: &[u8]) -> bool {
+        encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&LOCKS_TAG)
+    }
+
     /// The table that the bytes encode; `None` if they are no table.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        if !Self::has_locks(bytes) {
+            return Self::decode_sessions(bytes);
+        }
+        let mut cursor = Cursor::new(bytes.strip_prefix(&[0; 28])?);
+        let (len, _) = (cursor.len32()?, cursor.u32()?);
+        let locks = LockTable::decode(cursor.take(len)?).filter(|locks| !locks.is_empty())?;
+        Some(Self { locks: Some(Box::new(locks)), ..Self::decode_sessions(cursor.rest())? })
+    }
+
+    fn decode_sessions(bytes: &[u8]) -> Option<Self> {
         let (mut cursor, mut table) = (Cursor::new(bytes), Self::default());
         table.horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
         if Self::is_expiring(bytes) {
             let (zeros, bound, _) = (cursor.array()?, cursor.u32()?, cursor.u32()?);
             table.bound = (zeros == [0; 20] && (1..=BOUND_MAX).contains(&bound)).then_some(bound)?;
         }
-        if bytes.len() > if table.expires() { ENCODED_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX } {
+        if bytes.len() > if table.expires() { SESSIONS_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX } {
             return None;
         }
         while !cursor.is_empty() {

@@ -1,7 +1,7 @@
 //! [`Splits`]: a shard, the *parent*, keeps the keys below some key, and a new shard, the *child*, gets the others.
 //!
 //! ```text
-//! leader:        Prepare ......... own flush is done: Split
+//! leader:        Preflush ........ own flush is done: Split
 //! each replica:     flushes                             applies: sends the child's state to its core
 //! child's core:                                            first snapshot, first record; election; applies an entry
 //! each replica:                                         names no snapshot until .................... Finished
@@ -67,7 +67,7 @@ pub(crate) struct Splits {
     events: Vec<SplitEvent>,
     /// For each child here whose split isn't finished: its parent, and the index of the `Split`.
     awaited: BTreeMap<ShardId, (ShardId, Index)>,
-    /// The replica that has its turn has applied a `Prepare`.
+    /// The replica that has its turn has applied a `Preflush`.
     is_to_flush: bool,
     pub(crate) finder: finder::Finder,
 }

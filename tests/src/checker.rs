@@ -9,6 +9,7 @@ pub mod ranges;
 pub mod recovery;
 pub mod snapshots;
 pub mod totals;
+pub mod transactions;
 pub mod votes;
 
 use std::fmt;

@@ -15,3 +15,8 @@ pub mod proxy;
 pub mod sim;
 
 pub use floe_checker::random;
+
+/// The examples of the manual's page on transactions compile.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/src/transactions.md")]
+struct TransactionsPage;

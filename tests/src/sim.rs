@@ -20,6 +20,7 @@
 //! elastic    nodes that join and leave, and replicas that move
 //! splits     shards that split
 //! routed_requests  calls that follow splits, and exactly-once writes
+//! transactions  coordinators, and clients that work across shards
 //! counter    a state machine of a user's own    tuning     settings that change while nodes run
 //! support    what must hold of leases           trial      one more fault, in an idle cluster
 //! ```
@@ -38,6 +39,7 @@ pub mod coverage;
 pub mod damage;
 pub mod disk;
 mod elastic;
+mod event;
 pub mod fault;
 mod found;
 mod hellos;
@@ -57,6 +59,7 @@ mod splits;
 pub mod support;
 mod theme;
 pub mod trace;
+mod transactions;
 pub mod trial;
 mod tuning;
 mod watch;

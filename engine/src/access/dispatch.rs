@@ -1,16 +1,18 @@
 //! Runs [`RoutedRequest`]s. The thread that brings an answer sends the next copy, so a call goes on whether or not its
 //! caller waits for it. Copies that have to pause are sent by one thread per process, which ends when there are none.
 
-use super::mailbox::Slot;
+use super::mailbox::{Slot, Wait};
 use super::routed_request::{RoutedRequest, RoutingKey};
 use super::routing_table::{Position, RoutingTable};
+use super::transaction::Port;
 use crate::clock;
 use crate::control::MetaResult;
+use crate::control::transaction::{TransactionRequest, TransactionResult};
 use crate::meta::MetaRequest;
 use crate::seam::Misrouted;
 use floe_raft::Nanos;
 use floe_shard::{Answer, Refusal, Request};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -26,6 +28,8 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
     fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
     /// Sends a request to the placement driver. What comes of it goes into the slot.
     fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>);
+    /// Sends a request of a transaction or a snapshot. What comes of it goes into the slot.
+    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>);
     /// Has the routing table learn what a node knows of the ranges at `position`. The slot then gets [`Answer::Done`],
     /// or else a refusal. A request of `bytes` waits for that.
     fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
@@ -99,10 +103,8 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     fn go_on(self, next: Result<Nanos, Answer>) {
         match next {
             Ok(0) => self.send_again(),
-            Ok(pause) => match timers() {
-                Ok(mut timers) => {
-                    timers.due.entry(clock::now() + pause).or_default().push(Box::new(|| self.send_again()))
-                }
+            Ok(pause) => match alarm(clock::now() + pause) {
+                Ok(mut due) => due.push(Box::new(|| self.send_again())),
                 Err(error) => self.give_up(format!("no thread to try again with: {error}")),
             },
             Err(answer) => self.end(answer),
@@ -131,23 +133,82 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     }
 }
 
+/// A sink with this process's clocks, as transactions need it.
+pub(crate) struct SinkPort<S>(pub(crate) Arc<S>);
+
+/// A slot that gets the refusal, too, if there is one at once.
+fn begin(deadline: Nanos, send: impl FnOnce(Arc<Slot>) -> Result<(), Refusal>) -> Wait {
+    let slot = Slot::new();
+    send(slot.clone()).unwrap_or_else(|refusal| slot.answer(Answer::Refused(refusal)));
+    Wait { slot, deadline }
+}
+
+impl<S: RequestSink> Port for SinkPort<S> {
+    fn now(&self) -> Nanos {
+        clock::now()
+    }
+
+    fn wall(&self) -> u64 {
+        clock::wall()
+    }
+
+    fn random(&self) -> u64 {
+        clock::random()
+    }
+
+    fn sleep(&self, ns: Nanos) -> Wait {
+        let until = clock::now() + ns;
+        begin(until, |slot| {
+            let no_thread =
+                |error| Refusal::Unavailable { reason: format!("no thread to wait with: {error}") };
+            alarm(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Answer::Done)));
+            Ok(())
+        })
+    }
+
+    fn routing_table(&self) -> &RoutingTable {
+        self.0.routing_table()
+    }
+
+    fn look_up(&self, position: Position, deadline: Nanos) -> Wait {
+        begin(deadline, |slot| self.0.look_up(position, 0, deadline, slot))
+    }
+
+    fn send(&self, request: Request, deadline: Nanos) -> Wait {
+        begin(deadline, |slot| self.0.send(request, deadline, slot))
+    }
+
+    fn ask(&self, request: TransactionRequest, deadline: Nanos) -> Wait<TransactionResult> {
+        let slot = Slot::new();
+        self.0.transact(request, deadline, slot.clone());
+        Wait { slot, deadline }
+    }
+}
+
 struct Timers {
-    due: BTreeMap<Nanos, Vec<Box<dyn FnOnce() + Send>>>,
+    due: BTreeMap<Nanos, Due>,
     has_thread: bool,
 }
+
+type Due = Vec<Box<dyn FnOnce() + Send>>;
+
+/// How long the timers' thread outlasts its last timer, so that a stream of short pauses starts only one thread.
+const LINGER: Duration = Duration::from_millis(100);
 
 static TIMERS: Mutex<Timers> = Mutex::new(Timers { due: BTreeMap::new(), has_thread: false });
 static CHANGED: Condvar = Condvar::new();
 
-/// The timers, at which their thread looks once they are unlocked.
-fn timers() -> std::io::Result<MutexGuard<'static, Timers>> {
+/// What is called at this time. The timers' thread looks at it once it is unlocked.
+fn alarm(at: Nanos) -> std::io::Result<MappedMutexGuard<'static, Due>> {
     let mut timers = TIMERS.lock();
     if !timers.has_thread {
         std::thread::Builder::new().name("floe-retry".into()).spawn(serve_timers)?;
         timers.has_thread = true;
     }
-    CHANGED.notify_one();
-    Ok(timers)
+    if timers.due.first_key_value().is_none_or(|(first, _)| at < *first) {
+        CHANGED.notify_one();
+    }
+    Ok(MutexGuard::map(timers, |timers| timers.due.entry(at).or_default()))
 }
 
 fn serve_timers() {
@@ -157,6 +218,9 @@ fn serve_timers() {
             0 => {
                 let due = first.remove();
                 MutexGuard::unlocked(&mut timers, || due.into_iter().for_each(|send| send()));
+                if timers.due.is_empty() {
+                    CHANGED.wait_for(&mut timers, LINGER);
+                }
             }
             left => drop(CHANGED.wait_for(&mut timers, Duration::from_nanos(left))),
         }

@@ -3,6 +3,7 @@
 
 use crate::codec::{self, ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames};
 use crate::control::ControlMessage;
+use crate::control::transaction::TransactionMessage;
 use crate::sys;
 use crate::tls::{Cipher, TlsError};
 use bytes::{Buf, Bytes};
@@ -128,6 +129,7 @@ impl FrameReader {
 pub(crate) struct Outgoing {
     pub(crate) plain: PlainFrames,
     pub(crate) messages: Vec<PeerMessage>,
+    pub(crate) transactions: Vec<TransactionMessage>,
     /// Whole frames; `None` = one that was too long.
     pub(crate) encoded: Vec<Option<Vec<u8>>>,
 }
@@ -135,11 +137,14 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     /// How many requests or answers there are, besides those in `encoded`.
     pub(crate) fn message_count(&self) -> usize {
-        self.plain.len() + self.messages.len()
+        self.plain.len() + self.messages.len() + self.transactions.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.plain.is_empty() && self.messages.is_empty() && self.encoded.is_empty()
+        self.plain.is_empty()
+            && self.messages.is_empty()
+            && self.transactions.is_empty()
+            && self.encoded.is_empty()
     }
 }
 
@@ -160,12 +165,12 @@ impl FrameWriter {
         self.parts.is_empty() && self.sealed.is_empty()
     }
 
-    pub(crate) fn push(&mut self, Outgoing { plain, messages, encoded }: Outgoing) {
+    pub(crate) fn push(&mut self, Outgoing { plain, messages, transactions, encoded }: Outgoing) {
         self.parts.extend(plain.finish());
         if !messages.is_empty() {
             self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
         }
-        for frame in encoded {
+        for frame in TransactionMessage::group(transactions).map(|it| it.encode()).chain(encoded) {
             match frame {
                 Some(bytes) => self.parts.push_back(bytes.into()),
                 None => tracing::error!("what a client asked for doesn't fit into a frame"),

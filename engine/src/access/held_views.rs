@@ -9,8 +9,11 @@
 //! memory what writers have replaced since. Writers come first: while they are refused because the write buffer is
 //! full, no state is held.
 //!
+//! The views of a snapshot across shards count as one, and outlast their last pages. A backup's are [`Checkpoints`].
+//!
 //! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
 
+use super::checkpoints::Checkpoints;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Query, Refusal, Rest};
 use floe_shard::{NodeId, StateView, ViewId};
@@ -27,11 +30,16 @@ pub const HELD_NS_MAX: Nanos = 30_000_000_000;
 pub struct HeldViews {
     node: NodeId,
     held: Mutex<ViewTable>,
+    pub(crate) checkpoints: Checkpoints,
 }
 
+#[derive(Default)]
 struct ViewTable {
     /// The states by number, which is also the order of their age. Each has the time at which it was taken.
     states: BTreeMap<u64, (Nanos, StateView)>,
+    /// When each snapshot got its first view here, and the numbers of its views.
+    snapshots: BTreeMap<u128, (Nanos, Vec<u64>)>,
+    of_snapshots: BTreeMap<u64, StateView>,
     last: u64,
     /// Released states that aren't freed yet.
     gone: Vec<StateView>,
@@ -43,7 +51,11 @@ impl HeldViews {
     pub fn new(node: NodeId, seed: u64) -> Self {
         // The seed is the upper half of a number, and the lower half counts. No view has the number 0.
         let last = (seed << 32).max(1 << 32);
-        Self { node, held: Mutex::new(ViewTable { states: BTreeMap::new(), last, gone: Vec::new() }) }
+        Self {
+            node,
+            held: Mutex::new(ViewTable { last, ..ViewTable::default() }),
+            checkpoints: Checkpoints::default(),
+        }
     }
 
     /// The node that holds these states.
@@ -75,7 +87,7 @@ impl HeldViews {
     fn hold(&self, now: Nanos, state: StateView) -> Option<ViewId> {
         let mut held = self.held.lock();
         held.expire(now);
-        if held.states.len() >= VIEWS_MAX {
+        if held.is_full() {
             return None;
         }
         held.last += 1;
@@ -84,11 +96,37 @@ impl HeldViews {
         Some(ViewId { node: self.node, number })
     }
 
+    /// Holds one of a snapshot's views, and returns its number; `None` = too many are held.
+    pub(crate) fn hold_for(&self, now: Nanos, snapshot: u128, state: StateView) -> Option<u64> {
+        let (number, mut held) = (self.new_number(), self.held.lock());
+        if held.is_full() && !held.snapshots.contains_key(&snapshot) {
+            return None;
+        }
+        held.snapshots.entry(snapshot).or_insert((now, Vec::new())).1.push(number);
+        held.of_snapshots.insert(number, state);
+        Some(number)
+    }
+
+    pub(crate) fn new_number(&self) -> u64 {
+        let mut held = self.held.lock();
+        held.last += 1;
+        held.last
+    }
+
+    pub(crate) fn release_snapshot(&self, snapshot: u128) {
+        self.held.lock().release_snapshots(|id, _| id == snapshot);
+    }
+
     /// A state that is held here.
     pub fn get(&self, now: Nanos, view: ViewId) -> Option<StateView> {
         let mut held = self.held.lock();
         held.expire(now);
-        held.states.get(&view.number).filter(|_| view.node == self.node).map(|(_, state)| state.clone())
+        let state = held
+            .states
+            .get(&view.number)
+            .map(|(_, state)| state)
+            .or_else(|| held.of_snapshots.get(&view.number));
+        state.cloned().or_else(|| self.checkpoints.get(now, view.number)).filter(|_| view.node == self.node)
     }
 
     /// Reads a later page of a scan on this thread, from a view that is held here.
@@ -113,6 +151,7 @@ impl HeldViews {
     /// Releases all views.
     pub fn let_all_go(&self) {
         let mut held = self.held.lock();
+        held.release_snapshots(|_, _| true);
         let states = std::mem::take(&mut held.states);
         held.gone.extend(states.into_values().map(|(_, state)| state));
     }
@@ -121,11 +160,22 @@ impl HeldViews {
     pub fn take_gone(&self, now: Nanos) -> Vec<StateView> {
         let mut held = self.held.lock();
         held.expire(now);
+        held.release_snapshots(|_, since| now.saturating_sub(since) > HELD_NS_MAX);
         std::mem::take(&mut held.gone)
     }
 }
 
 impl ViewTable {
+    fn is_full(&self) -> bool {
+        self.states.len() + self.snapshots.len() >= VIEWS_MAX
+    }
+
+    fn release_snapshots(&mut self, is_over: impl Fn(u128, Nanos) -> bool) {
+        for (_, (_, numbers)) in self.snapshots.extract_if(.., |id, (since, _)| is_over(*id, *since)) {
+            self.gone.extend(numbers.iter().filter_map(|number| self.of_snapshots.remove(number)));
+        }
+    }
+
     fn expire(&mut self, now: Nanos) {
         while let Some(oldest) = self.states.first_entry()
             && now.saturating_sub(oldest.get().0) > HELD_NS_MAX

@@ -14,9 +14,10 @@ use super::dispatch::Rerouter;
 use super::load_shedder::LoadShedder;
 use super::writes::Writes;
 use crate::config::core_tuning::CoreTuning;
+use crate::control::transaction::{Failure, TransactionRequest, TransactionResult};
 use crate::control::{ControlError, MetaResult};
 use crate::meta::MetaRequest;
-use crate::seam::{CoreMessage, Misrouted};
+use crate::seam::{Chore, CoreMessage, Misrouted};
 use crate::tls::Cipher;
 use crossbeam_queue::SegQueue;
 use floe_raft::Nanos;
@@ -87,22 +88,32 @@ impl Posting {
     }
 }
 
-/// The slot of a meta request in a core's hands. Dropping it tells the caller that the core has stopped, unless the
-/// slot has its reply.
-pub struct Asker(Arc<Slot<MetaResult>>);
+/// The slot of a meta request, or of a transaction's request, in a core's hands. Dropping it without a reply tells the
+/// caller that the core has stopped.
+pub struct Asker<A: Outcome = MetaResult> {
+    slot: Option<Arc<Slot<A>>>,
+    unavailable: fn(String) -> A,
+}
 
-impl Asker {
+impl<A: Outcome> Asker<A> {
     /// Gives the caller its reply.
-    pub fn reply(self, reply: MetaResult) {
-        self.0.answer(reply);
+    pub fn reply(mut self, reply: A) {
+        if let Some(slot) = self.slot.take() {
+            slot.answer(reply);
+        }
     }
 }
 
-impl Drop for Asker {
+impl<A: Outcome> Drop for Asker<A> {
     fn drop(&mut self) {
-        self.0.answer(Err(ControlError::Unavailable("the core has stopped".into())));
+        if let Some(slot) = self.slot.take() {
+            slot.answer((self.unavailable)("the core has stopped".into()));
+        }
     }
 }
+
+/// Begins a [`Chore`]. It is called on a core's thread, so it must be quick.
+pub type ChoreRunner = Arc<dyn Fn(Chore) + Send + Sync>;
 
 /// A connection with a core of another node, both hellos exchanged.
 #[derive(Debug)]
@@ -133,6 +144,19 @@ pub enum Control {
         /// Where the reply goes.
         asker: Asker,
     },
+    /// A request of a transaction or a snapshot.
+    Transaction {
+        /// What is asked.
+        request: Arc<TransactionRequest>,
+        /// As in a [`Post`].
+        deadline: Nanos,
+        /// As in a [`Post`].
+        park_until: Nanos,
+        /// Where the result goes.
+        asker: Asker<TransactionResult>,
+    },
+    /// The node has booted, and does the core's chores from now on.
+    Chores(ChoreRunner),
     /// Another core of this node.
     Core {
         /// The other core's number.
@@ -328,7 +352,23 @@ impl Mailbox {
         if self.control.len() >= self.capacity {
             return slot.answer(Err(ControlError::Unanswered(BusyReason::Requests.to_string())));
         }
-        self.control(Control::Meta { request: Arc::new(request), deadline, park_until, asker: Asker(slot) });
+        let asker = Asker { slot: Some(slot), unavailable: |reason| Err(ControlError::Unavailable(reason)) };
+        self.control(Control::Meta { request: Arc::new(request), deadline, park_until, asker });
+    }
+
+    /// Hands in a request of a transaction or a snapshot, under the bound of [`Mailbox::ask`].
+    pub(crate) fn transact(
+        &self,
+        request: TransactionRequest,
+        deadline: Nanos,
+        park_until: Nanos,
+        slot: Arc<Slot<TransactionResult>>,
+    ) {
+        if self.control.len() >= self.capacity && !request.frees() {
+            return slot.answer(Err(Failure::busy(BusyReason::Requests)));
+        }
+        let asker = Asker { slot: Some(slot), unavailable: |reason| Err(Failure::Unavailable(reason)) };
+        self.control(Control::Transaction { request: Arc::new(request), deadline, park_until, asker });
     }
 
     /// Whether a write would be refused for overload. Its caller can then spare the encoding.

@@ -26,7 +26,7 @@ struct Numbers {
 #[derive(Debug)]
 pub struct OpenWrite {
     handle: Arc<Handle>,
-    pub(super) stamp: Stamp,
+    pub(crate) stamp: Stamp,
 }
 
 impl Numbers {

@@ -18,7 +18,7 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// A place among the keys whose shard is wanted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Position {
+pub enum Position {
     /// This key.
     At(Bytes),
     /// The keys right below this one; empty = the highest keys.

@@ -16,6 +16,7 @@ use super::page_size;
 use crate::access::frames::{FrameWriter, Outgoing};
 use crate::clock;
 use crate::codec::{COPY_BYTES_MAX, PlainRequest};
+use crate::control::transaction::{Failure, TransactionMessage, TransactionResult};
 use crate::control::{ControlError, ControlMessage, ControlReply, legacy};
 use crate::sys::{self, poll::Interest};
 use crate::tls::Cipher;
@@ -222,6 +223,19 @@ impl Session {
     pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
         self.state.lock().count_out(ticket);
         self.send_control(&ControlMessage::Reply(ticket.id, reply));
+    }
+
+    /// Replies to a request of a transaction. It has a ticket if it was counted in.
+    pub(crate) fn finish_transaction(&self, id: u64, ticket: Option<Ticket>, mut result: TransactionResult) {
+        self.queue(|state| {
+            ticket.into_iter().for_each(|ticket| state.count_out(ticket));
+            // The reply to a commit has no such bytes.
+            match result.as_ref().map_or(0, |reply| reply.size()) {
+                bytes if state.has_room_for(bytes) => state.waiting_bytes += bytes,
+                _ => result = Err(Failure::busy(BusyReason::Transport)),
+            }
+            state.waiting.transactions.push(TransactionMessage::Reply(id, result));
+        });
     }
 
     /// Has the client poller send a control frame, behind all answers so far.

@@ -3,6 +3,7 @@
 
 use super::mailbox::Recipient;
 use crate::clock;
+use crate::control::transaction::{Failure, TransactionResult};
 use crate::control::{ControlError, MetaResult};
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, UnknownReason};
@@ -28,6 +29,12 @@ impl Outcome for Answer {
 impl Outcome for MetaResult {
     fn timed_out() -> Self {
         Err(ControlError::Unanswered(ControlError::NO_LEADER.into()))
+    }
+}
+
+impl Outcome for TransactionResult {
+    fn timed_out() -> Self {
+        Err(Failure::Unknown(UnknownReason::DeadlinePassed as u8))
     }
 }
 

@@ -165,11 +165,7 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 /// One row as a line, its end included.
 pub fn line(format: Format, key: &[u8], value: &[u8]) -> String {
     match format {
-        // At a file's beginning, this character would be dropped as a byte-order mark.
-        Format::Tsv => match key.strip_prefix("\u{feff}".as_bytes()) {
-            Some(rest) => format!("\\xef\\xbb\\xbf{}\t{}\n", escape(rest), escape(value)),
-            None => format!("{}\t{}\n", escape(key), escape(value)),
-        },
+        Format::Tsv => crate::key_text::tsv_line(key, value),
         Format::Ndjson => {
             let mut object = serde_json::Map::new();
             for (name, bytes) in [("key", key), ("value", value)] {

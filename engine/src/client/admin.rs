@@ -80,6 +80,11 @@ impl Admin {
         self.client.set_policy(policy)
     }
 
+    /// Ends an upgrade: see [`Client::enable_transactions`].
+    pub fn enable_transactions(&self) -> Call<(), ClusterError> {
+        self.client.enable_transactions()
+    }
+
     /// Moves all replicas off a node, which may be dead. Done once the cluster has recorded the order. The node may be
     /// switched off for good when [`Admin::status`] shows it as [`NodeState::Gone`].
     #[doc(alias = "decommission")]

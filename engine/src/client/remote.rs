@@ -59,6 +59,7 @@ use crate::access::routing_table::{Position, RoutingTable};
 use crate::clock;
 use crate::codec::{MapInfo, PlainRequest};
 use crate::control::listing::{Listing, Page, span_of};
+use crate::control::transaction::{TransactionRequest, TransactionResult};
 use crate::control::{ControlError, MetaResult};
 use crate::meta::MetaRequest;
 use crate::sys::poll::Bell;
@@ -232,6 +233,13 @@ impl RequestSink for Remote {
         if let Err(refusal) = self.admit(call.size(), |table| table.start(call, deadline)) {
             slot.answer(Err(ControlError::of_routing(Answer::Refused(refusal))));
         }
+    }
+
+    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
+        let size = request.size();
+        let call = Call::Transaction(Box::new(request), slot.clone());
+        self.admit(size, |table| table.start(call, deadline))
+            .unwrap_or_else(|refusal| slot.answer(Err(refusal.into())));
     }
 
     fn look_up(

@@ -7,6 +7,7 @@ use crate::access::mailbox::Wait;
 use crate::access::page_size::{self, PAGE_BYTES_MAX};
 use crate::client::bounds::successor;
 use crate::client::call::Waiting;
+use crate::client::snapshot::Views;
 use crate::client::{Backend, Client, read_failure};
 use crate::clock;
 use crate::error::ReadError;
@@ -16,6 +17,7 @@ use floe_shard::descriptor::{Descriptor, KeyRange};
 use floe_shard::request::{Answer, Query, Refusal, Request, Rest, Row, UnknownReason};
 use floe_shard::{Data, ShardId, ViewId};
 use std::fmt;
+use std::sync::Arc;
 use std::task::Poll;
 
 /// How long a call looks for rows among deleted ones before it returns an empty page.
@@ -85,6 +87,8 @@ pub struct Pages {
     current: Option<Descriptor>,
     /// The view that earlier pages of this shard were read from.
     view: Option<ViewId>,
+    /// The views of a snapshot, if that is what is read.
+    snapshot: Option<Arc<Views>>,
 }
 
 /// Where a page comes from.
@@ -113,7 +117,13 @@ impl Pages {
             rerouted_until: None,
             current: None,
             view: None,
+            snapshot: None,
         }
+    }
+
+    pub(super) fn within(mut self, snapshot: Arc<Views>) -> Self {
+        self.snapshot = Some(snapshot);
+        self
     }
 
     pub(super) fn with_bytes_max(mut self, bytes_max: u32) -> Self {
@@ -185,6 +195,14 @@ impl Pages {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
         if deadline <= clock::now() {
             return Some(Err(ReadError::TimedOut));
+        }
+        if let (Some(snapshot), None) = (&self.snapshot, self.view) {
+            match snapshot
+                .first_of(&KeyRange { start: self.start.clone(), end: self.end.clone() }, self.reverse)
+            {
+                Ok((shard, view)) => (self.current, self.view) = (Some(shard), Some(view)),
+                Err(error) => return Some(Err(error)),
+            }
         }
         // Later pages of a shard are asked for with the descriptor of the first one, even if the shard has changed
         // since.
@@ -282,7 +300,7 @@ impl Drop for Pages {
     /// Releases the view of a scan that wasn't read to its end. If the view is held elsewhere, a request for a last
     /// page of an empty range does so.
     fn drop(&mut self) {
-        let (Some(_), Some(descriptor)) = (self.view, &self.current) else { return };
+        let (Some(_), Some(descriptor), None) = (self.view, &self.current, &self.snapshot) else { return };
         let nowhere = Bytes::from_static(b"\0");
         let request = self.request(descriptor, (nowhere.clone(), nowhere));
         if self.read_here(&request, Waiting::Async).is_none() {
@@ -302,7 +320,10 @@ pub(crate) struct Collected {
 
 impl Collected {
     pub(crate) fn new(client: &Client, options: ScanOptions) -> Self {
-        let pages = Pages::new(client, options, Some(client.deadline()));
+        Self::of(Pages::new(client, options, Some(client.deadline())))
+    }
+
+    pub(super) fn of(pages: Pages) -> Self {
         let began = (pages.start.clone(), pages.end.clone(), pages.left, 0);
         Self { pages, rows: Vec::new(), began }
     }
@@ -325,7 +346,7 @@ impl Collected {
         let pages = &mut self.pages;
         match page {
             Ok(rows) => self.rows.extend(rows),
-            Err(ReadError::SnapshotGone) => {
+            Err(ReadError::SnapshotGone) if pages.snapshot.is_none() => {
                 let rows;
                 (pages.start, pages.end, pages.left, rows) = self.began.clone();
                 self.rows.truncate(rows);
@@ -380,6 +401,7 @@ mod tests {
             cells,
             node: NodeId(1),
             cluster_state: None,
+            transactions: Default::default(),
         };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }

@@ -376,6 +376,10 @@ impl<'a> Columns<'a> {
             Row::TooStale { age_ns } => Refusal::TooStale { age: age_of(age_ns.to_native()) },
             Row::Forgotten { horizon } => Refusal::Forgotten { horizon: horizon.to_native() },
             Row::Denied => Refusal::Denied { reason: self.text()? },
+            Row::Locked { leader } => {
+                Refusal::Locked { leader: leader.as_ref().map(|node| NodeId(node.to_native())) }
+            }
+            Row::Aborted => Refusal::Aborted,
             Row::ViewGone => Refusal::ViewGone,
             Row::BadChange => Refusal::BadChange { reason: self.text()? },
             Row::NotAMember { node } => Refusal::NotAMember { node: NodeId(node.to_native()) },
@@ -469,7 +473,7 @@ fn age_of(ns: u64) -> Option<Duration> {
     (ns < u64::MAX).then(|| Duration::from_nanos(ns))
 }
 
-fn busy_reason(number: u8) -> Result<BusyReason> {
+pub(crate) fn busy_reason(number: u8) -> Result<BusyReason> {
     match number {
         0 => Ok(BusyReason::Requests),
         1 => Ok(BusyReason::UncommittedBytes),
@@ -485,7 +489,7 @@ fn busy_reason(number: u8) -> Result<BusyReason> {
     }
 }
 
-fn unknown_reason(number: u8) -> Result<UnknownReason> {
+pub(crate) fn unknown_reason(number: u8) -> Result<UnknownReason> {
     match number {
         0 => Ok(UnknownReason::DeadlinePassed),
         1 => Ok(UnknownReason::Disconnected),

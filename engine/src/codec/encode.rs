@@ -425,6 +425,8 @@ impl Encoder {
                 self.text(reason);
                 WireAnswer::Denied
             }
+            Refusal::Locked { leader } => WireAnswer::Locked { leader: leader.map(|node| node.0) },
+            Refusal::Aborted => WireAnswer::Aborted,
             Refusal::ViewGone => WireAnswer::ViewGone,
             Refusal::BadChange { reason } => {
                 self.text(reason);

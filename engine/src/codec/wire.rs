@@ -305,6 +305,11 @@ pub(super) enum WireAnswer {
     },
     /// Only over TLS.
     Denied,
+    /// This and the next one pass only between nodes of a cluster with transactions.
+    Locked {
+        leader: Option<u64>,
+    },
+    Aborted,
 }
 
 /// Takes two payloads (start and end of the range) and `places` replicas.

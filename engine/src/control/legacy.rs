@@ -66,7 +66,9 @@ pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
             let (id, answer) = farewell();
             PeerMessage::Answer { id, answer }
         }
-        ControlMessage::Lookup(_) | ControlMessage::Listing(_) => return None,
+        ControlMessage::Lookup(_) | ControlMessage::Listing(_) | ControlMessage::Transactions(_) => {
+            return None;
+        }
     })
 }
 

@@ -12,9 +12,10 @@ use super::pacer::Pacer;
 use super::requests::{Group, Requests};
 use crate::access::client_poller::PollerLoan;
 use crate::access::load_shedder::AdmissionController;
-use crate::access::mailbox::{Asker, Control, Mailbox, PeerSocket, Post, Posting};
+use crate::access::mailbox::{Asker, ChoreRunner, Control, Mailbox, PeerSocket, Post, Posting};
 use crate::clock;
 use crate::config::core_tuning::CoreTuning;
+use crate::control::transaction::TransactionResult;
 use crate::metrics::CoreMetrics;
 use crate::seam::{Effects, Event, Input};
 use crate::tls::Keyring;
@@ -50,6 +51,10 @@ pub(super) struct CoreHost {
     requests: Requests,
     /// The callers of meta requests. The worker bounds them.
     askers: BTreeMap<RequestId, Asker>,
+    /// The same for the requests of transactions and snapshots.
+    transaction_askers: BTreeMap<RequestId, Asker<TransactionResult>>,
+    /// Until it is there, chores wait among the effects.
+    chore_runner: Option<ChoreRunner>,
     admission: AdmissionController,
     backlog: Backlog,
     pacer: Pacer,
@@ -88,6 +93,8 @@ impl CoreHost {
         Self {
             requests: Requests::new(setup.requests_max),
             askers: BTreeMap::new(),
+            transaction_askers: BTreeMap::new(),
+            chore_runner: None,
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
             pacer: Pacer::new(CoreTuning::default().write_wait_ns_max),
@@ -123,10 +130,14 @@ impl CoreHost {
         while let Some(control) = self.mailbox.take_control() {
             match control {
                 Control::Meta { request, deadline, park_until, asker } => {
-                    let id = RequestId(self.askers.last_key_value().map_or(0, |(last, _)| last.0 + 1));
-                    self.askers.insert(id, asker);
+                    let id = enlist(&mut self.askers, asker);
                     self.inputs.push(Input::Meta { id, deadline, park_until, request });
                 }
+                Control::Transaction { request, deadline, park_until, asker } => {
+                    let id = enlist(&mut self.transaction_askers, asker);
+                    self.inputs.push(Input::Transaction { id, deadline, park_until, request });
+                }
+                Control::Chores(runner) => self.chore_runner = Some(runner),
                 Control::Core { from, message } => self.inputs.push(Input::Core { from, message }),
                 // This connection may have been agreed on before the node learned that it must stay away from its
                 // peers.
@@ -170,8 +181,13 @@ impl CoreHost {
         collected
     }
 
+    /// Requests that wait for a lock don't load the core, and mustn't hold others back.
+    fn under_way(&self) -> usize {
+        self.requests.len().saturating_sub(self.worker.multi().map_or(0, |multi| multi.blocked_requests()))
+    }
+
     fn pace(&mut self, now: Nanos) {
-        let in_worker = self.admission.in_worker(self.requests.len(), self.backlog.len());
+        let in_worker = self.admission.in_worker(self.under_way(), self.backlog.len());
         self.mailbox.let_writes_wait(self.pacer.decide(now, in_worker, self.mailbox.len()));
     }
 
@@ -244,7 +260,7 @@ impl CoreHost {
 
     /// How many writes the worker may be given in the next turn.
     fn worker_room(&self) -> usize {
-        self.admission.worker_room(self.requests.len(), self.backlog.len()).min(self.posts_max)
+        self.admission.worker_room(self.under_way(), self.backlog.len()).min(self.posts_max)
     }
 
     /// Starts a dialer for every peer with a higher id that has none.
@@ -362,6 +378,14 @@ impl CoreHost {
                 asker.reply(reply);
             }
         }
+        for (id, result) in self.effects.results.drain(..) {
+            if let Some(asker) = self.transaction_askers.remove(&id) {
+                asker.reply(result);
+            }
+        }
+        if let Some(run) = &self.chore_runner {
+            self.effects.chores.drain(..).for_each(&**run);
+        }
         let from = self.me.core;
         for (core, message) in self.effects.to_cores.drain(..) {
             match self.siblings.get(usize::from(core)) {
@@ -405,4 +429,11 @@ impl CoreHost {
             }
         }
     }
+}
+
+/// Gives a caller an id that no other one in the list has.
+fn enlist<T>(askers: &mut BTreeMap<RequestId, T>, asker: T) -> RequestId {
+    let id = RequestId(askers.last_key_value().map_or(0, |(last, _)| last.0 + 1));
+    askers.insert(id, asker);
+    id
 }

@@ -174,7 +174,7 @@ fn join(
         for (seed, address) in addresses {
             match connector.ask_meta(&address, &meta_request, ASK_LIMIT) {
                 Ok(Reply::Changed(registry)) => {
-                    notes::write(&config.dir, COPY, &crate::meta::pack(&registry)).map_err(unwritable)?;
+                    notes::write(&config.dir, COPY, &registry.encode()).map_err(unwritable)?;
                     return Ok(registry);
                 }
                 Ok(_) => reasons.push(format!("{seed}: the answer doesn't fit the question")),

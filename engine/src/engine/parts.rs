@@ -1,16 +1,18 @@
 //! What the cores of a node share, and what each of them is started with.
 
+use super::checkpoint_files::CheckpointFiles;
 use super::entry::Entry;
 use super::random;
 use crate::access::NodeAccess;
-use crate::access::mailbox::Mailbox;
+use crate::access::mailbox::{ChoreRunner, Control, Mailbox};
 use crate::access::read_cell::ReadCells;
 use crate::access::readers::Readers;
+use crate::access::transaction::service::Service;
 use crate::config::core_tuning::CoreTuning;
 use crate::config::{Config, DriverKind, Settings};
 use crate::driver::CoreSetup;
 use crate::metrics::CoreMetrics;
-use crate::seam::Event;
+use crate::seam::{Chore, Event, StartReport};
 use crate::space::DiskSpace;
 use crate::transport::{HelloIdentity, PeerStores};
 use crate::worker::{MachineFactory, Worker, WorkerConfig};
@@ -30,16 +32,19 @@ pub(super) struct Parts {
     pub entry: Entry,
     pub disk: Arc<DiskSpace>,
     tuning: CoreTuning,
+    pub checkpoints: Arc<CheckpointFiles>,
 }
 
 impl Parts {
     pub fn new(settings: &Settings, machines: MachineFactory, stores: PeerStores, entry: Entry) -> Self {
         let config = &settings.config;
         let descriptors = entry.founding.descriptors();
+        let cells = ReadCells::new(config.node, random(), &descriptors);
         Self {
             mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
             metrics: (0..config.cores).map(|_| Arc::new(CoreMetrics::default())).collect(),
-            cells: ReadCells::new(config.node, random(), &descriptors),
+            checkpoints: CheckpointFiles::open(&config.dir, &cells, &machines),
+            cells,
             descriptors: Arc::new(descriptors),
             identity: Arc::new(OnceLock::new()),
             stores: Arc::new(stores.with_cluster_state(Some(entry.cluster_state.clone()))),
@@ -60,7 +65,22 @@ impl Parts {
             readers: Readers::new(&self.cells, config.requests_max),
             node: config.node,
             cluster_state: Some(self.entry.cluster_state.clone()),
+            transactions: OnceLock::new(),
         })
+    }
+
+    /// The node has booted: it takes transactions, and does its cores' chores.
+    pub fn start_transactions(&self, node: &NodeAccess, start: &StartReport) {
+        let new =
+            || Arc::new(Service::new(node, self.entry.cluster_state.clone(), start, self.metrics[0].clone()));
+        let (coordinator, files) =
+            (node.transactions.get_or_init(new).coordinator.clone(), self.checkpoints.clone());
+        let runner: ChoreRunner = Arc::new(move |chore| match chore {
+            Chore::Recover(recovery) => coordinator.recover(recovery),
+            Chore::SaveCheckpoint(backup, number, checkpoint) => files.save(backup, number, checkpoint),
+            Chore::RemoveCheckpoint(number) => files.remove(number),
+        });
+        self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::Chores(runner.clone())));
     }
 
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {

@@ -12,7 +12,7 @@ use crate::access::dispatch::RequestSink;
 use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::Config;
-use crate::meta::{self, ClusterState, MetaRequest, NodeRecord, Reply};
+use crate::meta::{ClusterState, MetaRequest, NodeRecord, Reply};
 use crate::transport::gateway::Gateway;
 use std::io;
 use std::net::SocketAddr;
@@ -106,7 +106,7 @@ impl Saved {
         let Some(registry) = cluster_state.registry().filter(|registry| registry.nodes != self.nodes) else {
             return;
         };
-        match notes::write(dir, COPY, &meta::pack(&*registry)) {
+        match notes::write(dir, COPY, &registry.encode()) {
             Ok(()) => *self = Self { nodes: registry.nodes.clone(), has_failed: false },
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
             Err(error) => tracing::warn!(%error, "can't write {}; it is tried again", COPY.0),

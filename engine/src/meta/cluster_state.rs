@@ -7,9 +7,10 @@
 //! itself shows that they do.
 
 use super::meta_request::{NodeInfo, ShardReport};
-use super::registry::{MemberState, NodeRecord, Policy, Registry};
+use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
 use super::status::ClusterStatus;
 use crate::boot_record::{BootRecord, Founding, Stage};
+use crate::config::is_built_in;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos, ReplicaId};
 use floe_shard::{Descriptor, NodeId, ShardId};
@@ -136,6 +137,48 @@ impl ClusterState {
 
     /// Whether every other node that may get a replica has told this process that it applies these entries.
     pub(crate) fn all_know_expiry(&self) -> bool {
+        self.unconfirmed_node().is_none()
+    }
+
+    /// Says why the shards' state machine takes no transactions.
+    pub(crate) fn check_machine(&self) -> Result<(), String> {
+        match is_built_in(&self.setup.machine) {
+            true => Ok(()),
+            false => Err(
+                "only the built-in stores take transactions, and this cluster has a state machine of its own"
+                    .into(),
+            ),
+        }
+    }
+
+    /// Says why transactions can't be enabled. They came with the same protocol as the expiry of sessions.
+    pub(crate) fn check_all_know_transactions(&self) -> Result<(), String> {
+        self.check_machine()?;
+        self.unconfirmed_node().map_or(Ok(()), |NodeId(node)| {
+            Err(format!("transactions need node {node} to run this release and to be up, or to be drained"))
+        })
+    }
+
+    /// Names a connected node that runs a release without transactions.
+    pub(crate) fn check_none_is_outdated(&self) -> Result<(), String> {
+        let pins = self.pins();
+        let Some(NodeId(node)) = pins.outdated.intersection(&pins.connected).next() else { return Ok(()) };
+        Err(format!("node {node} runs an older release: upgrade it, then run `floe enable transactions`"))
+    }
+
+    /// Says why a node of such a release can't take part.
+    pub(crate) fn check_takes_older_nodes(&self) -> Result<(), String> {
+        match self.registry().map(|registry| registry.transactions) {
+            Some(Transactions::On) => {
+                Err("the cluster has enabled transactions: upgrade the node to a release with protocol 6"
+                    .into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A node that may get a replica, and hasn't told this process that it speaks protocol 6.
+    fn unconfirmed_node(&self) -> Option<NodeId> {
         let pins = self.pins();
         let records = pins.registry.as_ref().map_or(&[][..], |registry| &registry.nodes);
         let is_out = |node: NodeId| {
@@ -144,7 +187,7 @@ impl ClusterState {
         };
         let registered = records.iter().map(|record| NodeId(record.node_info.node));
         let mut nodes = self.setup.listed.keys().chain(&pins.connected).copied().chain(registered);
-        nodes.all(|node| node.0 == pins.node_info.node || pins.know_expiry.contains(&node) || is_out(node))
+        nodes.find(|node| node.0 != pins.node_info.node && !pins.know_expiry.contains(node) && !is_out(*node))
     }
 
     /// A peer has passed all checks with this boot epoch. A node info of another start may be that of a copy.
@@ -336,8 +379,10 @@ impl ClusterState {
             };
             NodeRecord { node_info, standing: MemberState::Active }
         };
-        let policy = if self.pins().may_be_taken_over { policy.taken_over() } else { policy };
+        let is_taken_over = self.pins().may_be_taken_over;
+        let policy = if is_taken_over { policy.taken_over() } else { policy };
         Registry {
+            transactions: if is_taken_over { Transactions::Off } else { Transactions::Wanted },
             origin: own.store,
             cluster,
             founding: (

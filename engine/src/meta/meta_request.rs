@@ -64,6 +64,7 @@ pub struct ShardReport {
 
 /// What nodes and operators ask.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a box would change the archived layout, which is released")]
 pub enum MetaRequest {
     /// A node reports.
     Report(Report),
@@ -123,6 +124,9 @@ pub enum Change {
     /// This shard's move or split is to end, and the boundaries that wait within it are dropped. Only a
     /// [`MetaRequest::ChangeAt`] may ask for this.
     Cancel(u64),
+    /// The cluster is to take transactions, and no older nodes. `true` = an operator asks. Else only a new cluster
+    /// does, or a lone node without an address.
+    EnableTransactions(bool),
 }
 
 /// The reply to a [`MetaRequest`] that isn't refused.

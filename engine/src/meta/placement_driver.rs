@@ -7,6 +7,7 @@
 use super::directory::{Directory, Listing};
 use super::meta_request::{Change, MetaRequest, NodeInfo, Reply, Report};
 use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
+use super::registry::Transactions;
 use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Registry};
 use super::stalls::{Stalls, Waiting};
 use super::status::{ClusterStatus, NodeState, Order};
@@ -54,6 +55,8 @@ pub(crate) struct PlacementDriver {
     sweep: Sweep,
     /// The nodes that are known to run a release which can't cancel a split.
     pub(crate) outdated: BTreeSet<NodeId>,
+    /// Why the nodes can't take transactions, if they can't.
+    pub(crate) transactions_obstacle: Option<String>,
     /// Why a write to the meta shard has failed since the last survey.
     write_error: Option<String>,
     /// The last survey, and its time.
@@ -84,6 +87,7 @@ impl PlacementDriver {
             stalls: Stalls::default(),
             sweep: Sweep::default(),
             outdated: BTreeSet::new(),
+            transactions_obstacle: None,
             write_error: None,
             surveyed,
         }
@@ -232,6 +236,9 @@ impl PlacementDriver {
         }
         record.node_info = checked(&report.node_info)?;
         draft.can_split.insert(node, report.can_split);
+        if draft.transactions == Transactions::Wanted && self.transactions_obstacle.is_none() {
+            draft.transactions = Transactions::On;
+        }
         let mut newer = Vec::new();
         for shard in &report.shards {
             let heard = self.directory.hear(node, shard);
@@ -389,6 +396,9 @@ impl PlacementDriver {
             Change::Unpin(ref start) => {
                 draft.pins.retain(|pin| pin.start != *start);
                 Ok(())
+            }
+            Change::EnableTransactions(is_by_operator) => {
+                draft.enable_transactions(is_by_operator, self.transactions_obstacle.as_ref())
             }
             Change::Cancel(shard) => self.cancel(shard, draft),
             Change::Move { shard, epoch, from, to } => {

@@ -2,9 +2,10 @@
 
 mod first;
 
-use super::meta_request::{NodeInfo, unpack, unpack_behind};
+use super::meta_request::{NodeInfo, pack, pack_behind, unpack, unpack_behind};
 use super::range_pin::RangePin;
 use crate::boot_record::{FIRST_SHARDS_MAX, Founding};
+use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -182,11 +183,29 @@ impl SplitRecord {
     }
 }
 
+/// Whether a cluster takes transactions.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transactions {
+    /// Not before an operator says so: an earlier release has run it.
+    Off,
+    /// As soon as all members are known to run a release that has them.
+    Wanted,
+    /// For good.
+    On,
+}
+
+const NOT_ENABLED: &str = "transactions are off: upgrade all nodes, then run `floe enable transactions`";
+/// A registry with transactions is stored behind this, so that no earlier release runs its cluster.
+const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
+const _: () = assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` moves no field");
+
 /// A cluster's nodes, settings, moves and splits.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     /// Rises with each change.
     pub version: u64,
+    /// It lies in what was padding in `floemet2`. So older nodes ignore it, and write `Off`.
+    pub(crate) transactions: Transactions,
     /// The directory id of the first placement driver. It tells apart clusters that have the same number.
     pub(crate) origin: u128,
     pub(crate) cluster: u128,
@@ -219,6 +238,7 @@ impl Registry {
         let (founding, boundaries, machine, nodes, moves, splits, cuts, pins, can_split) = Default::default();
         Self {
             version: 0,
+            transactions: Transactions::Off,
             origin: 0,
             cluster: 0,
             founding,
@@ -237,7 +257,34 @@ impl Registry {
 
     /// Reads a registry that this build or an earlier one has stored.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        unpack(bytes).or_else(|| unpack_behind::<first::FirstRegistry>(b"floemet1", bytes).map(Self::from))
+        unpack(bytes)
+            .or_else(|| unpack_behind(MAGIC_WITH_TRANSACTIONS, bytes))
+            .or_else(|| unpack_behind::<first::FirstRegistry>(b"floemet1", bytes).map(Self::from))
+    }
+
+    /// The registry as it is stored.
+    pub(crate) fn encode(&self) -> Bytes {
+        if self.transactions == Transactions::On {
+            pack_behind(MAGIC_WITH_TRANSACTIONS, self)
+        } else {
+            pack(self)
+        }
+    }
+
+    /// See [`Change::EnableTransactions`](super::Change). `obstacle` says why the nodes can't take them yet.
+    pub(super) fn enable_transactions(
+        &mut self,
+        is_by_operator: bool,
+        obstacle: Option<&String>,
+    ) -> Result<(), String> {
+        let is_alone = matches!(&self.nodes[..], [only] if only.node_info.address.is_empty());
+        match (self.transactions, obstacle) {
+            (Transactions::On, _) => {}
+            (Transactions::Off, _) if !is_by_operator && !is_alone => return Err(NOT_ENABLED.into()),
+            (_, Some(obstacle)) => return Err(obstacle.clone()),
+            (_, None) => self.transactions = Transactions::On,
+        }
+        Ok(())
     }
 
     /// The node with this number.

@@ -31,6 +31,8 @@ pub(super) struct TreeFlush {
     /// Trees that nothing names any more.
     pub(super) retired: Vec<Arc<Home>>,
     pub(super) body: Bytes,
+    /// The tree is never compacted.
+    pub(super) is_frozen: bool,
 }
 
 impl TreeFlush {
@@ -50,7 +52,9 @@ impl Dump for TreeFlush {
     fn write(mut self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         self.ingest().map_err(io::Error::other)?;
         Sealed::set_flushed(self.sealed.iter());
-        self.stores.compact(&self.home);
+        if !self.is_frozen {
+            self.stores.compact(&self.home);
+        }
         self.retired.drain(..).for_each(|home| self.stores.remove(home));
         out.write_all(&self.body)
     }

@@ -20,6 +20,7 @@ use super::stores::{Home, Stores};
 #[cfg(test)]
 use super::tree::Step;
 use super::view::{LsmView, clip};
+use crate::config::LSM_KIND;
 use crate::{clock, sys};
 use bytes::Bytes;
 use floe_raft::{Mark, Planted, is_planted};
@@ -32,8 +33,6 @@ use floe_shard::{
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// [`StateMachine::kind_name`] of the durable store.
-pub(crate) const LSM_KIND: &str = "floe/lsm";
 /// One in this many commands is timed, which takes as long as a small command. It is a prime, so that it doesn't keep
 /// step with the batches in which rows enter the memtable.
 const APPLIED_PER_MEASURED: u64 = 61;
@@ -71,6 +70,8 @@ pub struct LsmStore {
     /// What the last batch has added up.
     sums: Sums,
     fetched: Fetched,
+    /// It is a backup's checkpoint. Compaction would write all that it shares with its shard anew.
+    is_frozen: bool,
 }
 
 impl LsmStore {
@@ -93,6 +94,7 @@ impl LsmStore {
             range: KeyRange::all(),
             sums: Sums::default(),
             fetched: Fetched::default(),
+            is_frozen: false,
         }
     }
 
@@ -211,7 +213,7 @@ impl LsmStore {
         let named = snapshot_format::tree_of(&body).filter(|_| head.shard == self.shard);
         let (hash, _) = named.ok_or_else(|| format!("tree {number} is not one of shard {}", self.shard))?;
         home.tree_or_new(&self.stores)?.keep_to(&head.descriptor);
-        if tables.are_mostly_deleted() || head.descriptor.epoch.range > 1 {
+        if !self.is_frozen && (tables.are_mostly_deleted() || head.descriptor.epoch.range > 1) {
             self.stores.compact(&home);
         }
         (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
@@ -382,6 +384,7 @@ impl StateMachine for LsmStore {
             origin: self.origin.clone(),
             retired: std::mem::take(&mut self.retired),
             body: body(self.hash, &self.home),
+            is_frozen: self.is_frozen,
         }))
     }
 
@@ -517,6 +520,14 @@ impl StateMachine for LsmStore {
 
     fn span(&self, payload: &[u8]) -> Option<KeyRange> {
         with_batch(payload, |batch| batch.span()).ok()
+    }
+
+    fn takes_transactions(&self) -> bool {
+        true
+    }
+
+    fn freeze(&mut self) {
+        self.is_frozen = true;
     }
 
     fn reply(&self) -> Bytes {

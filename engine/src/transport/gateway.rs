@@ -27,7 +27,7 @@ use crate::access::session::Session;
 use crate::clock;
 use crate::codec::{Info, ReplicaStatus, encode_info};
 use crate::config::Config;
-use crate::machine_kind;
+use crate::config::is_built_in;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
 use crate::pool::{Pool, Priority};
@@ -144,7 +144,7 @@ impl Gateway {
             takes_batches: shared
                 .cluster_state
                 .as_ref()
-                .is_some_and(|cluster_state| machine_kind::is_built_in(&cluster_state.setup.machine)),
+                .is_some_and(|cluster_state| is_built_in(&cluster_state.setup.machine)),
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),

@@ -174,6 +174,9 @@ impl PeerStores {
     /// # Errors
     /// Why not.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
+        if let Some(cluster_state) = self.cluster_state.as_ref().filter(|_| !peer.has_control_frames()) {
+            cluster_state.check_takes_older_nodes().map_err(|why| (RefusalCode::Version, why))?;
+        }
         let verdict = self.incarnations.lock().judge(own, peer);
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
             self.give_up(text);

@@ -34,6 +34,7 @@ impl Core {
                     ControlRequest::Notice
                     | ControlRequest::Tls
                     | ControlRequest::Driver
+                    | ControlRequest::LockedKeys
                     | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
                 };
                 self.outbox.send_control(from, ControlMessage::Reply(id, reply));
@@ -50,9 +51,13 @@ impl Core {
                     ControlReply::Notice(_)
                     | ControlReply::Tls(_)
                     | ControlReply::Driver(_)
+                    | ControlReply::LockedKeys(_)
                     | ControlReply::Tune(_),
                 ) => {}
             },
+            ControlMessage::Transactions(messages) => {
+                messages.into_iter().for_each(|it| self.on_transaction_message(now, from, it, effects))
+            }
             ControlMessage::Farewell => self.peer_stops(from),
             ControlMessage::Lookup(_) | ControlMessage::Listing(_) => {}
         }

@@ -1,6 +1,7 @@
 //! A core that runs: one turn after another over its replicas, log and requests.
 
 use crate::codec;
+use crate::control::transaction::refuse_step;
 use crate::control::{ControlMessage, legacy};
 use crate::meta::PlacementDriver;
 use crate::metrics::{add, set};
@@ -23,7 +24,7 @@ use crate::worker::stopping::Stopping;
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 use floe_shard::output::{LogWrite, Output, PersistToken, RefusedMessage};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::request::{Answer, Refusal, RequestId};
+use floe_shard::request::{Answer, Refusal, Request, RequestId};
 use floe_shard::{CoreAddr, Epoch, MultiRaft, NodeId, ShardId, Sink};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -99,6 +100,10 @@ impl Core {
                 add(&self.config.metrics.requests, 1);
                 self.admit(now, Origin::Local(id), deadline, park_until, Task::Meta(request), effects);
             }
+            Input::Transaction { id, deadline, park_until, request } => {
+                add(&self.config.metrics.requests, 1);
+                self.admit(now, Origin::Local(id), deadline, park_until, Task::Transaction(request), effects);
+            }
             Input::Frame { from, body } => {
                 if let Some(batch) = self.receive(from, codec::decode(body), effects) {
                     self.on_batch(now, from, batch, effects);
@@ -152,6 +157,12 @@ impl Core {
                 continue;
             }
             match message {
+                // An older node passes on whatever its clients send.
+                PeerMessage::Request { id, request: Request::Write { command, .. }, .. }
+                    if is_older && let Err(refusal) = refuse_step(&command) =>
+                {
+                    self.outbox.send(from, PeerMessage::Answer { id, answer: Answer::Refused(refusal) });
+                }
                 PeerMessage::Request { id, remaining_ns, request, .. } => {
                     let deadline = now.saturating_add(remaining_ns);
                     self.admit(
@@ -305,6 +316,7 @@ impl Core {
             self.outbox.send_batch(peer, batch);
         }
         self.pass_answers_on(now, &mut output.answers, effects);
+        self.pass_transactions_on(now, effects);
         self.note_leaders(&output.leaders, effects);
         self.unpark_split(now, &output.leaders, effects);
         output.leaders.clear();
@@ -374,6 +386,7 @@ impl Core {
             }
         }
         self.look_after_cluster(now, effects);
+        self.look_after_transactions(now, effects);
         self.backpressure.free_space(now, &self.config, &mut self.wal, &mut self.multi);
         let gone = self.config.cells.views.take_gone(now);
         if !gone.is_empty() {

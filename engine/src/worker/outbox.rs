@@ -4,6 +4,7 @@
 //! messages of elections wait as they are: they get a frame of their own, which overtakes the others.
 
 use crate::codec::{self, Encoder, OutFrame};
+use crate::control::transaction::TransactionMessage;
 use crate::control::{ControlMessage, legacy};
 use crate::worker::connections::Connections;
 use floe_raft::LentAppend;
@@ -30,6 +31,7 @@ struct Waiting {
     encoder: Encoder,
     /// One of those says that a request was done, or may have been.
     tells_an_outcome: bool,
+    transactions: Vec<TransactionMessage>,
     controls: Vec<ControlMessage>,
 }
 
@@ -44,7 +46,10 @@ impl Waiting {
     }
 
     fn is_empty(&self) -> bool {
-        self.unencoded.is_empty() && self.encoder.is_empty() && self.controls.is_empty()
+        self.unencoded.is_empty()
+            && self.encoder.is_empty()
+            && self.transactions.is_empty()
+            && self.controls.is_empty()
     }
 
     /// Makes the frames, and leaves the encoder empty.
@@ -57,7 +62,9 @@ impl Waiting {
         if !self.encoder.is_empty() {
             send(peer, self.encoder.finish(), false);
         }
-        for message in &self.controls {
+        for message in
+            TransactionMessage::group(std::mem::take(&mut self.transactions)).chain(self.controls.drain(..))
+        {
             match message.encode() {
                 Some(frame) => send(peer, OutFrame { parts: vec![frame.into()] }, false),
                 None => tracing::error!(%peer, "a control message doesn't fit into a frame, and is dropped"),
@@ -92,6 +99,10 @@ impl Outbox {
 
     pub(crate) fn send_control(&mut self, peer: CoreAddr, message: ControlMessage) {
         self.of(peer).controls.push(message);
+    }
+
+    pub(crate) fn send_transaction(&mut self, peer: CoreAddr, message: TransactionMessage) {
+        self.of(peer).transactions.push(message);
     }
 
     /// Adds a batch. Even an empty one makes a frame if the peer is owed a sign of life.
@@ -141,6 +152,7 @@ impl Outbox {
                 later_farewells.push(peer);
             }
             if !connections.has_control_frames(peer) {
+                waiting.transactions.clear();
                 let messages = waiting.controls.drain(..).filter_map(|message| legacy::encode(message, me));
                 messages.for_each(|message| waiting.encoder.push(&message));
             }

@@ -9,9 +9,7 @@
 
 use crate::control::ControlError;
 use crate::key_text::escape;
-use crate::meta::{
-    self, Change, DIRECTORY_END, DIRECTORY_START, MetaRequest, PlacementDriver, Registry, Reply,
-};
+use crate::meta::{Change, DIRECTORY_END, DIRECTORY_START, MetaRequest, PlacementDriver, Registry, Reply};
 use crate::seam::Effects;
 
 use crate::worker::core::Core;
@@ -95,6 +93,7 @@ impl Core {
         }
         let placement_driver = self.placement_driver.as_mut()?;
         placement_driver.outdated.clone_from(&cluster_state.pins().outdated);
+        placement_driver.transactions_obstacle = cluster_state.check_all_know_transactions().err();
         let needs_reports = matches!(
             meta_request,
             MetaRequest::Status
@@ -145,7 +144,7 @@ fn write_registry(
     condition: &mut WriteBatch,
 ) -> Result<(), String> {
     draft.version += 1;
-    write(now, multi, condition.put(REGISTRY_KEY, meta::pack(&draft)))
+    write(now, multi, condition.put(REGISTRY_KEY, draft.encode()))
 }
 
 /// Proposes a write. Once it has entered the log, it is committed or this term ends.

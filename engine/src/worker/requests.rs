@@ -4,6 +4,7 @@
 //! leads (`Forwarded`), or waiting for a leader to be known (`Parked`). Each has a deadline; a lower
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
+use crate::control::transaction::TransactionRequest;
 use crate::meta::MetaRequest;
 use floe_raft::{Nanos, Planted, is_planted, prefetch};
 use floe_shard::request::{Request, RequestId};
@@ -13,13 +14,15 @@ use std::sync::Arc;
 /// An id that the table never gives out, for a proposal whose answer nobody waits for.
 pub(crate) const NOBODY: RequestId = RequestId(u64::MAX);
 
-/// What is asked. Both kinds are routed to a shard's leader.
+/// What is asked. All kinds are routed to a shard's leader.
 #[derive(Clone, Debug)]
 pub enum Task {
     /// A request to a shard.
     Shard(Request),
     /// A request to the placement driver, which is the meta shard's leader.
     Meta(Arc<MetaRequest>),
+    /// A request of a transaction or a snapshot. Some name a node instead.
+    Transaction(Arc<TransactionRequest>),
 }
 
 impl Task {
@@ -32,10 +35,14 @@ impl Task {
     }
 
     pub(crate) fn shard(&self) -> ShardId {
-        self.request().map_or(ShardId::META, Request::shard)
+        match self {
+            Self::Shard(request) => request.shard(),
+            Self::Meta(_) => ShardId::META,
+            Self::Transaction(request) => request.shard(),
+        }
     }
 
-    /// Whether a second copy could have an effect of its own. That of a meta request has none.
+    /// Whether a second copy could have an effect of its own. Only that of a request to a shard can.
     pub(crate) fn changes_something(&self) -> bool {
         self.request().is_some_and(|request| !matches!(request, Request::Read { .. }))
     }

@@ -43,6 +43,8 @@ impl Core {
         // What `config` lacks comes with the first `Input::Tune`.
         wal.tune(&CoreTuning { wal: config.wal.clone(), frame_gap_ns: 0, ..CoreTuning::default() });
         let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
+        // One stuck key must not stop the core's other shards.
+        multi.limit_blocked(config.requests_max / 2);
         let promise =
             DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
         let report = report(record, &found);

@@ -9,6 +9,7 @@
 use crate::access::page_size;
 use crate::access::writes;
 use crate::codec::check_protocol;
+use crate::control::transaction::{TransactionMessage, result_of};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
 use crate::metrics::add;
 use crate::seam::{Effects, Misrouted};
@@ -63,7 +64,12 @@ impl Core {
         task: Task,
         effects: &mut Effects,
     ) {
-        let beyond = if task.is_meta() { META_BEYOND } else { 0 };
+        let beyond = match &task {
+            Task::Meta(_) => META_BEYOND,
+            // The locks and the pauses that they free bound these.
+            Task::Transaction(request) if request.frees() => usize::MAX,
+            _ => 0,
+        };
         let refusal = if self.stopping.as_ref().is_some_and(|stopping| !stopping.serves()) {
             Some(match origin {
                 Origin::Local(_) | Origin::Agent => {
@@ -71,7 +77,7 @@ impl Core {
                 }
                 Origin::Peer(..) => Refusal::NotLeader { leader: None },
             })
-        } else if !task.is_meta() && task.shard() == ShardId::META {
+        } else if task.request().is_some_and(|request| request.shard() == ShardId::META) {
             Some(Refusal::BadCommand {
                 reason: "shard 0 is the meta shard, which serves only meta requests".into(),
             })
@@ -105,6 +111,7 @@ impl Core {
         let request = match pending.task.clone() {
             Task::Shard(request) => request,
             Task::Meta(request) => return self.try_meta(now, id, &request, effects),
+            Task::Transaction(request) => return self.try_transaction(now, id, &request, effects),
         };
         if let Err(answer) = self.check_version(&request).and_then(|()| self.multi.submit(now, id, request)) {
             self.on_answer(now, id, answer, None, effects);
@@ -158,7 +165,7 @@ impl Core {
         {
             note_member(&mut self.members_found, pending.task.shard(), from.node, &answer);
         }
-        let is_meta = pending.task.is_meta();
+        let (is_meta, is_read) = (pending.task.is_meta(), matches!(request, Some(Request::Read { .. })));
         match answer {
             Answer::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
             // That replica may have been removed long ago, and only the placement driver can tell it.
@@ -180,6 +187,10 @@ impl Core {
             Answer::Refused(Refusal::WrongEpoch { ref descriptor }) => {
                 self.config.cells.routing_table.learn([&**descriptor]);
                 self.finish(now, id, answer, effects);
+            }
+            // Only the leader lets a read wait for a lock.
+            Answer::Refused(Refusal::Locked { leader }) if is_local && is_read => {
+                self.forward(now, id, leader, effects)
             }
             Answer::Refused(Refusal::Overwritten) if is_local => self.park(id),
             // The next leader can take the request in a moment.
@@ -214,7 +225,13 @@ impl Core {
         self.finish_meta(id, reply, effects);
     }
 
-    fn forward(&mut self, now: Nanos, id: RequestId, leader: Option<NodeId>, effects: &mut Effects) {
+    pub(crate) fn forward(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        leader: Option<NodeId>,
+        effects: &mut Effects,
+    ) {
         let me = self.config.me;
         let Some(pending) = self.requests.get_mut(id) else { return };
         let target = leader.filter(|&node| node != me.node).and_then(|node| {
@@ -238,6 +255,9 @@ impl Core {
                 add(&self.config.metrics.forwarded, 1);
                 self.outbox.send(peer, PeerMessage::Request { id, origin: me.node, remaining_ns, request });
             }
+            Task::Transaction(request) => self
+                .outbox
+                .send_transaction(peer, TransactionMessage::Request(id, remaining_ns, (*request).clone())),
             Task::Meta(request) => {
                 let request = ControlRequest::Meta((*request).clone());
                 self.outbox.send_control(peer, ControlMessage::Request { id, remaining_ns, request });
@@ -369,6 +389,7 @@ impl Core {
 
                 self.outbox.send(peer, PeerMessage::Answer { id, answer })
             }
+            (Task::Transaction(_), _) => self.deliver_result(origin, result_of(answer), effects),
             _ => self.deliver_reply(origin, Err(ControlError::of_routing(answer)), effects),
         }
     }
@@ -388,13 +409,17 @@ impl Core {
         self.requests.expired(now, &mut expired);
         for id in expired.drain(..) {
             let Some(pending) = self.requests.get_mut(id) else { continue };
-            let executing = pending.place != Place::Parked && pending.task.changes_something();
+            let was_blocked = self.multi.withdraw(pending.task.shard(), id);
+            let executing =
+                !was_blocked && pending.place != Place::Parked && pending.task.changes_something();
             let answer = if executing {
                 Answer::Unknown(UnknownReason::DeadlinePassed)
             } else {
                 Answer::Refused(Refusal::DeadlinePassed)
             };
-            self.multi.abandon(id);
+            if !was_blocked {
+                self.multi.abandon(id);
+            }
             self.finish(now, id, answer, effects);
         }
         self.expired = expired;

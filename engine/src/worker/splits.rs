@@ -115,7 +115,7 @@ impl Core {
     /// Refuses a command of version 2 while some node may run a release that would take it for another one.
     pub(crate) fn check_version(&mut self, request: &Request) -> Result<(), Answer> {
         let Request::Write { shard, command } = request else { return Ok(()) };
-        if self.agent.all_are_current || CommandHead::version_of(command) == 1 {
+        if self.agent.all_are_current || CommandHead::version_of(command) != 2 {
             return Ok(());
         }
         let stragglers = self

@@ -28,6 +28,9 @@ impl Worker {
     pub fn has_work(&self) -> bool {
         self.0.has_work()
     }
+    pub fn multi(&self) -> Option<&floe_shard::MultiRaft> {
+        None
+    }
     pub fn statuses_after(
         &self,
         _: Option<floe_shard::ShardId>,

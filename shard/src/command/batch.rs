@@ -172,7 +172,9 @@ impl Batch<'_> {
     }
 }
 
-fn number(value: &[u8]) -> Option<i64> {
+/// What a counter holds; `None` if the value is no counter.
+#[doc(hidden)]
+pub fn number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 

@@ -1,15 +1,18 @@
 //! The head in front of a state machine's payload. Numbers are little-endian.
 //!
 //! ```text
-//! 0  u64: bits 0 to 61 the range epoch | bit 62: the caller wants a reply | bit 63: a stamp follows
+//! 0  u64: bits 0 to 60 the range epoch | 61: a transaction's step | 62: the caller wants a reply | 63: a stamp follows
 //! 8  stamp: handle u128 | number u64 | lowest open number u64
 //! ```
-//! A command with either bit has version 2. All others have version 1, which every release applies.
+//! A step has version 3, and another command with one of these bits version 2. All others have version 1, which every
+//! release applies.
 
 use bytes::Bytes;
 
 use crate::cursor::Cursor;
+use crate::transaction::STEP_VERSION;
 
+const IS_STEP: u64 = 1 << 61;
 const WANTS_REPLY: u64 = 1 << 62;
 const STAMPED: u64 = 1 << 63;
 
@@ -37,14 +40,14 @@ pub struct CommandHead {
 
 impl CommandHead {
     /// The newest version of commands.
-    pub const VERSION_MAX: u8 = 2;
+    pub const VERSION_MAX: u8 = 3;
 
     /// A command's head and its payload; `None` if it is too short.
     #[inline]
     pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
         let mut cursor = Cursor::new(command);
         let word = cursor.u64()?;
-        let (range_epoch, wants_reply) = (word & (WANTS_REPLY - 1), word & WANTS_REPLY != 0);
+        let (range_epoch, wants_reply) = (word & (IS_STEP - 1), word & WANTS_REPLY != 0);
         let mut head = Self { range_epoch, wants_reply, stamp: None };
         if word & STAMPED != 0 {
             let handle = u128::from_le_bytes(cursor.array()?);
@@ -55,8 +58,17 @@ impl CommandHead {
 
     /// The command with this head and that payload.
     pub fn join(self, payload: &[u8]) -> Bytes {
+        self.join_under(self.word(), payload)
+    }
+
+    /// [`CommandHead::join`] for a step of a transaction.
+    pub(crate) fn join_step(self, archive: &[u8]) -> Bytes {
+        self.join_under(self.word() | IS_STEP, archive)
+    }
+
+    fn join_under(self, word: u64, payload: &[u8]) -> Bytes {
         let mut command = Vec::with_capacity(8 + size_of::<Stamp>() + payload.len());
-        command.extend(self.word().to_le_bytes());
+        command.extend(word.to_le_bytes());
         if let Some(Stamp { handle, number, lowest_open }) = self.stamp {
             command.extend(handle.to_le_bytes());
             command.extend([number, lowest_open].map(u64::to_le_bytes).as_flattened());
@@ -71,7 +83,10 @@ impl CommandHead {
 
     /// The version that a replica must know to apply a command.
     pub fn version_of(command: &[u8]) -> u8 {
-        let is_plain = Cursor::new(command).u64().is_none_or(|word| word < WANTS_REPLY);
-        if is_plain { super::COMMAND_VERSION } else { Self::VERSION_MAX }
+        match Cursor::new(command).u64().unwrap_or(0) {
+            0..IS_STEP => super::COMMAND_VERSION,
+            word if word & IS_STEP == 0 => 2,
+            _ => STEP_VERSION,
+        }
     }
 }

@@ -5,13 +5,20 @@
 //! leader proves in the same way. Reads without an answer within an election timeout are turned away.
 
 use crate::request::{Consistency, Query, RequestId};
+use crate::transaction::LeaderRequest;
 use floe_raft::{Index, Nanos, Raft};
 use std::collections::VecDeque;
+
+/// What a read asks.
+pub(crate) enum Reading {
+    Query(Query),
+    Leader(Box<LeaderRequest>),
+}
 
 /// A read without an answer.
 pub(crate) struct PendingRead {
     pub(crate) id: RequestId,
-    pub(crate) query: Query,
+    pub(crate) reading: Reading,
     /// The caller has chosen the shard by this epoch. It is checked again when the read is served.
     pub(crate) range_epoch: u64,
     pub(crate) consistency: Consistency,

@@ -9,19 +9,21 @@
 use super::detach::Attached;
 use super::proposals::Proposals;
 use super::work::Work;
-use crate::command::CommandHead;
+use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Peers;
-use crate::machine::{CommandResult, MemoryStore, StateMachine};
+use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
+use crate::outbox::Outbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{EXPIRY_VERSION, Expiry, Results};
 use crate::sink::Sink;
 use crate::snapshot::{Incoming, Install, SaveState};
+use crate::transaction::{STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{
-    Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, is_planted,
+    Bug, Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, is_planted,
 };
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -137,8 +139,10 @@ pub(crate) enum Applied {
     Answered(Box<Answer>),
     /// Entries without a result.
     Nothing,
-    /// The entry isn't applied: the machine needs something from the disk first.
-    Pending,
+    /// The command has met a lock, and has no effect. Its request is to wait.
+    Locked,
+    /// The entry isn't applied: this job has to read the disk first.
+    Awaits(Job),
 }
 
 impl Replica {
@@ -276,8 +280,11 @@ impl Replica {
                 "entry {mark} ({kind:?}) has version {version}, and this build knows {known}: upgrade this node"
             ));
         }
+        if *kind == EntryKind::Command && *version == STEP_VERSION && !self.machine.takes_transactions() {
+            return Some(format!("entry {mark} is of a transaction, but this state machine takes none"));
+        }
         let is_stamped = || CommandHead::split(data).is_some_and(|(head, _)| head.stamp.is_some());
-        (*kind == EntryKind::Command && *version == known && is_stamped() && !self.keeps_sessions())
+        (*kind == EntryKind::Command && *version > COMMAND_VERSION && is_stamped() && !self.keeps_sessions())
             .then(|| format!("entry {mark} is an exactly-once write, but {LACKS_SESSIONS}"))
     }
 
@@ -423,9 +430,9 @@ impl Replica {
         }
     }
 
-    /// Applies the next entry, a command, where it lies in the log. It must pass the range epoch, then the machine's
-    /// own check of the range, then its conditions; only then does it take effect.
-    pub(crate) fn apply_command(&mut self) -> Applied {
+    /// Applies the next entry, a command, where it lies in the log. It must pass the range epoch, the locks, the
+    /// machine's own check of the range, then its conditions; only then does it take effect.
+    pub(crate) fn apply_command(&mut self, now: Nanos, outbox: &mut Outbox) -> Applied {
         let entry = entry_after(&self.raft, self.applied, self.shard);
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
             return Applied::Command(CommandResult::Malformed);
@@ -437,11 +444,22 @@ impl Replica {
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.sessions.admit(stamp)) {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
-        let applied = match is_routed_right {
-            true => execute(&mut *self.machine, entry.mark, payload, &self.descriptor.range),
-            false => Applied::WrongEpoch,
+        let (at, version) = (entry.mark, entry.mark.index);
+        let is_blocked = || self.sessions.locks().is_some_and(|locks| locks.blocks(payload));
+        let applied = if !is_routed_right {
+            Applied::WrongEpoch
+        } else if entry.version == STEP_VERSION {
+            let Some(step) = Step::decode(payload) else { return Applied::Command(CommandResult::Malformed) };
+            self.apply_step(now, at, step, outbox)
+        } else if is_blocked() && !Bug::LocksTestedOnEntry.is_planted() {
+            Applied::Locked
+        } else {
+            let applied = execute(&mut *self.machine, at, payload, &self.descriptor.range);
+            if self.work.tenure.is_some() && matches!(applied, Applied::Command(CommandResult::Written)) {
+                self.work.tenure.iter_mut().for_each(|tenure| tenure.on_written(payload));
+            }
+            applied
         };
-        let version = entry.mark.index;
         let answer = match applied {
             Applied::Command(CommandResult::Written) if head.wants_reply => {
                 Answer::Value(Some(Versioned { version, value: self.machine.reply() }))
@@ -500,7 +518,7 @@ impl Replica {
             Applied::Command(CommandResult::Malformed) => Answer::Refused(Refusal::BadCommand {
                 reason: "not a command of this shard's state machine".into(),
             }),
-            Applied::Command(CommandResult::Pending) | Applied::Pending => {
+            Applied::Command(CommandResult::Pending) | Applied::Awaits(_) | Applied::Locked => {
                 panic!("{}: nobody is answered before the command is applied", self.shard)
             }
             Applied::WrongEpoch => Answer::Refused(self.wrong_epoch()),
@@ -532,7 +550,7 @@ fn entry_after(raft: &Raft, applied: Mark, shard: ShardId) -> &Entry {
 fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &KeyRange) -> Applied {
     let anywhere = is_planted(Planted::RangeNotChecked).then(KeyRange::all);
     match machine.apply(at, payload, anywhere.as_ref().unwrap_or(range)) {
-        CommandResult::Pending => Applied::Pending,
+        CommandResult::Pending => Applied::Awaits(machine.fetch()),
         result => Applied::Command(result),
     }
 }

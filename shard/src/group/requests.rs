@@ -1,7 +1,7 @@
 //! What one replica does with callers' requests: it checks them, proposes or holds commands, serves reads, and answers.
 
 use super::proposals::Fate;
-use super::reads::PendingRead;
+use super::reads::{PendingRead, Reading};
 use super::replica::{Applied, HeldCommand, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
@@ -10,7 +10,7 @@ use crate::machine::{BadPayload, Job, QueryResult, StateView};
 use crate::outbox::{Outbox, Waiter};
 use crate::output::Output;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
-use crate::status::Stats;
+use crate::transaction::STEP_VERSION;
 use bytes::Bytes;
 use floe_raft::{ChangeError, EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, is_planted};
 use std::time::Duration;
@@ -31,6 +31,10 @@ impl Replica {
         }
         if head.range_epoch != self.descriptor.epoch.range {
             return Err(self.wrong_epoch());
+        }
+        if CommandHead::version_of(command) == STEP_VERSION {
+            // Only nodes send steps, and each replica checks them when it applies them.
+            return self.check_takes_transactions();
         }
         self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {
             BadPayload::OutOfRange if is_planted(Planted::RangeNotChecked) => Ok(()),
@@ -59,17 +63,21 @@ impl Replica {
         id: RequestId,
         command: Bytes,
         config: &ShardConfig,
-        stats: &mut Stats,
+        outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
         if self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty() {
-            return self.propose_command(now, HeldCommand { id, command }, stats);
+            return self.propose_command(now, HeldCommand { id, command }, outbox);
         }
         if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {
             return Err(Refusal::Busy(BusyReason::UncommittedBytes));
         }
+        self.hold(id, command);
+        Ok(())
+    }
+
+    pub(crate) fn hold(&mut self, id: RequestId, command: Bytes) {
         self.work.held_bytes += command.len();
         self.work.held.push_back(HeldCommand { id, command });
-        Ok(())
     }
 
     /// Proposes held commands, as far as this turn takes them.
@@ -85,7 +93,7 @@ impl Replica {
         {
             let (id, held) = (*id, self.work.held.pop_front().expect("the front was just looked at"));
             self.work.held_bytes -= held.command.len();
-            if let Err(refusal) = self.propose_command(now, held, &mut outbox.stats) {
+            if let Err(refusal) = self.propose_command(now, held, outbox) {
                 outbox.callers.answer(id, Answer::Refused(refusal), out);
             }
         }
@@ -95,10 +103,15 @@ impl Replica {
         self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max
     }
 
-    fn propose_command(&mut self, now: Nanos, it: HeldCommand, stats: &mut Stats) -> Result<(), Refusal> {
-        self.turn_bytes += it.command.len();
-        self.propose(now, it.id, EntryKind::Command, CommandHead::version_of(&it.command), it.command)?;
-        stats.proposals += 1;
+    fn propose_command(&mut self, now: Nanos, it: HeldCommand, outbox: &mut Outbox) -> Result<(), Refusal> {
+        let HeldCommand { id, mut command } = it;
+        if self.has_transactions() {
+            let Some(passed) = self.pass_command(id, command, outbox)? else { return Ok(()) };
+            command = passed;
+        }
+        self.turn_bytes += command.len();
+        self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
+        outbox.stats.proposals += 1;
         Ok(())
     }
 
@@ -110,6 +123,11 @@ impl Replica {
         {
             outbox.stats.commits += u64::from(fate == Fate::Applied);
             let answer = match fate {
+                Fate::Applied if matches!(applied, Applied::Locked) => {
+                    let entry = self.raft.entry(self.applied.index).expect("it was just applied");
+                    self.hold(id, entry.data.clone());
+                    continue;
+                }
                 Fate::Applied => self.answer_for(applied, self.applied.index),
                 Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
             };
@@ -124,10 +142,12 @@ impl Replica {
             outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
         }
         self.settle_proposals(&Applied::Nothing, outbox, out);
+        self.work.verdict = None;
     }
 
     /// Answers everybody who waits, because the replica is about to be destroyed.
     pub(crate) fn fail_requests(&mut self, outbox: &mut Outbox) {
+        self.maybe_end_tenure(outbox);
         let work = &mut *self.work;
         let waiting = work.held.drain(..).map(|held| held.id).chain(work.reads.drain().map(|read| read.id));
         let waiting = waiting.chain(work.handing_over.take().map(|(id, _)| id));
@@ -179,7 +199,8 @@ impl Replica {
         if read.range_epoch != self.descriptor.epoch.range {
             return Err(self.wrong_epoch());
         }
-        let key = match (read.query.as_custom(), &read.query) {
+        let Reading::Query(query) = &read.reading else { return Ok(()) };
+        let key = match (query.as_custom(), query) {
             (Some((key, _)), _) => key,
             _ if !self.machine.has_rows() => {
                 let reason = "the state machine has no rows to get or scan: use `Client::query`".into();
@@ -191,14 +212,22 @@ impl Replica {
         if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.out_of_range()) }
     }
 
-    /// Reads the state as it is now. `None` = a job does that, and the answer follows.
-    pub(crate) fn serve(&self, read: PendingRead, outbox: &mut Outbox) -> Option<Answer> {
-        let answer = match self.check_read(&read) {
-            Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Answer::Refused(refusal),
-            _ => match self.read_job(&read.query) {
-                None => self.read_now(&read.query),
+    /// Reads the state as it is now. `None` = the answer follows: the read waits for a lock or a job, or has a reply.
+    pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut Outbox) -> Option<Answer> {
+        let passed = match self.check_read(&read) {
+            Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Err(refusal),
+            _ if self.has_transactions() => self.pass_read(read, outbox).transpose()?,
+            _ => Ok(read),
+        };
+        let answer = match passed.map(|read| (read.id, read.reading)) {
+            Err(refusal) => Answer::Refused(refusal),
+            Ok((id, Reading::Leader(request))) => {
+                return self.serve_as_leader(now, id, *request, outbox).err().map(Answer::Refused);
+            }
+            Ok((id, Reading::Query(query))) => match self.read_job(&query) {
+                None => self.read_now(&query),
                 Some((job, state)) => {
-                    outbox.start_job(Waiter::Read { id: read.id, query: read.query, state }, job);
+                    outbox.start_job(Waiter::Read { id, query, state }, job);
                     return None;
                 }
             },
@@ -244,7 +273,7 @@ impl Replica {
                 outbox.callers.close(id);
             } else if !may_serve {
                 outbox.callers.answer(id, Answer::Refused(self.read_refusal(read.consistency, now)), out);
-            } else if let Some(answer) = self.serve(read, outbox) {
+            } else if let Some(answer) = self.serve(now, read, outbox) {
                 outbox.callers.answer(id, answer, out);
             }
         }

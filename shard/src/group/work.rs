@@ -9,8 +9,10 @@ use crate::placement::Move;
 use crate::request::RequestId;
 use crate::snapshot::Outgoing;
 use crate::split::{SplitOrder, Splitting};
+use crate::transaction::{AwaitedVerdict, Tenure};
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
 use std::collections::VecDeque;
+use std::sync::Weak;
 
 /// A replica's unfinished business.
 #[derive(Default)]
@@ -44,6 +46,12 @@ pub(crate) struct Work {
     pub(crate) outgoing: Vec<Outgoing>,
     /// Removed replicas that are still to be told so by whoever leads.
     pub(crate) farewells: Vec<Farewell>,
+    /// What the replica keeps for transactions as the leader.
+    pub(crate) tenure: Option<Box<Tenure>>,
+    /// What a job has found out about the entry after `applied`.
+    pub(crate) verdict: Option<AwaitedVerdict>,
+    /// Lives while a backup's checkpoint has yet to link the machine's files.
+    pub(crate) flush_guard: Weak<()>,
 }
 
 /// The job that brings what a replica's next command needs.
@@ -72,6 +80,9 @@ impl Part for Work {
             is_unborn: false,
             outgoing: Vec::new(),
             farewells: Vec::new(),
+            tenure: None,
+            verdict: None,
+            flush_guard: Weak::new(),
         };
         &EMPTY
     }
@@ -91,5 +102,8 @@ impl Part for Work {
             && !self.is_unborn
             && self.outgoing.is_empty()
             && self.farewells.is_empty()
+            && self.tenure.is_none()
+            && self.verdict.is_none()
+            && self.flush_guard.strong_count() == 0
     }
 }

@@ -215,6 +215,10 @@ impl StateMachine for MemoryStore {
         with_batch(payload, |batch| batch.span()).ok()
     }
 
+    fn takes_transactions(&self) -> bool {
+        true
+    }
+
     fn reply(&self) -> Bytes {
         self.sums.as_deref().map(Sums::reply).unwrap_or_default()
     }
@@ -294,7 +298,7 @@ pub fn is_within(command: &CommandView, range: &KeyRange) -> bool {
 }
 
 /// A bijective mix, so that the sum over rows has no structure that CRCs would leave in it.
-fn mix(number: u64) -> u64 {
+pub(crate) fn mix(number: u64) -> u64 {
     let z = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 31)

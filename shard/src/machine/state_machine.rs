@@ -221,6 +221,17 @@ pub trait StateMachine: Send {
     fn refusal(&self) -> Option<String> {
         None
     }
+
+    /// Whether its commands are [`WriteBatch`](crate::WriteBatch)es on its rows, it has views, it splits, and it keeps
+    /// long results. A batch without conditions must never be `Pending`. Only such shards take part in transactions.
+    #[doc(hidden)]
+    fn takes_transactions(&self) -> bool {
+        false
+    }
+
+    /// The machine is a backup's checkpoint, and gets no commands. It is never to rewrite its files.
+    #[doc(hidden)]
+    fn freeze(&mut self) {}
 }
 
 /// Visits keys, in any order, each with its size in bytes. A key may stand for its neighbours, too. Runs on a

@@ -8,8 +8,10 @@ use crate::leadership::Liveness;
 use crate::leadership::support::SupportMessage;
 use crate::machine::{Pressure, StateView};
 use crate::placement::{self, Move};
+use crate::request::{Refusal, RequestId};
 use crate::split::{self, Split, SplitEvent, SplitLimits};
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
+use crate::transaction::{Event, LockStats};
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Raft, Support};
 use std::ops::Bound;
@@ -81,9 +83,15 @@ impl MultiRaft {
         raft.lease_supports().map(|(needed, supports)| LeaseSupports { term: raft.term(), needed, supports })
     }
 
-    /// The shard's state as it is now; `None` if it isn't here, or its machine has no views.
+    /// The shard's state as it is now; `None` if it isn't here, or its machine has no views. A read of it
+    /// fails on a key that a transaction has locked.
     pub fn view(&self, shard: ShardId) -> Option<StateView> {
-        self.table[self.table.running(shard)?].view()
+        let replica = &self.table[self.table.running(shard)?];
+        let StateView { view, range } = replica.view()?;
+        Some(StateView {
+            view: if let Some(locks) = replica.sessions.locks() { locks.guard(view) } else { view },
+            range,
+        })
     }
 
     /// Says which replicas get requests next; only the first 32 count. It changes nothing but the time that those take.
@@ -408,6 +416,64 @@ impl MultiRaft {
     /// About what the session tables of all replicas of this core take in memory.
     pub fn session_bytes(&self) -> usize {
         self.sessions.bytes()
+    }
+
+    // --- transactions
+
+    /// What has come up since the last call. Call it after [`MultiRaft::collect`], once the turn's views are published.
+    #[doc(hidden)]
+    pub fn take_transaction_events(&mut self) -> Vec<Event> {
+        for event in &self.outbox.transaction_events {
+            if let Event::Reply(id, _) | Event::Resumed(id, _) = event {
+                self.outbox.callers.close(*id);
+            }
+        }
+        std::mem::take(&mut self.outbox.transaction_events)
+    }
+
+    /// So many requests may wait for locks and pauses from now on; at first none may.
+    #[doc(hidden)]
+    pub fn limit_blocked(&mut self, requests_max: usize) {
+        self.outbox.callers.blocked_max = requests_max;
+    }
+
+    /// How many requests wait for a lock or a pause.
+    #[doc(hidden)]
+    pub fn blocked_requests(&self) -> usize {
+        self.outbox.callers.blocked()
+    }
+
+    /// Takes a request back if it waits for a lock or a pause. It then surely has no effect, and gets no answer.
+    #[doc(hidden)]
+    pub fn withdraw(&mut self, shard: ShardId, id: RequestId) -> bool {
+        let has_waited =
+            self.table.slot(shard).is_some_and(|slot| self.table[slot].withdraw(id, &mut self.outbox));
+        if has_waited {
+            self.outbox.callers.close(id);
+        }
+        has_waited
+    }
+
+    /// Refuses those of the blocked requests whose time is over. O(blocked requests and their shards).
+    #[doc(hidden)]
+    pub fn refuse_blocked(&mut self, mut is_late: impl FnMut(RequestId) -> bool) {
+        if self.blocked_requests() > 0 {
+            for slot in self.transactions.slots() {
+                self.table[slot].refuse_waiting(&mut is_late, &Refusal::DeadlinePassed, &mut self.outbox);
+            }
+        }
+    }
+
+    /// What the replicas have of transactions. O(parts of this core).
+    #[doc(hidden)]
+    pub fn lock_stats(&self) -> LockStats {
+        self.transactions.stats(&self.table)
+    }
+
+    /// How many reads and validations have found their optimistic lock gone since the last call.
+    #[doc(hidden)]
+    pub fn take_conflicts(&mut self) -> u64 {
+        std::mem::take(&mut self.outbox.conflicts)
     }
 
     // --- faults that the simulator can't cause from outside with a few shards

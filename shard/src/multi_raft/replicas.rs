@@ -213,6 +213,7 @@ impl MultiRaft {
         }
         self.snapshots.log_budget.forget(replica);
         self.sessions.forget(slot);
+        self.transactions.forget(slot);
         self.table.remove(slot);
     }
 }

@@ -3,11 +3,12 @@
 use super::MultiRaft;
 use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
-use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead};
+use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
 use crate::ids::ShardId;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::Waiter;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
+use crate::transaction::{LeaderRequest, STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, Planted, is_planted};
 
@@ -27,21 +28,9 @@ impl MultiRaft {
     /// The answer, if there is one at once: a refusal, or what a stale read found.
     pub fn submit(&mut self, now: Nanos, id: RequestId, request: Request) -> Result<(), Answer> {
         let (now, shard) = (self.advance_clock(now), request.shard());
-        let no_such_shard = || Answer::Refused(Refusal::NoSuchShard { shard });
-        let slot = self.table.slot(shard).ok_or_else(no_such_shard)?;
-        match self.table[slot].lifecycle {
-            Lifecycle::Running => {}
-            Lifecycle::Leaving => return Err(no_such_shard()),
-            Lifecycle::Booting => return Err(Answer::Refused(Refusal::NotLeader { leader: None })),
-            Lifecycle::Broken => {
-                let reason = self.table[slot].work.broken.clone();
-                return Err(Answer::Refused(Refusal::Unavailable { reason }));
-            }
-        }
-        self.placement.on_needs_leader(slot, &self.table[slot]);
-        self.leadership.on_request(slot, &mut self.table);
+        let slot = self.slot_for_request(shard)?;
         if !self.table[slot].is_fed() && matches!(request, Request::Read { .. }) {
-            return Err(no_such_shard());
+            return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
         }
         self.splits.finder.maybe_sample(&self.table[slot], &request);
         match request {
@@ -58,7 +47,10 @@ impl MultiRaft {
                 }
             }
             Request::Read { range_epoch, query, consistency, .. } => {
-                self.submit_read(slot, PendingRead { id, query, range_epoch, consistency })?;
+                self.submit_read(
+                    slot,
+                    PendingRead { id, reading: Reading::Query(query), range_epoch, consistency },
+                )?;
             }
             Request::TransferLeadership { to, .. } => {
                 self.table[slot].hand_over(now, id, to)?;
@@ -75,6 +67,52 @@ impl MultiRaft {
         Ok(())
     }
 
+    /// Takes a request of a transaction or a snapshot. Its reply follows in [`MultiRaft::take_transaction_events`]. A
+    /// refusal, and the result of a cleanup, follow in [`crate::Output::answers`].
+    ///
+    /// # Errors
+    /// The refusal, if there is one at once.
+    #[doc(hidden)]
+    pub fn submit_to_leader(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        (shard, range_epoch): (ShardId, u64),
+        request: LeaderRequest,
+    ) -> Result<(), Answer> {
+        let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
+        let replica = &mut self.table[slot];
+        replica.check_takes_transactions().and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
+        let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(Box::new(request)));
+        let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
+        match needs_confirming {
+            true => self.submit_read(slot, read)?,
+            false => replica.serve(now, read, &mut self.outbox).map_or(Ok(()), Err)?,
+        }
+        self.outbox.callers.opened();
+        self.table.touch(slot);
+        Ok(())
+    }
+
+    /// The slot of the replica that is to serve a request.
+    #[inline]
+    fn slot_for_request(&mut self, shard: ShardId) -> Result<usize, Answer> {
+        let no_such_shard = || Answer::Refused(Refusal::NoSuchShard { shard });
+        let slot = self.table.slot(shard).ok_or_else(no_such_shard)?;
+        match self.table[slot].lifecycle {
+            Lifecycle::Running => {}
+            Lifecycle::Leaving => return Err(no_such_shard()),
+            Lifecycle::Booting => return Err(Answer::Refused(Refusal::NotLeader { leader: None })),
+            Lifecycle::Broken => {
+                let reason = self.table[slot].work.broken.clone();
+                return Err(Answer::Refused(Refusal::Unavailable { reason }));
+            }
+        }
+        self.placement.on_needs_leader(slot, &self.table[slot]);
+        self.leadership.on_request(slot, &mut self.table);
+        Ok(slot)
+    }
+
     fn submit_write(
         &mut self,
         slot: usize,
@@ -85,21 +123,28 @@ impl MultiRaft {
         let replica = &self.table[slot];
         replica.check_leads()?;
         self.leadership.apply_stalls().check(slot, &self.table)?;
-        let out_of_memory = self.snapshots.log_budget.is_full().then_some(BusyReason::LogMemory);
+        let is_step = CommandHead::version_of(&command) == STEP_VERSION;
+        let is_full =
+            self.snapshots.log_budget.is_full() || is_step && self.transactions.is_full(&self.table);
+        let out_of_memory = is_full.then_some(BusyReason::LogMemory);
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
             return Err(Refusal::Busy(reason));
         }
         replica.check_command(&command)?;
+        let only_deletes = |payload| match is_step {
+            true => Step::decode(payload).is_some_and(|step| step.only_deletes()),
+            false => replica.machine.only_deletes(payload),
+        };
         // A cluster whose disks run short must still be able to grow.
         if self.admission.only_deletes
             && replica.shard != ShardId::META
-            && !split_head(&command).is_some_and(|(_, payload)| replica.machine.only_deletes(payload))
+            && !split_head(&command).is_some_and(|(_, payload)| only_deletes(payload))
         {
             return Err(Refusal::Busy(BusyReason::DiskFull));
         }
         stamp.map_or(Ok(()), |stamp| self.sessions.admit(slot, stamp, &mut self.table))?;
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
-        replica.propose_or_hold(now, id, command, config, &mut self.outbox.stats)
+        replica.propose_or_hold(now, id, command, config, &mut self.outbox)
     }
 
     fn submit_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
@@ -109,7 +154,7 @@ impl MultiRaft {
             // The turn publishes a view, so that the next reader needn't come here.
             self.table.enqueue(slot);
             self.table[slot].check_read(&read).map_err(Answer::Refused)?;
-            return self.table[slot].serve(read, &mut self.outbox).map_or(Ok(()), Err);
+            return self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err);
         }
         let may_ask = match read.consistency {
             Consistency::Linearizable => replica.raft.is_leader(),

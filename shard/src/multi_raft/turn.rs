@@ -110,6 +110,7 @@ impl MultiRaft {
         }
         self.note_tenure(slot);
         if !self.table[slot].takes_part() {
+            self.transactions.after_turn(slot, &mut self.table, &mut self.outbox);
             return self.leadership.note_progress(slot, &mut self.table);
         }
         if !self.table[slot].raft.is_quiet() {
@@ -181,6 +182,7 @@ impl MultiRaft {
         let (replica, config) = table.with_config(slot);
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
         self.sessions.count(slot, table);
+        self.transactions.after_turn(slot, table, &mut self.outbox);
         self.leadership.note_progress(slot, table);
         let replica = &mut table[slot];
         let has_more =
@@ -289,7 +291,7 @@ impl MultiRaft {
     /// Applies committed entries, up to a command that has to wait for the disk.
     fn apply(&mut self, slot: usize, ready: &Ready, out: &mut Output) {
         let Self { table, outbox, leadership, .. } = self;
-        let replica = &mut table[slot];
+        let (now, replica) = (table.now(), &mut table[slot]);
         if let Some(last) = ready.committed.clone().last() {
             replica.apply_to = last;
         }
@@ -311,13 +313,12 @@ impl MultiRaft {
             // Other entries may change all of the replica, so they can't be borrowed from it.
             let other = (kind != EntryKind::Command).then(|| entry.clone());
             let applied = match &other {
-                None => replica.apply_command(),
+                None => replica.apply_command(now, outbox),
                 Some(entry) if self.splits.maybe_apply(replica, entry) => Applied::Nothing,
                 Some(_) => break,
             };
-            if matches!(applied, Applied::Pending) {
-                let job =
-                    outbox.start_job(Waiter::Command(replica.shard, replica.id), replica.machine.fetch());
+            if let Applied::Awaits(job) = applied {
+                let job = outbox.start_job(Waiter::Command(replica.shard, replica.id), job);
                 replica.work.fetching = Some(Fetching::Runs(job));
                 break;
             }

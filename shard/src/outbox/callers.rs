@@ -1,8 +1,11 @@
 //! Callers that wait for an answer.
 
 use crate::output::Output;
-use crate::request::{Answer, RequestId};
+use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use std::collections::BTreeSet;
+
+/// Bytes of the commands that may wait for locks and pauses at one core.
+const BLOCKED_BYTES_MAX: usize = 64 << 20;
 
 /// Counts open requests and forgets those that nobody waits for any more.
 ///
@@ -14,6 +17,10 @@ use std::collections::BTreeSet;
 pub(crate) struct Callers {
     open: usize,
     abandoned: BTreeSet<RequestId>,
+    /// Requests that wait for a lock or a pause, and the bytes of their commands.
+    blocked: usize,
+    blocked_bytes: usize,
+    pub(crate) blocked_max: usize,
 }
 
 impl Callers {
@@ -49,6 +56,25 @@ impl Callers {
             out.answers.push((id, answer));
         }
         self.close(id);
+    }
+
+    /// Counts a request that is to wait for a lock or a pause, if one more may.
+    pub(crate) fn block(&mut self, bytes: usize) -> Result<(), Refusal> {
+        if self.blocked >= self.blocked_max || self.blocked_bytes + bytes > BLOCKED_BYTES_MAX {
+            return Err(Refusal::Busy(BusyReason::Requests));
+        }
+        self.blocked += 1;
+        self.blocked_bytes += bytes;
+        Ok(())
+    }
+
+    pub(crate) fn unblock(&mut self, bytes: usize) {
+        self.blocked -= 1;
+        self.blocked_bytes -= bytes;
+    }
+
+    pub(crate) fn blocked(&self) -> usize {
+        self.blocked
     }
 
     pub(crate) fn open(&self) -> usize {

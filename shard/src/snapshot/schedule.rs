@@ -374,6 +374,9 @@ impl Replica {
 
     /// Takes a checkpoint if that is enough and the machine offers one; else flushes.
     fn flush(&mut self, head: &DumpHead, sessions: &Bytes) -> Option<Box<dyn Dump>> {
+        if self.work.flush_guard.strong_count() > 0 {
+            return None;
+        }
         let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.is_unborn;
         let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
         let body = checkpoint.or_else(|| self.machine.flush_with(head, sessions.clone()))?;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use floe_raft::Nanos;
 
-use crate::command::split_head;
+use crate::command::{CommandHead, split_head};
 use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::ids::ShardId;
@@ -21,6 +21,7 @@ use crate::outbox::{Outbox, Waiter};
 use crate::query::{Query, Row};
 use crate::request::Request;
 use crate::table::Table;
+use crate::transaction::{STEP_VERSION, Step};
 
 /// Samples that are kept of a window's beginning, and as many of its end.
 const KEPT: usize = 64;
@@ -93,6 +94,10 @@ impl Finder {
 
     fn sample(&mut self, replica: &Replica, request: &Request) {
         let span = match request {
+            Request::Write { command, .. } if CommandHead::version_of(command) == STEP_VERSION => {
+                split_head(command)
+                    .and_then(|(_, payload)| Some(Step::decode(payload)?.part()?.hull()?.to_range()))
+            }
             Request::Write { command, .. } => {
                 split_head(command).and_then(|(_, payload)| replica.machine.span(payload))
             }

@@ -1,11 +1,11 @@
 //! The entries of a split, and when a leader proposes them. Both are of kind `Admin`, version 2.
 //!
 //! ```text
-//! Prepare:  no bytes
+//! Preflush: no bytes
 //! Split:    parent u64 | range epoch u64 | child u64 | key           numbers are little-endian
 //! ```
 //!
-//! The child's callers wait for its first flush. `Prepare` has all replicas flush ahead, so that this one is small.
+//! The child's callers wait for its first flush. `Preflush` has all replicas flush ahead, so that this one is small.
 //!
 //! A split is cancelled by an entry of version 1: the parent's descriptor under the next range epoch, with the same
 //! range. Whichever of the two entries is applied first takes the effect from the other.

@@ -34,7 +34,12 @@ pub(crate) struct Splitting {
 impl Replica {
     fn saved_state(&self, mark: Mark, descriptor: Descriptor) -> Option<SavedState> {
         let machine = Mutex::new(self.machine.split(descriptor.shard, &descriptor.range)?);
-        Some(SavedState { mark, descriptor, machine, sessions: self.sessions.clone() })
+        let mut sessions = self.sessions.clone();
+        let is_lost = descriptor.shard != self.shard && Bug::LocksNotInherited.is_planted();
+        sessions.change_locks(|locks| {
+            *locks = if is_lost { Default::default() } else { locks.within(&descriptor.range) }
+        });
+        Some(SavedState { mark, descriptor, machine, sessions })
     }
 
     /// The split that made `child` is finished on this node. Returns whether it was the last unfinished one.
@@ -79,6 +84,7 @@ impl Splits {
             self.events.push(SplitEvent::Half(Box::new(child)));
         }
         replica.machine.shrink(&parent.range);
+        replica.sessions.change_locks(|locks| *locks = locks.within(&parent.range));
         replica.change_descriptor(parent);
         Some(())
     }

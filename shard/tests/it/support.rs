@@ -391,6 +391,32 @@ fn support_is_that_of_the_core_that_answered() {
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
 }
 
+fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
+    use floe_shard::transaction::{Event, LeaderReply, LeaderRequest, Span};
+    let (mut cluster, [leader, ..]) = one_shard(3);
+    let mut ids = (1 << 40..).map(RequestId);
+    let mut ask = |cluster: &mut Cluster, request| {
+        let (now, multi) = (cluster.now, &mut cluster.nodes[leader].multi);
+        multi.submit_to_leader(now, ids.next().unwrap(), (S1, 1), request).unwrap();
+        multi.collect(now, &mut Output::default());
+        multi.take_transaction_events().pop()
+    };
+    let (reader, span) = (1, Span::Key("a".into()));
+    let read = LeaderRequest::Read { reader, lock: None, span: span.clone(), limit: 1, reverse: false };
+    let Some(Event::Reply(_, LeaderReply::Page(page))) = ask(&mut cluster, read) else { panic!("no page") };
+    let pause =
+        LeaderRequest::Pause { spans: vec![span], limit_ns: 9_000 * MS, snapshot: 1, is_for_backup: false };
+    let Some(Event::Reply(_, LeaderReply::Paused(pause))) = ask(&mut cluster, pause) else {
+        panic!("no view")
+    };
+    let validate = LeaderRequest::Validate { reader, lock: page.lock };
+    assert!(matches!(ask(&mut cluster, validate.clone()), Some(Event::Reply(_, LeaderReply::Done))));
+    cluster.isolated.insert(leader);
+    cluster.run_until("the lease's end", |it| !has_lease(it, leader, S1));
+    assert!(ask(&mut cluster, validate).is_none());
+    assert!(ask(&mut cluster, LeaderRequest::Resume { pause, keeps_view: true }).is_none());
+}
+
 /// Each scenario is a test, and must fail with each of its bugs planted.
 macro_rules! scenarios {
     ($($name:ident: $($bug:expr),+;)*) => {
@@ -424,4 +450,5 @@ scenarios! {
     a_late_answer_gives_no_lease: SupportFromReceipt;
     no_release_leaves_before_its_leaders_turn: ReleaseBeforePublish;
     support_is_that_of_the_core_that_answered: SupportByRoute;
+    a_leader_without_a_lease_vouches_for_no_lock_and_no_pause: ValidatedByOldLeader;
 }

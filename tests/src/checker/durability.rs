@@ -15,7 +15,7 @@ use crate::checker::raft_safety::{Committed, RaftSafety, entry_hash};
 use floe_raft::{EntryKind, Index};
 use floe_shard::{Answer, CommandHead, FOUNDED_AT, Results, ShardId, Versioned};
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug)]
 struct Sent {
@@ -64,6 +64,10 @@ pub struct Durability {
     unseen: Vec<(ShardId, Index, u64)>,
     /// Acknowledgements that were checked.
     pub acknowledged: u64,
+    /// In a run with transactions: the entries that have reached a machine. Any other has met a lock. The logs then
+    /// also
+    /// have commands on other keys, which another checker judges.
+    pub reached: Option<BTreeSet<(ShardId, Index)>>,
     /// Expiries that have ended sessions, in all replays.
     pub expiries: Cell<u64>,
     /// Committed writes that a full session table has refused, in all replays.
@@ -194,12 +198,17 @@ impl Durability {
                 at.results.expire(index, expiry);
                 self.expiries.update(|count| count + u64::from(at.results.memory_bytes() < before));
             }
-            if committed.kind != EntryKind::Command {
+            if committed.kind != EntryKind::Command
+                || self.reached.as_ref().is_some_and(|it| !it.contains(&(shard, index)))
+            {
                 continue;
             }
             let (command, head) =
                 (self.command_in(&committed), self.copies.get(&committed.hash).map(|(_, head)| *head));
             let Some(sent) = self.sent.get(&(founder, command)) else {
+                if self.reached.is_some() {
+                    continue;
+                }
                 return Err(Violation::new(
                     "invented command",
                     format!("{shard}: nobody sent what is committed at {index}"),

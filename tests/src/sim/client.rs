@@ -174,6 +174,10 @@ impl Clients {
         self.keys.len()
     }
 
+    pub(crate) fn key_names(&self) -> Vec<Bytes> {
+        (0..self.keys()).map(|key| self.keys.name(key)).collect()
+    }
+
     /// A key, or a bound just before it.
     pub(crate) fn boundary_at(&mut self, key: u32) -> Bytes {
         self.keys.bound(&mut self.random, key)
@@ -242,6 +246,7 @@ impl Clients {
             24..34 => self.read(now, client, key, Consistency::LinearizableLocal),
             34..38 => self.stale(now, client, key),
             38..40 => self.read(now, client, key, Consistency::ANY_AGE),
+            40..44 if self.load.transacts => self.get(now, client, key),
             40..44 => self.scan(now, client, key),
             44..82 => self.write(now, client, key, false),
             _ => self.write(now, client, key, true),

@@ -16,19 +16,18 @@ use crate::sim::clock::{MS, Queue, US};
 use crate::sim::coverage::Coverage;
 use crate::sim::disk::{Crash, Disk};
 use crate::sim::elastic::{Elastic, JOINER};
-use crate::sim::fault::{Fault, Plot};
+pub use crate::sim::event::Event;
+use crate::sim::fault::Plot;
 pub use crate::sim::found::Found;
 use crate::sim::network::{Delivery, NetEvent, Network};
 use crate::sim::node::{Core, Node};
-use crate::sim::older_copy::Step;
 use crate::sim::plan::{FaultKind, Plan};
 use crate::sim::routed_requests::RoutedRequests;
 use crate::sim::run::FAULTS_MIN;
 use crate::sim::splits::Splits;
 use crate::sim::trace::Trace;
+use crate::sim::transactions::Transactions;
 use crate::sim::wipe::Wipes;
-use floe::control::MetaResult;
-use floe::read_cell::Open;
 use floe::seam::{DisconnectReason, Input};
 use floe_raft::{Index, Nanos};
 use floe_shard::{Answer, CoreAddr, Descriptor, NodeId, RequestId, ShardId, pre_split};
@@ -37,75 +36,6 @@ use std::sync::Arc;
 
 /// So many faults that were drawn in vain let as much load through as one that struck.
 const IN_VAIN: u64 = 10;
-
-/// Something that will happen.
-#[derive(Debug)]
-pub enum Event {
-    /// In the network.
-    Net(NetEvent),
-    /// A disk call of a node completes.
-    Disk(usize, u64),
-    /// A core takes a step: node, its incarnation, core.
-    Run(usize, u64, u16),
-    /// A core's own deadline: node, its incarnation, core, the time it was set for.
-    Timer(usize, u64, u16, Nanos),
-    /// Something arrives at a core from its own node.
-    Input(usize, u64, u16, Box<Input>),
-    /// A client goes on.
-    Client(ClientId),
-    /// A client's answer arrives.
-    Answer(ClientId, Option<Answer>),
-    /// What came of a meta request reaches its sender.
-    Reply(ClientId, Box<MetaResult>),
-    /// A client on this node in this incarnation, which has loaded what may be read, looks at the clock.
-    ReadHere(usize, u64, ClientId, Box<(Arc<Open>, Call)>),
-    /// Shards get their first learners.
-    FirstLearners,
-    /// The next fault is drawn.
-    NextFault,
-    /// A node that has just become a leader is struck.
-    NewLeader(usize),
-    /// A node that has just taken a transferred state is struck.
-    NewState(usize),
-    /// The second half of [`FaultKind::Usurp`]: this leader loses these followers, which restart, for so long.
-    Usurp(usize, Vec<usize>, Nanos),
-    /// The second half of some [`FaultKind::SlowLine`]s: nobody hears this node for so long.
-    Mute(usize, Nanos),
-    /// A fault of several acts looks whether it can go on.
-    Plot,
-    /// A fault that was to meet a candidate meets one.
-    Candidate(usize),
-    /// A fault that was to meet a candidate has waited long enough for one.
-    NoCandidate,
-    /// Some nodes get other settings, drawn from this seed.
-    Tune(u64),
-    /// A newcomer asks for its number once more.
-    AskToJoin,
-    /// The operator removes the learners that it has added by hand.
-    RemoveGuests,
-    /// A node in this incarnation looks for its peers for the n-th time.
-    Round(usize, u64, usize),
-    /// The operator asks for boundaries.
-    AskForSplits,
-    /// A call for this key comes to this node, whose log has a split.
-    Crowd(usize, u32),
-    /// Nodes are struck while a split isn't finished.
-    AmidSplit,
-    /// A client's routed request goes on.
-    RoutedRequest(ClientId),
-    /// A fault ends.
-    Undo(Fault),
-    /// A copy of a node's directory waits to be put back.
-    OlderCopy(usize, Step),
-    /// A node that ended in this incarnation starts again.
-    Restart(usize, u64),
-    /// A node waits to lose its directory, and to start again after so long.
-    Wipe(usize, Nanos),
-    /// The operator goes on bringing a node back that lost its directory.
-    BringBack(usize),
-    /// A node that didn't stop in time is killed.
-    Kill(usize, u64),
-}
 
 /// Which operations clients begin by themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,6 +93,7 @@ pub struct Cluster {
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
     pub(crate) splits: Splits,
+    pub(crate) transactions: Transactions,
     pub(crate) routed_requests: RoutedRequests,
     violation: Option<Violation>,
     /// Whether the last call of each of the harness's own clients was carried out.
@@ -193,6 +124,8 @@ impl Cluster {
         let network = Network::new(random.fork(), plan.network.clone());
         let mut clients = Clients::new(random.fork(), plan.load.clone(), &shards);
         clients.meet_splits = plan.splits;
+        clients.durability.reached = plan.load.transacts.then(Default::default);
+        let transactions = Transactions::new(&plan, clients.key_names());
         let mut cluster = Self {
             random,
             queue: Queue::default(),
@@ -206,6 +139,7 @@ impl Cluster {
             trace: Trace::new(plan.prints),
             founded: shards.clone(),
             splits: Splits::default(),
+            transactions,
             routed_requests: RoutedRequests::default(),
             shards,
             faults: Coverage::default(),
@@ -248,6 +182,7 @@ impl Cluster {
     /// Lets the plan's clients begin.
     pub fn start_clients(&mut self) {
         self.traffic = Traffic::Load;
+        self.start_transactions();
         if self.plan.splits {
             self.queue.after(100 * MS, Event::AskForSplits);
         }
@@ -331,6 +266,8 @@ impl Cluster {
             Event::Answer(client @ JOINER.., _) => self.on_reply(client, None),
             Event::Answer(client, answer) => self.on_copy_answered(client, answer),
             Event::RoutedRequest(client) => self.route(client),
+            Event::Result(number, result) => self.on_transaction_result(number, *result),
+            Event::Job(number) => self.run_job(number),
             Event::AskForSplits => self.ask_for_splits(),
             Event::Crowd(node, key) => self.crowd_in(node, key),
             Event::AmidSplit => self.strike_amid_split(),
@@ -485,10 +422,15 @@ impl Cluster {
         let answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         let replies: Vec<_> = effects.replies.drain(..).collect();
         let events: Vec<_> = effects.events.drain(..).collect();
+        let (results, chores) = (std::mem::take(&mut effects.results), std::mem::take(&mut effects.chores));
         state.effects = effects;
+        self.follow_transactions(node, chores);
         self.pump_network();
         for (id, answer) in answers {
             self.on_answer(node, core, id, answer, |client, answer| Event::Answer(client, Some(answer)));
+        }
+        for (id, result) in results {
+            self.on_answer(node, core, id, Box::new(result), Event::Result);
         }
         for (id, reply) in replies {
             self.on_answer(node, core, id, Box::new(reply), Event::Reply);

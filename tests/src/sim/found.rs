@@ -43,6 +43,12 @@ pub struct Found {
     pub expiries: u64,
     /// Committed writes that a full session table refused.
     pub refused_at_bound: u64,
+    /// Transactions and batches that have committed.
+    pub commits: u64,
+    /// Snapshots of which several shards were read.
+    pub snapshots: u64,
+    /// Times that a leader has asked what became of a part.
+    pub overdue_parts: u64,
 }
 
 impl std::ops::AddAssign for Found {
@@ -63,6 +69,9 @@ impl std::ops::AddAssign for Found {
         self.strays += other.strays;
         self.strangers += other.strangers;
         self.splits += other.splits;
+        self.commits += other.commits;
+        self.snapshots += other.snapshots;
+        self.overdue_parts += other.overdue_parts;
         self.cancelled_splits += other.cancelled_splits;
         self.second_copies += other.second_copies;
         self.expiries += other.expiries;

@@ -21,7 +21,7 @@ pub struct Papers {
     /// How many directories the node had before this one.
     directory: u64,
     /// It was put back.
-    is_copy: bool,
+    pub(crate) is_copy: bool,
 }
 
 /// The directory id of a node that has had this many directories before.

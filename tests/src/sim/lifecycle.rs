@@ -94,6 +94,7 @@ impl Cluster {
                 if self.nodes[node].is_started() {
                     self.nodes[node].disk.machine_files.remove_strays();
                     self.check_started(node);
+                    self.start_coordinator(node, &report);
                 }
             }
             CoreEvent::Stopped => {
@@ -118,7 +119,8 @@ impl Cluster {
         let Some(process) = &mut self.nodes[node].process else { return };
         for core in &mut process.cores {
             for input in core.inbox.drain(..) {
-                if let Input::Request { id, .. } | Input::Meta { id, .. } = input
+                if let Input::Request { id, .. } | Input::Meta { id, .. } | Input::Transaction { id, .. } =
+                    input
                     && let Some(client) = core.clients.remove(&id)
                 {
                     let reason = "the core has stopped".to_owned();

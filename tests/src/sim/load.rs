@@ -23,6 +23,8 @@ pub struct Load {
     pub several_percent: u64,
     /// Whether all writes are additions to counters (`sim/counter.rs`).
     pub counts: bool,
+    /// Further clients make transactions. The others leave ranges and exactly-once writes to them.
+    pub transacts: bool,
 }
 
 impl Load {
@@ -37,6 +39,7 @@ impl Load {
             stale_percent: 0,
             several_percent: *random.pick(&[0, 20, 50]),
             counts: random.percent(8),
+            transacts: false,
         }
     }
 
@@ -51,6 +54,7 @@ impl Load {
             stale_percent: 0,
             several_percent: 0,
             counts: false,
+            transacts: false,
         }
     }
 }

@@ -417,6 +417,19 @@ impl Plan {
         }
     }
 
+    /// Adds transactions and snapshots across shards that split and move.
+    pub fn make_transacting(&mut self) {
+        self.make_splitting();
+        // Only this machine tells the checker what it applies.
+        (self.load.transacts, self.load.counts, self.machine) = (true, false, Machine::Shelf);
+        (self.shards, self.upgraded_at, self.older) = (self.shards.max(2), 0, Older::None);
+        self.load.keys = self.load.keys.min(7);
+        self.cores.iter_mut().for_each(|cores| *cores = 2.min(*cores));
+        self.load.value_bytes_max = self.load.value_bytes_max.min(2_000);
+        (self.load.operations, self.load.clients) = (self.load.operations.min(300), self.load.clients.min(6));
+        self.disk.latency_ns = self.disk.latency_ns.min(MS);
+    }
+
     /// A small cluster without faults, for scenarios.
     pub fn quiet(seed: u64, nodes: usize) -> Self {
         let mut shard =

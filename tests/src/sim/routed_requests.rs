@@ -4,6 +4,7 @@
 use crate::sim::client::{Call, ClientId};
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event};
+use crate::sim::transactions::TRANSACTIONS;
 use floe::access::once::Handle;
 use floe::access::routed_request::RoutedRequest;
 use floe::read_cell::ReadCells;
@@ -43,6 +44,7 @@ impl Cluster {
         };
         let (mut once, mut wants_sum) = (None, false);
         if let Request::Write { command, .. } = &mut call.request
+            && !self.plan.load.transacts
             && self.random.percent(70)
         {
             // Counters have long replies, so their shards' tables are soon full.
@@ -86,6 +88,9 @@ impl Cluster {
 
     /// Takes the answer to a copy; `None` = its node has died.
     pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Answer>) {
+        if TRANSACTIONS.contains(&client) {
+            return self.on_transaction_answer(client, answer);
+        }
         let Some(mut under_way) = self.routed_requests.under_way.remove(&client) else {
             return self.client_answer(client, answer);
         };

@@ -103,7 +103,9 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.heal();
     cluster.demand_rest()?;
     cluster.wait_until_started()?;
+    cluster.demand_ends_of_transactions()?;
     *recovery_ns = cluster.demand_fresh_writes()?;
+
     cluster.demand_idle_leases()?;
     cluster.demand_quiet()?;
     cluster.run_some_trial()?;

@@ -117,7 +117,8 @@ impl Cluster {
             {
                 continue;
             }
-            if self.is_lost(shard, raft.id()) {
+            // An older copy of the directory brings such replicas back. Its peers refuse it.
+            if self.is_lost(shard, raft.id()) && !self.nodes[node].papers.is_copy {
                 let detail =
                     format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
                 return Err(Violation::new("founded once", detail));

@@ -17,12 +17,12 @@ use std::task::{Context, Poll, Wake};
 use std::thread::{self, Thread};
 use std::time::Instant;
 
-fn clients(cluster: &Cluster) -> [Client; 2] {
+pub fn clients(cluster: &Cluster) -> [Client; 2] {
     [cluster.client(1), cluster.connect().unwrap()]
 }
 
 /// A minimal executor. It fails if a future is never woken, and takes only futures that others could spawn.
-fn block_on<T>(future: impl Future<Output = T> + Send) -> T {
+pub fn block_on<T>(future: impl Future<Output = T> + Send) -> T {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {

@@ -58,6 +58,7 @@ mod stalls;
 mod swarm;
 mod tidy;
 mod tls;
+mod transactions;
 mod trials;
 mod tuning;
 mod upgrade;

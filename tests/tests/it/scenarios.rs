@@ -523,3 +523,19 @@ fn a_node_with_an_older_copy_of_its_directory_is_kept_out() {
         heal_and_judge(cluster).map(drop)
     });
 }
+
+#[test]
+fn an_older_copy_is_kept_out_also_after_an_empty_directory() {
+    on_seeds(3, |cluster| {
+        cluster.start_faults();
+        cluster.run_for(SEC)?;
+        cluster.strike_at(FaultKind::OlderCopy, 1);
+        cluster.run_for(SEC / 2)?;
+        cluster.wipe(1, MS);
+        assert!(
+            cluster.run_until(10 * SEC, |cluster| cluster.found().condemned > 0)?,
+            "nobody has refused it"
+        );
+        cluster.run_for(SEC)
+    });
+}

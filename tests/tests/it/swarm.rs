@@ -57,6 +57,25 @@ fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
 }
 
 #[test]
+fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
+    let mut found = floe_tests::sim::cluster::Found::default();
+    for seed in 1..4 {
+        let [first, second] = [(); 2].map(|()| {
+            let mut plan = Plan::draw(seed);
+            plan.make_transacting();
+            run(plan)
+        });
+        assert_eq!(
+            (first.failure, first.hash),
+            (None, second.hash),
+            "replay with `sim --transactions --seed {seed}`"
+        );
+        found += first.found;
+    }
+    assert!(found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0, "{found:?}");
+}
+
+#[test]
 fn some_seeds_start_replicas_from_checkpoints() {
     let restores = |seed| {
         let report = run(Plan::draw(seed));

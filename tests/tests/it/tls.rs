@@ -75,7 +75,7 @@ fn connect(engine: &Engine, files: &Tls) -> Client {
 }
 
 /// Asks until there is an answer.
-fn eventually<T, E: std::fmt::Debug>(mut ask: impl FnMut() -> Result<T, E>) -> T {
+pub fn eventually<T, E: std::fmt::Debug>(mut ask: impl FnMut() -> Result<T, E>) -> T {
     let until = Instant::now() + GUARD;
     loop {
         match ask() {
@@ -86,7 +86,7 @@ fn eventually<T, E: std::fmt::Debug>(mut ask: impl FnMut() -> Result<T, E>) -> T
     }
 }
 
-fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<T, String> {
+pub fn holds<T: std::fmt::Debug>(seen: T, is_so: impl FnOnce(&T) -> bool) -> Result<T, String> {
     if is_so(&seen) { Ok(seen) } else { Err(format!("{seen:?}")) }
 }
 

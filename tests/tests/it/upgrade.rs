@@ -6,8 +6,8 @@
 use crate::elastic::{address, await_rest, join_at, next_round};
 use crate::elastic_commands::said;
 use crate::processes::{GUARD, Process, floe, temp_dir};
-use crate::tls::Ca;
-use floe::{Client, Consistency, ReadError, Tls, WriteError};
+use crate::tls::{Ca, eventually, holds};
+use floe::{Client, Consistency, ReadError, Tls, WriteBatch, WriteError};
 use std::process::Command;
 use std::time::Duration;
 
@@ -99,7 +99,10 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
         }
     };
     administer(0);
+    let across = |client: &Client| client.write_across_blocking(WriteBatch::new().add("1", 1).add("z", 1));
     for at in 0..3 {
+        assert!(matches!(across(&client.with_timeout(GUARD / 60)), Err(WriteError::Unavailable(_))));
+        assert!(client.with_timeout(GUARD / 20).enable_transactions().wait().is_err());
         let old = nodes.remove(0);
         old.signal("TERM");
         assert!(old.rest().1.success());
@@ -108,6 +111,19 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
     }
     said(&addresses[2], "split P");
     next_round(&client, 4);
+    assert!(across(&client).unwrap_err().to_string().contains("`floe enable transactions`"));
+    said(&addresses[0], "enable transactions");
+    across(&client).unwrap().committed().unwrap();
+    let read = last().args(["get", "z", "--endpoints", &addresses[1]]).output().unwrap();
+    assert_eq!(read.stdout.trim_ascii(), b"1", "a client of the last release: {read:?}");
+    eventually(|| {
+        holds("an old copy", |_| {
+            std::fs::read(dir.path().join("0/cluster.floe")).unwrap().starts_with(b"floemet3")
+        })
+    });
+    let line = format!("node --dir 3 --listen {} --join {}", address(), addresses[0]);
+    let joined = last().current_dir(dir.path()).args(line.split(' ')).output().unwrap();
+    assert!(String::from_utf8_lossy(&joined.stderr).contains("has enabled transactions"), "{joined:?}");
 }
 
 #[test]

@@ -25,7 +25,7 @@ type Page = Result<Vec<Row>, ReadError>;
 ///
 /// The rows of one shard are from one consistent view; each shard has a view of its own. If reading a shard
 /// takes more than 30 s, or the node that holds the view stops, the rest is from a newer view, and a message
-/// says so. So the export of a cluster that takes writes is not one state of that cluster.
+/// says so. So the export of a cluster that takes writes is not one state of that cluster. `floe backup` makes one.
 ///
 /// The rows go to NAME.floe-part, which is renamed to NAME when the export is complete. An older file NAME stays until
 /// then. If the export fails or is interrupted (Ctrl-C, SIGTERM), it prints the command that resumes it.

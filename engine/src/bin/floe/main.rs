@@ -1,5 +1,6 @@
 //! The command `floe`: runs nodes, and looks after them.
 
+mod backup;
 mod bytes;
 mod cert;
 mod cluster;
@@ -75,6 +76,11 @@ enum Command {
     Scan(cluster::ScanArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
+    Backup(backup::BackupArgs),
+    Restore(backup::RestoreArgs),
+    /// Ends an upgrade by allowing what older releases lack.
+    #[command(subcommand)]
+    Enable(backup::EnableCommand),
     Split(ranges::SplitArgs),
     Pin(ranges::PinArgs),
     Drain(placement::DrainArgs),
@@ -123,6 +129,9 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Scan(args) => cluster::scan(args)?,
         Command::Import(args) => import::run(args)?,
         Command::Export(args) => export::run(args)?,
+        Command::Backup(args) => backup::backup(&args)?,
+        Command::Restore(args) => backup::restore(&args)?,
+        Command::Enable(command) => backup::enable(&command)?,
         Command::Split(args) => ranges::split(args)?,
         Command::Pin(args) => ranges::pin(args)?,
         Command::Drain(args) => placement::drain(&args)?,

@@ -6,8 +6,10 @@ mod tls;
 use crate::Failure;
 use crate::cluster::Cluster;
 use clap::Args;
+use floe::rows::escape;
 use floe::{
-    Balance, ClusterStatus, DriverKind, MapInfo, NodeStatus, Notice, ReplicaStatus, StuckOrder, TlsStatus,
+    Balance, ClusterStatus, DriverKind, LockedKey, MapInfo, NodeStatus, Notice, ReplicaStatus, StuckOrder,
+    TlsStatus,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -74,6 +76,8 @@ pub struct Node {
     tls: Option<TlsStatus>,
     /// A node of an older release doesn't say.
     driver: Option<DriverKind>,
+    /// Keys that stay locked in the shards that it leads.
+    locked: Vec<LockedKey>,
 }
 
 impl Node {
@@ -101,7 +105,8 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let notice = if has_none { connector.ask_notice(&address, limit).ok().flatten() } else { None };
             let tls = if status.is_ok() { connector.ask_tls(&address, limit).ok().flatten() } else { None };
             let driver = status.as_ref().ok().and_then(|_| connector.ask_driver(&address, limit).ok()?);
-            Node { id, address, status, notice, tls, driver }
+            let locked = status.as_ref().ok().and_then(|_| connector.ask_locked_keys(&address, limit).ok());
+            Node { id, address, status, notice, tls, driver, locked: locked.unwrap_or_default() }
         })
     };
     let asked: Vec<_> = map.nodes.iter().copied().zip(map.addresses.iter().cloned()).map(ask).collect();
@@ -137,6 +142,10 @@ struct Picture {
 }
 
 impl Picture {
+    fn locked_keys(&self) -> impl Iterator<Item = &LockedKey> {
+        self.nodes.iter().flat_map(|node| &node.locked)
+    }
+
     fn take(args: &StatusArgs) -> Result<Self, String> {
         let (map, nodes) = ask_nodes(&args.cluster, args.cluster.limit().min(ASK_LIMIT))?;
         let mut replicas = BTreeMap::<u64, Vec<(u64, &ReplicaStatus)>>::new();
@@ -199,6 +208,10 @@ impl Picture {
             |node: &Node| Some(format!("node {}: {}", node.id, node.tls.as_ref()?.refused.as_ref()?));
         wrong.extend(self.nodes.iter().filter_map(refused).chain(self.faults()));
         wrong.extend(overview::stuck_lines(&self.stuck));
+        wrong.extend(self.locked_keys().map(|LockedKey { key, shard, waits_for, age, .. }| {
+            let (key, seconds) = (escape(key), age.as_secs());
+            format!("key \"{key}\" in shard {shard}: locked {seconds} s ago, waits for shard {waits_for}")
+        }));
         if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n      ")) }
     }
 
@@ -336,9 +349,14 @@ impl Picture {
                 "replicas": replicas.collect::<Vec<_>>(),
             })
         });
+        let locked = self.locked_keys().map(|it| {
+            json!({ "key": escape(&it.key), "shard": it.shard, "waits_for": it.waits_for,
+                "age_ms": it.age.as_millis() as u64 })
+        });
         let described = |cluster| overview::json(cluster, &self.stuck);
         let cluster = self.cluster.as_ref().map_or_else(|reason| json!({ "reason": reason }), described);
-        json!({ "nodes": nodes.collect::<Vec<_>>(), "shards": shards.collect::<Vec<_>>(), "cluster": cluster })
+        json!({ "nodes": nodes.collect::<Vec<_>>(), "shards": shards.collect::<Vec<_>>(), "cluster": cluster,
+            "locked_keys": locked.collect::<Vec<_>>() })
     }
 }
 
@@ -420,8 +438,15 @@ mod tests {
 
     #[test]
     fn the_verdict_names_what_is_wrong_and_nothing_else() {
-        let node =
-            |id, status| Node { id, address: String::new(), status, notice: None, tls: None, driver: None };
+        let node = |id, status| Node {
+            id,
+            address: String::new(),
+            status,
+            notice: None,
+            tls: None,
+            driver: None,
+            locked: Vec::new(),
+        };
         let down = || Err("connecting: refused".into());
         let shard = |leader| Shard {
             id: 1,

@@ -2,13 +2,14 @@
 
 use crate::access::completions::Completions;
 use crate::access::mailbox::{Recipient, Slot};
-use crate::codec::{PlainAnswer, PlainRequest};
-use crate::control::{ControlError, MetaResult};
+use crate::codec::{PlainAnswer, PlainRequest, check_protocol};
+use crate::control::transaction::{TransactionRequest, TransactionResult, result_of};
+use crate::control::{CONTROL_VERSION, ControlError, MetaResult};
 use crate::meta::MetaRequest;
 use crate::seam::Misrouted;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Answer, Refusal, Request, ShardId};
+use floe_shard::{Answer, NodeId, Refusal, Request, ShardId};
 use std::sync::Arc;
 
 /// The most buffers that are kept for later calls, and the most bytes in each.
@@ -20,6 +21,7 @@ pub(super) enum Call {
     Plain(PlainCall),
     Shard(Box<Request>, Arc<Slot>),
     Meta(Box<MetaRequest>, Arc<Slot<MetaResult>>),
+    Transaction(Box<TransactionRequest>, Arc<Slot<TransactionResult>>),
 }
 
 /// A get, a put or a delete, with its place in a block of completions.
@@ -40,15 +42,28 @@ pub(super) enum Done {
     Misrouted(Arc<Completions>, u32, Box<Misrouted>),
     Answer(Arc<Slot>, Box<Answer>),
     Reply(Arc<Slot<MetaResult>>, Box<MetaResult>),
+    Result(Arc<Slot<TransactionResult>>, Box<TransactionResult>),
 }
 
 impl Call {
-    /// The shard that is asked; `None` for a meta request.
+    /// The shard that is asked; `None` if any node will do.
     pub(super) fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Plain(call) => Some(call.request.shard()),
             Self::Shard(request, _) => Some(request.shard()),
             Self::Meta(..) => None,
+            Self::Transaction(request, _) => Some(request.shard()).filter(|shard| *shard != ShardId::META),
+        }
+    }
+
+    /// Refuses a call that a node with this protocol doesn't know.
+    pub(super) fn check_protocol(&self, node: NodeId, protocol: u16) -> Result<(), Refusal> {
+        match self {
+            Self::Shard(request, _) => check_protocol(request, node, protocol),
+            Self::Transaction(..) if protocol < CONTROL_VERSION => Err(Refusal::Unavailable {
+                reason: format!("node {} runs a release without transactions: upgrade it", node.0),
+            }),
+            _ => Ok(()),
         }
     }
 
@@ -58,6 +73,7 @@ impl Call {
             Self::Plain(call) => PlainRequest::size(&call.payload),
             Self::Shard(request, _) => request.size(),
             Self::Meta(..) => size_of::<MetaRequest>(),
+            Self::Transaction(request, _) => request.size(),
         }
     }
 
@@ -67,6 +83,7 @@ impl Call {
             Self::Plain(call) => matches!(call.request, PlainRequest::Write { .. }),
             Self::Shard(request, _) => !matches!(**request, Request::Read { .. }),
             Self::Meta(..) => false,
+            Self::Transaction(request, _) => matches!(**request, TransactionRequest::Transact(_)),
         }
     }
 
@@ -76,7 +93,7 @@ impl Call {
             // The payload matters only if a command wants a reply, and no plain one does.
             Self::Plain(call) => call.request.with(Bytes::new()).accepts(answer),
             Self::Shard(request, _) => request.accepts(answer),
-            Self::Meta(..) => true,
+            Self::Meta(..) | Self::Transaction(..) => true,
         }
     }
 
@@ -98,6 +115,7 @@ impl Call {
             }
             (Self::Plain(call), answer) => Done::Ended(call.block, call.place, Box::new(answer)),
             (Self::Shard(_, slot), answer) => Done::Answer(slot, Box::new(answer)),
+            (Self::Transaction(_, slot), answer) => Done::Result(slot, Box::new(result_of(answer))),
             (Self::Meta(_, slot), answer) => {
                 Done::Reply(slot, Box::new(Err(ControlError::of_routing(answer))))
             }
@@ -141,6 +159,7 @@ pub(super) fn deliver(all: impl IntoIterator<Item = Done>) {
             Done::Misrouted(block, place, misrouted) => block.reroute(place, *misrouted),
             Done::Answer(slot, answer) => slot.answer(*answer),
             Done::Reply(slot, reply) => slot.answer(*reply),
+            Done::Result(slot, result) => slot.answer(*result),
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::client::cluster::misfit;
 use crate::client::{Backend, Client};
 use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::config::DriverKind;
+use crate::control::transaction::LockedKey;
 use crate::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
 use crate::meta::{ClusterStatus, MetaRequest, Reply, StuckOrder};
@@ -93,6 +94,19 @@ impl Connector {
         let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
         let Ok(ControlReply::Tls(status)) = reply else { return Err(no_answer(endpoint)) };
         Ok(status.map(|(status, trust)| TlsStatus { trust, ..status }))
+    }
+
+    /// Asks one node which keys stay locked in the shards that it leads. It names those that the role may read, and one
+    /// per shard at most.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_locked_keys(&self, endpoint: &str, limit: Duration) -> Result<Vec<LockedKey>, ConnectError> {
+        match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
+            Ok(ControlReply::LockedKeys(keys)) => Ok(keys),
+            Err(ControlError::Unsupported) => Ok(Vec::new()),
+            _ => Err(no_answer(endpoint)),
+        }
     }
 
     /// Asks one node which driver it runs on. A node of an older build doesn't say.

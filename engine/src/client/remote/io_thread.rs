@@ -335,6 +335,14 @@ impl IoThread {
                 Frame::Info(Info::Map(info)) => self.inner.on_map(at, info)?,
                 Frame::Control(message, _) => match *message {
                     ControlMessage::Listing(listing) => self.inner.on_listing(at, listing)?,
+                    ControlMessage::Transactions(messages) => {
+                        let mut table = self.inner.table.lock();
+                        let done = Vec::from_iter(
+                            messages.into_iter().filter_map(|it| table.on_transaction(at, it)),
+                        );
+                        drop(table);
+                        deliver(done);
+                    }
                     message @ (ControlMessage::Reply(..) | ControlMessage::Farewell) => {
                         let done = self.inner.table.lock().on_control(at, message);
                         deliver(done);

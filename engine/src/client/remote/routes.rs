@@ -10,8 +10,9 @@ use super::slab::Slab;
 use crate::access::completions::Places;
 use crate::access::frames::Outgoing;
 use crate::access::routing_table::Position;
-use crate::codec::{ClientMessage, Info, MapInfo, PlainAnswer, check_protocol, encode_info};
+use crate::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
 use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
+use crate::control::transaction::{Failure, TransactionMessage};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -126,9 +127,9 @@ impl Table {
         if best.is_none() && shard.is_some() {
             self.links.want_another();
         }
-        if let (Some(at), Some(request)) = (target, request)
+        if let Some(at) = target
             && let Some(node) = self.links[at].node
-            && let Err(refusal) = check_protocol(request, node, self.links[at].protocol)
+            && let Err(refusal) = pending.call.check_protocol(node, self.links[at].protocol)
         {
             (pending.refusal, pending.avoid, target) = (Some(Box::new(refusal)), Some(at), None);
             self.links.want_all();
@@ -170,6 +171,9 @@ impl Table {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
                 Call::Shard(request, _) => out.messages.push(message((**request).clone())),
+                Call::Transaction(request, _) => {
+                    out.transactions.push(TransactionMessage::Request(id, remaining_ns, (**request).clone()))
+                }
                 Call::Meta(request, _) => {
                     let request = ControlRequest::Meta((**request).clone());
                     let message = ControlMessage::Request { id, remaining_ns, request };
@@ -328,6 +332,20 @@ impl Table {
             },
         };
         let done = Done::Reply(slot.clone(), Box::new(reply));
+        self.remove(id).map(|_| done)
+    }
+
+    /// Takes in what came of a transaction's request. Returns what its caller gets.
+    pub(super) fn on_transaction(&mut self, at: usize, message: TransactionMessage) -> Option<Done> {
+        let TransactionMessage::Reply(id, result) = message else { return None };
+        let pending = self.requests.get(id).filter(|pending| pending.place == Place::Sent(at))?;
+        let Call::Transaction(_, slot) = &pending.call else { return None };
+        let done = match result {
+            Err(it @ (Failure::Unavailable(_) | Failure::NotLeader(_))) => {
+                return self.on_answer(at, id, it.into_answer());
+            }
+            result => Done::Result(slot.clone(), Box::new(result)),
+        };
         self.remove(id).map(|_| done)
     }
 

@@ -5,17 +5,23 @@ use super::{Permit, Visit};
 use crate::access::dispatch::RequestSink;
 use crate::access::mailbox::Slot;
 use crate::clock;
+use crate::control::transaction::{FOR_NODES, Failure, TransactionMessage, TransactionRequest};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use crate::meta::{Change, MetaRequest};
 use floe_raft::Nanos;
 use floe_shard::Answer;
+use floe_shard::transaction::LeaderRequest;
 use std::sync::Arc;
 
 impl Visit {
     /// Serves a control frame of `bytes`.
-    pub(super) fn on_control(&self, message: ControlMessage, bytes: usize) -> Result<(), String> {
+    pub(super) fn on_control(&mut self, message: ControlMessage, bytes: usize) -> Result<(), String> {
         let (id, remaining_ns, request) = match message {
             ControlMessage::Request { id, remaining_ns, request } => (id, remaining_ns, request),
             ControlMessage::Lookup(lookup) => return self.on_lookup(lookup),
+            ControlMessage::Transactions(messages) => {
+                return messages.into_iter().try_for_each(|message| self.on_transaction(message));
+            }
             ControlMessage::Reply(..) | ControlMessage::Listing(_) | ControlMessage::Farewell => {
                 return Err("a client sent a message that only nodes send".into());
             }
@@ -32,6 +38,53 @@ impl Visit {
             }
         }
         Ok(())
+    }
+
+    fn on_transaction(&mut self, message: TransactionMessage) -> Result<(), String> {
+        let TransactionMessage::Request(id, remaining_ns, request) = message else {
+            return Err("a client sent a reply".into());
+        };
+        let session = Arc::clone(&self.session);
+        match self.check_transaction(&request).and_then(|()| Ok(session.begin_control(id, request.size())?)) {
+            Ok(ticket) => {
+                let slot = Slot::calling(Box::new(move |result| {
+                    session.finish_transaction(id, Some(ticket), result)
+                }));
+                self.gateway.transact(request, clock::now() + remaining_ns.min(REMAINING_MAX_NS), slot);
+            }
+            Err(failure) => session.finish_transaction(id, None, Err(failure)),
+        }
+        Ok(())
+    }
+
+    fn check_transaction(&mut self, request: &TransactionRequest) -> Result<(), Failure> {
+        if let TransactionRequest::Leader(_, request) = request
+            && !matches!(
+                request,
+                LeaderRequest::Read { .. } | LeaderRequest::Validate { .. } | LeaderRequest::Release { .. }
+            )
+        {
+            return Err(Failure::Refused(FOR_NODES.into()));
+        }
+        self.permit
+            .iter()
+            .try_for_each(|permit| permit.check_transaction(request))
+            .map_err(Failure::Denied)?;
+        Ok(self.check_rows()?)
+    }
+
+    /// Passes a control request of an older release, unless a node asks to join that can't apply transactions.
+    pub(super) fn refuse_older_node(&self, request: ControlRequest) -> Result<ControlRequest, ControlError> {
+        if let ControlRequest::Meta(MetaRequest::Change(Change::Join(..))) = request
+            && let Some(state) = &self.gateway.shared.cluster_state
+        {
+            self.permit
+                .iter()
+                .try_for_each(|permit| check(permit, &request))
+                .map_err(ControlError::Denied)?;
+            state.check_takes_older_nodes().map_err(ControlError::Refused)?;
+        }
+        Ok(request)
     }
 
     /// Replies at once, or passes the request on to the placement driver.
@@ -51,6 +104,12 @@ impl Visit {
                 Ok(ControlReply::Tls(gateway.tls_status().map(|it| (it.clone(), it.trust))))
             }
             ControlRequest::Driver => Ok(ControlReply::Driver(gateway.shared.driver)),
+            ControlRequest::LockedKeys => {
+                let mut keys =
+                    Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.locked_keys.lock().clone()));
+                keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
+                Ok(ControlReply::LockedKeys(keys))
+            }
             ControlRequest::Tune(tune) => Ok(ControlReply::Tune(gateway.tuner.serve(&tune))),
             ControlRequest::Meta(request) => match gateway.intercept(&request, permit.and_then(Permit::node))
             {
@@ -74,7 +133,10 @@ const FOR_CORES: &str = "only the core of another node may ask this";
 /// Says what a certificate lacks for a request.
 fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
     match request {
-        ControlRequest::Notice | ControlRequest::Tls | ControlRequest::Driver => Ok(()),
+        ControlRequest::Notice
+        | ControlRequest::Tls
+        | ControlRequest::Driver
+        | ControlRequest::LockedKeys => Ok(()),
         ControlRequest::Tune(_) => permit.check_admin(),
         ControlRequest::Meta(request) => permit.check_meta(request),
         ControlRequest::Founding | ControlRequest::Ranges(_) => Err(FOR_CORES.into()),

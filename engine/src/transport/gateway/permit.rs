@@ -7,18 +7,22 @@
 //! | batch | `write` on the keys of all its conditions and effects |
 //! | command of a custom machine, whose keys can't be read here | `write` on its whole shard |
 //! | query of a custom machine | `read` on its whole shard |
+//! | transaction, batch across shards | `read` on its reads and conditions, `write` on its effects |
+//! | snapshot | `read` on its ranges |
 //! | split | `admin` on its keys |
 //! | join, swap of registries | a node's certificate, which is good for nothing else here |
 //! | anything else | `admin` on all keys |
 
 use crate::access::routing_table::RoutingTable;
 use crate::codec::PlainRequest;
+use crate::control::transaction::{HolderRequest, Transact, TransactionRequest};
 use crate::key_text::escape;
 use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
 use floe_shard::command::{Batch, EffectView};
 use floe_shard::request::{Query, Request};
+use floe_shard::transaction::{LeaderRequest, Span};
 use floe_shard::{CommandHead, KeyRange, NodeId, ShardId, with_batch};
 
 /// Bytes of a key that a refusal quotes.
@@ -108,6 +112,40 @@ impl Permit {
         payload
             .and_then(of_batch)
             .unwrap_or_else(|| self.check_range(Right::Write, &range_of(shard, routing_table)))
+    }
+
+    /// Says what is missing for a request of a transaction or a snapshot.
+    pub(super) fn check_transaction(&self, request: &TransactionRequest) -> Result<(), String> {
+        match request {
+            TransactionRequest::Transact(Transact { batch, .. }) => {
+                batch.checks.iter().try_for_each(|it| self.check_span(Right::Read, &it.span().cloned()))?;
+                batch.changes.iter().try_for_each(|it| self.check_span(Right::Write, &it.span().cloned()))
+            }
+            TransactionRequest::Snapshot { spans, backup } => {
+                backup.map_or(Ok(()), |_| self.check_admin())?;
+                spans.iter().try_for_each(|span| self.check_span(Right::Read, span))
+            }
+            TransactionRequest::Leader(_, LeaderRequest::Read { span, .. }) => {
+                self.check_span(Right::Read, span)
+            }
+            // These name a random id, which only its owner knows.
+            TransactionRequest::Leader(..) | TransactionRequest::Holder(_, HolderRequest::Release(_)) => {
+                Ok(())
+            }
+            TransactionRequest::Holder(..) => self.check_admin(),
+        }
+    }
+
+    /// Whether the status may name this key.
+    pub(super) fn may_see(&self, key: &[u8]) -> bool {
+        self.role.allows_key(Right::Read, key)
+    }
+
+    fn check_span(&self, right: Right, span: &Span) -> Result<(), String> {
+        match span {
+            Span::Key(key) => self.check_key(right, key),
+            range => self.check_range(right, &range.to_range()),
+        }
     }
 
     /// Says what is missing for a meta request.

@@ -14,6 +14,7 @@ use crate::access::session::{Session, Ticket};
 use crate::access::writes::COMMAND_BYTES_MAX;
 use crate::clock;
 use crate::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
+use crate::control::transaction::{TransactionRequest, TransactionResult, refuse_step};
 use crate::control::{MetaResult, legacy};
 use crate::meta::MetaRequest;
 use floe_raft::Nanos;
@@ -143,7 +144,7 @@ impl Visit {
             };
         };
         let session = Arc::clone(&self.session);
-        match (session.begin_control(id, request.size()), control) {
+        match (session.begin_control(id, request.size()), control.and_then(|it| self.refuse_older_node(it))) {
             (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
             (Ok(ticket), Err(error)) => session.finish(ticket, legacy::encode_reply(Err(error))),
             (Ok(ticket), Ok(control)) => self
@@ -153,6 +154,9 @@ impl Visit {
 
     /// Refuses a plain request that the client may not make.
     fn check_plain(&mut self, request: PlainRequest, payload: &[u8]) -> Result<(), Refusal> {
+        if let PlainRequest::Write { .. } = request {
+            refuse_step(payload)?;
+        }
         if let Some(permit) = &self.permit {
             let Gateway { shared, takes_batches, .. } = &*self.gateway;
             let checked = permit.check_plain(request, payload, shared.routing_table(), *takes_batches);
@@ -161,7 +165,7 @@ impl Visit {
         self.check_rows()
     }
 
-    fn check_rows(&mut self) -> Result<(), Refusal> {
+    pub(super) fn check_rows(&mut self) -> Result<(), Refusal> {
         if self.may_have_rows() {
             Ok(())
         } else {
@@ -171,6 +175,9 @@ impl Visit {
 
     /// Counts a request in, unless it is answered at once.
     fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
+        if let Request::Write { command, .. } = &request {
+            refuse_step(command).map_err(Answer::Refused)?;
+        }
         if let Some(permit) = &self.permit {
             let checked = permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches);
             checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
@@ -200,6 +207,10 @@ impl RequestSink for Gateway {
 
     fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
         self.shared.mailbox_of(ShardId::META).ask(request, deadline, clock::now() + PARK_NS, slot);
+    }
+
+    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
+        self.shared.transact(request, deadline, slot);
     }
 }
 

@@ -31,6 +31,9 @@ pub struct Change {
     /// Let shards split, and make writes exactly-once.
     #[arg(long)]
     pub splits: bool,
+    /// Run transactions and snapshots across shards that split and move.
+    #[arg(long)]
+    pub transactions: bool,
     /// Draw the faults that strain support between cores, as every eleventh seed does by itself.
     #[arg(long)]
     pub support: bool,
@@ -50,7 +53,9 @@ impl Change {
         if self.support {
             plan.strain_support();
         }
-        if self.splits {
+        if self.transactions {
+            plan.make_transacting();
+        } else if self.splits {
             plan.make_splitting();
         }
         if self.elastic {
@@ -71,7 +76,19 @@ impl Change {
 
     /// As it would be given on the command line.
     pub fn flags(&self) -> Vec<String> {
-        let Self { ops, clients, keys, shards, nodes, only_faults, elastic, splits, support, bug } = self;
+        let Self {
+            ops,
+            clients,
+            keys,
+            shards,
+            nodes,
+            only_faults,
+            elastic,
+            splits,
+            transactions,
+            support,
+            bug,
+        } = self;
         let pairs = [
             ("--ops", ops.map(|value| value.to_string())),
             ("--clients", clients.map(|value| value.to_string())),
@@ -82,7 +99,12 @@ impl Change {
             ("--bug", bug.map(Bug::name)),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
-        let switches = [("--elastic", elastic), ("--splits", splits), ("--support", support)];
+        let switches = [
+            ("--elastic", elastic),
+            ("--splits", splits),
+            ("--transactions", transactions),
+            ("--support", support),
+        ];
         valued.chain(switches.into_iter().filter(|(_, is_on)| **is_on).map(|(flag, _)| flag.into())).collect()
     }
 }

@@ -51,6 +51,7 @@ impl Case {
             bug: base.bug,
             elastic: base.elastic,
             splits: base.splits,
+            transactions: base.transactions,
             support: base.support,
         }
     }

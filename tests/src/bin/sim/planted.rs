@@ -6,6 +6,7 @@ use crate::change::Change;
 use crate::runs::{Finished, run_all};
 use floe_raft::Planted;
 use floe_tests::sim::plan::Bug;
+use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -46,6 +47,8 @@ const SPLITS: &[Bug] = &[
 
 /// Bugs that the faults of support between cores show much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
+/// Bugs that need `--transactions`.
+const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::PauseIgnoresLocks;
 
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
@@ -68,6 +71,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
             bug: Some(bug),
             elastic: ELASTIC.contains(&bug),
             splits: SPLITS.contains(&bug),
+            transactions: TRANSACTIONS.contains(&bug),
             support: SUPPORT.contains(&bug),
             ..options.change.clone()
         };

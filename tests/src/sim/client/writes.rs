@@ -72,6 +72,7 @@ impl Clients {
         match self.random.below(100) {
             0..84 => Effect::Put(key),
             84..97 => Effect::Delete(key),
+            _ if self.load.transacts => Effect::Delete(key),
             _ => Effect::DeleteRange(self.range_from(key)),
         }
     }

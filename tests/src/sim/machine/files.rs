@@ -8,7 +8,8 @@
 //! Of a process that has ended, jobs and machines may still be held somewhere: they change nothing any more.
 
 use crate::random::Random;
-use floe_shard::{DumpHead, MemoryStore, Pressure};
+use floe_raft::Index;
+use floe_shard::{DumpHead, MemoryStore, Pressure, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -39,7 +40,11 @@ struct Trees {
     process: u64,
     /// How many machines have started from a checkpoint.
     checkpoints_restored: u64,
+    applied: Vec<Applied>,
 }
+
+/// For the checker of transactions: where a command has reached a machine, and the writer and key of each put.
+type Applied = (ShardId, Index, Vec<(usize, bytes::Bytes)>);
 
 /// All files of a node's state machines.
 #[derive(Default)]
@@ -52,6 +57,10 @@ impl std::fmt::Debug for Files {
 }
 
 impl Files {
+    pub(crate) fn take_applied(&self) -> Vec<Applied> {
+        std::mem::take(&mut self.lock().applied)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Trees> {
         self.0.lock().expect("nobody panics with it")
     }
@@ -116,6 +125,12 @@ pub(super) struct Opened {
 }
 
 impl Opened {
+    pub(super) fn note_applied(&self, applied: Applied) {
+        if let Some(mut trees) = self.lock() {
+            trees.applied.push(applied);
+        }
+    }
+
     /// `None` = the process has ended.
     fn lock(&self) -> Option<MutexGuard<'_, Trees>> {
         let trees = self.trees.lock().expect("nobody panics with it");

@@ -10,6 +10,7 @@
 use super::checkpoint::Checkpoint;
 use super::files::{Flushed, Opened};
 use super::stage::{Staged, Staging};
+use crate::checker::transactions::writer_of;
 use bytes::Bytes;
 use floe_raft::{Index, Mark};
 use floe_shard::{
@@ -193,7 +194,39 @@ fn row(rows: &dyn View, key: &StoredKey) -> Result<Option<Versioned>, String> {
     rows.get(&key.to_bytes())
 }
 
+/// The writer and the key of each put that a transaction's client has made.
+fn marked_puts(payload: &[u8]) -> Vec<(usize, Bytes)> {
+    let mut puts = Vec::new();
+    _ = floe_shard::with_batch(payload, |batch| {
+        for effect in batch.command.effects.iter() {
+            if let floe_shard::EffectView::Put { key, value } = effect
+                && let Some(writer) = writer_of(value)
+            {
+                puts.push((writer, Bytes::copy_from_slice(key)));
+            }
+        }
+    });
+    puts
+}
+
+/// A view of which nothing can be read without a wait.
+struct OnDisk(Arc<dyn View>);
+
+impl View for OnDisk {
+    fn get(&self, key: &[u8]) -> Result<Option<floe_shard::Versioned>, String> {
+        self.0.get(key)
+    }
+
+    fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String> {
+        self.0.read(query, range)
+    }
+}
+
 impl StateMachine for Shelf {
+    fn takes_transactions(&self) -> bool {
+        true
+    }
+
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         self.rows.check(payload, range)
     }
@@ -214,6 +247,8 @@ impl StateMachine for Shelf {
             CommandResult::Written => self.rows.apply(at, payload, range),
             failed => failed,
         };
+        let puts = if result == CommandResult::Written { marked_puts(payload) } else { Vec::new() };
+        self.files.note_applied((self.shard, at.index, puts));
         self.note_applied(at, payload, result);
         result
     }
@@ -242,7 +277,9 @@ impl StateMachine for Shelf {
     }
 
     fn view(&self) -> Option<Arc<dyn View>> {
-        self.rows.view()
+        let view = self.rows.view()?;
+        // So replicas differ in what they have at hand.
+        Some(if (self.hash ^ self.tree).is_multiple_of(3) { Arc::new(OnDisk(view)) } else { view })
     }
 
     fn dump(&self) -> Box<dyn Dump> {

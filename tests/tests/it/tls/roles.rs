@@ -7,6 +7,7 @@ use crate::machines::Tally;
 use crate::processes::GUARD;
 use crate::splits::Plain;
 use floe::codec::{self, HEADER_LEN};
+use floe::control::transaction::{Failure, TransactionMessage, TransactionRequest};
 use floe::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use floe::machine::Machines;
 use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
@@ -16,6 +17,7 @@ use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
+use floe_shard::transaction::{Cleanup, LeaderRequest, Step};
 use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -141,21 +143,81 @@ fn the_default_role_can_be_narrowed() {
     connect(&engine, &ca.client("named", Some("write"))).put_blocking("a", "").unwrap();
 }
 
-/// Asks what no call of a client asks, in the encoding of older clients.
-fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlReply, ControlError> {
+/// Sends a frame as a client, and returns the body of the one that comes back.
+fn exchange(engine: &Engine, files: &Tls, frame: &[u8]) -> Bytes {
     let mut stream = dial(engine.address().unwrap(), "floe-node", &files.ca, Some(files));
     stream.write_all(&Hello::of_client(0).encode()).unwrap();
     stream.read_exact(&mut [0; REPLY_LEN]).unwrap();
-    let asked = ControlRequest::Meta(question.clone());
-    let request =
-        ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
-    let messages = vec![legacy::encode(request, NodeId(0)).unwrap()];
-    stream.write_all(&codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts.concat()).unwrap();
+    stream.write_all(frame).unwrap();
     let (mut header, mut body) = ([0; HEADER_LEN], rkyv::util::AlignedVec::<16>::new());
     stream.read_exact(&mut header).unwrap();
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
-    match codec::decode(Bytes::from_owner(body)).unwrap().messages.remove(0) {
+    Bytes::from_owner(body)
+}
+
+fn frame_of(message: PeerMessage) -> Vec<u8> {
+    codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat()
+}
+
+#[test]
+fn transactions_keep_to_a_role_and_no_client_sends_their_steps() {
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    let client = connect(&engine, &ca.client("shop", Some("read:a/,write:b/")));
+    let copy = |from, to: &'static str| {
+        client.transact_blocking(|tx| tx.get_blocking(from).map(|it| tx.put(to, it.unwrap_or_default())))
+    };
+    copy("a/1", "b/1").unwrap();
+    denied(copy("c/1", "b/1"), "`read` on key \"c/1\"");
+    denied(copy("b/1", "a/1"), "`write` on key \"a/1\"");
+    denied(
+        client.write_across_blocking(WriteBatch::new().if_absent("c/1").put("b/1", "")),
+        "`read` on key \"c/1\"",
+    );
+    client.snapshot_blocking(&[floe::KeyRange::prefix("a/".into())]).unwrap();
+    denied(client.snapshot_blocking(&[floe::KeyRange::all()]), "`read` on all keys");
+    denied(
+        floe::backup::create(&client, ca.dir().join("backup"), &Default::default(), |_| {}),
+        "`admin` on all keys",
+    );
+
+    let (admin, remaining_ns) = (ca.client("admin", Some("admin")), GUARD.as_nanos() as u64);
+    // A short command and a long one take different ways.
+    for cleanup in [1, 1000].map(|ids| Cleanup::Forget(vec![Default::default(); ids])) {
+        let request = floe_shard::Request::Write {
+            shard: ShardId(1),
+            command: Step::Cleanup(cleanup.clone()).encode(1, None),
+        };
+        let frame = frame_of(PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request });
+        let answer = codec::decode(exchange(&engine, &admin, &frame)).unwrap().messages;
+        assert!(format!("{answer:?}").contains("only a node may"), "{answer:?}");
+        let request = TransactionRequest::Leader((1, 1), LeaderRequest::Cleanup(cleanup));
+        let frame = ControlMessage::Transactions(vec![TransactionMessage::Request(1, remaining_ns, request)])
+            .encode()
+            .unwrap();
+        let Ok(ControlMessage::Transactions(replies)) =
+            ControlMessage::decode(&exchange(&engine, &admin, &frame))
+        else {
+            panic!("no reply")
+        };
+        assert!(
+            matches!(replies[..], [TransactionMessage::Reply(1, Err(Failure::Refused(_)))]),
+            "{replies:?}"
+        );
+    }
+}
+
+/// Asks what no call of a client asks, in the encoding of older clients.
+fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlReply, ControlError> {
+    let asked = ControlRequest::Meta(question.clone());
+    let request =
+        ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
+    match codec::decode(exchange(engine, files, &frame_of(legacy::encode(request, NodeId(0)).unwrap())))
+        .unwrap()
+        .messages
+        .remove(0)
+    {
         PeerMessage::Answer { answer, .. } => legacy::decode_reply(&asked, &answer),
         other => panic!("{other:?}"),
     }

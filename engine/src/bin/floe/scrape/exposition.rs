@@ -21,7 +21,9 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let (counted, leaders) = (engine.metrics(), engine.leaders());
     let mut out = String::new();
     for (name, about, value) in counted.counters() {
-        if Metrics::is_gauge(name) {
+        if let Some(stem) = name.strip_suffix("_milliseconds") {
+            single(&mut out, &format!("{stem}_seconds"), about, "gauge", value as f64 / 1e3);
+        } else if Metrics::is_gauge(name) {
             single(&mut out, name, about, "gauge", value);
         } else {
             single(&mut out, &format!("{name}_total"), about, "counter", value);

@@ -1,0 +1,136 @@
+//! `floe backup`, `floe restore`, and `floe enable transactions`, which an upgraded cluster needs for the first.
+
+use crate::Failure;
+use crate::bytes::key;
+use crate::cluster::Cluster;
+use clap::{Args, Subcommand};
+use floe::KeyRange;
+use floe::backup::{self, BackupError, Options, Progress};
+use indicatif::ProgressBar;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How often progress is printed where there is no terminal.
+const LINE_EVERY: Duration = Duration::from_secs(5);
+
+#[derive(Args)]
+struct Common {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The backup's directory.
+    dir: PathBuf,
+    /// Only the keys that begin with this. \t, \n, \r, \\ and \xNN stand for bytes.
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// Give up when a node or a shard is away for this many seconds.
+    #[arg(long, default_value_t = 3600, value_name = "SECONDS")]
+    patience: u64,
+}
+
+/// Writes one state of the running cluster into a new directory.
+///
+/// The backup has every write that was acknowledged before the command began, and all or nothing of each transaction.
+/// After a break, the same command goes on, if it comes within an hour.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe backup --endpoints 127.0.0.1:7401 monday")]
+pub struct BackupArgs {
+    #[command(flatten)]
+    common: Common,
+    /// Read all files back at the end, against their checksums.
+    #[arg(long)]
+    verify: bool,
+}
+
+/// Writes a backup into a cluster that has no rows in its range.
+///
+/// It checks all files first. The cluster may have any number of nodes. Keep programs away until it ends.
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  floe restore --verify monday\n  floe restore --endpoints 127.0.0.1:7401 monday"
+)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    common: Common,
+    /// Only check the files. That needs no cluster.
+    #[arg(long, conflicts_with = "resume")]
+    verify: bool,
+    /// Go on after a break. The cluster may then have rows, if all of them are the backup's.
+    #[arg(long)]
+    resume: bool,
+}
+
+#[derive(Subcommand)]
+pub enum EnableCommand {
+    /// Allows transactions, snapshots and backups. Nodes of older releases are refused from then on, for good.
+    #[command(after_help = "Example:\n  floe enable transactions --endpoints 127.0.0.1:7401")]
+    Transactions(Cluster),
+}
+
+pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<(), Failure> {
+    cluster.administer()?.enable_transactions().wait().map_err(|error| error.to_string())?;
+    Ok(crate::print("transactions are enabled\n")?)
+}
+
+pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure> {
+    let (client, dir) = (common.cluster.client()?, &common.dir);
+    let done =
+        with_progress("the same command", |tell| backup::create(&client, dir, &common.options(false), tell))?;
+    crate::print(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()))?;
+    if *verify { common.verify() } else { Ok(()) }
+}
+
+pub fn restore(RestoreArgs { common, verify, resume }: &RestoreArgs) -> Result<(), Failure> {
+    if *verify {
+        return common.verify();
+    }
+    let (client, options) = (common.cluster.client()?, common.options(*resume));
+    let done = with_progress("--resume", |tell| backup::restore(&client, &common.dir, &options, tell))?;
+    crate::print(&format!("{} rows are restored\n", done.rows))?;
+    match done.refused_pins.join("\n      ") {
+        none if none.is_empty() => Ok(()),
+        pins => Err(Failure::No(format!("these pins aren't set; `floe pin` sets others:\n      {pins}"))),
+    }
+}
+
+impl Common {
+    fn options(&self, resume: bool) -> Options {
+        let mut options = Options::default();
+        options.range = KeyRange::prefix(self.prefix.clone().map(key).unwrap_or_default().into());
+        (options.patience, options.resume) = (Duration::from_secs(self.patience), resume);
+        options
+    }
+
+    fn verify(&self) -> Result<(), Failure> {
+        let done = with_progress("", |tell| backup::verify(&self.dir, tell))?;
+        Ok(crate::print(&format!(
+            "{} is whole: {} rows in {} files\n",
+            self.dir.display(),
+            done.rows,
+            done.files
+        ))?)
+    }
+}
+
+/// Shows the progress of some work. After a passing failure, the operator is to go on with `again`.
+fn with_progress(
+    again: &str,
+    work: impl FnOnce(&mut dyn FnMut(&Progress)) -> Result<Progress, BackupError>,
+) -> Result<Progress, Failure> {
+    let (bar, mut printed_at) = (ProgressBar::new_spinner(), Instant::now());
+    let done = work(&mut |progress| {
+        bar.set_message(progress.to_string());
+        bar.tick();
+        if bar.is_hidden() && printed_at.elapsed() >= LINE_EVERY {
+            eprintln!("{progress}");
+            printed_at = Instant::now();
+        }
+    });
+    bar.finish_and_clear();
+    done.map_err(|error| match error {
+        BackupError::NotEmpty(_) => Failure::No(format!("{error} ({again})")),
+        BackupError::Damaged { .. } | BackupError::ForeignRow(_) => Failure::No(error.to_string()),
+        _ if error.is_retryable() => Failure::Trouble(format!("{error}\n      go on with {again}")),
+        _ => Failure::Trouble(error.to_string()),
+    })
+}

@@ -1,0 +1,122 @@
+//! [`OptimisticLocks`]: what transactions have read of a shard. Such a lock blocks nobody. A write to one of its keys
+//! drops it, so a lock that is still there shows that its reads are still true.
+
+use super::request::Token;
+use super::span::Span;
+use super::span_index::SpanIndex;
+use crate::request::RequestId;
+use floe_raft::{Bug, Nanos};
+use std::collections::BTreeMap;
+
+/// A lock that isn't used for this long is dropped.
+const UNUSED_NS_MAX: Nanos = 30_000_000_000;
+/// What a lock, or a span in the index, takes besides its keys.
+const ENTRY_BYTES: usize = 256;
+/// Writes that are noted while one page is read. With more, the page counts as overwritten.
+const NOTED_MAX: usize = 1024;
+
+struct Lock {
+    reader: u128,
+    used_at: Nanos,
+    spans: Vec<Span>,
+}
+
+/// The optimistic locks of one shard.
+#[derive(Default)]
+pub(super) struct OptimisticLocks {
+    /// The oldest comes first.
+    locks: BTreeMap<Token, Lock>,
+    readers: BTreeMap<u128, Token>,
+    index: SpanIndex<Token>,
+    bytes: usize,
+    /// What was written into the asked span of each page that a job reads. How much it covers isn't known yet.
+    noted: BTreeMap<RequestId, Vec<Span>>,
+    asked: SpanIndex<RequestId>,
+}
+
+impl OptimisticLocks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.locks.is_empty() && self.noted.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The reader's lock, which counts as used.
+    pub(super) fn renew(&mut self, now: Nanos, reader: u128) -> Option<Token> {
+        let token = *self.readers.get(&reader)?;
+        self.locks.get_mut(&token)?.used_at = now;
+        Some(token)
+    }
+
+    /// Gives a reader without a lock one that covers nothing.
+    pub(super) fn open(&mut self, now: Nanos, reader: u128, token: Token) -> Token {
+        self.readers.insert(reader, token);
+        self.locks.insert(token, Lock { reader, used_at: now, spans: Vec::new() });
+        self.bytes += ENTRY_BYTES;
+        token
+    }
+
+    pub(super) fn cover(&mut self, token: Token, span: &Span) {
+        let Some(lock) = self.locks.get_mut(&token) else { return };
+        let span = span.copied();
+        self.bytes += ENTRY_BYTES + span.size();
+        self.index.insert(span.clone(), token);
+        lock.spans.push(span);
+    }
+
+    pub(super) fn begin_page(&mut self, id: RequestId, asked: Span) {
+        self.noted.insert(id, Vec::new());
+        self.asked.insert(asked, id);
+    }
+
+    /// A job has read a page. The lock covers it, or is dropped if some of it was written meanwhile.
+    pub(super) fn end_page(&mut self, id: RequestId, asked: &Span, token: Token, covered: &Span) {
+        let Some(noted) = self.noted.remove(&id) else { return };
+        self.asked.remove(asked.borrowed(), id);
+        let is_overwritten = noted.len() == NOTED_MAX || noted.iter().any(|span| span.overlaps(covered));
+        if is_overwritten && !Bug::WritesDuringPageMissed.is_planted() {
+            return self.remove(token);
+        }
+        self.cover(token, covered);
+    }
+
+    pub(super) fn on_write(&mut self, span: Span<&[u8]>) {
+        while let Some(token) = self.index.first(span) {
+            self.remove(token);
+        }
+        self.asked.visit(span, |id| {
+            if let Some(noted) = self.noted.get_mut(&id).filter(|noted| noted.len() < NOTED_MAX) {
+                noted.push(span.copied());
+            }
+        });
+    }
+
+    pub(super) fn release(&mut self, reader: u128) {
+        self.readers.get(&reader).copied().into_iter().for_each(|token| self.remove(token));
+    }
+
+    /// Drops the locks that nobody uses. O(locks).
+    pub(super) fn expire(&mut self, now: Nanos) {
+        let unused = self.locks.iter().filter(|(_, lock)| now >= lock.used_at + UNUSED_NS_MAX);
+        Vec::from_iter(unused.map(|(token, _)| *token)).into_iter().for_each(|token| self.remove(token));
+    }
+
+    /// Drops the oldest locks, until the others take no more than this.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        while let Some((&token, _)) = self.locks.first_key_value().filter(|_| self.bytes > bytes) {
+            self.remove(token);
+        }
+    }
+
+    fn remove(&mut self, token: Token) {
+        let Some(lock) = self.locks.remove(&token) else { return };
+        self.readers.remove(&lock.reader);
+        self.bytes -= ENTRY_BYTES;
+        for span in &lock.spans {
+            self.index.remove(span.borrowed(), token);
+            self.bytes -= ENTRY_BYTES + span.size();
+        }
+    }
+}

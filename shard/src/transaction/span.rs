@@ -1,0 +1,134 @@
+//! [`Span`]: the keys that a read, a write or a lock is about.
+
+use super::small_bytes::SmallBytes;
+use crate::command::{EffectView, as_plain, with_batch};
+use crate::descriptor::KeyRange;
+use crate::query::Query;
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// One key, or a range of keys.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Span<K = SmallBytes> {
+    /// This key.
+    Key(K),
+    /// From the first key, inclusive, to the second, exclusive; empty = without an end.
+    Range(K, K),
+}
+
+/// What is done with a span. A write conflicts with reads and writes, and a read with writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+impl<K: AsRef<[u8]>> Span<K> {
+    /// Its lowest key.
+    pub fn start(&self) -> &[u8] {
+        let (Self::Key(start) | Self::Range(start, _)) = self;
+        start.as_ref()
+    }
+
+    /// Whether it has this key or a higher one.
+    pub(super) fn reaches(&self, key: &[u8]) -> bool {
+        self.end() >= (false, key, true)
+    }
+
+    /// Orders spans by their ends: whether there is none, the key, and whether that is included.
+    pub(super) fn end(&self) -> (bool, &[u8], bool) {
+        match self {
+            Self::Key(key) => (false, key.as_ref(), true),
+            Self::Range(_, end) => (end.as_ref().is_empty(), end.as_ref(), false),
+        }
+    }
+
+    /// Whether both have a key in common.
+    pub fn overlaps(&self, other: &Span<impl AsRef<[u8]>>) -> bool {
+        self.reaches(other.start()) && other.reaches(self.start())
+    }
+
+    /// Whether all its keys lie in the range.
+    pub fn lies_in(&self, range: &KeyRange) -> bool {
+        range.contains(self.start()) && (range.end.is_empty() || !self.reaches(&range.end))
+    }
+
+    pub(super) fn borrowed(&self) -> Span<&[u8]> {
+        match self {
+            Self::Key(key) => Span::Key(key.as_ref()),
+            Self::Range(start, end) => Span::Range(start.as_ref(), end.as_ref()),
+        }
+    }
+
+    /// A copy that keeps no larger buffer alive.
+    pub(super) fn copied(&self) -> Span {
+        match self.borrowed() {
+            Span::Key(key) => Span::Key(SmallBytes::from(key)),
+            Span::Range(start, end) => Span::Range(SmallBytes::from(start), SmallBytes::from(end)),
+        }
+    }
+
+    /// What it counts for in bounds on memory. Its archive is shorter.
+    pub fn size(&self) -> usize {
+        32 + self.start().len() + if let Self::Range(_, end) = self { end.as_ref().len() } else { 0 }
+    }
+}
+
+impl Span<&SmallBytes> {
+    /// The same span, sharing its keys.
+    pub fn cloned(self) -> Span {
+        match self {
+            Self::Key(key) => Span::Key(key.clone()),
+            Self::Range(start, end) => Span::Range(start.clone(), end.clone()),
+        }
+    }
+}
+
+impl Span {
+    /// The range with the same keys.
+    pub fn to_range(&self) -> KeyRange {
+        match self {
+            Self::Key(key) => KeyRange { start: key.to_bytes(), end: key.successor().to_bytes() },
+            Self::Range(start, end) => KeyRange { start: start.to_bytes(), end: end.to_bytes() },
+        }
+    }
+
+    /// Those of its keys that lie in the range, if any do.
+    pub fn clip(&self, range: &KeyRange) -> Option<KeyRange> {
+        let KeyRange { start, end } = self.to_range();
+        let start = start.max(range.start.clone());
+        let end = std::cmp::min_by_key(&end, &range.end, |end| (end.is_empty(), *end)).clone();
+        (end.is_empty() || start < end).then_some(KeyRange { start, end })
+    }
+}
+
+impl From<KeyRange> for Span {
+    fn from(KeyRange { start, end }: KeyRange) -> Self {
+        Self::Range(start.into(), end.into())
+    }
+}
+
+/// All that a get or a scan asks for.
+pub(super) fn span_of(query: &Query) -> Span<&[u8]> {
+    match query {
+        Query::Get { key } => Span::Key(key),
+        Query::Scan { start, end, .. } => Span::Range(start, end),
+    }
+}
+
+/// Visits what the payload of a plain command reads and writes.
+pub(super) fn visit_batch(payload: &[u8], mut visit: impl FnMut(Span<&[u8]>, Access)) {
+    if let Some((key, _)) = as_plain(payload) {
+        return visit(Span::Key(key), Access::Write);
+    }
+    // A malformed payload touches nothing.
+    _ = with_batch(payload, |batch| {
+        batch.keys_read().for_each(|key| visit(Span::Key(key), Access::Read));
+        for effect in batch.command.effects.iter() {
+            let span = match effect {
+                EffectView::Put { key, .. } | EffectView::Delete { key } => Span::Key(key.get()),
+                EffectView::DeleteRange { start, end } => Span::Range(start.get(), end.get()),
+            };
+            visit(span, Access::Write);
+        }
+    });
+}

@@ -1,0 +1,220 @@
+//! [`SpanIndex`]: finds who has a span that overlaps a given one, in O(log spans).
+//!
+//! It is an interval tree on a treap. A clone shares all nodes, so a view can keep the locks of its moment. Spans are
+//! visited in their order, so no result depends on the tree's shape.
+
+use super::span::{Access, Span};
+use crate::machine::mix;
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+type Tree<O> = Option<Arc<Node<O>>>;
+
+#[derive(Clone, Debug)]
+struct Node<O> {
+    span: Span,
+    owner: O,
+    /// Not below that of any descendant.
+    priority: u64,
+    /// The range that ends last, of this node and its descendants. Single keys are found by their order alone.
+    furthest: Option<Arc<Span>>,
+    left: Tree<O>,
+    right: Tree<O>,
+}
+
+/// Spans with their owners. A pair that was inserted twice has to be removed twice.
+#[derive(Clone, Debug)]
+pub(super) struct SpanIndex<O> {
+    root: Tree<O>,
+    inserted: u64,
+}
+
+impl<O> Default for SpanIndex<O> {
+    fn default() -> Self {
+        Self { root: None, inserted: 0 }
+    }
+}
+
+impl<O: Copy + Ord> SpanIndex<O> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.root.is_none()
+    }
+
+    pub(super) fn insert(&mut self, span: Span, owner: O) {
+        self.inserted += 1;
+        let node =
+            Node { span, owner, priority: mix(self.inserted), furthest: None, left: None, right: None };
+        insert(&mut self.root, node);
+    }
+
+    pub(super) fn remove(&mut self, span: Span<&[u8]>, owner: O) {
+        remove(&mut self.root, span, owner);
+    }
+
+    /// The owner of the first span that overlaps this one.
+    pub(super) fn first(&self, span: Span<&[u8]>) -> Option<O> {
+        find(&self.root, span, &mut |_| true)
+    }
+
+    /// Visits the owner of each span that overlaps this one.
+    pub(super) fn visit(&self, span: Span<&[u8]>, mut visit: impl FnMut(O)) {
+        find(&self.root, span, &mut |owner| {
+            visit(owner);
+            false
+        });
+    }
+}
+
+impl<O: Copy + Ord> Node<O> {
+    fn compare(&self, span: Span<&[u8]>, owner: O) -> Ordering {
+        self.span
+            .start()
+            .cmp(span.start())
+            .then_with(|| (self.owner, self.span.end()).cmp(&(owner, span.end())))
+    }
+
+    fn on_children_changed(&mut self) {
+        let below = self.left.iter().chain(&self.right).filter_map(|child| child.furthest.as_ref());
+        self.furthest = match (below.max_by_key(|range| range.end()), &self.span) {
+            (below, own @ Span::Range(..)) if below.is_none_or(|it| it.end() < own.end()) => {
+                Some(own.clone().into())
+            }
+            (below, _) => below.cloned(),
+        };
+    }
+}
+
+fn insert<O: Copy + Ord>(tree: &mut Tree<O>, mut new: Node<O>) {
+    if let Some(node) = tree.as_mut().filter(|node| node.priority > new.priority) {
+        let node = Arc::make_mut(node);
+        let is_lower = node.compare(new.span.borrowed(), new.owner).is_lt();
+        insert(if is_lower { &mut node.right } else { &mut node.left }, new);
+        return node.on_children_changed();
+    }
+    (new.left, new.right) = split(tree.take(), &new);
+    new.on_children_changed();
+    *tree = Some(Arc::new(new));
+}
+
+/// The nodes below `at`, and the others.
+fn split<O: Copy + Ord>(tree: Tree<O>, at: &Node<O>) -> (Tree<O>, Tree<O>) {
+    let Some(mut root) = tree else { return (None, None) };
+    let (node, other) = (Arc::make_mut(&mut root), &mut None);
+    let is_lower = node.compare(at.span.borrowed(), at.owner).is_lt();
+    match is_lower {
+        true => (node.right, *other) = split(node.right.take(), at),
+        false => (*other, node.left) = split(node.left.take(), at),
+    }
+    node.on_children_changed();
+    if is_lower { (Some(root), other.take()) } else { (other.take(), Some(root)) }
+}
+
+fn remove<O: Copy + Ord>(tree: &mut Tree<O>, span: Span<&[u8]>, owner: O) {
+    let Some(node) = tree.as_mut().map(Arc::make_mut) else { return };
+    match node.compare(span, owner) {
+        Ordering::Less => remove(&mut node.right, span, owner),
+        Ordering::Greater => remove(&mut node.left, span, owner),
+        Ordering::Equal => return *tree = join(node.left.take(), node.right.take()),
+    }
+    node.on_children_changed();
+}
+
+fn join<O: Copy + Ord>(low: Tree<O>, high: Tree<O>) -> Tree<O> {
+    match (low, high) {
+        (Some(mut low), Some(high)) if low.priority > high.priority => {
+            let node = Arc::make_mut(&mut low);
+            node.right = join(node.right.take(), Some(high));
+            node.on_children_changed();
+            Some(low)
+        }
+        (low @ Some(_), Some(mut high)) => {
+            let node = Arc::make_mut(&mut high);
+            node.left = join(low, node.left.take());
+            node.on_children_changed();
+            Some(high)
+        }
+        (low, high) => low.or(high),
+    }
+}
+
+fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut(O) -> bool) -> Option<O> {
+    let node = tree.as_ref()?;
+    let begins_lower = node.span.start() < span.start();
+    let has_range_into_it =
+        |node: &Node<O>| node.furthest.as_ref().is_some_and(|it| it.reaches(span.start()));
+    if !begins_lower || has_range_into_it(node) {
+        let looks_left = !begins_lower || node.left.as_deref().is_some_and(has_range_into_it);
+        let found = if looks_left { find(&node.left, span, takes) } else { None };
+        if found.is_some() || !span.reaches(node.span.start()) {
+            return found;
+        }
+        if node.span.reaches(span.start()) && takes(node.owner) {
+            return Some(node.owner);
+        }
+    }
+    find(&node.right, span, takes)
+}
+
+/// Spans that are read, and spans that are written.
+#[derive(Clone, Debug)]
+pub(super) struct Claims<O> {
+    reads: SpanIndex<O>,
+    pub(super) writes: SpanIndex<O>,
+}
+
+impl<O> Default for Claims<O> {
+    fn default() -> Self {
+        Self { reads: SpanIndex::default(), writes: SpanIndex::default() }
+    }
+}
+
+impl<O: Copy + Ord> Claims<O> {
+    pub(super) fn of(&mut self, access: Access) -> &mut SpanIndex<O> {
+        if access == Access::Read { &mut self.reads } else { &mut self.writes }
+    }
+
+    /// An owner with whom this access conflicts.
+    pub(super) fn conflict(&self, span: Span<&[u8]>, access: Access) -> Option<O> {
+        self.writes
+            .first(span)
+            .or_else(|| if access == Access::Write { self.reads.first(span) } else { None })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn random_span(seed: u64) -> Span {
+        let (start, length) = (mix(seed) as u8 % 60, (mix(seed) >> 8) as u8 % 16);
+        let key = |byte: u8| [byte][..].into();
+        match length {
+            0 => Span::Range(key(start), "".into()),
+            1..8 => Span::Range(key(start), key(start + length)),
+            _ => Span::Key(key(start)),
+        }
+    }
+
+    #[test]
+    fn it_finds_what_a_list_finds_and_a_clone_keeps_its_spans() {
+        let (mut index, mut list) = (SpanIndex::default(), Vec::<(Span, u64)>::new());
+        for step in 1..5_000 {
+            let before = (index.clone(), list.clone());
+            if mix(step) % 80 >= list.len() as u64 {
+                list.push((random_span(step), step % 3));
+                index.insert(random_span(step), step % 3);
+            } else {
+                let (span, owner) = list.swap_remove(step as usize % list.len());
+                index.remove(span.borrowed(), owner);
+            }
+            for (index, list) in [(&index, &list), (&before.0, &before.1)] {
+                let (asked, mut found) = (random_span(!step), Vec::new());
+                index.visit(asked.borrowed(), |owner| found.push(owner));
+                let overlapping = list.iter().filter(|(span, _)| span.clip(&asked.to_range()).is_some());
+                let mut expected = Vec::from_iter(overlapping.map(|(span, owner)| (span.start(), *owner)));
+                expected.sort();
+                assert_eq!(found, Vec::from_iter(expected.iter().map(|it| it.1)), "step {step}: {asked:?}");
+            }
+        }
+    }
+}

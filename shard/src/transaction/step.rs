@@ -1,0 +1,115 @@
+//! [`Step`]: the log entries of a commit across shards. They are commands of version 3, which only nodes send.
+//!
+//! ```text
+//! head, with bit 61 set, and perhaps a stamp (`command/head.rs`) | rkyv archive of `Step`
+//! ```
+
+// The derive makes types for the variants' fields without carrying the docs over.
+#![allow(missing_docs)]
+
+use super::part::{Change, Part};
+use super::small_bytes::SmallBytes;
+use super::span::Span;
+use crate::command::{CommandHead, Stamp};
+use crate::descriptor::KeyRange;
+use bytes::Bytes;
+use rkyv::api::high::{HighDeserializer, HighValidator};
+use rkyv::bytecheck::CheckBytes;
+use rkyv::rancor::{Failure, Panic, ResultExt};
+use rkyv::util::{Align, AlignedVec};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// The version of commands that are [`Step`]s.
+pub const STEP_VERSION: u8 = 3;
+/// The archives of most steps are no longer.
+const SHORT_BYTES: usize = 256;
+
+/// Names one attempt to commit. The ids of one coordinator rise, also through its restarts.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TransactionId {
+    /// The directory id of the coordinator's node.
+    pub coordinator: u128,
+    /// That node's boot epoch, and a counter.
+    pub serial: (u64, u64),
+}
+
+/// One step of a commit, in one shard. `primary` is the *primary key*: the shard that has it decides.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Judges and locks a part. After `time_to_live_ms` its leader asks the primary what became of it.
+    Prepare { id: TransactionId, primary: SmallBytes, time_to_live_ms: u32, part: Part },
+    /// Applies the primary's part, and with that commits the prepared parts, which lie in `others`.
+    Commit { id: TransactionId, primary: SmallBytes, others: Vec<Span>, part: Part },
+    /// What follows a commit, or its failure.
+    Cleanup(Cleanup),
+}
+
+/// A step that frees locks or records. It may be repeated, and no backpressure refuses it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Cleanup {
+    /// Writes or drops a prepared part, if it is there, and unlocks its keys.
+    Resolve { id: TransactionId, commits: bool },
+    /// Succeeds if the transaction has a commit record. Else it bars the commit, and is refused as `Aborted`.
+    CheckStatus { id: TransactionId, primary: SmallBytes },
+    /// Drops commit records whose parts are all resolved.
+    Forget(Vec<TransactionId>),
+}
+
+const _: () = assert!(size_of::<ArchivedStep>() == 80, "the archived layout is the log's format");
+
+impl Step {
+    /// The command.
+    pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
+        let archive =
+            rkyv::api::high::to_bytes_in::<_, Panic>(self, Vec::with_capacity(SHORT_BYTES)).always_ok();
+        CommandHead { range_epoch, wants_reply: false, stamp }.join_step(&archive)
+    }
+
+    /// The step in the payload of a command of version 3; `None` if it is malformed, or breaks a limit.
+    pub fn decode(payload: &[u8]) -> Option<Self> {
+        unarchive(payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
+    }
+
+    pub(crate) fn part(&self) -> Option<&Part> {
+        match self {
+            Self::Prepare { part, .. } | Self::Commit { part, .. } => Some(part),
+            Self::Cleanup(_) => None,
+        }
+    }
+
+    pub(crate) fn only_deletes(&self) -> bool {
+        let mut changes = self.part().into_iter().flat_map(|part| &part.changes);
+        changes.all(|change| matches!(change, Change::Delete(_) | Change::DeleteRange(..)))
+    }
+
+    /// Whether it waits for a lock or a pause. Only a step whose transaction holds no locks may.
+    pub(super) fn may_wait(&self) -> bool {
+        matches!(self, Self::Commit { others, .. } if others.is_empty())
+    }
+
+    /// Whether a shard with this range has all keys that it needs.
+    pub(super) fn lies_in(&self, range: &KeyRange) -> bool {
+        let has_primary = match self {
+            Self::Commit { primary, .. } | Self::Cleanup(Cleanup::CheckStatus { primary, .. }) => {
+                range.contains(primary)
+            }
+            Self::Prepare { .. } | Self::Cleanup(_) => true,
+        };
+        has_primary && self.part().is_none_or(|part| part.spans().all(|(span, _)| span.lies_in(range)))
+    }
+}
+
+/// Validates and reads an archive that lies at any address.
+pub(super) fn unarchive<T: Archive>(bytes: &[u8]) -> Option<T>
+where
+    T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
+{
+    if bytes.len() <= SHORT_BYTES {
+        let mut aligned = Align([0; SHORT_BYTES]);
+        aligned[..bytes.len()].copy_from_slice(bytes);
+        return rkyv::from_bytes::<T, Failure>(&aligned[..bytes.len()]).ok();
+    }
+    let mut aligned = AlignedVec::<16>::with_capacity(bytes.len());
+    aligned.extend_from_slice(bytes);
+    rkyv::from_bytes::<T, Failure>(&aligned).ok()
+}

@@ -1,0 +1,217 @@
+//! [`Watch`]: what a core does about its replicas' transactions. It counts their memory, and notices parts and records
+//! that stay.
+//!
+//! Only a replica with something of transactions is watched. It gets a turn ten times per second, also if its group is
+//! quiet. A part's age counts from the first such look, on followers too, so a new leader doesn't begin anew.
+
+use super::request::{Event, Recovery};
+use super::span::Span;
+use super::step::TransactionId;
+use super::waiting::Blocker;
+use crate::group::Replica;
+use crate::ids::ShardId;
+use crate::outbox::Outbox;
+use crate::table::Table;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use std::collections::{BTreeMap, BTreeSet};
+
+const MS: Nanos = 1_000_000;
+const LOOK_EVERY_NS: Nanos = 100 * MS;
+/// How long a [`Recovery`] may take before another one follows. That grows with the age, between these bounds.
+pub(super) const PATIENCE_MIN_NS: Nanos = 1_000 * MS;
+const PATIENCE_MAX_NS: Nanos = 4_000 * MS;
+/// A node's leaders take no `Prepare` while its lock tables have this much.
+const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
+/// Beyond this much of optimistic locks on a node, each shard keeps only its share.
+const NODE_OPTIMISTIC_BYTES_MAX: usize = 64 << 20;
+/// Overdue locks that a core names.
+const NAMED_MAX: usize = 16;
+
+/// A part that is past its time to live.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OverdueLock {
+    /// The shard that has the part.
+    pub shard: ShardId,
+    /// One of its keys.
+    pub key: Bytes,
+    /// The primary key. The shard that has it must say what became of the transaction.
+    pub primary: Bytes,
+    /// For how long the replica has had the part.
+    pub age_ns: Nanos,
+}
+
+/// What a core's replicas have of transactions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LockStats {
+    /// Prepared parts in the shards that are led here.
+    pub parts: usize,
+    /// What the parts and records of all replicas take.
+    pub table_bytes: usize,
+    /// What the optimistic locks take.
+    pub optimistic_bytes: usize,
+    /// The age of the oldest part in a shard that is led here.
+    pub oldest_ns: Nanos,
+    /// The oldest parts of some of these shards, if they are overdue.
+    pub overdue: Vec<OverdueLock>,
+}
+
+#[derive(Clone, Copy)]
+struct Age {
+    since: Nanos,
+    /// When a leader asks for the next [`Recovery`].
+    due_at: Nanos,
+}
+
+#[derive(Default)]
+struct Watched {
+    look_at: Nanos,
+    /// Its key in the queue.
+    turn_at: Nanos,
+    ages: BTreeMap<TransactionId, Age>,
+    table_bytes: usize,
+    optimistic_bytes: usize,
+}
+
+/// The replicas of a core that have something of transactions.
+#[derive(Default)]
+pub(crate) struct Watch {
+    by_slot: BTreeMap<usize, Watched>,
+    queue: BTreeSet<(Nanos, usize)>,
+    table_bytes: usize,
+    optimistic_bytes: usize,
+}
+
+impl Watch {
+    pub(crate) fn deadline(&self) -> Nanos {
+        self.queue.first().map_or(Nanos::MAX, |(at, _)| *at)
+    }
+
+    pub(crate) fn slots(&self) -> impl Iterator<Item = usize> {
+        self.by_slot.keys().copied()
+    }
+
+    pub(crate) fn is_full(&self, table: &Table) -> bool {
+        self.table_bytes >= NODE_TABLE_BYTES_MAX / usize::from(table.config().cores)
+    }
+
+    /// Gives the replicas a turn whose time has come.
+    pub(crate) fn tick(&mut self, table: &mut Table) {
+        while self.deadline() <= table.now()
+            && let Some((_, slot)) = self.queue.pop_first()
+        {
+            self.by_slot.entry(slot).and_modify(|watched| watched.turn_at = 0);
+            table.enqueue(slot);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn after_turn(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        if table[slot].has_transactions() || self.by_slot.contains_key(&slot) {
+            self.update(slot, table, outbox);
+        }
+    }
+
+    fn update(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let (now, budget) = (table.now(), NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores));
+        let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
+        let replica = &mut table[slot];
+        replica.maybe_end_tenure(outbox);
+        let watched = self.by_slot.entry(slot).or_default();
+        let is_due = now >= watched.look_at;
+        if !replica.takes_part() || is_due && !replica.has_transactions() {
+            return self.forget(slot);
+        }
+        if is_due {
+            watched.look(now, replica, outbox);
+        }
+        replica.advance_pauses(now, outbox);
+        let (mut turn_at, mut optimistic_bytes) = (watched.look_at, 0);
+        if replica.work.tenure.is_some() {
+            let tenure = replica.tenure(outbox);
+            tenure.optimistic.shrink_to(share);
+            (turn_at, optimistic_bytes) = (turn_at.min(tenure.pauses.deadline()), tenure.optimistic.bytes());
+            replica.work.tenure.take_if(|tenure| tenure.is_empty());
+        }
+        let table_bytes = replica.sessions.locks().map_or(0, |locks| locks.bytes());
+        self.table_bytes = self.table_bytes + table_bytes - watched.table_bytes;
+        self.optimistic_bytes = self.optimistic_bytes + optimistic_bytes - watched.optimistic_bytes;
+        (watched.table_bytes, watched.optimistic_bytes) = (table_bytes, optimistic_bytes);
+        if turn_at != watched.turn_at {
+            self.queue.remove(&(std::mem::replace(&mut watched.turn_at, turn_at), slot));
+            self.queue.insert((turn_at, slot));
+        }
+    }
+
+    pub(crate) fn forget(&mut self, slot: usize) {
+        if let Some(watched) = self.by_slot.remove(&slot) {
+            self.queue.remove(&(watched.turn_at, slot));
+            self.table_bytes -= watched.table_bytes;
+            self.optimistic_bytes -= watched.optimistic_bytes;
+        }
+    }
+
+    /// O(parts of this core).
+    pub(crate) fn stats(&self, table: &Table) -> LockStats {
+        let mut stats = LockStats {
+            table_bytes: self.table_bytes,
+            optimistic_bytes: self.optimistic_bytes,
+            ..LockStats::default()
+        };
+        for (&slot, watched) in self.by_slot.iter().filter(|(_, watched)| watched.table_bytes > 0) {
+            let Some(locks) = table[slot].sessions.locks().filter(|_| table[slot].is_leading()) else {
+                continue;
+            };
+            stats.parts += locks.parts().len();
+            let aged =
+                locks.parts().iter().filter_map(|(id, part)| Some((watched.ages.get(id)?.since, part)));
+            let Some((since, part)) = aged.min_by_key(|(since, _)| *since) else { continue };
+            let (shard, age_ns) = (table[slot].shard, table.now() - since);
+            stats.oldest_ns = stats.oldest_ns.max(age_ns);
+            if age_ns >= Nanos::from(part.time_to_live_ms) * MS && stats.overdue.len() < NAMED_MAX {
+                let span = part.changes.first().map(|it| it.span().cloned()).or(part.reads.first().cloned());
+                let key = span.map_or_else(Bytes::new, |span| span.to_range().start);
+                stats.overdue.push(OverdueLock { shard, key, primary: part.primary.to_bytes(), age_ns });
+            }
+        }
+        stats
+    }
+}
+
+impl Watched {
+    /// Notes new parts and records. A leader has those recovered that have stayed for too long.
+    fn look(&mut self, now: Nanos, replica: &mut Replica, outbox: &mut Outbox) {
+        self.look_at = now + LOOK_EVERY_NS;
+        if replica.work.tenure.is_some() {
+            replica.tenure(outbox).optimistic.expire(now);
+        }
+        let (before, leads, mut overdue) = (std::mem::take(&mut self.ages), replica.is_leading(), Vec::new());
+        let Some(locks) = replica.sessions.locks() else { return };
+        let own = [Span::from(replica.descriptor.range.clone())];
+        let parts =
+            locks.parts().iter().map(|(id, it)| (id, &it.primary, &own[..], Some(it.time_to_live_ms)));
+        let records = locks.records().iter().map(|(id, it)| (id, &it.primary, &it.others[..], None));
+        for (&id, primary, spans, time_to_live_ms) in parts.chain(records) {
+            // A leader has asked for a record's recovery when it applied the commit.
+            let of_record = if leads { PATIENCE_MIN_NS } else { 0 };
+            let wait_ns = time_to_live_ms.map_or(of_record, |ms| Nanos::from(ms) * MS);
+            let mut age = before.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
+            if leads && now >= age.due_at {
+                let patience_ns = (now - age.since).clamp(PATIENCE_MIN_NS, PATIENCE_MAX_NS);
+                let (primary, spans, has_record) =
+                    (primary.clone(), spans.to_vec(), time_to_live_ms.is_none());
+                outbox.transaction_events.push(Event::Recover(Recovery {
+                    id,
+                    primary,
+                    spans,
+                    has_record,
+                    patience_ns,
+                }));
+                age.due_at = now + patience_ns;
+            }
+            overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));
+            self.ages.insert(id, age);
+        }
+        overdue.into_iter().for_each(|id| replica.tenure(outbox).waiting.on_overdue(Blocker::Part(id)));
+    }
+}

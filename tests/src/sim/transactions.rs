@@ -1,0 +1,204 @@
+//! Transactions in the simulator. The engine's own coordinator and its client's `Transaction` run here, over ports
+//! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. Their keys lie between
+//! those of the other clients.
+
+mod port;
+mod workload;
+
+use self::port::{Job, SimPort, World};
+use crate::checker::Violation;
+use crate::sim::client::ClientId;
+use crate::sim::clock::{MS, SEC};
+use crate::sim::cluster::{Cluster, Event, Traffic};
+use crate::sim::plan::Plan;
+use bytes::Bytes;
+use floe::access::slot::Slot;
+use floe::access::task::spawn;
+use floe::access::transaction::Coordinator;
+use floe::control::transaction::{TransactionResult, result_of};
+use floe::seam::{Chore, StartReport};
+use floe_shard::{Answer, UnknownReason};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The numbers under which requests of transactions wait at cores.
+pub(crate) const TRANSACTIONS: Range<ClientId> = 1 << 24..1 << 31;
+const CLIENTS: u64 = 10;
+
+/// Where the outcome of a request goes.
+enum Awaited {
+    Answer(Arc<Slot>),
+    Result(Arc<Slot<TransactionResult>>),
+}
+
+#[derive(Default)]
+pub(crate) struct Transactions {
+    /// `None` = the run has no transactions.
+    world: Option<World>,
+    jobs: BTreeMap<ClientId, Job>,
+    awaited: BTreeMap<ClientId, Awaited>,
+    numbers: ClientId,
+    /// Of each node's last process that has started, with its incarnation.
+    coordinators: BTreeMap<usize, (u64, Arc<Coordinator>)>,
+    /// Clients' operations without an outcome.
+    under_way: u64,
+}
+
+impl Transactions {
+    pub(crate) fn new(plan: &Plan, foreign_keys: Vec<Bytes>) -> Self {
+        Self { world: plan.load.transacts.then(|| World::new(plan.seed, foreign_keys)), ..Self::default() }
+    }
+
+    fn next_number(&mut self) -> ClientId {
+        self.numbers += 1;
+        TRANSACTIONS.start + self.numbers
+    }
+}
+
+impl Cluster {
+    /// Runs what may wake the futures of transactions, and queues what they then ask for.
+    fn with_world(&mut self, run: impl FnOnce(&mut Self, &World)) {
+        let Some(world) = self.transactions.world.clone() else { return };
+        world.set_time(self.now(), self.faults_on);
+        run(self, &world);
+        let mut shared = world.lock();
+        for (after, job) in shared.jobs.drain(..) {
+            let number = self.transactions.next_number();
+            self.transactions.jobs.insert(number, job);
+            self.queue.after(after, Event::Job(number));
+        }
+        self.found.commits = shared.checker.moment() as u64;
+        self.found.snapshots = shared.snapshots;
+        shared.checker.violation.take().into_iter().for_each(|violation| self.break_promise(violation));
+    }
+
+    pub(crate) fn run_job(&mut self, number: ClientId) {
+        let job = self.transactions.jobs.remove(&number).expect("a job runs once");
+        self.with_world(|cluster, _| job(cluster));
+    }
+
+    pub(crate) fn start_coordinator(&mut self, node: usize, start: &StartReport) {
+        self.with_world(|cluster, world| {
+            let incarnation = cluster.nodes[node].incarnation;
+            let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
+            cluster
+                .transactions
+                .coordinators
+                .insert(node, (incarnation, Coordinator::new(port, start.store_uuid, start.boot_epoch)));
+        });
+    }
+
+    fn coordinator(&self, node: usize) -> Option<Arc<Coordinator>> {
+        let (incarnation, coordinator) = self.transactions.coordinators.get(&node)?;
+        (self.nodes[node].process.is_some() && self.nodes[node].incarnation == *incarnation)
+            .then(|| coordinator.clone())
+    }
+
+    /// Tells the checker what a core's step has applied, and does the core's chores.
+    pub(crate) fn follow_transactions(&mut self, node: usize, chores: Vec<Chore>) {
+        let applied = self.nodes[node].disk.machine_files.take_applied();
+        self.with_world(|cluster, world| {
+            for (shard, index, puts) in applied {
+                cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
+                puts.into_iter()
+                    .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
+            }
+            for chore in chores {
+                let Chore::Recover(recovery) = chore else { unreachable!("no backup is simulated") };
+                cluster.found.overdue_parts += u64::from(!recovery.has_record);
+                cluster.coordinator(node).into_iter().for_each(|it| it.recover(recovery.clone()));
+            }
+        });
+    }
+
+    /// Takes the answer to a request of a transaction; `None` = its node has died.
+    pub(crate) fn on_transaction_answer(&mut self, number: ClientId, answer: Option<Answer>) {
+        let answer = answer.unwrap_or(Answer::Unknown(UnknownReason::Disconnected));
+        self.with_world(|cluster, _| {
+            match cluster.transactions.awaited.remove(&number).expect("it is answered once") {
+                Awaited::Answer(slot) => slot.answer(answer),
+                Awaited::Result(slot) => slot.answer(result_of(answer)),
+            }
+        });
+    }
+
+    pub(crate) fn on_transaction_result(&mut self, number: ClientId, result: TransactionResult) {
+        let Some(Awaited::Result(slot)) = self.transactions.awaited.remove(&number) else {
+            panic!("nobody awaits {result:?}")
+        };
+        self.with_world(|_, _| slot.answer(result));
+    }
+
+    pub(crate) fn start_transactions(&mut self) {
+        self.with_world(|_, world| {
+            (0..CLIENTS).for_each(|client| world.after(client * MS, Self::next_operation))
+        });
+    }
+
+    fn next_operation(&mut self) {
+        if self.traffic == Traffic::Load {
+            let longest = *self.random.pick(&[MS, 20 * MS, 100 * MS]);
+            let pause = self.random.below(longest);
+            self.operate(workload::any, move |world| world.after(pause, Self::next_operation));
+        }
+    }
+
+    /// Begins an operation of a client, if a node serves. `then` follows in any case.
+    fn operate<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        operation: impl FnOnce(Arc<SimPort>) -> F,
+        then: impl FnOnce(&World) + Send + 'static,
+    ) {
+        self.transactions.under_way += 1;
+        self.with_world(|cluster, world| {
+            let (operation, world) =
+                (SimPort::of_client(world, cluster).map(Arc::new).map(operation), world.clone());
+            spawn(async move {
+                if let Some(operation) = operation {
+                    operation.await;
+                }
+                world.after(0, |cluster| cluster.transactions.under_way -= 1);
+                then(&world);
+            });
+        });
+    }
+
+    /// After healing, the lock tables empty without any client. Opposed transactions then all end, and all is there.
+    pub(crate) fn demand_ends_of_transactions(&mut self) -> Result<(), Violation> {
+        if self.transactions.world.is_none() {
+            return Ok(());
+        }
+        self.demand_no_locks()?;
+        for client in 0..2 {
+            self.operate(|port| workload::opposed(port, client % 2 == 0), |_| {});
+        }
+        self.demand_no_locks()
+    }
+
+    fn demand_no_locks(&mut self) -> Result<(), Violation> {
+        // A replica that was removed may keep its table until it hears of that.
+        let locked = |cluster: &Self| {
+            Vec::from_iter(
+                cluster
+                    .multis()
+                    .map(|(node, it)| (node.id, it.lock_stats()))
+                    .filter(|(_, it)| it.table_bytes + it.optimistic_bytes > 0),
+            )
+        };
+        // An optimistic lock whose release was lost lasts for 30 s.
+        for _ in 0..500 {
+            self.run_for(SEC / 10)?;
+            if self.transactions.under_way == 0
+                && self.transactions.jobs.is_empty()
+                && locked(self).is_empty()
+            {
+                return Ok(());
+            }
+        }
+        Err(Violation::new(
+            "locks stay",
+            format!("{} operations are under way; {:?}", self.transactions.under_way, locked(self)),
+        ))
+    }
+}

@@ -1,0 +1,243 @@
+//! Transactions, batches across shards and snapshots, as a program uses them: embedded and remote.
+
+mod backups;
+mod kills;
+
+use crate::api::{block_on, clients};
+use crate::processes::{GUARD, start_cluster, temp_dir};
+use floe::testing::Cluster;
+use floe::{
+    Bytes, Client, CommandError, CommitOutcome, Engine, KeyRange, ReadError, Row, ScanOptions, TransactError,
+    WriteBatch, WriteError,
+};
+use floe_checker::random::Random;
+use std::collections::BTreeMap;
+
+fn cluster(nodes: u64, store: &str) -> Cluster {
+    start_cluster(nodes, |builder| builder.boundaries(["g", "n", "t"]).set("store.kind", store))
+}
+
+fn pairs(rows: Vec<Row>) -> Vec<(Bytes, Bytes)> {
+    rows.into_iter().map(|row| (row.key, row.value.value)).collect()
+}
+
+fn all_rows(client: &Client) -> Vec<(Bytes, Bytes)> {
+    pairs(client.with_timeout(GUARD).scan_blocking(ScanOptions::default()).unwrap())
+}
+
+fn number(value: &[u8]) -> i64 {
+    str::from_utf8(value).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_lone_node_takes_a_transaction_as_its_first_call() {
+    let dir = temp_dir();
+    for start in 1..=2 {
+        let engine = Engine::builder(dir.path()).open().unwrap();
+        let starts = block_on(engine.client().transact(|tx| async move {
+            tx.add("starts", 1);
+            tx.get("starts").await
+        }));
+        assert_eq!(starts, Ok(Some(start.to_string().into())));
+        assert_eq!(engine.metrics().transaction_commits, 1);
+    }
+}
+
+#[test]
+fn a_batch_across_shards_is_written_whole_or_names_its_condition() {
+    let cluster = cluster(3, "lsm");
+    for client in clients(&cluster) {
+        let across = |batch: &WriteBatch| client.write_across_blocking(batch);
+        let mut batch = WriteBatch::new();
+        batch.delete_range("", "zz").put("a", "text").add("h", 2).add("h", 3).put("z", "1");
+        assert!(
+            client.write_blocking(&batch).unwrap_err().to_string().contains("`write_across` or `transact`")
+        );
+        assert_eq!(across(&batch), Ok(CommitOutcome::Committed));
+        let rows = all_rows(&client);
+        assert_eq!(
+            rows,
+            [("a", "text"), ("h", "5"), ("z", "1")].map(|(key, value)| (key.into(), value.into()))
+        );
+        let failed = |condition| Ok(CommitOutcome::ConditionFailed { condition });
+        assert_eq!(
+            across(WriteBatch::new().if_equals("z", "1").if_absent("h").put("a", "").put("o", "")),
+            failed(1)
+        );
+        assert_eq!(across(WriteBatch::new().if_absent("o").add("z", 1).add("a", 1)), failed(2));
+        assert_eq!(across(WriteBatch::new().delete_range("a", "")), Err(CommandError::EndlessRange.into()));
+        assert_eq!(across(&WriteBatch::new()), Err(CommandError::EmptyBatch.into()));
+        assert_eq!(all_rows(&client), rows);
+    }
+}
+
+#[test]
+fn a_transaction_sees_its_own_writes_as_a_map_would() {
+    for store in ["lsm", "memory"] {
+        let (cluster, mut random, mut stored) =
+            (cluster(1, store), Random::new(7), BTreeMap::<Bytes, Bytes>::new());
+        let clients = clients(&cluster);
+        for round in 0..150 {
+            let (tx, mut map) = (clients[round % 2].begin(), stored.clone());
+            for _ in 0..random.below(20) {
+                let first = b'a' + random.below(26) as u8;
+                let [key, end] =
+                    [first, first + 1 + random.below(12) as u8].map(|byte| Bytes::from(vec![byte]));
+                match random.below(12) {
+                    0..4 => (tx.put(&key, round.to_string()), map.insert(key, round.to_string().into())).0,
+                    4 => (tx.delete(&key), map.remove(&key)).0,
+                    5 => (tx.delete_range(&key, &end), map.retain(|it, _| *it < key || *it >= end)).0,
+                    6 | 7 => {
+                        tx.add(&key, 3);
+                        map.insert(
+                            key.clone(),
+                            (map.get(&key).map_or(0, |it| number(it)) + 3).to_string().into(),
+                        );
+                    }
+                    8 => assert_eq!(tx.get_blocking(&key).unwrap().as_ref(), map.get(&key)),
+                    _ => {
+                        let [start, end] =
+                            [key, end].map(|it| if random.percent(30) { Bytes::new() } else { it });
+                        let (range, limit, reverse) =
+                            (KeyRange { start, end }, random.index(6), random.percent(50));
+                        let mut expected =
+                            Vec::from_iter(map.clone().into_iter().filter(|(key, _)| range.contains(key)));
+                        expected.sort_by(|one, other| if reverse { other.cmp(one) } else { one.cmp(other) });
+                        expected.truncate(if limit == 0 { usize::MAX } else { limit });
+                        let options = ScanOptions { start: range.start, end: range.end, limit, reverse };
+                        assert_eq!(pairs(tx.scan_blocking(options).unwrap()), expected, "round {round}");
+                    }
+                }
+            }
+            if random.percent(80) {
+                tx.commit_blocking().unwrap();
+                stored = map;
+            }
+            assert_eq!(all_rows(&clients[0]), Vec::from_iter(stored.clone()), "round {round}");
+        }
+    }
+}
+
+#[test]
+fn a_conflict_fails_every_later_call_and_runs_the_body_again_whatever_it_returns() {
+    let cluster = cluster(1, "lsm");
+    let (client, mut runs) = (cluster.client(1), 0);
+    let result = client.transact_blocking(|tx| {
+        runs += 1;
+        tx.put(format!("run {runs}"), "");
+        tx.scan_blocking(ScanOptions::prefix("a"))?;
+        if runs < 4 {
+            client.put_blocking(format!("a{runs}"), "").unwrap();
+        }
+        if runs < 3 {
+            assert_eq!(
+                [tx.get_blocking("z"), tx.get_blocking(format!("run {runs}"))],
+                [const { Err(TransactError::Conflict) }; 2]
+            );
+        }
+        if runs == 1 { Err(TransactError::NotACounter("its own".into())) } else { Ok(runs) }
+    });
+    assert_eq!(result, Ok(4));
+    assert_eq!(
+        pairs(client.scan_blocking(ScanOptions::prefix("run")).unwrap()),
+        [("run 4".into(), Bytes::new())]
+    );
+}
+
+#[test]
+fn a_change_in_any_page_of_a_scan_fails_the_commit_however_many_rows_were_deleted() {
+    let cluster = cluster(1, "lsm");
+    let (client, mut puts, mut deletes) = (cluster.client(1), WriteBatch::new(), WriteBatch::new());
+    (0..100_000).for_each(|at| _ = (puts.put(format!("b{at}"), ""), deletes.delete(format!("b{at}"))));
+    ["a", "c", "d", "e"].into_iter().for_each(|key| _ = puts.put(key, vec![0; 600 << 10]));
+    [puts, deletes].iter().for_each(|batch| _ = client.write_blocking(batch).unwrap());
+    for (changed, reverse) in
+        [("f", false), ("a", false), ("e", false), ("f", true), ("a", true), ("d", true)]
+    {
+        let tx = client.begin();
+        assert_eq!(
+            tx.scan_blocking(ScanOptions { reverse, ..ScanOptions::range("a", "f") }).unwrap().len(),
+            4
+        );
+        tx.put("z", "");
+        client.put_blocking(changed, vec![0; 600 << 10]).unwrap();
+        assert_eq!(
+            tx.commit_blocking().err(),
+            (changed != "f").then_some(TransactError::Conflict),
+            "{changed}"
+        );
+    }
+}
+
+#[test]
+fn a_transaction_works_at_its_limits_and_names_the_one_that_it_breaks() {
+    let cluster = cluster(3, "lsm");
+    let client = cluster.connect().unwrap().with_timeout(GUARD);
+    let run = |body: &dyn Fn(&floe::Transaction)| {
+        client.transact_blocking(|tx| {
+            body(&tx);
+            Ok::<_, TransactError>(())
+        })
+    };
+    let refusal = |body: &dyn Fn(&floe::Transaction)| run(body).unwrap_err().to_string();
+    run(&|tx| (0..=10_000).for_each(|at| tx.put(format!("{}{at}", ["a", "h"][at % 2]), vec![1; 370])))
+        .unwrap();
+    let rewrite = |tx: &floe::Transaction, limit| {
+        tx.put("z".repeat(floe::KEY_BYTES_MAX), "");
+        tx.scan_blocking(ScanOptions::default().limit(limit))
+            .into_iter()
+            .flatten()
+            .for_each(|row| tx.put(row.key, "x"));
+    };
+    run(&|tx| rewrite(tx, 10_000)).unwrap();
+    assert!(refusal(&|tx| rewrite(tx, 0)).contains("at most 10000 rows"));
+    assert!(refusal(&|tx| tx.put("a", vec![0; floe::TRANSACTION_BYTES_MAX])).contains("at most 4194304"));
+    assert!(refusal(&|tx| (0..300).for_each(|_| tx.delete_range("a", "b"))).contains("at most 256"));
+    assert!(refusal(&|tx| (0..2000).for_each(|at| tx.add(at.to_string(), 1))).contains("at most 1024"));
+    assert!(refusal(&|tx| tx.put("", "")).contains("at least one byte"));
+    assert_eq!(
+        run(&|tx| ["z", "a0", "b"].into_iter().for_each(|key| tx.add(key, 1))),
+        Err(TransactError::NotACounter("a0".into()))
+    );
+}
+
+#[test]
+fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys() {
+    let mut cluster = cluster(3, "lsm");
+    let range = |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
+    for (client, boundary) in clients(&cluster).into_iter().zip(["c", "i"]) {
+        ["a", "b", "d", "h", "j", "z"]
+            .into_iter()
+            .for_each(|key| _ = client.put_blocking(key, vec![1; 600 << 10]).unwrap());
+        let before = all_rows(&client);
+        let snapshot = block_on(client.snapshot(&[range("y", ""), range("e", "k"), range("", "f")])).unwrap();
+        client.write_across_blocking(WriteBatch::new().delete_range("", "zz")).unwrap().committed().unwrap();
+        client.split_blocking(boundary).unwrap();
+        assert!(pairs(block_on(snapshot.scan(ScanOptions::range("", "k"))).unwrap()) == before[..5]);
+        let reversed = pairs(snapshot.scan_blocking(ScanOptions::range("", "k").reverse().limit(4)).unwrap());
+        assert!(reversed.iter().rev().eq(&before[1..5]));
+        assert_eq!(
+            [snapshot.get_blocking("z"), snapshot.get_blocking("c")].map(|it| it.unwrap().is_some()),
+            [true, false]
+        );
+        assert!(
+            matches!(snapshot.get_blocking("k"), Err(ReadError::Refused(why)) if why.contains("outside"))
+        );
+        // Each is released, or the nodes would be out of views.
+        (0..300).for_each(|_| drop(client.snapshot_blocking(&[range("a", "b")]).unwrap()));
+    }
+    let snapshot = cluster.connect().unwrap().snapshot_blocking(&[KeyRange::all()]).unwrap();
+    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    assert_eq!(snapshot.scan_blocking(ScanOptions::default()), Err(ReadError::SnapshotGone));
+}
+
+#[test]
+fn a_state_machine_of_ones_own_takes_no_transactions() {
+    let dir = temp_dir();
+    let engine = Engine::builder(dir.path())
+        .machine_factory(std::sync::Arc::new(|_| Box::new(crate::splits::Plain(Default::default()))))
+        .open()
+        .unwrap();
+    let refused = engine.client().write_across_blocking(WriteBatch::new().put("a", ""));
+    assert!(matches!(&refused, Err(WriteError::Refused(why)) if why.contains("transactions")), "{refused:?}");
+}

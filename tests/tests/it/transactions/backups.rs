@@ -1,0 +1,150 @@
+//! Backups and restores, by the library and by the command.
+
+use super::{all_rows, cluster, number};
+use crate::elastic_commands::said;
+use crate::processes::{GUARD, floe, start_cluster, temp_dir};
+use crate::tls::{eventually, holds};
+use floe::backup::{self, BackupError, Options, Progress};
+use floe::{Client, NodeId, RangePin, WriteBatch};
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+/// Breaks a call off, as a kill would, when it has done so many files of a stage.
+fn cut_off<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
+    let cut = |progress: &Progress| {
+        if (progress.stage, progress.files) == (stage, files) {
+            resume_unwind(Box::new(()));
+        }
+    };
+    assert!(catch_unwind(AssertUnwindSafe(|| call(&cut))).is_err(), "it has ended before");
+}
+
+fn account(at: usize) -> String {
+    format!("{}{at}", char::from(b'a' + (at % 26) as u8))
+}
+
+fn transfer_until(is_over: &AtomicBool, client: &Client, step: usize) {
+    for at in (0..100_000).step_by(step).take_while(|_| !is_over.load(Relaxed)) {
+        let mut batch = WriteBatch::new();
+        client
+            .write_across_blocking(batch.add(account(at % 200), -7).add(account((at + 11) % 200), 7))
+            .unwrap()
+            .committed()
+            .unwrap();
+    }
+}
+
+fn checkpoints_in(dir: &Path) -> usize {
+    fs::read_dir(dir.join("checkpoints")).map_or(0, Iterator::count)
+}
+
+#[test]
+fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
+    for store in ["lsm", "memory"] {
+        let configure = |it: floe::EngineBuilder| {
+            it.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
+        };
+        let (mut source, dir, is_over) = (start_cluster(4, configure), temp_dir(), &AtomicBool::new(false));
+        let (client, options) =
+            (&source.connect().unwrap().with_timeout(GUARD).exactly_once(), &Options::default());
+        (0..200).for_each(|at| _ = client.put_blocking(account(at), format!("{:01000}", 50)).unwrap());
+        client.pin(RangePin::range("g", "n").no_split()).wait().unwrap();
+        std::thread::scope(|scope| {
+            let _callers = [1, 3, 7].map(|step| scope.spawn(move || transfer_until(is_over, client, step)));
+            cut_off("copying", 1, |cut| backup::create(client, &dir, options, cut));
+            client.put_blocking("zz after", "1").unwrap();
+            assert!(backup::verify(&dir, |_| {}).unwrap_err().to_string().contains("unfinished"));
+            assert!(
+                backup::create(client, temp_dir(), options, |_| {})
+                    .unwrap_err()
+                    .to_string()
+                    .contains("another backup")
+            );
+            client.split_blocking("w").unwrap();
+            let shard = client.shard_of("o");
+            let has = |node: u64| source.engine(node).leaders().get(&shard).copied();
+            let (from, to) = (
+                (1..=4).find_map(|node| has(node)?).unwrap(),
+                (1..=4).find(|node| has(*node).is_none()).unwrap(),
+            );
+            client.move_replica_blocking(shard, from, NodeId(to)).unwrap();
+            eventually(|| holds("the replica stays", |_| has(from.0).is_none()));
+            (1..=4).for_each(|node| source.restart(node).unwrap());
+            let done = backup::create(client, &dir, options, |_| {});
+            is_over.store(true, Relaxed);
+            assert_eq!(done.map(|it| (it.files, it.rows)).unwrap(), (4, 200));
+        });
+        eventually(|| {
+            holds("checkpoints stay", |_| (1..=4).all(|node| checkpoints_in(&source.dir(node)) == 0))
+        });
+        let target = start_cluster(1, |builder| builder.boundaries(["c"]));
+        backup::restore(&target.client(1), &dir, options, |_| {}).unwrap();
+        let rows = all_rows(&target.client(1));
+        assert_eq!((rows.len(), rows.iter().map(|(_, value)| number(value)).sum()), (200, 200 * 50_i64));
+        assert_eq!(target.client(1).cluster().wait().unwrap().pins, client.cluster().wait().unwrap().pins);
+        assert_eq!(target.client(1).admin().shards().len(), 5);
+    }
+}
+
+#[test]
+fn a_backup_whose_checkpoint_is_lost_fails_and_has_no_manifest() {
+    let (mut cluster, dir) = (cluster(1, "lsm"), temp_dir());
+    cut_off("copying", 2, |cut| backup::create(&cluster.client(1), &dir, &Options::default(), cut));
+    cluster.stop(1);
+    fs::remove_dir_all(cluster.dir(1).join("checkpoints")).unwrap();
+    cluster.restart(1).unwrap();
+    let failed = backup::create(&cluster.client(1), &dir, &Options::default(), |_| {});
+    assert!(matches!(failed, Err(BackupError::CheckpointLost(NodeId(1)))), "{failed:?}");
+    assert!(!dir.path().join("manifest").exists());
+}
+
+#[test]
+fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break() {
+    let ([source, target, other], home) = ([(); 3].map(|()| cluster(1, "lsm")), temp_dir());
+    let (dir, rows) = (home.path().join("all"), [&b"a\t\n"[..], b"h\\", b"hh", b"z\xff", b"\xef\xbb\xbf"]);
+    rows.iter().for_each(|key| _ = source.client(1).put_blocking(key, &key[2..]).unwrap());
+    let run = |cluster: &floe::testing::Cluster, line: &str| {
+        said(cluster.address(1), &format!("{line} {}", dir.display()))
+    };
+    let refusal = |line: &str| {
+        let output =
+            floe().args(line.split(' ')).arg(&dir).env("FLOE_ENDPOINTS", target.address(1)).output().unwrap();
+        assert!(!output.status.success(), "{line}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(refusal("restore").contains("is no backup"));
+    assert!(run(&source, "backup --verify").contains("is whole: 5 rows in 4 files"));
+    assert!(refusal("backup").contains("has a whole backup already"));
+    for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let whole = fs::read(&path).unwrap();
+        let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+        let set =
+            |at: usize, byte| std::os::unix::fs::FileExt::write_all_at(&file, &[byte], at as u64).unwrap();
+        for (at, bit) in (0..8 * whole.len()).map(|bit| (bit / 8, bit % 8)) {
+            set(at, whole[at] ^ 1 << bit);
+            let refused = backup::restore(&target.client(1), &dir, &Options::default(), |_| {});
+            assert!(
+                matches!(&refused, Err(BackupError::Damaged { path: named, .. }) if *named == path),
+                "{refused:?}"
+            );
+            set(at, whole[at]);
+        }
+    }
+    run(&target, "restore --prefix hh");
+    assert_eq!(all_rows(&target.client(1)).len(), 1);
+    assert!(refusal("restore").contains("already has the row \"hh\""));
+    target.client(1).put_blocking("o", "").unwrap();
+    assert!(refusal("restore --resume").contains("\"o\" isn't from this backup"));
+    target.client(1).delete_blocking("o").unwrap();
+    cut_off("writing", 1, |cut| backup::restore(&other.client(1), &dir, &Options::default(), cut));
+    for cluster in [&target, &other] {
+        assert!(run(cluster, "restore --resume").contains("5 rows are restored"));
+        assert_eq!(all_rows(&cluster.client(1)), all_rows(&source.client(1)));
+    }
+    assert!(
+        said(source.address(1), &format!("backup --prefix h {}/h", home.path().display()))
+            .contains("2 rows of 1 shards")
+    );
+}

@@ -1,0 +1,170 @@
+//! Transactions on real processes that are killed or stopped.
+
+use crate::elastic::address;
+use crate::processes::{GUARD, Process, floe, http, temp_dir};
+use crate::tls::{eventually, holds};
+use floe::{Bytes, Client, Consistency, ReadError, TransactError, WriteBatch, WriteError};
+use floe_checker::random::Random;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+const LISTS: u8 = 16;
+
+fn start(dir: &Path, addresses: &[String], node: usize, settings: &str, flags: &[&str]) -> Process {
+    let member = |(node, address)| format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
+    let (file, members) = (format!("{node}.toml"), String::from_iter((1..).zip(addresses).map(member)));
+    std::fs::write(dir.join(&file), format!("node = {node}\ndir = \"{node}\"\n{settings}\n{members}"))
+        .unwrap();
+    let mut process = Process::start(floe().current_dir(dir).args(["node", "--config", &file]).args(flags));
+    process.await_line("serves on");
+    process
+}
+
+/// A transaction that has committed. It is named by the tick at which it began.
+#[derive(Debug)]
+struct Done {
+    began: usize,
+    ended: usize,
+    /// Each list that it has read, and whether it has appended its name.
+    lists: BTreeMap<u8, (Vec<usize>, bool)>,
+}
+
+fn list(value: Option<Bytes>) -> Vec<usize> {
+    value.unwrap_or_default().as_chunks().0.iter().map(|name| usize::from_le_bytes(*name)).collect()
+}
+
+fn append(client: &Client, ticks: &AtomicUsize, random: &mut Random) -> Result<Done, TransactError> {
+    let began = ticks.fetch_add(1, SeqCst);
+    let plan = BTreeMap::from_iter((0..3).map(|_| (random.below(LISTS.into()) as u8, random.percent(50))));
+    client
+        .transact_blocking(|tx| {
+            let mut lists = BTreeMap::new();
+            for (&at, &appends) in &plan {
+                let names = list(tx.get_blocking([at * 16])?);
+                if appends {
+                    tx.put(
+                        &[at * 16],
+                        Vec::from_iter(names.iter().chain([&began]).flat_map(|name| name.to_le_bytes())),
+                    );
+                }
+                lists.insert(at, (names, appends));
+            }
+            Ok(lists)
+        })
+        .map(|lists| Done { began, ended: ticks.fetch_add(1, SeqCst), lists })
+}
+
+/// Whether one order explains all reads, and keeps to real time. The final lists give the order of each one's writes.
+fn is_strictly_serializable(history: &[Done], finals: &[Vec<usize>]) -> bool {
+    let mut after = BTreeMap::from_iter(history.iter().map(|it| (it.began, BTreeSet::new())));
+    let mut appended = 0;
+    for done in history {
+        for (at, (seen, appends)) in &done.lists {
+            let Some(rest) = finals[usize::from(*at)].strip_prefix(&seen[..]) else { return false };
+            if *appends != (rest.first() == Some(&done.began)) {
+                return false;
+            }
+            appended += usize::from(*appends);
+            after.entry(done.began).or_default().extend(seen.last().copied());
+            rest.first().filter(|_| !appends).map(|next| after.entry(*next).or_default().insert(done.began));
+        }
+    }
+    // Takes out a transaction that has no predecessor left, until none or a cycle remains.
+    let mut ends = BTreeMap::from_iter(history.iter().map(|it| (it.began, it.ended)));
+    while let Some(&first_end) = ends.values().min() {
+        let is_free = |name: &usize| after[name].iter().all(|before| !ends.contains_key(before));
+        let Some(free) = ends.range(..first_end).map(|(name, _)| *name).find(is_free) else { return false };
+        ends.remove(&free);
+    }
+    appended == finals.iter().map(Vec::len).sum::<usize>()
+}
+
+#[test]
+fn the_judge_of_lists_finds_write_skew_and_a_stale_read() {
+    let done = |began, ended, lists: &[(u8, bool)]| Done {
+        began,
+        ended,
+        lists: lists.iter().map(|it| (it.0, (Vec::new(), it.1))).collect(),
+    };
+    let skew = [done(0, 2, &[(0, true), (1, false)]), done(1, 3, &[(0, false), (1, true)])];
+    assert!(!is_strictly_serializable(&skew, &[vec![0], vec![1]]));
+    assert!(!is_strictly_serializable(&[done(0, 1, &[(0, true)]), done(2, 3, &[(0, false)])], &[vec![0]]));
+    assert!(is_strictly_serializable(&[done(0, 2, &[(0, true)]), done(1, 3, &[(0, false)])], &[vec![0]]));
+}
+
+#[test]
+fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
+    let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
+    let start = |node| {
+        Some(start(dir.path(), &addresses, node, "shards = 5\ncores = 2\nflush_log_bytes = \"64KiB\"", &[]))
+    };
+    let mut nodes = [1, 2, 3].map(start);
+    let client = &Client::connect(&addresses).unwrap().with_timeout(GUARD).exactly_once();
+    let (ticks, is_over, history) = (&AtomicUsize::new(0), &AtomicBool::new(false), &Mutex::new(Vec::new()));
+    let await_commits = || {
+        let before = history.lock().unwrap().len();
+        eventually(|| holds("nothing commits", |_| history.lock().unwrap().len() >= before + 100));
+    };
+    std::thread::scope(|scope| {
+        for mut random in (0..8).map(Random::new) {
+            scope.spawn(move || {
+                for _ in (0..20_000).take_while(|_| !is_over.load(SeqCst)) {
+                    let done = append(client, ticks, &mut random).unwrap();
+                    history.lock().unwrap().push(done);
+                }
+            });
+        }
+        for killed in [0..1, 1..2, 2..3, 0..3] {
+            await_commits();
+            killed.clone().for_each(|at| nodes[at] = None);
+            if killed.len() == 1 {
+                await_commits();
+            }
+            killed.for_each(|at| nodes[at] = start(at + 1));
+        }
+        await_commits();
+        is_over.store(true, SeqCst);
+    });
+    let finals = Vec::from_iter((0..LISTS).map(|at| list(client.get_blocking([at * 16]).unwrap())));
+    assert!(is_strictly_serializable(&history.lock().unwrap(), &finals));
+}
+
+#[test]
+fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
+    let (dir, addresses, metrics) = (temp_dir(), [address(), address()], address());
+    // With these timeouts the connection to a stopped node lasts, so a commit that is sent there is in doubt.
+    let settings =
+        "shards = 2\nreplication = 1\nelection_timeout_min = \"1s\"\nelection_timeout_max = \"2s\"";
+    let _first = start(dir.path(), &addresses, 1, settings, &["--metrics", &metrics]);
+    let primary = start(dir.path(), &addresses, 2, settings, &[]);
+    let connect = || Client::connect(&addresses[..1]).unwrap().with_timeout(GUARD);
+    let mut batch = WriteBatch::new();
+    connect().write_across_blocking(batch.add(&[0xF0], 1).add("a", 1)).unwrap().committed().unwrap();
+    assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));
+    primary.signal("STOP");
+    let hasty = connect().with_timeout(Duration::from_secs(1));
+    assert!(matches!(hasty.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_))));
+    assert!(hasty.put_blocking("a", "lost").is_err());
+    assert_eq!(hasty.get_blocking("a"), Err(ReadError::TimedOut));
+    assert_eq!(connect().with_consistency(Consistency::ANY_AGE).get_blocking("a"), Ok(Some("1".into())));
+    let status = floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
+    let said = String::from_utf8_lossy(&status.stderr);
+    assert!(said.contains("key \"a\" in shard 1: locked") && said.contains("waits for shard 2"), "{said}");
+    let page = http(&metrics, "/metrics");
+    let gauge = |name| {
+        page.lines()
+            .find(|line| line.starts_with(name))
+            .unwrap()
+            .rsplit(' ')
+            .next()
+            .unwrap()
+            .parse::<f64>()
+            .unwrap()
+    };
+    assert!(gauge("floe_prepared_parts") == 1.0 && gauge("floe_oldest_lock_age") >= 1.0, "{page}");
+    primary.signal("CONT");
+    assert_eq!(connect().get_blocking("a").unwrap(), connect().get_blocking([0xF0]).unwrap());
+}
