@@ -14,6 +14,7 @@
 //! or log space kept growing; 2 = the benchmark couldn't run; 3 = a peer's program isn't installed.
 
 mod allocator;
+mod bank;
 mod cluster;
 mod compare;
 mod counters;
@@ -113,6 +114,8 @@ enum Benchmark {
     Split(split::SplitOptions),
     /// Counters that are added to exactly once while nodes are killed
     Counters(counters::CounterOptions),
+    /// Transfers between accounts by transactions, with auditors, and with nodes killed meanwhile
+    Bank(bank::BankOptions),
     /// Inserts of new keys into one shard, with and without `if_absent`
     Inserts(inserts::InsertOptions),
     /// Shards in which nothing happens: processor time, frames and memory of three nodes in this process
@@ -149,6 +152,7 @@ fn main() -> ExitCode {
         Benchmark::Elastic(options) => elastic::run(&options),
         Benchmark::Split(options) => split::run(&options),
         Benchmark::Counters(options) => counters::run(&options),
+        Benchmark::Bank(options) => bank::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),
         Benchmark::Idle(options) => idle::run(&options),
         Benchmark::PutFloor(options) => put_floor::run(&options),

@@ -336,10 +336,14 @@ fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
 }
 
 #[test]
-fn splits_counters_and_inserts_are_measured_and_verified() {
+fn splits_counters_transfers_and_inserts_are_measured_and_verified() {
     for (line, says) in [
         ("split --splits 3 --megabytes 2 --rate 200", "0 lost, 0 wrong"),
         ("counters --kills 3 --kill-every 0.5 --workers 16", ": exact"),
+        (
+            "bank --accounts 100 --shards 5 --concurrency 8 --skew 0.9 --cross 50 --seconds 3 --kills 1",
+            "0 wrong",
+        ),
         ("inserts --rows 100", "\n0 conditions"),
     ] {
         let (ok, text) = run(&Vec::from_iter(line.split(' ')));

@@ -13,7 +13,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
 }
 
 /// The jobs, in the order of a round. Those that are compared with each other run side by side in time.
-pub const JOBS: [Job; 20] = [
+pub const JOBS: [Job; 22] = [
     job("floor", 6, "put-floor --seconds 4"),
     job("puts", 37, "cluster --phases put --seconds 30"),
     job("gets", 16, "cluster --phases get,mixed --seconds 4"),
@@ -31,6 +31,8 @@ pub const JOBS: [Job; 20] = [
     job("fio", 9, "peer fio --keys 3000000 --seconds 3"),
     job("shards", 32, "cluster --shards 10000 --phases put,get --seconds 6"),
     job("idle", 28, "idle --shards 1,10000 --seconds 4"),
+    job("bank", 10, "bank --seconds 8 --audit-every 0"),
+    job("bank-one-caller", 3, "bank --accounts 10000 --concurrency 1 --seconds 2 --audit-every 0"),
     job("overload", 20, "overload --concurrency 4096 --seconds 3"),
     job("split", 15, "split --splits 30 --megabytes 50"),
     job("import", 20, "import --rows 1500000 --fit-shards --kill-every 0"),
@@ -45,6 +47,7 @@ impl Job {
             "put-floor" => "--seconds 0.3",
             "peer" => "--seconds 0.1 --keys 1000",
             "idle" => "--seconds 0.3 --shards 1,3",
+            "bank" => "--seconds 0.2 --accounts 100 --concurrency 2 --shards 5",
             "import" => "--rows 1000 --shards 3",
             "split" => "--splits 2 --megabytes 1 --rate 100",
             _ => "--seconds 0.5 --warmup 0 --keys 500 --concurrency 8 --shards 3",

@@ -72,7 +72,7 @@ pub const HEADLINE: Table = Table {
 };
 
 /// The tables of the page on performance.
-pub const TABLES: [Table; 11] = [
+pub const TABLES: [Table; 12] = [
     Table {
         name: "puts",
         title: "Puts",
@@ -161,6 +161,20 @@ pub const TABLES: [Table; 11] = [
             Row("memory per idle replica", "idle", "/figures/1/rss_bytes_per_replica", bytes),
             Row("share of one processor, one idle shard", "idle", "/figures/0/cpu_percent", percent),
             Row("share of one processor, 10,000 idle shards", "idle", "/figures/1/cpu_percent", percent),
+        ],
+    },
+    Table {
+        name: "transactions",
+        title: "Transactions",
+        columns: &[
+            PER_SECOND,
+            PER_CPU_SECOND,
+            P50,
+            Column("p50 of the commit alone", "/commit_us/p50", Some(micros)),
+        ],
+        rows: &[
+            row("transfers, 1,024 callers", "bank", ""),
+            row("transfers, one caller", "bank-one-caller", ""),
         ],
     },
     Table {

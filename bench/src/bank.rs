@@ -1,0 +1,253 @@
+//! `floe-bench bank`: callers move money between accounts, by transactions. Meanwhile one auditor sums up a branch in a
+//! transaction, and another sums up all accounts in a snapshot. Every sum must be right.
+
+mod accounts;
+
+use self::accounts::{Accounts, BRANCH, Work};
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::load::executor::{self, Timers};
+use crate::load::members::{Members, Places};
+use crate::load::shift::Site;
+use crate::load::workload::Random;
+use crate::measure::latency::{Latency, histogram, latency, record};
+use crate::measure::usage;
+use crate::options::{Output, not_negative, positive};
+use crate::processes::{Floe, Nodes};
+use crate::progress::Progress;
+use crate::report::{Head, write_json};
+use crate::setup::{Route, Setup, Store};
+use crate::text::{micros, whole};
+use clap::{Args, value_parser};
+
+use serde::Serialize;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const NODES: usize = 3;
+/// The time until a killed node is started again. It outlasts a part's time to live, so the others must recover.
+const AWAY: Duration = Duration::from_secs(2);
+
+/// The options of `bank`.
+#[derive(Args, Clone, Debug, Serialize)]
+pub struct BankOptions {
+    /// Accounts, rounded up to branches of ten. Money stays within its branch, which spans five shards
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..=100_000_000))]
+    accounts: u32,
+    /// Callers, one transfer at a time each
+    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u16).range(1..))]
+    concurrency: u16,
+    /// Shards
+    #[arg(long, default_value_t = 48, value_parser = value_parser!(u16).range(5..=30_000))]
+    shards: u16,
+    /// How much the first accounts are preferred: 0 = not at all, 0.99 = nearly as by Zipf's law
+    #[arg(long, default_value = "0", value_parser = skew)]
+    skew: f64,
+    /// The share of transfers that cross shards
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u8).range(..=100), value_name = "PERCENT")]
+    cross: u8,
+    /// What the callers do
+    #[arg(long, value_enum, default_value_t = Work::Transfer)]
+    work: Work,
+    /// Length of the run
+    #[arg(long, default_value = "10", value_parser = positive)]
+    seconds: f64,
+    /// Time between two audits of each kind; 0 = only one, at the end
+    #[arg(long, default_value = "1", value_parser = not_negative, value_name = "SECONDS")]
+    audit_every: f64,
+    /// Run the nodes as processes, and kill so many of them in turn. CPU time then lacks the nodes'
+    #[arg(long, default_value_t = 0)]
+    kills: u16,
+    /// The command `floe`, for --kills [default: the one beside this program]
+    #[arg(long, value_name = "PATH")]
+    #[serde(skip)]
+    floe: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(skip)]
+    output: Output,
+}
+
+fn skew(text: &str) -> Result<f64, String> {
+    text.parse()
+        .ok()
+        .filter(|skew| (0.0..1.0).contains(skew))
+        .ok_or_else(|| "must be at least 0, and below 1".into())
+}
+
+#[derive(Serialize)]
+struct Report<'a> {
+    #[serde(flatten)]
+    head: Head,
+    #[serde(flatten)]
+    options: &'a BankOptions,
+    #[serde(flatten)]
+    load: Load,
+    by_transaction: Audits,
+    by_snapshot: Audits,
+}
+
+#[derive(Serialize)]
+struct Load {
+    ops_per_second: f64,
+    ops_per_cpu_second: f64,
+    /// Attempts that have met a conflict.
+    conflicts: u64,
+    /// From the first attempt to the commit's answer.
+    latency_us: Latency,
+    /// Of the last attempt's commit alone.
+    commit_us: Latency,
+    errors: BTreeMap<String, u64>,
+}
+
+#[derive(Serialize)]
+struct Audits {
+    right: u64,
+    wrong: u64,
+    failed: u64,
+    /// Of a transaction; or of taking a snapshot, which is longer than any writer waits for it.
+    latency_us: Latency,
+}
+
+/// Runs the benchmark. Returns false if a sum was wrong.
+pub fn run(options: &BankOptions) -> Result<bool, BenchError> {
+    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let report = if options.kills == 0 {
+        let setup = Setup { shards: vec![options.shards.into()], ..Setup::default() };
+        let places = Places::choose(home.path(), &setup)?;
+        let members = Members::open(&places, &setup, |_, _| {})?;
+        let report = measure(options, home.path(), &members.site(&places, &setup)?, || Ok(()));
+        members.close();
+        report?
+    } else {
+        let (floe, shards) = (Floe::find(options.floe.as_deref())?, format!("shards = {}", options.shards));
+        let mut nodes = Nodes::start(&floe, home.path(), NODES, &shards, Store::Lsm)?;
+        let client = nodes.client_of_fixed_shards()?;
+        let clients = Vec::from_iter((0..options.concurrency.div_ceil(256)).map(|_| client.exactly_once()));
+        let site = Site { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
+        measure(options, home.path(), &site, || kill_in_turn(options, &mut nodes))?
+    };
+    print(&report);
+    write_json(&report, options.output.json.as_deref())?;
+    let is_sound = report.by_transaction.wrong + report.by_snapshot.wrong == 0;
+    home.close(!is_sound);
+    Ok(is_sound)
+}
+
+fn kill_in_turn(options: &BankOptions, nodes: &mut Nodes) -> Result<(), BenchError> {
+    let period = Duration::from_secs_f64(options.seconds) / (u32::from(options.kills) + 1);
+    (0..usize::from(options.kills)).map(|kill| kill % NODES + 1).try_for_each(|node| {
+        thread::sleep(period.saturating_sub(AWAY).max(period / 4));
+        nodes.kill(node)?;
+        thread::sleep(AWAY);
+        nodes.restart(node..=node)
+    })
+}
+
+fn measure<'a>(
+    options: &'a BankOptions,
+    dir: &Path,
+    site: &Site,
+    meanwhile: impl FnOnce() -> Result<(), BenchError>,
+) -> Result<Report<'a>, BenchError> {
+    let accounts =
+        &Accounts { count: options.accounts.next_multiple_of(BRANCH), shards: options.shards.into() };
+    let (client, failed) = (&site.clients[0], |error: floe::Error| BenchError::Command {
+        said: format!("the bank can't open or close: {error}"),
+    });
+    accounts.open(client).map_err(failed)?;
+    let until = Instant::now() + Duration::from_secs_f64(options.seconds);
+    let (load, by_transaction, mut by_snapshot) = thread::scope(|scope| {
+        let load = scope.spawn(|| transfer(options, accounts, site, until));
+        let mut random = Random::new(1);
+        let branches =
+            scope.spawn(move || audit(options, until, || accounts.audit_branch(client, &mut random)));
+        let all = scope.spawn(|| audit(options, until, || accounts.audit_all(client)));
+        let sound = "callers and auditors don't panic";
+        meanwhile()
+            .map(|()| (load.join().expect(sound), branches.join().expect(sound), all.join().expect(sound)))
+    })?;
+    match accounts.audit_all(client).map_err(failed)? {
+        (true, _) => by_snapshot.right += 1,
+        (false, _) => by_snapshot.wrong += 1,
+    }
+    Ok(Report { head: Head::new("bank", dir), options, load, by_transaction, by_snapshot })
+}
+
+fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Instant) -> Load {
+    let (began, cpu) = (Instant::now(), usage::cpu_time());
+    let tally = &RefCell::new((histogram(), histogram(), 0, BTreeMap::new()));
+    let bar = Progress::new("bank", options.seconds.ceil() as u64);
+    let progress = &bar;
+    let caller = |number: u16| async move {
+        let (mut random, mut turn) = (Random::new(u64::from(number) + 2), number.into());
+        while Instant::now() < until {
+            let (pair, begun) = (accounts.pair(&mut random, options.skew, options.cross), Instant::now());
+            let client = site.client(accounts.shard_of(pair[0]), &mut turn);
+            let done = options.work.run(client, pair.map(|account| accounts.key(account))).await;
+            let (whole, commits, conflicts, errors) = &mut *tally.borrow_mut();
+            match done {
+                Ok((attempts, commit_begun)) => {
+                    record(whole, begun);
+                    record(commits, commit_begun);
+                    *conflicts += attempts - 1;
+                }
+                Err(error) => *errors.entry(error.to_string()).or_insert(0) += 1,
+            }
+            if number == 0 {
+                progress.at(began.elapsed().as_secs(), String::new);
+            }
+        }
+    };
+    executor::run((0..options.concurrency).map(caller), &Timers::default());
+    let (whole, commits, conflicts, errors) = tally.borrow().clone();
+    let [ops_per_second, ops_per_cpu_second] =
+        [began.elapsed(), usage::cpu_time() - cpu].map(|it| whole.len() as f64 / it.as_secs_f64());
+    bar.finish(&format!("{} done", whole.len()));
+    Load {
+        ops_per_second,
+        ops_per_cpu_second,
+        conflicts,
+        latency_us: latency(&whole),
+        commit_us: latency(&commits),
+        errors,
+    }
+}
+
+fn audit(
+    options: &BankOptions,
+    until: Instant,
+    mut once: impl FnMut() -> Result<(bool, Duration), floe::Error>,
+) -> Audits {
+    let (pause, mut times, [mut right, mut wrong, mut failed]) =
+        (Duration::from_secs_f64(options.audit_every), histogram(), [0; 3]);
+    while !pause.is_zero() && Instant::now() + pause < until {
+        thread::sleep(pause);
+        match once().inspect(|(_, took)| times.saturating_record(took.as_nanos() as u64)) {
+            Ok((true, _)) => right += 1,
+            Ok((false, _)) => wrong += 1,
+            Err(_) => failed += 1,
+        }
+    }
+    Audits { right, wrong, failed, latency_us: latency(&times) }
+}
+
+fn print(Report { load, by_transaction, by_snapshot, .. }: &Report<'_>) {
+    let times =
+        |it: &Latency| format!("p50 {}, p99 {}, longest {}", micros(it.p50), micros(it.p99), micros(it.max));
+    println!(
+        "{} per second, {} per CPU second; {} conflicts",
+        whole(load.ops_per_second),
+        whole(load.ops_per_cpu_second),
+        load.conflicts
+    );
+    println!("latency {}\ncommit  {}", times(&load.latency_us), times(&load.commit_us));
+    load.errors.iter().for_each(|(error, count)| println!("{count} have failed: {error}"));
+    for (kind, Audits { right, wrong, failed, latency_us }) in
+        [("transaction", by_transaction), ("snapshot", by_snapshot)]
+    {
+        println!("audits by {kind}: {right} right, {wrong} wrong, {failed} failed; {}", times(latency_us));
+    }
+}

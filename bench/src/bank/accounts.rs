@@ -1,0 +1,134 @@
+//! The bank's accounts, and what callers and auditors do with them. Accounts 2n and 2n + 1 share a shard.
+
+use crate::load::workload::Random;
+use clap::ValueEnum;
+use floe::{Bytes, Client, Error, KeyRange, ScanOptions, WriteBatch};
+use floe_shard::command::number;
+use serde::Serialize;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+/// Accounts in a branch.
+pub(super) const BRANCH: u32 = 10;
+/// What each account holds at first.
+const OPENING: i64 = 1000;
+
+type Key = [u8; 6];
+
+/// What callers do with two accounts. All but the first write notes beside them, to compare with.
+#[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
+pub(super) enum Work {
+    /// A transaction of two gets and two puts
+    Transfer,
+    /// A batch of two conditions and two puts, by `write_across`
+    Across,
+    /// The same batch by `write`; needs --cross 0
+    Batch,
+    /// One put
+    Put,
+}
+
+pub(super) struct Accounts {
+    pub(super) count: u32,
+    pub(super) shards: u32,
+}
+
+/// An account that is lost or garbled spoils every sum.
+fn balance(value: Option<Bytes>) -> i64 {
+    value.and_then(|value| number(&value)).unwrap_or(i32::MIN.into())
+}
+
+impl Work {
+    /// Returns the number of attempts, and when the last one began to commit.
+    pub(super) async fn run(self, client: &Client, [from, to]: [Key; 2]) -> Result<(u64, Instant), Error> {
+        let (attempts, begun) = (Cell::new(0), Instant::now());
+        let beside = |key: &[u8], name: &[u8]| [key, name].concat();
+        let batch = || {
+            let mut batch = WriteBatch::new();
+            [from, to].iter().for_each(|key| {
+                _ = batch.if_absent(beside(key, b"/closed")).put(beside(key, b"/note"), "seen")
+            });
+            batch
+        };
+        match self {
+            Self::Transfer => {
+                let attempts = &attempts;
+                return client
+                    .transact(|tx| async move {
+                        attempts.set(attempts.get() + 1);
+                        let (one, other) = (balance(tx.get(from).await?), balance(tx.get(to).await?));
+                        tx.put(&from, (one - 1).to_string());
+                        tx.put(&to, (other + 1).to_string());
+                        Ok((attempts.get(), Instant::now()))
+                    })
+                    .await;
+            }
+            Self::Across => client.write_across(&batch()).await?.committed()?,
+            Self::Batch => _ = client.write(&batch()).await?.written()?,
+            Self::Put => _ = client.put(beside(&from, b"/note"), "seen").await?,
+        }
+        Ok((1, begun))
+    }
+}
+
+impl Accounts {
+    pub(super) fn shard_of(&self, account: u32) -> u32 {
+        account / 2 % self.shards
+    }
+
+    /// The first shards divide the first two bytes evenly.
+    pub(super) fn key(&self, account: u32) -> Key {
+        let middle = (2 * self.shard_of(account) + 1) * (1 << 15) / self.shards;
+        let ([a, b], [c, d, e, f]) = ((middle as u16).to_be_bytes(), account.to_be_bytes());
+        [a, b, c, d, e, f]
+    }
+
+    pub(super) fn open(&self, client: &Client) -> Result<(), Error> {
+        for first in (0..self.count).step_by(1000) {
+            let puts =
+                (first..self.count.min(first + 1000)).map(|it| client.put(self.key(it), OPENING.to_string()));
+            Vec::from_iter(puts).into_iter().try_for_each(|put| put.wait().map(drop))?;
+        }
+        Ok(())
+    }
+
+    /// Two accounts of one branch.
+    pub(super) fn pair(&self, random: &mut Random, skew: f64, cross_percent: u8) -> [u32; 2] {
+        // The inverse of the distribution whose density falls with this power of the rank.
+        let (power, count) = (1.0 - skew, f64::from(self.count));
+        let rank = (1.0 + random.fraction() * ((count + 1.0).powf(power) - 1.0)).powf(1.0 / power);
+        let from = (rank as u32).clamp(1, self.count) - 1;
+        let to = match random.below(100) < cross_percent.into() {
+            true => from - from % BRANCH + (from - from % 2 + 2 + random.below(BRANCH - 2)) % BRANCH,
+            false => from ^ 1,
+        };
+        [from, to]
+    }
+
+    /// Whether some branch has its money, and how long the transaction took.
+    pub(super) fn audit_branch(
+        &self,
+        client: &Client,
+        random: &mut Random,
+    ) -> Result<(bool, Duration), Error> {
+        let (first, begun) = (random.below(self.count / BRANCH) * BRANCH, Instant::now());
+        let sum = client.transact_blocking(|tx| {
+            (first..first + BRANCH)
+                .map(|it| tx.get_blocking(self.key(it)).map(balance))
+                .sum::<Result<i64, _>>()
+        })?;
+        Ok((sum == OPENING * i64::from(BRANCH), begun.elapsed()))
+    }
+
+    /// Whether the bank has its money, and how long it took to take the snapshot.
+    pub(super) fn audit_all(&self, client: &Client) -> Result<(bool, Duration), Error> {
+        let (begun, mut sum) = (Instant::now(), 0);
+        let (mut pages, took) =
+            (client.snapshot_blocking(&[KeyRange::all()])?.pages(ScanOptions::default()), begun.elapsed());
+        while let Some(rows) = pages.next_blocking() {
+            let accounts = rows?.into_iter().filter(|row| row.key.len() == size_of::<Key>());
+            sum += accounts.map(|row| balance(Some(row.value.value))).sum::<i64>();
+        }
+        Ok((sum == OPENING * i64::from(self.count), took))
+    }
+}
