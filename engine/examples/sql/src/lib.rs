@@ -1,0 +1,348 @@
+//! A SQL database on Floe: GlueSQL's storage traits on transactions. Tables and indexes may lie in any shards, and any
+//! number of processes may use them at once. Floe's transactions are all the protocol that this takes.
+//!
+//! | key | value |
+//! |---|---|
+//! | `catalog/table/<table>` | its schema, and when it was created |
+//! | `catalog/function/<name>` | the function |
+//! | `rows/<table><row key>` | the row's key, its values, and the keys of its index entries |
+//! | `index/<table><index><value><row key>` | the key under which the row is stored |
+
+use floe::{Client, KeyRange, ScanOptions, TransactError};
+use gluesql_core::ast::{IndexOperator, OrderByExpr, Statement};
+use gluesql_core::chrono::{NaiveDateTime, Utc};
+use gluesql_core::data::{CustomFunction as Function, Key, Schema, SchemaIndex, SchemaIndexOrd, Value};
+use gluesql_core::error::{Error, Result};
+use gluesql_core::executor::{Payload, RowContext, evaluate_stateless, execute};
+use gluesql_core::plan::{StatementPlan, plan_scalar_expr};
+use gluesql_core::planner;
+use gluesql_core::store::{
+    AlterTable, CustomFunction, CustomFunctionMut, Index, IndexError, IndexMut, MetaIter, Metadata, Planner,
+    RowIter, Store, StoreMut, Transaction,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::cell::OnceCell;
+
+const TABLES: &[u8] = b"catalog/table/";
+const FUNCTIONS: &[u8] = b"catalog/function/";
+
+type Table = (Schema, NaiveDateTime);
+type StoredRow = (Key, Vec<Value>, Vec<Vec<u8>>);
+
+/// One connection to the database.
+pub struct Storage {
+    client: Client,
+    open: Option<floe::Transaction>,
+    /// GlueSQL borrows functions, so each transaction keeps those that it has read.
+    functions: OnceCell<Vec<Function>>,
+    /// Runs after each commit that GlueSQL asks for. The tests split shards there.
+    pub after_commit: Box<dyn Fn(&Self)>,
+}
+
+/// `transact` needs an error that its own ones convert into.
+struct Failed(Error);
+
+impl From<TransactError> for Failed {
+    fn from(error: TransactError) -> Self {
+        Self(failed(error))
+    }
+}
+
+fn failed(error: impl ToString) -> Error {
+    Error::StorageMsg(error.to_string())
+}
+
+/// Appends parts so that keys sort by them, and none is a prefix of another.
+fn key(prefix: &[u8], parts: &[&[u8]]) -> Vec<u8> {
+    let mut key = prefix.to_vec();
+    for part in parts {
+        key.extend(part.iter().flat_map(|byte| [*byte].into_iter().chain((*byte == 0).then_some(0xFF))));
+        key.extend([0, 1]);
+    }
+    key
+}
+
+/// What the keys of a table's rows begin with.
+pub fn rows_of(table: &str) -> Vec<u8> {
+    key(b"rows/", &[table.as_bytes()])
+}
+
+/// What the keys of an index's entries begin with.
+pub fn entries_of(table: &str, index: &str) -> Vec<u8> {
+    key(b"index/", &[table.as_bytes(), index.as_bytes()])
+}
+
+fn row_key(table: &str, row: &Key) -> Result<Vec<u8>> {
+    Ok(key(&rows_of(table), &[&row.to_cmp_be_bytes()?]))
+}
+
+impl Storage {
+    /// A connection through this client.
+    pub fn new(client: &Client) -> Self {
+        Self {
+            client: client.exactly_once(),
+            open: None,
+            functions: OnceCell::new(),
+            after_commit: Box::new(|_| {}),
+        }
+    }
+
+    /// Runs statements, and returns the result of each. Outside of `BEGIN` and `COMMIT` each is a transaction of its
+    /// own, which runs again after a conflict.
+    pub fn run(&mut self, sql: &str) -> Result<Vec<Payload>> {
+        let parsed = gluesql_core::parse_sql::parse(sql)?;
+        parsed.iter().map(|parsed| self.run_one(&gluesql_core::translate::translate(parsed)?)).collect()
+    }
+
+    fn run_one(&mut self, statement: &Statement) -> Result<Payload> {
+        let run = |storage: &mut Self| execute(storage, &storage.plan(statement.clone().into())?);
+        if self.open.is_some()
+            || matches!(statement, Statement::StartTransaction | Statement::Commit | Statement::Rollback)
+        {
+            return run(self);
+        }
+        let result = self.client.clone().transact_blocking(|transaction| {
+            (self.open, self.functions) = (Some(transaction), OnceCell::new());
+            run(self).map_err(Failed)
+        });
+        self.open = None;
+        result.map_err(|Failed(error)| error)
+    }
+
+    /// GlueSQL's own `Glue` plans a statement before it begins a transaction. Each of those reads gets one of its own.
+    fn transaction(&self) -> floe::Transaction {
+        self.open.clone().unwrap_or_else(|| self.client.begin())
+    }
+
+    fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {
+        let value = self.transaction().get_blocking(key).map_err(failed)?;
+        value.map(|value| postcard::from_bytes(&value).map_err(failed)).transpose()
+    }
+
+    fn scan<T: DeserializeOwned>(&self, options: ScanOptions) -> Result<Vec<T>> {
+        let rows = self.transaction().scan_blocking(options).map_err(failed)?;
+        rows.iter().map(|row| postcard::from_bytes(&row.value.value).map_err(failed)).collect()
+    }
+
+    fn writer(&self) -> Result<&floe::Transaction> {
+        self.open.as_ref().ok_or_else(|| failed("no transaction is open"))
+    }
+
+    fn put(&self, key: Vec<u8>, value: &impl Serialize) -> Result<()> {
+        self.writer()?.put(key, postcard::to_stdvec(value).map_err(failed)?);
+        Ok(())
+    }
+
+    fn delete_all(&self, prefix: Vec<u8>) -> Result<()> {
+        let KeyRange { start, end } = KeyRange::prefix(prefix.into());
+        self.writer().map(|transaction| transaction.delete_range(start, end))
+    }
+
+    fn schema(&self, table: &str) -> Result<Schema> {
+        Ok(self.fetch_schema(table)?.ok_or_else(|| IndexError::TableNotFound(table.into()))?)
+    }
+
+    /// Deletes a row with its index entries.
+    fn delete_row(&self, schema: &Schema, at: &[u8]) -> Result<()> {
+        let stored = if schema.indexes.is_empty() { None } else { self.get::<StoredRow>(at)? };
+        let transaction = self.writer()?;
+        transaction.delete(&at);
+        stored.into_iter().flat_map(|(.., entries)| entries).for_each(|entry| transaction.delete(entry));
+        Ok(())
+    }
+}
+
+impl Store for Storage {
+    fn fetch_schema(&self, table: &str) -> Result<Option<Schema>> {
+        Ok(self.get::<Table>(&key(TABLES, &[table.as_bytes()]))?.map(|(schema, _)| schema))
+    }
+
+    fn fetch_all_schemas(&self) -> Result<Vec<Schema>> {
+        Ok(self.scan::<Table>(ScanOptions::prefix(TABLES))?.into_iter().map(|(schema, _)| schema).collect())
+    }
+
+    fn fetch_data(&self, table: &str, row: &Key) -> Result<Option<Vec<Value>>> {
+        Ok(self.get::<StoredRow>(&row_key(table, row)?)?.map(|(_, values, _)| values))
+    }
+
+    fn scan_data<'a>(&'a self, table: &str) -> Result<RowIter<'a>> {
+        let rows = self.scan::<StoredRow>(ScanOptions::prefix(rows_of(table)))?;
+        Ok(Box::new(rows.into_iter().map(|(row, values, _)| Ok((row, values)))))
+    }
+}
+
+impl StoreMut for Storage {
+    fn insert_schema(&mut self, schema: &Schema) -> Result<()> {
+        let at = key(TABLES, &[schema.table_name.as_bytes()]);
+        let created = self.get::<Table>(&at)?.map_or_else(|| Utc::now().naive_utc(), |(_, created)| created);
+        self.put(at, &(schema, created))
+    }
+
+    fn delete_schema(&mut self, table: &str) -> Result<()> {
+        [TABLES, b"rows/", b"index/"]
+            .iter()
+            .try_for_each(|prefix| self.delete_all(key(prefix, &[table.as_bytes()])))
+    }
+
+    fn append_data(&mut self, table: &str, rows: Vec<Vec<Value>>) -> Result<()> {
+        let next = match self.scan::<StoredRow>(ScanOptions::prefix(rows_of(table)).reverse().limit(1))?.pop()
+        {
+            Some((Key::U64(last), ..)) => last + 1,
+            _ => 0,
+        };
+        self.insert_data(table, (next..).map(Key::U64).zip(rows).collect())
+    }
+
+    fn insert_data(&mut self, table: &str, rows: Vec<(Key, Vec<Value>)>) -> Result<()> {
+        let schema = self.schema(table)?;
+        let columns = Vec::from_iter(schema.column_defs.iter().flatten().map(|column| column.name.clone()));
+        for (row, values) in rows {
+            let (at, mut entries) = (row_key(table, &row)?, Vec::new());
+            self.delete_row(&schema, &at)?;
+            for SchemaIndex { name, expr, .. } in &schema.indexes {
+                let context = RowContext::RefVecData { columns: &columns, values: &values };
+                let value =
+                    Value::try_from(evaluate_stateless(Some(context), &plan_scalar_expr(expr.clone()))?)?;
+                let entry =
+                    key(&entries_of(table, name), &[&value.to_cmp_be_bytes()?, &row.to_cmp_be_bytes()?]);
+                self.put(entry.clone(), &at)?;
+                entries.push(entry);
+            }
+            self.put(at, &(row, values, entries))?;
+        }
+        Ok(())
+    }
+
+    fn delete_data(&mut self, table: &str, rows: Vec<Key>) -> Result<()> {
+        let schema = self.schema(table)?;
+        rows.iter().try_for_each(|row| self.delete_row(&schema, &row_key(table, row)?))
+    }
+}
+
+impl Index for Storage {
+    fn scan_indexed_data<'a>(
+        &'a self,
+        table: &str,
+        index: &str,
+        is_ascending: Option<bool>,
+        comparison: Option<(&IndexOperator, Value)>,
+    ) -> Result<RowIter<'a>> {
+        let mut options = ScanOptions {
+            reverse: is_ascending == Some(false),
+            ..ScanOptions::prefix(entries_of(table, index))
+        };
+        if let Some((operator, value)) = comparison {
+            let equal = KeyRange::prefix(key(&options.start, &[&value.to_cmp_be_bytes()?]).into());
+            match operator {
+                IndexOperator::Eq => (options.start, options.end) = (equal.start, equal.end),
+                IndexOperator::Gt => options.start = equal.end,
+                IndexOperator::GtEq => options.start = equal.start,
+                IndexOperator::Lt => options.end = equal.start,
+                IndexOperator::LtEq => options.end = equal.end,
+            }
+        }
+        Ok(Box::new(self.scan::<Vec<u8>>(options)?.into_iter().map(|at| {
+            let (row, values, _) =
+                self.get::<StoredRow>(&at)?.ok_or(IndexError::ConflictOnEmptyIndexValueScan)?;
+            Ok((row, values))
+        })))
+    }
+}
+
+impl IndexMut for Storage {
+    fn create_index(&mut self, table: &str, index: &str, column: &OrderByExpr) -> Result<()> {
+        let mut schema = self.schema(table)?;
+        if schema.indexes.iter().any(|other| other.name == index) {
+            return Err(IndexError::IndexNameAlreadyExists(index.into()).into());
+        }
+        let (expr, created) = (column.expr.clone(), Utc::now().naive_utc());
+        schema.indexes.push(SchemaIndex { name: index.into(), expr, order: SchemaIndexOrd::Both, created });
+        self.insert_schema(&schema)?;
+        let rows = self.scan_data(table)?.collect::<Result<_>>()?;
+        self.insert_data(table, rows)
+    }
+
+    fn drop_index(&mut self, table: &str, index: &str) -> Result<()> {
+        let mut schema = self.schema(table)?;
+        let at = schema.indexes.iter().position(|other| other.name == index);
+        schema.indexes.remove(at.ok_or_else(|| IndexError::IndexNameDoesNotExist(index.into()))?);
+        self.insert_schema(&schema)?;
+        self.delete_all(entries_of(table, index))
+    }
+}
+
+impl Transaction for Storage {
+    fn begin(&mut self, is_autocommit: bool) -> Result<bool> {
+        match self.open {
+            Some(_) if is_autocommit => Ok(false),
+            Some(_) => Err(failed("a transaction is open already")),
+            None => {
+                (self.open, self.functions) = (Some(self.client.begin()), OnceCell::new());
+                Ok(is_autocommit)
+            }
+        }
+    }
+
+    fn rollback(&mut self) -> Result<()> {
+        self.open = None;
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result<()> {
+        self.open.take().map_or(Ok(()), floe::Transaction::commit_blocking).map_err(failed)?;
+        (self.after_commit)(self);
+        Ok(())
+    }
+}
+
+impl Metadata for Storage {
+    fn scan_table_meta(&self) -> Result<MetaIter> {
+        let tables = self.scan::<Table>(ScanOptions::prefix(TABLES))?.into_iter();
+        Ok(Box::new(tables.map(|(schema, created)| {
+            Ok((schema.table_name, [("CREATED".into(), Value::Timestamp(created))].into()))
+        })))
+    }
+}
+
+impl CustomFunction for Storage {
+    fn fetch_function<'a>(&'a self, name: &str) -> Result<Option<&'a Function>> {
+        Ok(self
+            .fetch_all_functions()?
+            .into_iter()
+            .find(|it| it.func_name.to_uppercase() == name.to_uppercase()))
+    }
+
+    fn fetch_all_functions(&self) -> Result<Vec<&Function>> {
+        let read = if self.functions.get().is_some() {
+            Vec::new()
+        } else {
+            self.scan(ScanOptions::prefix(FUNCTIONS))?
+        };
+        Ok(self.functions.get_or_init(|| read).iter().collect())
+    }
+}
+
+impl CustomFunctionMut for Storage {
+    fn insert_function(&mut self, function: Function) -> Result<()> {
+        self.functions.take();
+        self.put(key(FUNCTIONS, &[function.func_name.to_uppercase().as_bytes()]), &function)
+    }
+
+    fn delete_function(&mut self, name: &str) -> Result<()> {
+        self.functions.take();
+        self.delete_all(key(FUNCTIONS, &[name.to_uppercase().as_bytes()]))
+    }
+}
+
+impl AlterTable for Storage {}
+
+impl Planner for Storage {
+    /// GlueSQL's own passes, and the one that chooses indexes.
+    fn plan(&self, statement: StatementPlan) -> Result<StatementPlan> {
+        let schemas = &planner::fetch_schema_map(self, &statement)?;
+        planner::validate(schemas, &statement)?;
+        let by_key = planner::plan_primary_key(schemas, planner::plan_schemaless(schemas, statement)?);
+        Ok(planner::plan_aggregate(planner::plan_hash_join(schemas, planner::plan_index(schemas, by_key))))
+    }
+}

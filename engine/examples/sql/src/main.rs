@@ -1,0 +1,58 @@
+//! A SQL prompt that is a node of its own database.
+
+use floe::Engine;
+use floe_sql::Storage;
+use gluesql_core::executor::Payload;
+use std::io::{IsTerminal, stdin};
+use std::process::ExitCode;
+
+const USAGE: &str = "usage: floe-sql DIR                  one node
+       floe-sql DIR ADDRESS          the first node of a cluster, which listens at HOST:PORT
+       floe-sql DIR ADDRESS OTHER    a node that joins the one at OTHER";
+
+fn main() -> ExitCode {
+    let arguments = Vec::from_iter(std::env::args().skip(1));
+    let builder = match &arguments[..] {
+        all if all.iter().any(|argument| argument.starts_with('-')) => None,
+        [dir] => Some(Engine::builder(dir)),
+        [dir, address] => Some(Engine::builder(dir).listen(address)),
+        [dir, address, other] => Some(Engine::builder(dir).listen(address).join([other])),
+        _ => None,
+    };
+    match builder
+        .ok_or(USAGE.to_owned())
+        .and_then(|builder| builder.open().map_err(|error| error.to_string()))
+    {
+        Ok(engine) => ExitCode::from(u8::from(!prompt(Storage::new(&engine.client())))),
+        Err(why) => {
+            eprintln!("{why}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Runs the statements on the standard input, each when its `;` ends a line. Returns whether all have succeeded.
+fn prompt(mut storage: Storage) -> bool {
+    let (mut sql, mut is_sound) = (String::new(), true);
+    loop {
+        if stdin().is_terminal() {
+            eprint!("{}", if sql.is_empty() { "sql> " } else { "   > " });
+        }
+        let Ok(bytes) = stdin().read_line(&mut sql).inspect_err(|error| eprintln!("{error}")) else {
+            return false;
+        };
+        if bytes == 0 || sql.trim_end().ends_with(';') {
+            let results = storage.run(&std::mem::take(&mut sql)).inspect_err(|error| eprintln!("{error}"));
+            is_sound &= results.map(|results| results.into_iter().for_each(print)).is_ok();
+        }
+        if bytes == 0 {
+            return is_sound;
+        }
+    }
+}
+
+fn print(result: Payload) {
+    let Payload::Select { labels, rows } = result else { return println!("{result:?}") };
+    println!("{}", labels.join("\t"));
+    rows.iter().for_each(|row| println!("{}", Vec::from_iter(row.iter().map(String::from)).join("\t")));
+}

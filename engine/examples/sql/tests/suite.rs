@@ -1,0 +1,98 @@
+//! GlueSQL's own suite, on three nodes. Each table and each index gets a shard of its own when it is created.
+
+use floe::testing::Cluster;
+use floe::{Client, NodeId};
+use floe_sql::{Storage, entries_of, rows_of};
+use gluesql_core::prelude::{Glue, Payload, Value};
+use gluesql_core::store::Store;
+use gluesql_test_suite::*;
+
+struct OnThreeNodes(Glue<Storage>);
+
+impl Tester<Storage> for OnThreeNodes {
+    fn new(_: &str) -> Self {
+        let cluster = start();
+        let mut storage = Storage::new(&cluster.connect().unwrap());
+        storage.after_commit = Box::new(move |storage| split(storage, &cluster.client(1)));
+        Self(Glue::new(storage))
+    }
+
+    fn get_glue(&mut self) -> &mut Glue<Storage> {
+        &mut self.0
+    }
+}
+
+/// The suite runs no statement again after a conflict, and a change of leader is one. So no leader may time out here.
+fn start() -> Cluster {
+    let patient = [("shards", "1"), ("election_timeout_max", "4s"), ("election_timeout_min", "2s")];
+    Cluster::start_with(3, |_, builder| patient.iter().fold(builder, |it, (name, value)| it.set(name, value)))
+        .unwrap()
+}
+
+fn split(storage: &Storage, client: &Client) {
+    for schema in storage.fetch_all_schemas().unwrap() {
+        let indexes = schema.indexes.iter().map(|index| entries_of(&schema.table_name, &index.name));
+        for start in indexes.chain([rows_of(&schema.table_name)]) {
+            if client.shard_of(&start) == client.shard_of(&start[..start.len() - 1]) {
+                client.split_blocking(&start).unwrap();
+                spread_leaders(client);
+            }
+        }
+    }
+}
+
+/// The nodes would do that by themselves, but amid a statement.
+fn spread_leaders(client: &Client) {
+    for (shard, _) in client.admin().shards() {
+        let leader = NodeId((shard.0 - 1) % 3 + 1);
+        assert!(
+            (0..100).any(|_| client.transfer_leadership_blocking(shard, leader).is_ok()),
+            "{shard} stays"
+        );
+    }
+}
+
+generate_store_tests!(test, OnThreeNodes);
+generate_alter_table_tests!(test, OnThreeNodes);
+generate_custom_function_tests!(test, OnThreeNodes);
+generate_index_tests!(test, OnThreeNodes);
+generate_transaction_tests!(test, OnThreeNodes);
+generate_alter_table_index_tests!(test, OnThreeNodes);
+generate_transaction_alter_table_tests!(test, OnThreeNodes);
+generate_transaction_index_tests!(test, OnThreeNodes);
+generate_metadata_table_tests!(test, OnThreeNodes);
+generate_metadata_index_tests!(test, OnThreeNodes);
+
+#[test]
+fn connections_on_three_nodes_keep_a_value_unique_and_a_sum_through_an_index_right() {
+    let cluster = start();
+    let mut first = Storage::new(&cluster.client(1));
+    first
+        .run("CREATE TABLE t (id INT PRIMARY KEY, name INT UNIQUE, n INT); CREATE INDEX by_n ON t (n)")
+        .unwrap();
+    first.run("INSERT INTO t VALUES (1, -1, 500), (2, -2, 500)").unwrap();
+    split(&first, &cluster.client(1));
+    assert_eq!(cluster.client(1).admin().shards().len(), 3);
+    let number = |storage: &mut Storage, sql| match storage.run(sql).unwrap().remove(0) {
+        Payload::Select { rows, .. } => rows[0][0].clone(),
+        other => panic!("{other:?}"),
+    };
+    std::thread::scope(|scope| {
+        for (node, client) in (1..=3).map(|node| (node, cluster.client(node))) {
+            scope.spawn(move || {
+                let mut storage = Storage::new(&client);
+                for name in 0..20 {
+                    let inserted =
+                        storage.run(&format!("INSERT INTO t VALUES ({}, {name}, 0)", 100 * node + name));
+                    assert!(
+                        inserted.as_ref().err().is_none_or(|it| it.to_string().contains("unique")),
+                        "{inserted:?}"
+                    );
+                    storage.run("UPDATE t SET n = n + 2 * id - 3 WHERE id < 3").unwrap();
+                    assert_eq!(number(&mut storage, "SELECT SUM(n) FROM t WHERE n > 0"), Value::I64(1000));
+                }
+            });
+        }
+    });
+    assert_eq!(number(&mut first, "SELECT COUNT(*) FROM t"), Value::I64(22));
+}
