@@ -323,7 +323,8 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
     assert!(play.registry.moves().count() > 0);
     let heard = Reply::Heard {
         term: 1,
-        registry: Some(play.registry.clone()),
+        // An older node has padding there.
+        registry: Some(Registry { transactions: Transactions::Off, ..play.registry.clone() }),
         status: status.into(),
         newer: vec![vec![1]],
     };
