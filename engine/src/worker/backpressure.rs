@@ -82,7 +82,7 @@ impl Backpressure {
             () if is_short => 2 * config.wal.segment_bytes_max,
             () => self.log_bytes_max,
         };
-        multi.free_bases(&wal.bases_due(log_bytes_max));
+        multi.free_bases(&wal.bases_due(now, log_bytes_max));
         multi.maybe_flush_deleted();
         let pressure = multi.pressure();
         if pressure > Pressure::None || is_short && now >= self.flush_at {

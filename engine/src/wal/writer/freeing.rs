@@ -12,7 +12,7 @@ use crate::wal::Record;
 use crate::wal::pins::PinMove;
 use crate::wal::record::{Item, TOMBSTONE_BYTES};
 use crate::wal::supply::LIGHT_BYTES;
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::ShardId;
 
 /// Records are written anew only if their segments are this many times as long as they are. Even a segment that holds
@@ -72,10 +72,12 @@ impl Wal {
 
     /// The shards that should get a new base now: those of [`Wal::pinning`], or else those that are named early. The
     /// same shards are named again until their resets are appended. O(segments + shards named).
-    pub(crate) fn bases_due(&self, bytes_max: u64) -> Vec<ShardId> {
+    ///
+    /// A log at rest names none early. Each reset would fill a block, and with that make the next one due.
+    pub(crate) fn bases_due(&self, now: Nanos, bytes_max: u64) -> Vec<ShardId> {
         let lap = self.lap_bytes(bytes_max);
         let count = match self.bases_overdue(lap) {
-            0 => self.bases_early(lap),
+            0 if !self.is_at_rest(now) => self.bases_early(lap),
             overdue => overdue,
         };
         self.oldest_bases(count).take(DUE_MAX).collect()
