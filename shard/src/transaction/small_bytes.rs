@@ -1,5 +1,5 @@
-//! [`SmallBytes`]: a key or a value of a transaction. Each is copied and compared in many places and on several threads,
-//! so a short one lies in place, and costs no allocation and no reference count.
+//! [`SmallBytes`]: a key or a value of a transaction. Each is copied and compared in many places and on several
+//! threads, so a short one lies in place, and costs no allocation and no reference count.
 
 use bytes::Bytes;
 use rkyv::rancor::Fallible;

@@ -30,7 +30,16 @@ impl Cluster {
         self.demand_end_of_splits()?;
         let (end, mut calm) = (self.now() + PATIENCE_NS, 0);
         while calm < CALM_LOOKS {
-            if self.elastic.registry.is_some() && self.active_nodes().len() < ELASTIC_REPLICATION {
+            // No node is declared dead while more than a third are silent. After a while the operator adds nodes for
+            // that.
+            let lost = self
+                .nodes
+                .iter()
+                .filter(|node| node.is_condemned && self.now() > end - PATIENCE_NS / 2)
+                .count();
+            if self.elastic.registry.is_some()
+                && self.active_nodes().len() < ELASTIC_REPLICATION.max(2 * lost)
+            {
                 self.join();
             }
             self.run_for(LOOK_EVERY_NS)?;
