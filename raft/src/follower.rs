@@ -117,7 +117,11 @@ impl Raft {
             if matches!(self.role, Role::PreCandidate(_)) {
                 self.become_follower(self.term, None);
             }
-            self.break_tie(transfer || Bug::VoteKeepsEpoch.is_planted());
+            match transfer {
+                // The request may come after its sender has won. That leader counts on the tie of its term.
+                true => self.drop_older_tie(),
+                false => self.break_tie(Bug::VoteKeepsEpoch.is_planted()),
+            }
             self.vote = Some(from);
             self.timer.restart(self.now);
         }

@@ -200,7 +200,7 @@ impl Raft {
         }
     }
 
-    /// A leader of this term was heard: a tie of an older term holds nobody's lease any more.
+    /// A leader or a successor of this term was heard: a tie of an older term holds nobody's lease any more.
     pub(crate) fn drop_older_tie(&mut self) {
         self.tie.take_if(|tie| tie.term < self.term);
     }

@@ -81,6 +81,20 @@ fn a_bound_replica_has_no_timer_and_votes_only_for_a_successor() {
 }
 
 #[test]
+fn a_late_request_of_a_successor_that_has_won_ends_no_tie() {
+    for has_voted in [true, false] {
+        let (mut tied, request) = (Tied::new(2), Body::Vote { last: Mark::ZERO, transfer: true });
+        if has_voted {
+            tied.step(0, LEADER, 1, request.clone(), None);
+        }
+        tied.hear_leader(1);
+        tied.raft.tick(SECOND);
+        tied.step(SECOND, LEADER, 1, request, None);
+        assert_eq!((tied.raft.vote(), tied.is_bound_when_support_resumes()), (Some(id(LEADER)), true));
+    }
+}
+
+#[test]
 fn a_pre_vote_that_is_won_after_support_has_resumed_starts_no_term() {
     let mut tied = Tied::following(2);
     tied.given.set_running(false);
