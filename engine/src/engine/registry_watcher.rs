@@ -12,7 +12,7 @@ use crate::access::dispatch::RequestSink;
 use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::Config;
-use crate::meta::{ClusterState, MetaRequest, NodeRecord, Reply};
+use crate::meta::{ClusterState, MetaRequest, NodeRecord, Reply, Transactions};
 use crate::transport::gateway::Gateway;
 use std::io;
 use std::net::SocketAddr;
@@ -75,7 +75,7 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
 
 fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
     let (mut told, mut learned, mut told_at) = (None, 0, 0);
-    let mut saved = Saved { nodes: Vec::new(), has_failed: false };
+    let mut saved = Saved { nodes: Vec::new(), transactions: Transactions::Off, has_failed: false };
     loop {
         let members = cluster_state.members();
         let has_split =
@@ -95,19 +95,29 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
     }
 }
 
-/// What the copy on the disk says. It is there for the nodes; moves come with the first report after a start.
+/// What the copy on the disk says. It tells which nodes may connect; moves come with the first report after a start.
 struct Saved {
     nodes: Vec<NodeRecord>,
+    transactions: Transactions,
     has_failed: bool,
 }
 
 impl Saved {
     fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
-        let Some(registry) = cluster_state.registry().filter(|registry| registry.nodes != self.nodes) else {
+        let Some(registry) = cluster_state
+            .registry()
+            .filter(|it| (&it.nodes, it.transactions) != (&self.nodes, self.transactions))
+        else {
             return;
         };
         match notes::write(dir, COPY, &registry.encode()) {
-            Ok(()) => *self = Self { nodes: registry.nodes.clone(), has_failed: false },
+            Ok(()) => {
+                *self = Self {
+                    nodes: registry.nodes.clone(),
+                    transactions: registry.transactions,
+                    has_failed: false,
+                }
+            }
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
             Err(error) => tracing::warn!(%error, "can't write {}; it is tried again", COPY.0),
         }
