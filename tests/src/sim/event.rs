@@ -45,9 +45,11 @@ pub enum Event {
     NewLeader(usize),
     /// A node that has just taken a transferred state is struck.
     NewState(usize),
-    /// The second half of [`FaultKind::Usurp`]: this leader loses these followers, which restart, for so long.
+    /// The second half of [`FaultKind::Usurp`](super::plan::FaultKind::Usurp): this leader loses these followers, which
+    /// restart, for so long.
     Usurp(usize, Vec<usize>, Nanos),
-    /// The second half of some [`FaultKind::SlowLine`]s: nobody hears this node for so long.
+    /// The second half of some [`FaultKind::SlowLine`](super::plan::FaultKind::SlowLine)s: nobody hears this node for
+    /// so long.
     Mute(usize, Nanos),
     /// A fault of several acts looks whether it can go on.
     Plot,
