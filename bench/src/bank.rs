@@ -19,6 +19,7 @@ use crate::report::{Head, write_json};
 use crate::setup::{Route, Setup, Store};
 use crate::text::{micros, whole};
 use clap::{Args, value_parser};
+use std::sync::atomic::Ordering::Relaxed;
 
 use serde::Serialize;
 use std::cell::RefCell;
@@ -99,6 +100,8 @@ struct Load {
     latency_us: Latency,
     /// Of the last attempt's commit alone.
     commit_us: Latency,
+    /// The whole latency of those that were under way while a snapshot was taken.
+    paused_us: Latency,
     errors: BTreeMap<String, u64>,
 }
 
@@ -152,8 +155,11 @@ fn measure<'a>(
     site: &Site,
     meanwhile: impl FnOnce() -> Result<(), BenchError>,
 ) -> Result<Report<'a>, BenchError> {
-    let accounts =
-        &Accounts { count: options.accounts.next_multiple_of(BRANCH), shards: options.shards.into() };
+    let accounts = &Accounts {
+        count: options.accounts.next_multiple_of(BRANCH),
+        shards: options.shards.into(),
+        snapshot_edges: 0.into(),
+    };
     let (client, failed) = (&site.clients[0], |error: floe::Error| BenchError::Command {
         said: format!("the bank can't open or close: {error}"),
     });
@@ -178,7 +184,7 @@ fn measure<'a>(
 
 fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Instant) -> Load {
     let (began, cpu) = (Instant::now(), usage::cpu_time());
-    let tally = &RefCell::new((histogram(), histogram(), 0, BTreeMap::new()));
+    let tally = &RefCell::new((histogram(), histogram(), histogram(), 0, BTreeMap::new()));
     let bar = Progress::new("bank", options.seconds.ceil() as u64);
     let progress = &bar;
     let caller = |number: u16| async move {
@@ -186,12 +192,16 @@ fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Inst
         while Instant::now() < until {
             let (pair, begun) = (accounts.pair(&mut random, options.skew, options.cross), Instant::now());
             let client = site.client(accounts.shard_of(pair[0]), &mut turn);
+            let edges = accounts.snapshot_edges.load(Relaxed);
             let done = options.work.run(client, pair.map(|account| accounts.key(account))).await;
-            let (whole, commits, conflicts, errors) = &mut *tally.borrow_mut();
+            let (whole, commits, paused, conflicts, errors) = &mut *tally.borrow_mut();
             match done {
                 Ok((attempts, commit_begun)) => {
                     record(whole, begun);
                     record(commits, commit_begun);
+                    if edges % 2 == 1 || accounts.snapshot_edges.load(Relaxed) > edges {
+                        record(paused, begun);
+                    }
                     *conflicts += attempts - 1;
                 }
                 Err(error) => *errors.entry(error.to_string()).or_insert(0) += 1,
@@ -202,7 +212,7 @@ fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Inst
         }
     };
     executor::run((0..options.concurrency).map(caller), &Timers::default());
-    let (whole, commits, conflicts, errors) = tally.borrow().clone();
+    let (whole, commits, paused, conflicts, errors) = tally.borrow().clone();
     let [ops_per_second, ops_per_cpu_second] =
         [began.elapsed(), usage::cpu_time() - cpu].map(|it| whole.len() as f64 / it.as_secs_f64());
     bar.finish(&format!("{} done", whole.len()));
@@ -212,6 +222,7 @@ fn transfer(options: &BankOptions, accounts: &Accounts, site: &Site, until: Inst
         conflicts,
         latency_us: latency(&whole),
         commit_us: latency(&commits),
+        paused_us: latency(&paused),
         errors,
     }
 }
@@ -244,6 +255,7 @@ fn print(Report { load, by_transaction, by_snapshot, .. }: &Report<'_>) {
         load.conflicts
     );
     println!("latency {}\ncommit  {}", times(&load.latency_us), times(&load.commit_us));
+    println!("latency while a snapshot is taken: {}", times(&load.paused_us));
     load.errors.iter().for_each(|(error, count)| println!("{count} have failed: {error}"));
     for (kind, Audits { right, wrong, failed, latency_us }) in
         [("transaction", by_transaction), ("snapshot", by_snapshot)]

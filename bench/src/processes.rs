@@ -161,6 +161,11 @@ impl<'a> Nodes<'a> {
         (memory.unwrap_or(0), logs.unwrap_or(0))
     }
 
+    /// The size of all of a node's files.
+    pub fn disk_bytes(&self, node: usize) -> u64 {
+        files_bytes(&self.data(node))
+    }
+
     fn data(&self, node: usize) -> PathBuf {
         self.dir.join(format!("node-{node}"))
     }

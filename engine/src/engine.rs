@@ -199,6 +199,9 @@ impl Engine {
         }
         if let Some(janitor) = engine.janitor.get_mut() {
             janitor.remove_strays();
+            janitor.keep_staged(|shard| {
+                parts.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard))
+            });
         }
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, &parts.identity, parts.stores)?;

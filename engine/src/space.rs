@@ -83,6 +83,14 @@ impl DiskSpace {
         }
     }
 
+    /// Bytes that a snapshot for a follower, or from a leader, may take. Like a compaction it leaves half the reserve.
+    pub(crate) fn room_for_snapshots(&self) -> u64 {
+        match (self.free_bytes(), self.total_bytes.load(Ordering::Relaxed)) {
+            (_, 0) => u64::MAX,
+            (free, total) => free.saturating_sub(Measured { free, total }.kept() / 2),
+        }
+    }
+
     /// Notes how full the disk is.
     pub fn set(&self, fill: Fill, free_bytes: u64) {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);

@@ -6,8 +6,9 @@
 //! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
 //! - `flush`, `staging`, `snapshot_format`: how a memtable or a leader's snapshot gets into the tables, and what
 //!   snapshots look like;
+//! - `manifest`, `export`, `download`: how tables travel to a follower as they are;
 //! - `checkpoint`: how a small memtable is saved without a table;
-//! - `tree`, `changes`, `limiter`: the tables, and the only users of lsm-tree;
+//! - `tree`, `changes`, `limiter`: the tables, and the users of lsm-tree;
 //! - `stores`: what the shards of a node share, and the threads that compact.
 //!
 //! A command changes only the memtable. A flush writes the memtable into the shard's tables together with the
@@ -23,10 +24,13 @@
 
 mod changes;
 mod checkpoint;
+mod download;
+mod export;
 mod flush;
 mod gaps;
 mod limiter;
 mod lsm_store;
+mod manifest;
 mod memtable;
 mod ranges;
 mod snapshot_format;

@@ -380,6 +380,16 @@ pub enum Bug {
     WritesPassPause,
     /// A pause takes its view while a write lock lies in its ranges.
     PauseIgnoresLocks,
+    /// A leader sends a table that has rotted.
+    RotSent,
+    /// A follower takes a table for whole without its checksum.
+    TableNotChecked,
+    /// A follower pulls tables for which its disk has no room.
+    RoomNotChecked,
+    /// A received tree doesn't keep to its shard's range.
+    ForeignRowsReceived,
+    /// A start keeps the staged tables of replicas that are gone.
+    StagedTablesKept,
 }
 
 impl Bug {

@@ -109,6 +109,8 @@ pub use machine::{
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
     check_command, is_within, only_deletes,
 };
+#[doc(hidden)]
+pub use machine::{Export, FilePlace};
 pub use multi_raft::MultiRaft;
 pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,

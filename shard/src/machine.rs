@@ -12,6 +12,7 @@
 //! Invariants: a state is a function of the commands applied so far; nothing that is called on the core waits for a
 //! disk.
 
+mod export;
 mod fetched;
 mod memory_store;
 mod memory_view;
@@ -23,6 +24,7 @@ mod stored_key;
 #[cfg(test)]
 mod tests;
 
+pub use export::{Export, FilePlace};
 pub use fetched::Fetched;
 pub(crate) use memory_store::mix;
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};

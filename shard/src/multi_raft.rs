@@ -287,6 +287,7 @@ impl MultiRaft {
                 let slot = table.running(shard).inspect(|&slot| table.enqueue(slot));
                 page.finish(done, slot.map(|slot| &mut table[slot]), outbox);
             }
+            Waiter::FileRead(shard) => crate::snapshot::on_file_read(shard, token, table, outbox),
             Waiter::SplitKey(shard) => self.splits.finder.on_job(shard, token, done, table),
             Waiter::Nobody => {}
         }

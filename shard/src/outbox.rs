@@ -31,6 +31,8 @@ pub(crate) enum Waiter {
     Page(ShardId, PageUnderWay),
     /// A replica receives a snapshot, and the job stages a chunk of it.
     Chunk(ShardId, ReplicaId),
+    /// The job reads a chunk of this shard's files for a follower.
+    FileRead(ShardId),
     /// The job looks for the key at which this shard should split.
     SplitKey(ShardId),
     /// The job only frees memory.
@@ -49,6 +51,10 @@ pub(crate) struct Outbox {
     pub(crate) transaction_events: Vec<Event>,
     /// Reads and validations that have found their optimistic lock gone.
     pub(crate) conflicts: u64,
+    /// What snapshots for followers and from leaders may take of the disk; `None` = any amount.
+    pub(crate) disk_room: Option<u64>,
+    /// The last shard whose snapshot was too large for that, and its size.
+    pub(crate) out_of_room: Option<(ShardId, u64)>,
     pub(crate) callers: Callers,
     pub(crate) stats: Stats,
 }
@@ -76,6 +82,13 @@ impl Outbox {
     pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+
+    /// Whether the disk has room for a snapshot. If not, the operator is told.
+    pub(crate) fn has_room_for(&mut self, shard: ShardId, bytes: u64) -> bool {
+        let has_room = self.disk_room.is_none_or(|room| bytes <= room);
+        self.out_of_room = if has_room { self.out_of_room } else { Some((shard, bytes)) };
+        has_room
     }
 
     pub(crate) fn save_snapshot(&mut self, save: DumpSave) {

@@ -158,7 +158,7 @@ pub enum PeerMessage {
         len: u64,
     },
     /// Follower to leader: send me this chunk of the snapshot. With `len` 0: I am still at it; or, if `offset` is the
-    /// snapshot's length, I have it.
+    /// snapshot's length, I have it. If the snapshot lists files, offsets from 2^40 on lie in these.
     #[doc(alias = "SnapshotPull")]
     DumpPull {
         /// The group.

@@ -4,7 +4,7 @@
 //! - `schedule`: when a shard is saved, and how many at a time; `saved`: what becomes of the file;
 //! - `log_cut`: how the log becomes shorter then;
 //! - `log_budget`: what the logs in memory of all shards of a core may take, and which is saved or cut first;
-//! - `sender`, `receiver`: the two sides of a transfer;
+//! - `sender`, `receiver`: the two sides of a transfer; `file_reads`, `file_pulls`: their parts in one of files;
 //! - `file`: the format of a snapshot's file.
 //!
 //! # A transfer
@@ -26,6 +26,10 @@
 //! Either side gives up after [`PATIENCE`] election timeouts of silence; the leader's Raft then asks again. An empty
 //! chunk says that the snapshot is gone.
 //!
+//! If the machine [exports](crate::StateMachine::export) its files, the snapshot is only their manifest. Before it
+//! saves anything, the follower then pulls what it lacks of the files: the high bits of `offset` say of which one. The
+//! leader offers the same manifest again after a break.
+//!
 //! # Invariants
 //!
 //! - A snapshot is the shard's base as soon as a durable record names it.
@@ -34,6 +38,8 @@
 //!   one has its generation. So what is installed is always the newest.
 
 mod file;
+mod file_pulls;
+mod file_reads;
 mod log_budget;
 mod log_cut;
 mod receiver;
@@ -44,7 +50,7 @@ mod sender;
 pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub(crate) use receiver::{Incoming, Install};
 pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};
-pub(crate) use sender::{Outgoing, end_transfers};
+pub(crate) use sender::{KeptExport, Outgoing, end_transfers, on_file_read};
 
 use crate::config::ShardConfig;
 use crate::ids::CoreAddr;
@@ -107,11 +113,12 @@ impl Snapshots {
         &mut self,
         slot: usize,
         to: ReplicaId,
+        takes_files: bool,
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
-        if sender::begin(slot, to, table, outbox) {
-            self.schedule.want(slot, table);
+        if sender::begin(slot, to, takes_files, table, outbox) {
+            self.schedule.want_for_follower(slot, table);
         }
     }
 

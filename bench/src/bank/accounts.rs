@@ -6,6 +6,7 @@ use floe::{Bytes, Client, Error, KeyRange, ScanOptions, WriteBatch};
 use floe_shard::command::number;
 use serde::Serialize;
 use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Accounts in a branch.
@@ -31,6 +32,8 @@ pub(super) enum Work {
 pub(super) struct Accounts {
     pub(super) count: u32,
     pub(super) shards: u32,
+    /// Counts beginnings and ends of the calls that take snapshots, so it is odd during one.
+    pub(super) snapshot_edges: AtomicU64,
 }
 
 /// An account that is lost or garbled spoils every sum.
@@ -123,8 +126,10 @@ impl Accounts {
     /// Whether the bank has its money, and how long it took to take the snapshot.
     pub(super) fn audit_all(&self, client: &Client) -> Result<(bool, Duration), Error> {
         let (begun, mut sum) = (Instant::now(), 0);
-        let (mut pages, took) =
-            (client.snapshot_blocking(&[KeyRange::all()])?.pages(ScanOptions::default()), begun.elapsed());
+        self.snapshot_edges.fetch_add(1, Relaxed);
+        let snapshot = client.snapshot_blocking(&[KeyRange::all()]);
+        self.snapshot_edges.fetch_add(1, Relaxed);
+        let (mut pages, took) = (snapshot?.pages(ScanOptions::default()), begun.elapsed());
         while let Some(rows) = pages.next_blocking() {
             let accounts = rows?.into_iter().filter(|row| row.key.len() == size_of::<Key>());
             sum += accounts.map(|row| balance(Some(row.value.value))).sum::<i64>();

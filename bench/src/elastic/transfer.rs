@@ -1,5 +1,7 @@
 //! One large shard moves from one idle node to another. Beside that stands a raw copy of as many bytes: from a file,
-//! over loopback, into a file on the same disk, with one sync at the end.
+//! over loopback, into a file on the same disk, with one sync at the end. The nodes' rate limits are lifted.
+//!
+//! The shard then moves back, while sender and receiver are killed in turn.
 
 use super::await_rest;
 use crate::error::BenchError;
@@ -12,10 +14,14 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 const MEGABYTE: usize = 1_000_000;
+const CUTS: u64 = 5;
+const LOOK_EVERY: Duration = Duration::from_millis(25);
+/// A node whose files keep their size for this long is done with its compactions.
+const CALM: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
 pub struct Transfer {
@@ -23,30 +29,105 @@ pub struct Transfer {
     /// From the start of `floe move` to its end.
     move_seconds: f64,
     copy_seconds: f64,
+    /// By how much the sender's files grew meanwhile, at the most.
+    extra_megabytes: f64,
+    /// How often the move back was cut, and what went over loopback during it.
+    cuts: u64,
+    travelled_megabytes: f64,
 }
 
 impl fmt::Display for Transfer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { megabytes, move_seconds, copy_seconds } = self;
+        let Self { megabytes, move_seconds, copy_seconds, extra_megabytes, cuts, travelled_megabytes } = self;
         let percent = 100.0 * copy_seconds / move_seconds;
         write!(f, "a shard of {megabytes} MB moves in {move_seconds:.1} s, ")?;
-        write!(f, "at {percent:.0} % of the speed of a raw copy ({copy_seconds:.1} s)")
+        writeln!(f, "at {percent:.0} % of the speed of a raw copy ({copy_seconds:.1} s)")?;
+        write!(
+            f,
+            "the sender takes {extra_megabytes:.1} MB more; cut by {cuts} kills, {travelled_megabytes:.0} MB travel"
+        )
     }
 }
 
-/// Also returns what a reading of all keys found on the second node.
+/// Also returns what a reading of all keys found afterwards.
 pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tally), BenchError> {
     let mut nodes = Nodes::found(floe, dir, "shards = 1\nreplication = 1")?;
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
     nodes.join()?;
     await_rest(&traffic.client(), "two nodes", 2)?;
-    let began = Instant::now();
-    floe.run(&["move", "--endpoints", &nodes.endpoints(), "1", "--from", "1", "--to", "2"])?;
-    let move_seconds = began.elapsed().as_secs_f64();
+    let endpoints = nodes.endpoints();
+    floe.run(&["tune", "set", "--endpoints", &endpoints, "store.background_bytes_per_second=64GiB"])?;
+    let move_shard = |from, to| {
+        let began = Instant::now();
+        floe.run(&["move", "--endpoints", &endpoints, "1", "--from", from, "--to", to])
+            .map(|_| began.elapsed().as_secs_f64())
+    };
+    let (before, mut extra) = (await_calm(&nodes, 1), 0);
+    let move_seconds = watching(
+        || move_shard("1", "2"),
+        || {
+            extra = nodes.disk_bytes(1).saturating_sub(before).max(extra);
+            Ok(())
+        },
+    )?;
+    await_calm(&nodes, 2);
+    let (before, mut cuts) = (loopback_bytes()?, 0);
+    watching(
+        || move_shard("2", "1"),
+        || {
+            if cuts < CUTS
+                && loopback_bytes()? - before
+                    >= (cuts + 1) * u64::from(megabytes) * MEGABYTE as u64 / (CUTS + 2)
+            {
+                let node = 1 + cuts as usize % 2;
+                cuts += 1;
+                nodes.kill(node).and_then(|()| nodes.restart(node..=node))?;
+            }
+            Ok(())
+        },
+    )?;
+    let [extra_megabytes, travelled_megabytes] =
+        [extra, loopback_bytes()? - before].map(|it| it as f64 / MEGABYTE as f64);
     traffic.verify();
     drop(nodes);
     let copy_seconds = raw_copy(dir, megabytes).map_err(BenchError::file(dir))?;
-    Ok((Transfer { megabytes, move_seconds, copy_seconds }, traffic.found))
+    Ok((
+        Transfer { megabytes, move_seconds, copy_seconds, extra_megabytes, cuts, travelled_megabytes },
+        traffic.found,
+    ))
+}
+
+/// Calls `look` regularly while `work` runs.
+fn watching<T: Send>(
+    work: impl FnOnce() -> Result<T, BenchError> + Send,
+    mut look: impl FnMut() -> Result<(), BenchError>,
+) -> Result<T, BenchError> {
+    thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            look()?;
+            thread::sleep(LOOK_EVERY);
+        }
+        work.join().expect("a command's caller doesn't panic")
+    })
+}
+
+/// Returns the size of the node's files.
+fn await_calm(nodes: &Nodes, node: usize) -> u64 {
+    let mut bytes = 0;
+    while std::mem::replace(&mut bytes, nodes.disk_bytes(node)) != bytes {
+        thread::sleep(CALM);
+    }
+    bytes
+}
+
+/// All that this machine has sent over loopback, with headers.
+fn loopback_bytes() -> Result<u64, BenchError> {
+    let path = "/proc/net/dev";
+    let count = |text: String| text.split_once(" lo:")?.1.split_whitespace().next()?.parse().ok();
+    fs::read_to_string(path)
+        .and_then(|text| count(text).ok_or_else(|| io::Error::other("it has no loopback")))
+        .map_err(BenchError::file(path))
 }
 
 fn raw_copy(dir: &Path, megabytes: u32) -> io::Result<f64> {

@@ -69,6 +69,11 @@ impl Limiter {
         self.table_bytes.store(compaction.table_bytes, Ordering::Relaxed);
     }
 
+    /// Bytes after which a writer of tables waits for the disk.
+    pub(super) fn step_bytes(&self) -> u64 {
+        self.step_bytes.load(Ordering::Relaxed)
+    }
+
     /// Size at which a merge ends a table and begins another one.
     pub(super) fn table_bytes(&self) -> u64 {
         self.table_bytes.load(Ordering::Relaxed)
@@ -92,7 +97,7 @@ impl Limiter {
     }
 
     /// Takes `bytes` out of the budget, and sleeps until the rate allows them.
-    fn take(&self, bytes: u64) {
+    pub(super) fn take(&self, bytes: u64) {
         let price =
             Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.load(Ordering::Relaxed) as f64);
         let due = {
@@ -144,7 +149,7 @@ impl Writing {
     /// Counts `bytes` more as written. Once per step this waits for the disk and for the rate.
     pub(super) fn wrote(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
-        if self.bytes < self.limiter.step_bytes.load(Ordering::Relaxed) {
+        if self.bytes < self.limiter.step_bytes() {
             return Ok(());
         }
         self.write_back()?;

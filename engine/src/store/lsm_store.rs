@@ -11,6 +11,7 @@
 //! find damaged rows.
 
 use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, Saved, suits_checkpoint};
+use super::export::TreeExport;
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
 use super::memtable::{Active, Charge, Memtable, Sealed};
@@ -26,7 +27,7 @@ use bytes::Bytes;
 use floe_raft::{Mark, Planted, is_planted};
 use floe_shard::command::as_plain;
 use floe_shard::{
-    BadPayload, Batch, CommandResult, CommandView, Dump, DumpHead, EffectView, Fetched, Job, JobDone,
+    BadPayload, Batch, CommandResult, CommandView, Dump, DumpHead, EffectView, Export, Fetched, Job, JobDone,
     KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoredKey, Sums, View,
     check_command, is_within, only_deletes, open_dump_with, with_batch,
 };
@@ -198,7 +199,8 @@ impl LsmStore {
         let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
             return self.open_tree(number).map_err(BadPayload::Malformed);
         };
-        (self.home, self.hash) = (staged.keep(), hash);
+        (self.home, self.range) = staged.keep();
+        self.hash = hash;
         Ok(())
     }
 
@@ -464,6 +466,7 @@ impl StateMachine for LsmStore {
     }
 
     fn installed(&mut self) {
+        self.stores.remove_staged(|shard, _| shard == self.shard);
         self.retired.drain(..).for_each(|home| self.stores.remove(home));
     }
 
@@ -480,7 +483,7 @@ impl StateMachine for LsmStore {
     fn destroy(&mut self) {
         self.unstage();
         self.retire_home();
-        self.retired.drain(..).for_each(|home| self.stores.remove(home));
+        self.installed();
     }
 
     fn size_bytes(&self) -> u64 {
@@ -528,6 +531,10 @@ impl StateMachine for LsmStore {
 
     fn freeze(&mut self) {
         self.is_frozen = true;
+    }
+
+    fn export(&self) -> Option<Arc<dyn Export>> {
+        Some(Arc::new(TreeExport::of(&self.home)?))
     }
 
     fn reply(&self) -> Bytes {

@@ -1,38 +1,44 @@
 //! A whole snapshot from a leader goes into a tree of its own before it is installed: on a background thread, part by
 //! part as it comes, without a memtable. So installing it takes the core no time, and no memory that writes need.
 //!
+//! A snapshot has rows, or a manifest of tables. Those come by a `Download`, and are then linked into the tree.
+//!
 //! Rows are collected up to [`BATCH_BYTES`] and then ingested together; the tables of all batches are disjoint, so they
 //! form one run. The last batch brings the head along: until then the tree can't be opened.
 //!
 //! The tree is kept only once the store has swapped it in. Before that it is removed as soon as neither the store nor
-//! the writing thread holds it, so a transfer that is given up leaves nothing behind. The next start removes what a
+//! the writing thread holds it, so a transfer that is given up leaves no tree behind. The next start removes what a
 //! crash leaves, since no snapshot names it.
 
+use super::download::Download;
 use super::flush::body;
+use super::manifest::{MANIFEST_BYTES_MAX, MANIFEST_MAGIC, Manifest};
 use super::snapshot_format::RowReader;
+use super::snapshot_format::tree_of;
 use super::stores::{Home, Stores};
 use bytes::Bytes;
-use floe_shard::{DumpHead, Job, JobDone, Stage, encode_dump};
+use floe_raft::Bug;
+use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump, open_dump};
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Bytes of rows that are ingested together. Each batch costs a few syncs.
 const BATCH_BYTES: usize = 16 << 20;
-/// Extra capacity for the part that brings a batch above [`BATCH_BYTES`].
-const ROOM_FOR_PARTS: usize = 1 << 20;
 
 /// A tree that no record names yet.
 pub(super) struct StagedTree {
     stores: Arc<Stores>,
     home: Arc<Home>,
     is_kept: AtomicBool,
+    /// The range that a tree of a leader's tables has to keep to. They may hold rows of a split's other half.
+    range: OnceLock<KeyRange>,
 }
 
 impl StagedTree {
     pub(super) fn new(stores: &Arc<Stores>) -> Arc<Self> {
         let (stores, home) = (stores.clone(), stores.new_home());
-        Arc::new(Self { stores, home, is_kept: AtomicBool::new(false) })
+        Arc::new(Self { stores, home, is_kept: AtomicBool::new(false), range: OnceLock::new() })
     }
 
     pub(super) fn home(&self) -> &Arc<Home> {
@@ -40,9 +46,27 @@ impl StagedTree {
     }
 
     /// The store has taken the tree over: dropping this doesn't remove it any more.
-    pub(super) fn keep(&self) -> Arc<Home> {
+    pub(super) fn keep(&self) -> (Arc<Home>, KeyRange) {
         self.is_kept.store(true, Ordering::Relaxed);
-        self.home.clone()
+        (self.home.clone(), self.range.get().cloned().unwrap_or(KeyRange::all()))
+    }
+
+    /// Makes the tree of a download that lacks nothing. Returns the bytes that name it.
+    fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, String> {
+        let tree = self.home.assemble(&self.stores, download)?;
+        let flush = tree
+            .tables()
+            .meta()?
+            .and_then(|meta| open_dump(&meta).ok())
+            .filter(|(flushed, _)| flushed == head);
+        let (hash, _) = flush
+            .and_then(|(_, body)| tree_of(&body))
+            .ok_or("the leader's tables don't hold the state that it has offered")?;
+        if !Bug::ForeignRowsReceived.is_planted() {
+            tree.keep_to(&head.descriptor);
+            self.range.get_or_init(|| head.descriptor.range.clone());
+        }
+        Ok(body(hash, &self.home))
     }
 
     /// Ingests the rows that wait, with `meta` if these are the last ones.
@@ -60,18 +84,68 @@ impl Drop for StagedTree {
     }
 }
 
-/// Puts a snapshot's rows into the tree.
+/// What has come of a snapshot's body.
+enum Body {
+    /// Too few bytes to tell its kind, or the bytes of a manifest.
+    Unread(Vec<u8>),
+    /// Rows that aren't ingested.
+    Rows(RowReader),
+    /// A manifest, and what was found to be missing of its tables.
+    Tables(Box<Download>, Vec<(FilePlace, u64)>),
+}
+
+impl Body {
+    fn add(&mut self, part: &[u8]) -> Result<(), String> {
+        match self {
+            Self::Rows(rows) => return rows.add(part),
+            Self::Unread(bytes) if bytes.len() < MANIFEST_BYTES_MAX => {
+                bytes.extend_from_slice(part);
+                if bytes.first_chunk().is_some_and(|magic| magic != MANIFEST_MAGIC) {
+                    let mut rows = RowReader::default();
+                    rows.add(bytes)?;
+                    *self = Self::Rows(rows);
+                }
+            }
+            _ => return Err("the leader's manifest is too long".into()),
+        }
+        Ok(())
+    }
+
+    /// Makes the tree durable, and returns the bytes that name it. `None` = tables are missing.
+    fn finish(&mut self, tree: &StagedTree, head: &DumpHead) -> Result<Option<Bytes>, String> {
+        match self {
+            Self::Unread(bytes) => {
+                let manifest =
+                    Manifest::decode(bytes).ok_or("the snapshot ends within its head, or is no manifest")?;
+                *self = Self::Tables(tree.stores.download(head.shard, manifest).into(), Vec::new());
+                self.finish(tree, head)
+            }
+            Self::Rows(rows) => {
+                // The snapshot's first bytes hold the hash, so it is known before the last row is read.
+                let body = body(rows.hash()?, tree.home());
+                tree.ingest(rows, Some(&encode_dump(head, &body)))?;
+                rows.finish().map(|()| Some(body))
+            }
+            Self::Tables(download, lacking) => {
+                *lacking =
+                    download.lacking().map_err(|error| format!("{}: {error}", download.dir().display()))?;
+                lacking.is_empty().then(|| tree.assemble(download, head)).transpose()
+            }
+        }
+    }
+}
+
+/// Puts a snapshot into the tree.
 pub(super) struct Staging {
     tree: Arc<StagedTree>,
-    /// Rows that came and aren't ingested. Only one job at a time uses them.
-    rows: Arc<Mutex<RowReader>>,
+    /// One job at a time locks it, and the core only between two jobs.
+    body: Arc<Mutex<Body>>,
     batch_bytes: usize,
 }
 
 impl Staging {
     pub(super) fn new(tree: Arc<StagedTree>) -> Self {
-        let rows = Arc::new(Mutex::new(RowReader::with_room(BATCH_BYTES + ROOM_FOR_PARTS)));
-        Self { tree, rows, batch_bytes: BATCH_BYTES }
+        Self { tree, body: Arc::new(Mutex::new(Body::Unread(Vec::new()))), batch_bytes: BATCH_BYTES }
     }
 
     #[cfg(test)]
@@ -83,27 +157,44 @@ impl Staging {
 
 impl Stage for Staging {
     fn take(&mut self, part: Bytes) -> Job {
-        let (tree, rows, batch_bytes) = (self.tree.clone(), self.rows.clone(), self.batch_bytes);
+        let (tree, body, batch_bytes) = (self.tree.clone(), self.body.clone(), self.batch_bytes);
         Box::new(move || {
-            let mut rows = rows.lock();
-            rows.add(&part)?;
-            if rows.waiting() >= batch_bytes {
-                tree.ingest(&mut rows, None)?;
+            let mut body = body.lock();
+            body.add(&part)?;
+            if let Body::Rows(rows) = &mut *body
+                && rows.waiting() >= batch_bytes
+            {
+                tree.ingest(rows, None)?;
             }
             Ok(JobDone::Done)
         })
     }
 
     fn finish(&mut self, head: &DumpHead) -> Job {
-        let (tree, rows, head) = (self.tree.clone(), self.rows.clone(), head.clone());
+        let (tree, body, head) = (self.tree.clone(), self.body.clone(), head.clone());
         Box::new(move || {
-            let mut rows = rows.lock();
-            // The snapshot's first bytes hold the hash, so it is known before the last row is read.
-            let body = body(rows.hash()?, tree.home());
-            tree.ingest(&mut rows, Some(&encode_dump(&head, &body)))?;
-            rows.finish()?;
+            let Some(name) = body.lock().finish(&tree, &head)? else { return Ok(JobDone::Done) };
             tree.stores.compact(tree.home());
-            Ok(JobDone::Staged(body))
+            Ok(JobDone::Staged(name))
+        })
+    }
+
+    fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
+        if let Body::Tables(_, lacking) = &mut *self.body.lock() {
+            std::mem::take(lacking)
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {
+        let body = self.body.clone();
+        Box::new(move || {
+            let Body::Tables(download, _) = &mut *body.lock() else {
+                unreachable!("only a manifest lacks files")
+            };
+            let written = chunks.into_iter().try_for_each(|(place, bytes)| download.write(place, &bytes));
+            written.map(|()| JobDone::Done).map_err(|error| format!("{}: {error}", download.dir().display()))
         })
     }
 }

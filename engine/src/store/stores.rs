@@ -12,13 +12,17 @@
 //! none is used twice while the process lives. A tree is live only if a snapshot named in the log refers to it; a start
 //! removes all others.
 
+use super::download::{Download, Folders, UNUSED_MAX};
 use super::gaps::Lookout;
+use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::tree::{Step, Tables, Tree, TreeResources};
 use crate::config::{Compaction, LsmSettings};
 use crate::metrics::Latency;
 use crate::pool::{Pool, Priority};
 use crate::space::Needs;
+use floe_raft::Bug;
+use floe_shard::ShardId;
 use parking_lot::{Condvar, Mutex};
 use std::any::Any;
 use std::cmp::Reverse;
@@ -26,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -57,6 +61,7 @@ pub struct Stores {
     next: AtomicU64,
     /// Trees that lay here at start and that nothing has named yet.
     strays: Mutex<BTreeSet<u64>>,
+    staging_folders: Arc<Folders>,
     cleanup: Arc<Pool>,
     compactors: Arc<Pool>,
     /// How many more compactors may be started. One that is started stays until the node stops.
@@ -127,6 +132,7 @@ impl Stores {
         }
         let budget = Budget::new(settings.write_buffer_bytes);
         let stores = Arc::new(Self {
+            staging_folders: Folders::open(&dir)?,
             dir,
             shared: TreeResources::new(settings, &budget),
             budget,
@@ -167,6 +173,16 @@ impl Stores {
         let home = Home::new(number);
         assert!(home.tree.set(Box::new(tree)).is_ok(), "tree {number} was just made");
         Ok(Arc::new(home))
+    }
+
+    /// Begins to receive a leader's tables, or goes on with that.
+    pub(super) fn download(&self, shard: ShardId, manifest: Manifest) -> Download {
+        Download::new(self.staging_folders.clone(), self.shared.limiter.clone(), shard, manifest)
+    }
+
+    /// Removes some staging folders, by their shards and the time since their use.
+    pub(super) fn remove_staged(&self, goes: impl Fn(ShardId, Duration) -> bool) {
+        self.staging_folders.take(goes).into_iter().for_each(|path| self.hand_over(Task::Remove(path)));
     }
 
     fn path(&self, number: u64) -> PathBuf {
@@ -219,15 +235,23 @@ impl Janitor {
         self.stores.apply_latency()
     }
 
-    /// Tells what the tables need of the disk next.
+    /// For the regular look at the disk: drops staged tables that nobody needs, and tells what the trees need next.
     pub(crate) fn needs(&self) -> impl Fn() -> Needs + Send + 'static {
         let stores = self.stores.clone();
-        move || stores.shared.needs()
+        move || {
+            stores.remove_staged(|_, unused| unused > UNUSED_MAX);
+            stores.shared.needs()
+        }
     }
 
     /// What memtables take now.
     pub(crate) fn write_buffer_bytes(&self) -> u64 {
         self.stores.budget.used()
+    }
+
+    /// Removes the staged tables of shards without a replica here. Called once every shard is restored.
+    pub(crate) fn keep_staged(&self, has_replica: impl Fn(ShardId) -> bool) {
+        self.stores.remove_staged(|shard, _| !has_replica(shard) && !Bug::StagedTablesKept.is_planted());
     }
 
     /// Removes all trees that no snapshot names. Called once every shard is restored.
@@ -357,6 +381,8 @@ pub(super) struct Home {
     tree: OnceLock<Box<Tree>>,
     /// Set when the tree is removed: its directory goes with its last holder.
     removed_by: OnceLock<Weak<Stores>>,
+    /// A table lacks its checksum. Followers then get rows, of which each block is checked by itself.
+    pub(super) has_bad_table: AtomicBool,
 }
 
 impl Drop for Home {
@@ -370,7 +396,7 @@ impl Drop for Home {
 impl Home {
     fn new(number: u64) -> Self {
         let (tree, removed_by) = (OnceLock::new(), OnceLock::new());
-        Self { number, tree, removed_by }
+        Self { number, tree, removed_by, has_bad_table: AtomicBool::new(false) }
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -380,6 +406,22 @@ impl Home {
     /// Runs of level 0, which wait for compaction.
     fn level0_runs(&self) -> usize {
         self.tables().map_or(0, |tables| tables.level0_runs())
+    }
+
+    /// The tree, if it was made.
+    pub(super) fn tree(&self) -> Option<&Tree> {
+        self.tree.get().map(|tree| &**tree)
+    }
+
+    /// Makes the tree of a download that lacks nothing.
+    pub(super) fn assemble(&self, stores: &Stores, download: &Download) -> Result<&Tree, String> {
+        let tree = Tree::assemble(
+            &stores.path(self.number),
+            &download.manifest,
+            |it| download.path_of(it),
+            &stores.shared,
+        )?;
+        Ok(self.tree.get_or_init(|| Box::new(tree)))
     }
 
     /// The tree's published tables, if the tree was made.

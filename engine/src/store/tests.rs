@@ -25,6 +25,7 @@ mod large_batches;
 mod partitions;
 mod splits;
 mod staging;
+mod transfers;
 
 fn stores(dir: &Path) -> (Arc<Stores>, Janitor) {
     Stores::open(dir, &LsmSettings::default()).unwrap()

@@ -1,4 +1,4 @@
-//! One shard's tables on disk, kept by lsm-tree. Only this module, `changes.rs` and `limiter.rs` use that library.
+//! One shard's tables on disk, kept by lsm-tree. Nothing outside of `store` uses that library.
 //!
 //! The library *writes*: tables by ingestion, new ones by compaction, each with seven syncs or so, on background
 //! threads only. It isn't asked to *read*: its `get` takes a lock that it holds across those syncs, which put p99.9 at
@@ -21,6 +21,7 @@
 //! Invariant: published tables hold every ingestion that has returned: they are read from the tree and stored under
 //! one lock.
 
+mod copies;
 mod cursor;
 mod descriptors;
 mod files;

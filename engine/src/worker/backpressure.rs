@@ -76,6 +76,9 @@ impl Backpressure {
         multi: &mut MultiRaft,
     ) {
         let is_short = config.disk.fill() > Fill::Roomy;
+        if let Some((shard, bytes)) = (now >= self.round_at).then(|| multi.take_out_of_room()).flatten() {
+            tracing::error!(%shard, bytes, "a replica can't catch up: this disk has no room for its snapshot");
+        }
         self.sweep(now, config, wal, multi);
         let log_bytes_max = match () {
             () if lacks_segments(config, wal) => 0,
@@ -84,6 +87,7 @@ impl Backpressure {
         };
         multi.free_bases(&wal.bases_due(now, log_bytes_max));
         multi.maybe_flush_deleted();
+        multi.set_disk_room(config.disk.room_for_snapshots());
         let pressure = multi.pressure();
         if pressure > Pressure::None || is_short && now >= self.flush_at {
             self.flush_at = now + SHORT_FLUSH_NS;

@@ -202,7 +202,10 @@ impl Replica {
 
     /// Whether something is under way that each heartbeat has to check.
     pub(crate) fn needs_watching(&self) -> bool {
-        self.has_transfer_or_change() || self.work.split_order.is_some() || self.work.is_unborn
+        self.has_transfer_or_change()
+            || self.work.split_order.is_some()
+            || self.work.is_unborn
+            || self.work.kept_export.is_some()
     }
 
     fn has_transfer_or_change(&self) -> bool {

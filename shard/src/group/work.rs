@@ -7,7 +7,7 @@ use super::replica::{HeldCommand, OnDurable};
 use crate::output::LogWrite;
 use crate::placement::Move;
 use crate::request::RequestId;
-use crate::snapshot::Outgoing;
+use crate::snapshot::{KeptExport, Outgoing};
 use crate::split::{SplitOrder, Splitting};
 use crate::transaction::{AwaitedVerdict, Tenure};
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
@@ -44,6 +44,8 @@ pub(crate) struct Work {
     pub(crate) is_unborn: bool,
     /// Snapshots on their way to followers.
     pub(crate) outgoing: Vec<Outgoing>,
+    /// The newest manifest, until a follower has its files.
+    pub(crate) kept_export: Option<Box<KeptExport>>,
     /// Removed replicas that are still to be told so by whoever leads.
     pub(crate) farewells: Vec<Farewell>,
     /// What the replica keeps for transactions as the leader.
@@ -79,6 +81,7 @@ impl Part for Work {
             splitting: None,
             is_unborn: false,
             outgoing: Vec::new(),
+            kept_export: None,
             farewells: Vec::new(),
             tenure: None,
             verdict: None,
@@ -101,6 +104,7 @@ impl Part for Work {
             && self.splitting.is_none()
             && !self.is_unborn
             && self.outgoing.is_empty()
+            && self.kept_export.is_none()
             && self.farewells.is_empty()
             && self.tenure.is_none()
             && self.verdict.is_none()

@@ -6,6 +6,7 @@
 //! The other has files of its own ([`StateMachine::has_files`]): it flushes its state into them, and stages the
 //! snapshots that it gets from leaders.
 
+use super::{Export, FilePlace};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::ShardId;
 use crate::query::{Query, Row, Versioned};
@@ -232,6 +233,12 @@ pub trait StateMachine: Send {
     /// The machine is a backup's checkpoint, and gets no commands. It is never to rewrite its files.
     #[doc(hidden)]
     fn freeze(&mut self) {}
+
+    /// The files of the flush that follows at once, for a follower. `None` = it gets [`StateMachine::dump`].
+    #[doc(hidden)]
+    fn export(&self) -> Option<Arc<dyn Export>> {
+        None
+    }
 }
 
 /// Visits keys, in any order, each with its size in bytes. A key may stand for its neighbours, too. Runs on a
@@ -309,6 +316,19 @@ pub trait Stage: Send {
     /// All chunks are staged, and are what was sent. Returns the job that makes them durable, together with `head`.
     /// It brings [`JobDone::Staged`].
     fn finish(&mut self, head: &DumpHead) -> Job;
+
+    /// If the snapshot is a manifest, [`Stage::finish`] brings [`JobDone::Done`] while files are missing. This then
+    /// says once from where on each is missing, and its length. `finish` is called again when they are staged.
+    #[doc(hidden)]
+    fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
+        Vec::new()
+    }
+
+    /// The job that stages the next chunks of the missing files.
+    #[doc(hidden)]
+    fn take_file_chunks(&mut self, _chunks: Vec<(FilePlace, Bytes)>) -> Job {
+        panic!("a stage that lacks files takes them")
+    }
 }
 
 /// A snapshot's metadata.

@@ -255,6 +255,18 @@ impl MultiRaft {
         self.snapshots.sender.on_read(token, part.unwrap_or_default(), &mut self.table, &mut self.outbox);
     }
 
+    /// Says what a snapshot for a follower, or from a leader, may take of the disk.
+    #[doc(hidden)]
+    pub fn set_disk_room(&mut self, bytes: u64) {
+        self.outbox.disk_room = Some(bytes);
+    }
+
+    /// A shard whose snapshot had no room since the last call, and its size.
+    #[doc(hidden)]
+    pub fn take_out_of_room(&mut self) -> Option<(ShardId, u64)> {
+        self.outbox.out_of_room.take()
+    }
+
     /// Bytes of the logs in memory of all shards of this core.
     pub fn log_bytes(&self) -> usize {
         self.snapshots.log_budget.bytes()

@@ -82,7 +82,7 @@ impl MultiRaft {
             || !self.turn.acking.is_empty()
             || self.leadership.has_work()
             || !self.outbox.is_empty()
-            || self.snapshots.schedule.has_work(self.table.config())
+            || self.snapshots.schedule.has_work(&self.table)
     }
 
     fn send_acks(&mut self, sink: &mut dyn Sink) {
@@ -141,7 +141,11 @@ impl MultiRaft {
         }
         self.table[slot].answer_reads(now, ready, &mut self.outbox, out);
         for &follower in &ready.snapshots_needed {
-            self.snapshots.begin_transfer(slot, follower, &mut self.table, &mut self.outbox);
+            // Manifests came with the same protocol as support.
+            let takes_files = self.table[slot]
+                .route(follower)
+                .is_some_and(|it| self.leadership.supports().given(it).is_some());
+            self.snapshots.begin_transfer(slot, follower, takes_files, &mut self.table, &mut self.outbox);
         }
         self.end_step(slot);
     }

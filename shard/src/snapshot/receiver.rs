@@ -5,9 +5,11 @@
 //! That buffer reserves the address space that the offer claims, and its memory grows with what arrives.
 
 use super::file::{SnapshotFile, SnapshotReader};
+use super::file_pulls::FilePulls;
 use super::sender::Chunk;
 use crate::group::Replica;
 use crate::ids::ShardId;
+use crate::machine::FilePlace;
 use crate::machine::{Dump, DumpHead, JobDone, Stage};
 use crate::outbox::{Outbox, Waiter};
 use crate::output::{DumpSave, LogWrite};
@@ -73,6 +75,8 @@ struct Staging {
     job: Option<(u64, u64)>,
     /// The snapshot's file is staged up to here.
     staged_to: u64,
+    /// What is missing of the files, if the snapshot is a manifest.
+    files: FilePulls,
 }
 
 /// A snapshot that is complete, and is what was offered.
@@ -125,7 +129,8 @@ impl Receiver {
         if self.incoming >= INCOMING_MAX {
             return replica.send_pull(offer, 0, 0, outbox);
         }
-        let Some(target) = replica.reserve(offer.len) else { return };
+        let has_room = outbox.has_room_for(replica.shard, offer.len);
+        let Some(target) = has_room.then(|| replica.reserve(offer.len)).flatten() else { return };
         let reader = SnapshotReader::new(offer.len);
         let pulling = Box::new(Pulling { reader, target, ahead: BTreeMap::new(), pulled: 0, heard_at });
         replica.incoming = Some(Box::new(Incoming { offer, state: State::Pulling(pulling) }));
@@ -145,6 +150,14 @@ impl Receiver {
         let Some((offer, pulling)) = pulling(&mut replica.incoming) else { return };
         if (offer.from, offer.generation) != (peer, generation) {
             return;
+        }
+        if let (Target::Files(staging), Some(place)) = (&mut pulling.target, FilePlace::decode(offset)) {
+            pulling.heard_at = now;
+            return if staging.files.on_chunk(place, data) {
+                self.advance(replica, outbox)
+            } else {
+                self.abort(replica, outbox)
+            };
         }
         // Exactly a chunk that was asked for: other cuts of the same bytes could wait here without bound.
         let len = self.chunk_bytes.min(offer.len.saturating_sub(offset));
@@ -177,7 +190,10 @@ impl Receiver {
                 let file = SnapshotFile::new(&head, &reader.sessions.encode(), Box::new(body.clone()));
                 replica.save_received(Box::new(file), head, body, None, outbox);
             }
-            Ok(_) => self.advance(replica, outbox),
+            Ok(_) => {
+                staging.files.add_lacking(staging.stage.take_lacking());
+                self.advance(replica, outbox);
+            }
             Err(_) => self.abort(replica, outbox),
         }
     }
@@ -196,6 +212,10 @@ impl Receiver {
             Target::Files(staging) if staging.job.is_none() && (is_whole || !staging.waiting.is_empty()) => {
                 let (ends_at, job) = match (staging.waiting.pop_front(), reader.finish()) {
                     (Some((ends_at, chunk)), _) => (ends_at, staging.stage.take(chunk)),
+                    (None, _) if !staging.files.is_empty() => match staging.files.take_ready() {
+                        chunks if chunks.is_empty() => return self.pull(replica, outbox),
+                        chunks => (offer.len, staging.stage.take_file_chunks(chunks)),
+                    },
                     (None, Ok(head)) => (offer.len, staging.stage.finish(head)),
                     (None, Err(_)) => return self.reject(replica, outbox),
                 };
@@ -216,6 +236,12 @@ impl Receiver {
             let (offset, len) = (pulling.pulled, self.chunk_bytes.min(offer.len - pulling.pulled));
             pulling.pulled += len;
             replica.send_pull(offer, offset, len as u32, outbox);
+        }
+        while let Some((offer, Pulling { target: Target::Files(staging), .. })) =
+            pulling(&mut replica.incoming)
+            && let Some((place, len)) = staging.files.next_pull(self.chunk_bytes)
+        {
+            replica.send_pull(offer, place.encode(), len as u32, outbox);
         }
     }
 
@@ -405,7 +431,13 @@ impl Replica {
     fn reserve(&mut self, len: u64) -> Option<Target> {
         if self.machine.has_files() {
             let (stage, waiting) = (self.machine.stage(), VecDeque::new());
-            return Some(Target::Files(Staging { stage, waiting, job: None, staged_to: 0 }));
+            return Some(Target::Files(Staging {
+                stage,
+                waiting,
+                job: None,
+                staged_to: 0,
+                files: FilePulls::default(),
+            }));
         }
         let mut buffer = Vec::new();
         buffer.try_reserve_exact(usize::try_from(len).ok()?).ok()?;

@@ -29,18 +29,24 @@ impl Schedule {
             outbox.remove_snapshot(replica.shard, replica.id, generation);
             return sender::fail_waiting(slot, table, outbox);
         };
-        let wants_another = if kind == SnapshotKind::ForFollower {
-            sender::offer(slot, (generation, mark, len), table, outbox);
-            table[slot].release_snapshot(generation, outbox);
-            std::mem::take(&mut table[slot].save.reset_after)
+        if kind == SnapshotKind::ForFollower {
+            sender::offer_own(
+                slot,
+                sender::Sendable { generation, mark, len, export: saved.export },
+                table,
+                outbox,
+            );
+            if std::mem::take(&mut table[slot].save.reset_after) {
+                self.want(slot, table);
+            }
         } else {
             replica.name_snapshot(*saved, len);
             replica.maybe_reset_after_snapshot();
             replica.maybe_compact(Some(config.log_bytes_max));
-            !sender::offer_base(slot, table, outbox) && table[slot].awaits_snapshot()
-        };
-        if wants_another {
-            self.want(slot, table);
+            sender::offer_base(slot, table, outbox);
+        }
+        if table[slot].awaits_snapshot() {
+            self.want_for_follower(slot, table);
         }
     }
 }
@@ -53,7 +59,7 @@ impl Replica {
 
     /// The snapshot is durable: from now on it is the shard's base.
     fn name_snapshot(&mut self, saved: SavingSnapshot, len: u64) {
-        let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind } = saved;
+        let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saved;
         let len = NonZeroU64::new(len).filter(|_| kind == SnapshotKind::WholeState);
         let before = self.set_base(generation, mark, descriptor, len);
         self.save.unsaved_bytes -= covered_bytes;

@@ -11,17 +11,20 @@
 //!
 //! A machine without files hands out its whole state. One with files *flushes*: it writes its state into them, and its
 //! snapshot merely names them, so that snapshot is of no use to another node. When a follower needs a snapshot of such
-//! a machine, the whole state is saved for it. That takes as long as the state is large. So these snapshots have a
-//! queue of their own, and no other shard waits for them. No record names them, so a restart never reads a whole state.
+//! a machine, it gets a manifest of the files, or else the whole state is saved for it. That takes as much time and
+//! room as the state is large. So these snapshots have a queue of their own, which moves on as followers take them. No
+//! flush waits for it. No record names them, so a restart never reads a whole state.
 //!
 //! A shard that is saved only because it keeps an old segment of the log may take a *checkpoint* instead of a flush:
 //! the snapshot itself then holds the little that the files lack.
 
 use super::file::SnapshotFile;
+use super::file_reads::Manifest;
 use super::sender;
 use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
+use crate::machine::Export;
 use crate::machine::{Dump, DumpHead};
 use crate::outbox::Outbox;
 use crate::output::{DumpSave, Output};
@@ -30,9 +33,12 @@ use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Planted, is_planted};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::sync::Arc;
 
 /// Whole states of machines with files that are saved at a time.
 const FOR_FOLLOWERS_MAX: usize = 1;
+/// No further one is made while so many shards send theirs.
+const SENDING_MAX: usize = 4;
 /// A search for the largest shards picks one in so many. So the searches cost the same per snapshot with any number of
 /// shards.
 const SHARDS_PER_PICK: usize = 64;
@@ -106,8 +112,10 @@ pub(crate) struct SaveState {
     /// Bytes of the entries that were applied since the mark of the last snapshot.
     pub(crate) unsaved_bytes: usize,
     pub(super) saving: Option<Box<SavingSnapshot>>,
-    /// The replica is in one of the core's queues.
+    /// The replica is in the queue for the log.
     is_queued: bool,
+    /// It is in the queue for followers.
+    is_queued_for_follower: bool,
     /// After a failure no snapshot is begun before this time.
     pub(super) not_before: Nanos,
     /// Once the snapshot is named, the whole shard is to be written anew, so that old segments of the log can go.
@@ -137,6 +145,8 @@ pub(super) struct SavingSnapshot {
     /// The part of `unsaved_bytes` that the snapshot covers.
     pub(super) covered_bytes: usize,
     pub(super) kind: SnapshotKind,
+    /// The files, if the snapshot is their manifest.
+    pub(super) export: Option<Arc<dyn Export>>,
 }
 
 /// Decides which replicas of a core are saved, and when.
@@ -146,6 +156,8 @@ pub(crate) struct Schedule {
     for_log: Queue,
     /// Shards whose machines have files, and of which a follower needs the whole state.
     for_followers: Queue,
+    /// Slots that have left that queue, and may still be sending.
+    sending: Vec<usize>,
     /// When machines are asked next whether most of their files is deleted.
     look_for_deleted_at: Nanos,
     /// The shard at which the round of such looks goes on.
@@ -187,8 +199,16 @@ impl Schedule {
         replica.save.needs_flush |= reason != Reason::PinsLog;
         if !replica.save.is_under_way() {
             replica.save.is_queued = true;
-            let is_for_follower = replica.needs_own_for_followers() && replica.awaits_snapshot();
-            self.queue(is_for_follower).push(slot, reason == Reason::Picked);
+            self.for_log.push(slot, reason == Reason::Picked);
+        }
+    }
+
+    /// Queues a shard of which a follower needs a new snapshot.
+    pub(super) fn want_for_follower(&mut self, slot: usize, table: &mut Table) {
+        if !table[slot].needs_own_for_followers() {
+            self.want(slot, table);
+        } else if !std::mem::replace(&mut table[slot].save.is_queued_for_follower, true) {
+            self.for_followers.push(slot, false);
         }
     }
 
@@ -236,23 +256,40 @@ impl Schedule {
     }
 
     /// Whether a shard waits whose snapshot may begin.
-    pub(crate) fn has_work(&self, config: &ShardConfig) -> bool {
-        self.for_log.may_start(config.dumps_in_flight) || self.for_followers.may_start(FOR_FOLLOWERS_MAX)
+    pub(crate) fn has_work(&self, table: &Table) -> bool {
+        self.for_log.may_start(table.config().dumps_in_flight) || self.is_followers_turn(table)
+    }
+
+    fn is_followers_turn(&self, table: &Table) -> bool {
+        self.for_followers.may_start(FOR_FOLLOWERS_MAX)
+            && self.sending.iter().filter(|&&slot| table[slot].is_sending()).count() < SENDING_MAX
     }
 
     /// Starts the snapshots that may begin. Called with each turn.
     pub(crate) fn start_due(&mut self, table: &mut Table, outbox: &mut Outbox, out: &mut Output) {
-        while self.has_work(table.config()) {
-            let is_for_follower = self.for_followers.may_start(FOR_FOLLOWERS_MAX);
+        while self.has_work(table) {
+            let is_for_follower = self.is_followers_turn(table);
             let Some(slot) = self.queue(is_for_follower).pop() else { return };
-            let (now, replica) = (table.now(), &mut table[slot]);
-            replica.save.is_queued = false;
-            let is_wanted =
-                if is_for_follower { replica.awaits_snapshot() } else { replica.may_name_snapshot() };
-            if replica.may_snapshot() && is_wanted {
-                out.dump_saves.extend(self.start(now, replica, is_for_follower, outbox));
+            let is_wanted = if is_for_follower {
+                self.sending.retain(|&other| other != slot && table[other].is_sending());
+                self.sending.push(slot);
+                table[slot].save.is_queued_for_follower = false;
+                table[slot].awaits_snapshot()
             } else {
-                sender::fail_waiting(slot, table, outbox);
+                table[slot].save.is_queued = false;
+                table[slot].may_name_snapshot()
+            };
+            let (now, replica) = (table.now(), &mut table[slot]);
+            if replica.save.saving.is_some() {
+                // The other queue has come first. The end of that snapshot looks at what is still needed.
+                continue;
+            }
+            match (replica.may_snapshot() && is_wanted)
+                .then(|| self.start(now, replica, is_for_follower, outbox))
+            {
+                Some(Some(save)) => out.dump_saves.push(save),
+                _ if table[slot].save.is_queued_for_follower => {}
+                _ => sender::fail_waiting(slot, table, outbox),
             }
         }
     }
@@ -280,7 +317,12 @@ impl Schedule {
             true => SnapshotKind::FileNames,
             false => SnapshotKind::WholeState,
         };
-        let save = replica.start_snapshot(kind);
+        let export = if kind == SnapshotKind::ForFollower { replica.export() } else { None };
+        let is_a_copy = kind == SnapshotKind::ForFollower && export.is_none();
+        if is_a_copy && !outbox.has_room_for(replica.shard, replica.machine.size_bytes()) {
+            return None;
+        }
+        let save = replica.start_snapshot(kind, export);
         if save.is_some() {
             self.queue(kind == SnapshotKind::ForFollower).saving += 1;
         } else {
@@ -336,7 +378,7 @@ impl Replica {
     }
 
     /// `None` = the machine doesn't want to flush now.
-    fn start_snapshot(&mut self, kind: SnapshotKind) -> Option<DumpSave> {
+    fn start_snapshot(&mut self, kind: SnapshotKind, export: Option<Arc<dyn Export>>) -> Option<DumpSave> {
         let mark = self.snapshot_mark();
         let membership = self.raft.membership_at(self.applied.index).clone();
         assert!(
@@ -357,7 +399,13 @@ impl Replica {
         let body = match before {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
             None if kind == SnapshotKind::FileNames => self.flush(&head, &sessions)?,
-            None => self.machine.dump(),
+            None => match export.clone() {
+                Some(export) => {
+                    self.save.needs_flush = true;
+                    Box::new(Manifest { flush: self.flush(&head, &sessions)?, export })
+                }
+                None => self.machine.dump(),
+            },
         };
         let generation = self.take_generation();
         let data = Box::new(SnapshotFile::new(&head, &sessions, body));
@@ -367,6 +415,7 @@ impl Replica {
             descriptor: head.descriptor.encode(),
             covered_bytes: self.save.unsaved_bytes,
             kind,
+            export,
         }));
         let is_long = kind == SnapshotKind::ForFollower;
         Some(DumpSave { shard: self.shard, replica: self.id, generation, data, is_long })

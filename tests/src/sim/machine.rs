@@ -4,10 +4,12 @@
 //! shelf       a state machine with files of its own, like the durable store
 //! files       those files: of all the shelves of a node, on its disk
 //! stage       a leader's snapshot on its way into them
+//! export      a state as files, for a follower
 //! checkpoint  a snapshot that leaves them as they are
 //! ```
 
 mod checkpoint;
+mod export;
 mod files;
 mod shelf;
 mod stage;

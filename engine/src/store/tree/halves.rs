@@ -5,12 +5,10 @@
 //! them. It then drops the tables that lie wholly outside of its range. Merges leave out the other shard's rows, and a
 //! tree of which they are a third is rewritten.
 
-use super::{CURRENT, META_KEY, NEWEST, Step, TABLES, Tables, Tree, TreeResources, current_for, stored};
+use super::{META_KEY, NEWEST, Step, Tables, Tree, stored};
 use floe_shard::Descriptor;
 use lsm_tree::AbstractTree;
-use std::fs::{self, File};
-use std::io;
-use std::path::Path;
+
 use std::sync::atomic::Ordering;
 
 /// No tree is written anew to get rid of less.
@@ -59,30 +57,6 @@ impl Tables {
 }
 
 impl Tree {
-    /// Makes a durable tree with the same tables, in a directory that doesn't exist.
-    pub(in crate::store) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, String> {
-        let fail = |error: io::Error| format!("copying {} to {}: {error}", self.dir.display(), dir.display());
-        fs::create_dir_all(dir.join(TABLES)).map_err(fail)?;
-        self.changes.take_turn()?;
-        let (number, tables) = (self.tree.current_version().id(), self.tables());
-        let list = format!("v{number}");
-        let copied = fs::copy(self.dir.join(&list), dir.join(&list));
-        self.changes.give_turn_back();
-        copied.map_err(fail)?;
-        for name in tables.numbers().map(|number| format!("{TABLES}/{number}")) {
-            let (from, to) = (self.dir.join(&name), dir.join(&name));
-            // Not every file system has links.
-            let copy = |_| fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_all());
-            fs::hard_link(&from, &to).or_else(copy).map_err(fail)?;
-        }
-        fs::write(dir.join(CURRENT), current_for(dir, number)?).map_err(fail)?;
-        // The flush that follows makes a list and a `current` of its own durable, before anything names the tree.
-        for dir in [dir.join(TABLES), dir.join("..")] {
-            File::open(dir).and_then(|dir| dir.sync_all()).map_err(fail)?;
-        }
-        Self::load(dir, shared)
-    }
-
     /// The tree's newest flush has this descriptor, so no restart needs rows outside of its range.
     pub(in crate::store) fn keep_to(&self, descriptor: &Descriptor) {
         let kept = Kept::of(descriptor);

@@ -41,7 +41,11 @@ struct Trees {
     /// How many machines have started from a checkpoint.
     checkpoints_restored: u64,
     applied: Vec<Applied>,
+    /// What has come of leaders' files, by shard and checksum.
+    staged: BTreeMap<ShardId, StagedFiles>,
 }
+
+pub(super) type StagedFiles = BTreeMap<u64, Vec<u8>>;
 
 /// For the checker of transactions: where a command has reached a machine, and the writer and key of each put.
 type Applied = (ShardId, Index, Vec<(usize, bytes::Bytes)>);
@@ -79,6 +83,9 @@ impl Files {
     pub(crate) fn end(&self, random: &mut Random) {
         let mut trees = self.lock();
         trees.process += 1;
+        for file in trees.staged.values_mut().flat_map(|files| files.values_mut()) {
+            file.truncate(random.below(2 * file.len() as u64 + 1) as usize);
+        }
         for (number, tree) in std::mem::take(&mut trees.removed) {
             if random.percent(50) {
                 trees.trees.insert(number, tree.filter(|_| random.percent(50)));
@@ -135,6 +142,15 @@ impl Opened {
     fn lock(&self) -> Option<MutexGuard<'_, Trees>> {
         let trees = self.trees.lock().expect("nobody panics with it");
         (trees.process == self.process).then_some(trees)
+    }
+
+    /// Uses a shard's staged files. `None` = the process has ended.
+    pub(super) fn with_staged<T>(
+        &self,
+        shard: ShardId,
+        with: impl FnOnce(&mut StagedFiles) -> T,
+    ) -> Option<T> {
+        Some(with(self.lock()?.staged.entry(shard).or_default()))
     }
 
     /// A number for a tree that isn't there yet.

@@ -286,6 +286,10 @@ impl StateMachine for Shelf {
         Box::new(Whole { hash: self.hash, rows: self.rows.dump() })
     }
 
+    fn export(&self) -> Option<Arc<dyn floe_shard::Export>> {
+        (!self.flushes.is_multiple_of(3)).then(|| Arc::new(super::export::Exported::of(self.dump())) as _)
+    }
+
     fn has_files(&self) -> bool {
         true
     }
@@ -339,7 +343,7 @@ impl StateMachine for Shelf {
     }
 
     fn stage(&mut self) -> Box<dyn Stage> {
-        let staged = Staged::new(&self.files);
+        let staged = Staged::new(&self.files, self.shard);
         self.staged = Some(staged.clone());
         Box::new(Staging(staged))
     }
@@ -374,6 +378,7 @@ impl StateMachine for Shelf {
     }
 
     fn installed(&mut self) {
+        self.files.with_staged(self.shard, |files| files.clear());
         self.former.drain(..).for_each(|tree| self.files.remove(tree));
     }
 

@@ -1,10 +1,11 @@
 //! A leader's snapshot on its way into a tree of its own. Until a machine takes the tree over, it belongs to whoever
 //! holds it, the machine or a job; the last of them removes it.
 
+use super::export::open_manifest;
 use super::files::{Flushed, Opened};
 use super::shelf::{Name, open_whole};
 use bytes::Bytes;
-use floe_shard::{DumpHead, Job, JobDone, Stage};
+use floe_shard::{DumpHead, FilePlace, Job, JobDone, ShardId, Stage};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -15,12 +16,21 @@ pub(super) struct Staged {
     is_kept: AtomicBool,
     /// What has come of the snapshot.
     body: Mutex<Vec<u8>>,
+    shard: ShardId,
+    lacking: Mutex<Vec<(FilePlace, u64)>>,
 }
 
 impl Staged {
-    pub(super) fn new(files: &Arc<Opened>) -> Arc<Self> {
+    pub(super) fn new(files: &Arc<Opened>, shard: ShardId) -> Arc<Self> {
         let (files, number) = (files.clone(), files.take_number());
-        Arc::new(Self { files, number, is_kept: AtomicBool::new(false), body: Mutex::default() })
+        Arc::new(Self {
+            files,
+            number,
+            is_kept: AtomicBool::new(false),
+            body: Mutex::default(),
+            shard,
+            lacking: Mutex::default(),
+        })
     }
 
     /// It is a machine's own from now on.
@@ -34,8 +44,39 @@ impl Staged {
         JobDone::Done
     }
 
+    fn body(&self) -> Vec<u8> {
+        self.body.lock().expect("nobody panics with it").clone()
+    }
+
+    /// The files of a manifest, joined. `None` = some are missing.
+    fn gather(&self, manifest: &[[u64; 2]]) -> Option<Vec<u8>> {
+        self.files.with_staged(self.shard, |staged| {
+            staged.retain(|sum, _| manifest.iter().any(|[wanted, _]| wanted == sum));
+            let (mut lacking, mut whole) = (self.lacking.lock().expect("nobody panics with it"), Vec::new());
+            for (file, &[sum, len]) in manifest.iter().enumerate() {
+                let has = staged.entry(sum).or_default();
+                let offset = has.len() as u64;
+                lacking.extend((offset < len).then_some((FilePlace { file, offset }, len)));
+                whole.extend_from_slice(has);
+            }
+            lacking.is_empty().then_some(whole)
+        })?
+    }
+
+    fn take_chunk(&self, FilePlace { file, offset }: FilePlace, bytes: &[u8]) {
+        let [sum, _] = open_manifest(&self.body()).expect("only a manifest lacks files")[file];
+        self.files.with_staged(self.shard, |staged| {
+            // The job of a transfer that was given up may come late.
+            let file = staged.get_mut(&sum).filter(|file| file.len() as u64 == offset);
+            file.into_iter().for_each(|file| file.extend_from_slice(bytes));
+        });
+    }
+
     fn finish(&self, head: DumpHead) -> Result<JobDone, String> {
-        let body = std::mem::take(&mut *self.body.lock().expect("nobody panics with it"));
+        let body = self.body();
+        let Some(body) = open_manifest(&body).map_or(Some(body), |it| self.gather(&it)) else {
+            return Ok(JobDone::Done);
+        };
         let (hash, rows) = open_whole(&body.into()).ok_or("what came is no whole snapshot")?;
         self.files.write(self.number, Flushed { head, results: Bytes::new(), hash, rows });
         Ok(JobDone::Staged(Name { tree: self.number, hash }.encode()))
@@ -57,6 +98,18 @@ impl Stage for Staging {
     fn take(&mut self, part: Bytes) -> Job {
         let staged = self.0.clone();
         Box::new(move || Ok(staged.take(&part)))
+    }
+
+    fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
+        std::mem::take(&mut self.0.lacking.lock().expect("nobody panics with it"))
+    }
+
+    fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {
+        let staged = self.0.clone();
+        Box::new(move || {
+            chunks.iter().for_each(|(place, bytes)| staged.take_chunk(*place, bytes));
+            Ok(JobDone::Done)
+        })
     }
 
     fn finish(&mut self, head: &DumpHead) -> Job {

@@ -1,0 +1,98 @@
+//! [`Manifest`]: the body of a snapshot whose tables travel as they are. It is never the base of a log.
+//!
+//! ```text
+//! magic "FLOETAB1" | rkyv archive of `Manifest`
+//! ```
+//!
+//! It has numbers and no names, so no peer can make a follower write outside of its own folders.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+
+use lsm_tree::checksum::ChecksummedWriter;
+use rkyv::rancor::{Failure, Panic, ResultExt};
+use rkyv::util::AlignedVec;
+use rkyv::{Archive, Deserialize, Serialize};
+
+pub(super) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
+/// Enough for 200,000 tables.
+pub(super) const MANIFEST_BYTES_MAX: usize = 16 << 20;
+const READ_BYTES: u64 = 256 << 10;
+
+/// One version of a tree.
+#[derive(Archive, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    /// The number and the content of lsm-tree's list of tables.
+    pub(super) list: (u64, Vec<u8>),
+    /// The oldest come first, since they are the likeliest to outlast a break.
+    pub(super) tables: Vec<TableFile>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy)]
+pub(super) struct TableFile {
+    pub(super) number: u64,
+    pub(super) len: u64,
+    /// XXH3 of the whole file, from when it was written.
+    pub(super) checksum: u128,
+}
+
+impl Manifest {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        [&MANIFEST_MAGIC[..], &rkyv::to_bytes::<Panic>(self).always_ok()].concat()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut archive = AlignedVec::<16>::new();
+        archive.extend_from_slice(bytes.strip_prefix(MANIFEST_MAGIC)?);
+        let manifest = rkyv::from_bytes::<Self, Failure>(&archive).ok()?;
+        manifest.tables.iter().all(|table| (1..1 << 40).contains(&table.len)).then_some(manifest)
+    }
+}
+
+/// An open table, with the checksum of its first bytes.
+pub(super) struct SummedFile {
+    pub(super) file: File,
+    /// How many bytes the checksum covers.
+    pub(super) len: u64,
+    sum: ChecksummedWriter<io::Sink>,
+}
+
+impl SummedFile {
+    /// Reads the first `len` bytes.
+    pub(super) fn new(file: File, len: u64) -> io::Result<Self> {
+        let mut summed = Self { file, len: 0, sum: ChecksummedWriter::new(io::sink()) };
+        while summed.len < len {
+            summed.read(READ_BYTES.min(len - summed.len) as usize)?;
+        }
+        Ok(summed)
+    }
+
+    /// Reads the next bytes.
+    pub(super) fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(len);
+        while bytes.len() < len {
+            let offset = self.len + bytes.len() as u64;
+            if rustix::io::pread(&self.file, rustix::buffer::spare_capacity(&mut bytes), offset)? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        bytes.truncate(len);
+        self.add(&bytes).map(|()| bytes)
+    }
+
+    /// Writes the next bytes.
+    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(bytes, self.len)?;
+        self.add(bytes)
+    }
+
+    fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.len += bytes.len() as u64;
+        self.sum.write_all(bytes)
+    }
+
+    pub(super) fn checksum(&self) -> u128 {
+        self.sum.checksum().into_u128()
+    }
+}

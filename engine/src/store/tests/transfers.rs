@@ -1,0 +1,202 @@
+//! Tables that travel to a follower as they are.
+
+use std::fs;
+use std::path::PathBuf;
+
+use floe_shard::{Export, FilePlace};
+use tempfile::TempDir;
+
+use super::*;
+use crate::store::manifest::Manifest;
+
+const CHUNK: u64 = 4096;
+
+struct Node {
+    store: LsmStore,
+    janitor: Janitor,
+    dir: TempDir,
+}
+
+struct Offer {
+    head: DumpHead,
+    manifest: Bytes,
+    export: Arc<dyn Export>,
+}
+
+impl Node {
+    fn open(dir: TempDir) -> Self {
+        let (stores, janitor) = stores(dir.path());
+        Self { store: LsmStore::new(shard(), &stores), janitor, dir }
+    }
+
+    fn empty() -> Self {
+        Self::open(tempfile::tempdir().unwrap())
+    }
+
+    /// Has a table of 100 rows, and 100 more rows in memory.
+    fn leader() -> Self {
+        let mut leader = Self::empty();
+        for index in 1..=200 {
+            put(&mut leader.store, index, &format!("k{index:03}"), &index.to_string().repeat(300));
+            if index == 100 {
+                saved(leader.store.flush(&head(index)).unwrap());
+            }
+        }
+        leader
+    }
+
+    fn restart(self) -> Self {
+        let Self { store, janitor, dir } = self;
+        drop((store, janitor));
+        Self::open(dir)
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.dir.path().join("store/in1")
+    }
+
+    fn offer(&mut self, head: DumpHead) -> Offer {
+        let (export, mut manifest) = (self.store.export().unwrap(), Vec::new());
+        saved(self.store.flush(&head).unwrap());
+        export.write_manifest(&mut manifest).unwrap();
+        Offer { head, manifest: manifest.into(), export }
+    }
+
+    /// Pulls up to `budget` bytes, and takes them off it. Returns the tree's name if that was enough.
+    fn pull(&mut self, offer: &Offer, budget: &mut u64) -> Result<Option<Bytes>, String> {
+        let mut stage = self.store.stage();
+        offer
+            .manifest
+            .chunks(5)
+            .try_for_each(|part| stage.take(offer.manifest.slice_ref(part))().map(drop))?;
+        loop {
+            if let JobDone::Staged(name) = stage.finish(&offer.head)()? {
+                return Ok(Some(name));
+            }
+            for (mut place, end) in stage.take_lacking() {
+                while place.offset < end {
+                    let len @ 1.. = CHUNK.min(end - place.offset).min(*budget) else { return Ok(None) };
+                    stage.take_file_chunks(vec![(place, offer.export.read(place, len as u32)?)])()?;
+                    (place.offset, *budget) = (place.offset + len, *budget - len);
+                }
+            }
+        }
+    }
+
+    fn install(&mut self, offer: &Offer) -> Result<Bytes, String> {
+        let name = self.pull(offer, &mut (1 << 30))?.unwrap();
+        self.store.restore(&name).unwrap();
+        self.store.installed();
+        Ok(name)
+    }
+}
+
+impl Offer {
+    fn decoded(&self) -> Manifest {
+        Manifest::decode(&self.manifest).unwrap()
+    }
+}
+
+fn flip_a_bit(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[500] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let (first, cuts) = (leader.offer(head(200)), [1, 30_001, 50_000, 7]);
+    for mut budget in cuts {
+        assert_eq!(follower.pull(&first, &mut budget), Ok(None));
+        follower.store.unstage();
+        follower = follower.restart();
+        follower.janitor.keep_staged(|_| true);
+    }
+    put(&mut leader.store, 201, "k001", "newer");
+    let second = leader.offer(head(201));
+    let mut rest = second.decoded().tables.iter().map(|it| it.len).sum::<u64>() - cuts.iter().sum::<u64>();
+    assert!(follower.pull(&second, &mut rest).unwrap().is_some());
+    let name = follower.install(&second).unwrap();
+
+    let mut follower = follower.restart();
+    assert!(!follower.folder().exists());
+    follower.store.restore(&name).unwrap();
+    assert_eq!(follower.store.newer(), Some(head(201)));
+    assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
+}
+
+#[test]
+fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
+    let mut leader = Node::leader();
+    let offer = Offer { head: head(199), ..leader.offer(head(200)) };
+    assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
+    for (file, offset) in [(2, 0), (0, 1 << 30)] {
+        assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no table has"));
+    }
+}
+
+#[test]
+fn a_table_that_has_rotted_isnt_sent() {
+    let mut leader = Node::leader();
+    let offer = leader.offer(head(200));
+    flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tables[0].number)));
+    assert!(Node::empty().install(&offer).unwrap_err().contains("isn't sent"));
+    assert!(leader.store.export().is_none());
+}
+
+#[test]
+fn a_staged_table_that_is_damaged_is_pulled_again() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let offer = leader.offer(head(200));
+    assert_eq!(follower.pull(&offer, &mut 1000), Ok(None));
+    flip_a_bit(&fs::read_dir(follower.folder()).unwrap().next().unwrap().unwrap().path());
+    assert!(follower.install(&offer).unwrap_err().contains("pulled again"));
+    follower.install(&offer).unwrap();
+    assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
+}
+
+#[test]
+fn nothing_is_pulled_without_room_for_all() {
+    let mut offer = Node::leader().offer(head(200));
+    let mut huge = offer.decoded();
+    huge.tables[0].len = 1 << 39;
+    offer.manifest = Manifest { tables: huge.tables.repeat(4096), ..huge }.encode().into();
+    assert!(Node::empty().pull(&offer, &mut 0).unwrap_err().contains("no room"));
+}
+
+#[test]
+fn a_received_tree_keeps_to_its_range() {
+    let (mut leader, mut follower, mut head) = (Node::leader(), Node::empty(), head(200));
+    (head.descriptor.range.end, head.descriptor.epoch.range) = ("k080".into(), 2);
+    leader.store.shrink(&head.descriptor.range);
+    follower.install(&leader.offer(head)).unwrap();
+    assert_eq!(saved(follower.store.dump()).len(), saved(leader.store.dump()).len());
+}
+
+#[test]
+fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
+    let follower = follower.restart();
+    assert!(follower.folder().exists());
+    follower.janitor.keep_staged(|_| false);
+    assert!(!follower.restart().folder().exists());
+}
+
+#[test]
+#[cfg(feature = "planted")]
+fn planted_bugs_of_transfers_fail_their_tests() {
+    use floe_raft::Bug;
+    let hunts: [(Bug, fn()); 5] = [
+        (Bug::RotSent, a_table_that_has_rotted_isnt_sent),
+        (Bug::TableNotChecked, a_staged_table_that_is_damaged_is_pulled_again),
+        (Bug::RoomNotChecked, nothing_is_pulled_without_room_for_all),
+        (Bug::ForeignRowsReceived, a_received_tree_keeps_to_its_range),
+        (Bug::StagedTablesKept, a_start_removes_the_staged_tables_of_a_replica_that_is_gone),
+    ];
+    for (bug, test) in hunts {
+        Bug::plant(Some(bug));
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} isn't found");
+    }
+}

@@ -1,0 +1,75 @@
+//! Makes a tree of another one's tables: for a split child, a backup, or a follower. Tables never change, so they are
+//! linked and not written again.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lsm_tree::AbstractTree;
+
+use super::{CURRENT, TABLES, Tables, Tree, TreeResources, current_for};
+use crate::store::manifest::{Manifest, TableFile};
+
+impl Tables {
+    pub(in crate::store) fn path_of(&self, table: u64) -> PathBuf {
+        self.dir.join(format!("{TABLES}/{table}"))
+    }
+}
+
+impl Tree {
+    /// Lists the newest tables. Their files stay for as long as they are held.
+    pub(in crate::store) fn manifest(&self) -> io::Result<(Manifest, Arc<Tables>)> {
+        self.changes.take_turn().map_err(io::Error::other)?;
+        let (number, held) = (self.tree.current_version().id(), self.tables());
+        let list = fs::read(self.dir.join(format!("v{number}")));
+        self.changes.give_turn_back();
+        let tables = held.runs.iter().rev().flatten().map(|table| {
+            let len = fs::metadata(held.path_of(table.id()))?.len();
+            Ok(TableFile { number: table.id(), len, checksum: table.checksum().into_u128() })
+        });
+        Ok((Manifest { list: (number, list?), tables: tables.collect::<io::Result<_>>()? }, held))
+    }
+
+    /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
+    pub(in crate::store) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+        self.manifest()
+            .and_then(|(manifest, held)| lay_out(dir, &manifest, |table| held.path_of(table.number)))
+            .map_err(|error| format!("copying {} to {}: {error}", self.dir.display(), dir.display()))?;
+        Self::load(dir, shared)
+    }
+
+    /// Makes a durable tree of tables that are synced, in a directory that doesn't exist.
+    pub(in crate::store) fn assemble(
+        dir: &Path,
+        manifest: &Manifest,
+        source: impl Fn(&TableFile) -> PathBuf,
+        shared: &TreeResources,
+    ) -> Result<Self, String> {
+        lay_out(dir, manifest, source)
+            .and_then(|()| sync(dir, &[&format!("v{}", manifest.list.0), CURRENT, "."]))
+            .map_err(|error| format!("{}: {error}", dir.display()))?;
+        Self::load(dir, shared)
+    }
+}
+
+fn lay_out(dir: &Path, manifest: &Manifest, source: impl Fn(&TableFile) -> PathBuf) -> io::Result<()> {
+    fs::create_dir_all(dir.join(TABLES))?;
+    for table in &manifest.tables {
+        let (from, to) = (source(table), dir.join(format!("{TABLES}/{}", table.number)));
+        // Not every file system has links.
+        let copy = |_| {
+            let mut file = File::create_new(&to)?;
+            io::copy(&mut File::open(&from)?, &mut file).and_then(|_| file.sync_all())
+        };
+        fs::hard_link(&from, &to).or_else(copy)?;
+    }
+    let (number, list) = &manifest.list;
+    fs::write(dir.join(format!("v{number}")), list)?;
+    fs::write(dir.join(CURRENT), current_for(dir, *number).map_err(io::Error::other)?)?;
+    sync(dir, &[TABLES, ".."])
+}
+
+fn sync(dir: &Path, names: &[&str]) -> io::Result<()> {
+    names.iter().try_for_each(|name| File::open(dir.join(name))?.sync_all())
+}

@@ -1,0 +1,74 @@
+//! [`FileReads`]: what one follower has asked of an export's files. One chunk is read at a time, in the order of the
+//! pulls, so that the machine can check a file as it goes by.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use crate::ids::ShardId;
+use crate::machine::{Dump, Export, FilePlace, JobDone};
+use crate::outbox::{Outbox, Waiter};
+
+/// Pulls that wait. Further ones are dropped.
+const WAITING_MAX: usize = 8;
+
+/// The body of a snapshot that is a manifest.
+pub(super) struct Manifest {
+    pub(super) flush: Box<dyn Dump>,
+    pub(super) export: Arc<dyn Export>,
+}
+
+impl Dump for Manifest {
+    /// No record names the flush. A restart finds the files ahead of the log's snapshot, as after a crash.
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        self.flush.write(&mut io::sink())?;
+        self.export.write_manifest(out)
+    }
+}
+
+pub(super) struct FileReads {
+    export: Arc<dyn Export>,
+    waiting: VecDeque<(FilePlace, u32)>,
+    /// The job under way, what it reads, and where it leaves that.
+    reading: Option<(u64, FilePlace, Arc<OnceLock<Bytes>>)>,
+    pub(super) percent: u8,
+}
+
+impl FileReads {
+    pub(super) fn new(export: Arc<dyn Export>) -> Self {
+        Self { export, waiting: VecDeque::new(), reading: None, percent: 0 }
+    }
+
+    pub(super) fn on_pull(&mut self, shard: ShardId, place: FilePlace, len: u32, outbox: &mut Outbox) {
+        self.waiting.extend((self.waiting.len() < WAITING_MAX).then_some((place, len)));
+        self.percent = self.export.percent_before(place);
+        self.maybe_read(shard, outbox);
+    }
+
+    /// What a job has read, if it was one of these. The bytes are empty if it has failed.
+    pub(super) fn on_job(
+        &mut self,
+        shard: ShardId,
+        job: u64,
+        outbox: &mut Outbox,
+    ) -> Option<(FilePlace, Bytes)> {
+        let (_, place, data) = self.reading.take_if(|(own, ..)| *own == job)?;
+        if data.get().is_some() {
+            self.maybe_read(shard, outbox);
+        }
+        Some((place, data.get().cloned().unwrap_or_default()))
+    }
+
+    fn maybe_read(&mut self, shard: ShardId, outbox: &mut Outbox) {
+        let Some((place, len)) = self.waiting.pop_front_if(|_| self.reading.is_none()) else { return };
+        let (export, data) = (Arc::clone(&self.export), Arc::new(OnceLock::new()));
+        let result = Arc::clone(&data);
+        let job = Box::new(move || {
+            result.set(export.read(place, len)?).expect("only this job sets it");
+            Ok(JobDone::Done)
+        });
+        self.reading = Some((outbox.start_job(Waiter::FileRead(shard), job), place, data));
+    }
+}
