@@ -28,6 +28,7 @@ mod inserts;
 mod load;
 mod lsm;
 mod measure;
+mod merge;
 mod options;
 mod overload;
 mod peer;
@@ -112,6 +113,8 @@ enum Benchmark {
     Elastic(elastic::ElasticOptions),
     /// How long callers wait while their shard splits
     Split(split::SplitOptions),
+    /// The shards of a dropped table merge under load; needs the command `floe`
+    Merge(merge::MergeOptions),
     /// Counters that are added to exactly once while nodes are killed
     Counters(counters::CounterOptions),
     /// Transfers between accounts by transactions, with auditors, and with nodes killed meanwhile
@@ -151,6 +154,7 @@ fn main() -> ExitCode {
         Benchmark::Import(options) => import::run(&options),
         Benchmark::Elastic(options) => elastic::run(&options),
         Benchmark::Split(options) => split::run(&options),
+        Benchmark::Merge(options) => merge::run(&options),
         Benchmark::Counters(options) => counters::run(&options),
         Benchmark::Bank(options) => bank::run(&options),
         Benchmark::Inserts(options) => inserts::run(&options),

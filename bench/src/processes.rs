@@ -42,6 +42,8 @@ pub struct Nodes<'a> {
     dir: &'a Path,
     addresses: Vec<String>,
     children: Vec<Option<Child>>,
+    /// The flags that each node is started with.
+    flags: Vec<Vec<String>>,
 }
 
 impl<'a> Nodes<'a> {
@@ -54,7 +56,13 @@ impl<'a> Nodes<'a> {
         store: Store,
     ) -> Result<Self, BenchError> {
         let addresses = free_ports(count)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let mut nodes = Self { floe, dir, addresses, children: (0..count).map(|_| None).collect() };
+        let mut nodes = Self {
+            floe,
+            dir,
+            addresses,
+            children: (0..count).map(|_| None).collect(),
+            flags: vec![Vec::new(); count],
+        };
         for node in 1..=count {
             let file = nodes.file(node, "toml");
             fs::write(&file, nodes.settings(node, shards, store)).map_err(BenchError::file(&file))?;
@@ -66,7 +74,7 @@ impl<'a> Nodes<'a> {
     /// Starts one node with these lines in its settings, as `floe node --new` does.
     pub fn found(floe: &'a Floe, dir: &'a Path, settings: &str) -> Result<Self, BenchError> {
         fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
-        let mut nodes = Self { floe, dir, addresses: Vec::new(), children: Vec::new() };
+        let mut nodes = Self { floe, dir, addresses: Vec::new(), children: Vec::new(), flags: Vec::new() };
         nodes.add(settings, &["--new"]).map(|()| nodes)
     }
 
@@ -81,15 +89,19 @@ impl<'a> Nodes<'a> {
         fs::write(&file, format!("dir = {data:?}\nlisten = {address:?}\n{settings}\n"))
             .map_err(BenchError::file(&file))?;
         self.addresses.push(address);
-        self.children.push(Some(self.spawn(node, options)?));
+        self.flags.push(options.iter().map(|flag| flag.to_string()).collect());
+        self.children.push(Some(self.spawn(node)?));
         self.await_ready(node)
     }
 
-    fn spawn(&self, node: usize, options: &[&str]) -> Result<Child, BenchError> {
+    fn spawn(&self, node: usize) -> Result<Child, BenchError> {
         let path = self.file(node, "log");
         let log = File::options().create(true).append(true).open(&path).map_err(BenchError::file(&path))?;
         let mut command = Command::new(&self.floe.0);
-        command.args(["node", "--until-stdin-ends", "--config"]).arg(self.file(node, "toml")).args(options);
+        command
+            .args(["node", "--until-stdin-ends", "--config"])
+            .arg(self.file(node, "toml"))
+            .args(&self.flags[node - 1]);
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -146,7 +158,7 @@ impl<'a> Nodes<'a> {
     /// Starts these nodes in parallel, and waits until all serve.
     pub fn restart(&mut self, nodes: impl Iterator<Item = usize> + Clone) -> Result<(), BenchError> {
         for node in nodes.clone() {
-            self.children[node - 1] = Some(self.spawn(node, &[])?);
+            self.children[node - 1] = Some(self.spawn(node)?);
         }
         for node in nodes {
             self.await_ready(node)?;

@@ -383,11 +383,11 @@ impl Client {
         if let Some(outside) = batch.keys().find(|key| !descriptor.range.contains(key)) {
             let below = outside < &descriptor.range.start;
             let boundary = if below { descriptor.range.start.clone() } else { descriptor.range.end.clone() };
-            return Err(WriteError::SpansShards { boundary });
+            return Err(self.spans_shards(boundary));
         }
         let boundary = descriptor.range.end.clone();
         if !boundary.is_empty() && batch.range_ends().any(|end| *end > boundary) {
-            return Err(WriteError::SpansShards { boundary });
+            return Err(self.spans_shards(boundary));
         }
         self.start_write(descriptor.shard, RoutingKey::UpTo(boundary), || {
             encode(batch, descriptor.epoch.range)

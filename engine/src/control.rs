@@ -15,6 +15,7 @@ use self::transaction::{LockedKey, TransactionMessage};
 use crate::boot_record::Stage;
 use crate::codec::{self, CodecError, FrameKind};
 use crate::config::DriverKind;
+use crate::meta::recovery::{RecoveryReply, RecoveryRequest};
 use crate::meta::{MetaRequest, Reply};
 use crate::tls::{TlsStatus, TrustStatus};
 use floe_raft::Nanos;
@@ -44,6 +45,10 @@ pub enum ControlRequest {
     Ranges(u64),
     /// Which keys stay locked in the shards that the node leads?
     LockedKeys,
+    /// An operator recovers the cluster, and this node is a survivor.
+    Recover(RecoveryRequest),
+    /// Which members isn't the node connected to?
+    Absent,
 }
 
 /// The reply to the [`ControlRequest`] of the same name.
@@ -66,6 +71,10 @@ pub enum ControlReply {
     Ranges(u64, Vec<Vec<u8>>),
     /// Some of them, if there are many.
     LockedKeys(Vec<LockedKey>),
+    /// What the survivor has, or has done.
+    Recover(RecoveryReply),
+    /// Each with the time for which it has been away.
+    Absent(Vec<(u64, std::time::Duration)>),
 }
 
 /// Why a [`ControlRequest`] has no reply.

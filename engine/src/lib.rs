@@ -125,6 +125,7 @@ pub use error::{
     ClusterError, CommitOutcome, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransactError,
     TransferError, WriteError, WriteOutcome,
 };
+pub use meta::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
 pub use meta::{
     Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, Policy, RangePin,
     StuckOrder,

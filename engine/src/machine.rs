@@ -36,8 +36,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! With [`Split`] the machine's shards can split. With [`Files`] it keeps its state in files of its own.
-//! [`StateMachine`] is the full interface below these traits; it also serves gets and scans.
+//! With [`Split`] the machine's shards can split, and with [`Merge`] they can merge. With [`Files`] it keeps its state
+//! in files of its own. [`StateMachine`] is the full interface below these traits; it also serves gets and scans.
 
 mod adapter;
 mod files;
@@ -65,7 +65,7 @@ pub trait Machine: Send + 'static {
     const NAME: &'static str;
 
     /// Applies a committed command, and returns the reply for [`Client::execute`](crate::Client::execute): at most
-    /// 8 KiB. `version` is the command's index in the shard's log.
+    /// 8 KiB. `version` is above that of every earlier command on the shard's keys.
     ///
     /// All replicas must come to the same state and the same result. So use no clock, no randomness and no order of a
     /// hash map.
@@ -126,6 +126,13 @@ pub trait Split: Machine + Sized {
     }
 }
 
+/// A machine whose shards can merge. Enable it with [`Machines::with_merges`].
+pub trait Merge: Split {
+    /// Takes in the state of the right neighbour, which has had `range`. `right` was restored from a snapshot of at
+    /// most 8 MiB. Whatever [`Split::shrink`] has left here of that range must be dropped.
+    fn merge(&mut self, range: &KeyRange, right: Self);
+}
+
 /// A machine that keeps its state in files. Enable it with [`Machines::with_files`].
 ///
 /// Each flush goes into a new directory. Floe creates that directory, fsyncs its files, makes it the current one, and
@@ -179,7 +186,7 @@ pub struct Machines<M>(Kind<M>);
 impl<M: Machine> Machines<M> {
     /// `make` returns an empty machine for a shard. It is called often, also on cores, so it must be quick.
     pub fn new(make: impl Fn(ShardId) -> M + Send + Sync + 'static) -> Self {
-        Self(Kind { make: Arc::new(make), split: None, files: None })
+        Self(Kind { make: Arc::new(make), split: None, merge: None, files: None })
     }
 
     /// Lets shards split.
@@ -188,6 +195,14 @@ impl<M: Machine> Machines<M> {
         M: Split,
     {
         Self(Kind { split: Some(SplitMethods::new()), ..self.0 })
+    }
+
+    /// Lets shards split and merge.
+    pub fn with_merges(self) -> Self
+    where
+        M: Merge,
+    {
+        Self(Kind { merge: Some(M::merge), ..self.with_splits().0 })
     }
 
     /// Keeps the machines' files below `dir`, which nothing else may use. The choice is final once a node has data.

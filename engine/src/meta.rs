@@ -16,6 +16,8 @@
 //! - `placement_driver`: answers meta requests, and changes the registry.
 //! - `planner`: finds moves that repair, drain and spread, among the shards that `sweep` picks.
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
+//! - `merges`, `kept`: which shards merge next, and the boundaries that stay.
+//! - `recovery`: the way back from a lost majority, also of the meta shard.
 //! - `stalls`: which orders make no progress.
 //! - `status`: what operators see.
 //! - `cluster_state`: what the threads of one node share of all this.
@@ -39,10 +41,13 @@
 
 mod cluster_state;
 mod directory;
+mod kept;
+mod merges;
 mod meta_request;
 mod placement_driver;
 mod planner;
 mod range_pin;
+pub mod recovery;
 mod registry;
 mod splits;
 mod stalls;
@@ -54,6 +59,8 @@ mod tests;
 pub(crate) use cluster_state::Missed;
 pub use cluster_state::{ClusterState, ClusterStateSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
+pub(crate) use kept::KEPT_PREFIX;
+pub use merges::MergeOrder;
 pub use meta_request::{Change, MetaRequest, NodeInfo, Reply, Report, ShardReport};
 pub(crate) use meta_request::{pack, pack_behind, unpack, unpack_behind};
 pub(crate) use placement_driver::PlacementDriver;

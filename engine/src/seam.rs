@@ -14,10 +14,12 @@ use crate::codec::{CodecError, FrameKind};
 use crate::config::core_tuning::CoreTuning;
 use crate::control::MetaResult;
 use crate::control::transaction::{TransactionRequest, TransactionResult};
+use crate::meta::MergeOrder;
 use crate::meta::MetaRequest;
 use crate::seam::disk::{DiskCalls, DiskResult, OpId};
 use bytes::Bytes;
 use floe_raft::Nanos;
+use floe_shard::ownership::Frozen;
 use floe_shard::request::{Answer, Refusal, Request, RequestId};
 use floe_shard::transaction::{Checkpoint, Recovery};
 use floe_shard::{CoreAddr, Half, NodeId, ShardId};
@@ -209,10 +211,14 @@ pub struct Effects {
     pub events: Vec<Event>,
 }
 
-/// Work for transactions and backups that reaches beyond one core. The core waits for none of it.
+/// Work for transactions, merges and backups that reaches beyond one core. The core waits for none of it.
 pub enum Chore {
     /// For the node's coordinator.
     Recover(Recovery),
+    /// For the coordinator: a merge is to begin.
+    Merge(Arc<MergeOrder>),
+    /// For the coordinator: a frozen shard is to go to its left neighbour.
+    Absorb(Frozen),
     /// This backup's checkpoint with this number is to be made durable.
     SaveCheckpoint(u128, u64, Box<Checkpoint>),
     /// The files of the checkpoint with this number are to be removed.
@@ -239,6 +245,9 @@ pub enum DisconnectReason {
     /// Nothing has come in for long, although the peer should send heartbeats: the peer or the connection is stuck.
     #[error("nothing has come in for five election timeouts: the peer or the connection is stuck")]
     Silent,
+    /// A recovery has given the peer up.
+    #[error("the node was given up as lost")]
+    Barred,
 }
 
 /// A change in a core's life that its node must know.

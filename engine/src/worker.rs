@@ -24,6 +24,7 @@ pub mod core;
 mod disk_watch;
 mod founding;
 mod outbox;
+mod ownership;
 mod placement;
 mod promise;
 pub mod requests;

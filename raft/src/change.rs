@@ -105,6 +105,36 @@ impl Raft {
         Ok(mark)
     }
 
+    /// Makes this replica the only voter, without asking anybody. Its log goes on with `entry`, whose term must be
+    /// above all that any replica has had. Does nothing if that would cut a committed entry, or while a snapshot is
+    /// installed.
+    ///
+    /// That breaks every promise of Raft, unless no majority of the old voters ever meets again. What only others had
+    /// is lost even then.
+    #[doc(hidden)]
+    pub fn seize(&mut self, now: Nanos, entry: Entry, context: &[u8]) {
+        let Mark { term, index } = entry.mark;
+        if term <= self.term
+            || !(self.commit + 1..=self.log.last_index() + 1).contains(&index)
+            || self.installing.is_some()
+        {
+            return;
+        }
+        self.wake(now, now);
+        self.become_follower(term, None);
+        self.term_at(index).into_iter().for_each(|held| self.cut_conflict(index, held, term));
+        self.append(entry);
+        let (mark, data) = (Mark::new(term, index + 1), Membership::of_voters([self.id]).encode(context));
+        self.append(Entry { mark, kind: EntryKind::Membership, version: MEMBERSHIP_VERSION, data });
+        self.campaign(now);
+    }
+
+    /// Whether the replica's memberships let it ask for votes.
+    #[doc(hidden)]
+    pub fn may_stand(&self) -> bool {
+        self.members.is_voter_from(self.commit, self.id)
+    }
+
     /// Appends to the log; a membership is in force from here on.
     pub(crate) fn append(&mut self, entry: Entry) {
         self.members.note(&entry);

@@ -237,7 +237,7 @@ impl Raft {
 
     /// The leader's log differs from `index` on. Never where something is committed: `validation.rs` lets
     /// no such append in.
-    fn cut_conflict(&mut self, index: Index, held: Term, term: Term) {
+    pub(crate) fn cut_conflict(&mut self, index: Index, held: Term, term: Term) {
         assert!(
             index > self.commit,
             "{}: term {}'s leader has {} where {} is committed (commit {})",

@@ -390,6 +390,32 @@ pub enum Bug {
     ForeignRowsReceived,
     /// A start keeps the staged tables of replicas that are gone.
     StagedTablesKept,
+    /// A frozen shard goes back to work once it has sent its state.
+    FrozenShardThaws,
+    /// A frozen shard is read under its new range epoch.
+    FrozenShardRead,
+    /// A shard freezes with prepared parts or commit records.
+    FreezeIgnoresLocks,
+    /// A merge keeps the rows that a split has left in the left shard's tables.
+    OldRowsNotDeleted,
+    /// A merged shard goes on with its own versions.
+    VersionsNotRaised,
+    /// A merge drops the right shard's sessions and watermarks.
+    SessionsNotAbsorbed,
+    /// A frozen shard is taken in once more, after a split has made its boundary again.
+    AbsorbedTwice,
+    /// A merged descriptor is shown when its entry is proposed.
+    ShownBeforeApplied,
+    /// Survivors go on taking connections of lost nodes.
+    LostNodesNotBarred,
+    /// A recovery goes on with the versions that its survivor has.
+    VersionsReused,
+    /// A node carries out a plan before all survivors have stored it.
+    PlanNotAwaited,
+    /// A survivor that lags behind a split keeps its whole range.
+    ParentKeepsRange,
+    /// A recovery picks the survivor with the oldest log.
+    OldestLogSeized,
 }
 
 impl Bug {

@@ -23,7 +23,7 @@ mod work;
 
 pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
-pub(crate) use members::{Asked, AskedChange};
+pub(crate) use members::{Asked, AskedChange, encode_newcomers};
 pub(crate) use reads::{PendingRead, Reading};
 pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OnDurable, Replica, route_in};
 pub(crate) use work::Fetching;

@@ -23,6 +23,8 @@
 //! The last six borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
 //! under way for a single replica lies in that `Replica` (`group`), and takes memory only while it lasts.
 //!
+//! `ownership` has merges and recoveries, whose state lies in the replicas alone.
+//!
 //! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
 //! callers: requests, commands, state machines, descriptors, messages, output and settings. They know nothing of the
 //! owners.
@@ -60,10 +62,7 @@
 //! - A request is answered once; `Refused` means that it surely has no effect, `Unknown` that
 //!   nobody here can tell.
 //! - The same inputs give the same outputs.
-//!
-//! # What is not implemented
-//!
-//! Merges.
+
 #![forbid(unsafe_code)]
 
 pub mod command;
@@ -77,6 +76,8 @@ mod machine;
 mod multi_raft;
 mod outbox;
 pub mod output;
+#[doc(hidden)]
+pub mod ownership;
 pub mod peer;
 mod placement;
 mod query;
@@ -125,6 +126,8 @@ pub use results::{Expiry, Results};
 #[doc(hidden)]
 pub use sink::Sink;
 pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
+#[doc(hidden)]
+pub use split::IN_MEMORY_PART;
 pub use split::{Half, Split, SplitEvent, SplitLimits};
 #[doc(hidden)]
 pub use status::LeaseSupports;

@@ -7,9 +7,11 @@
 //! - `submit`, `receive`: requests of callers, and messages of peers.
 //! - `turn`: steps each queued replica once.
 //! - `replicas`: creates and destroys replicas.
+//! - `ownership`: merges and recoveries.
 //! - `calls`: calls that are only passed on.
 
 mod calls;
+mod ownership;
 mod receive;
 mod replicas;
 mod submit;
@@ -150,6 +152,9 @@ impl MultiRaft {
             placement.check_changes(slot, table, outbox);
             split::advance_order(slot, placement.awaits_meta(&table[slot]), table);
             snapshots.schedule.maybe_start_first(slot, table, outbox);
+            if table[slot].work.merging.is_some() {
+                table.enqueue(slot);
+            }
             if table[slot].needs_watching() {
                 table.watch(slot);
             }
@@ -289,6 +294,10 @@ impl MultiRaft {
             }
             Waiter::FileRead(shard) => crate::snapshot::on_file_read(shard, token, table, outbox),
             Waiter::SplitKey(shard) => self.splits.finder.on_job(shard, token, done, table),
+            Waiter::Merge(shard, snapshot) => {
+                snapshot.get_or_init(|| Err(std::io::Error::other(done.err().unwrap_or_default())));
+                table.running(shard).into_iter().for_each(|slot| table.touch(slot));
+            }
             Waiter::Nobody => {}
         }
     }

@@ -9,6 +9,7 @@ use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::{Job, StateView};
 use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
+use crate::ownership::{Awaited, Frozen};
 use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, RequestId};
 use crate::sink::Sink;
@@ -35,6 +36,8 @@ pub(crate) enum Waiter {
     FileRead(ShardId),
     /// The job looks for the key at which this shard should split.
     SplitKey(ShardId),
+    /// The job writes this shard's state for a merge.
+    Merge(ShardId, Awaited),
     /// The job only frees memory.
     Nobody,
 }
@@ -55,6 +58,7 @@ pub(crate) struct Outbox {
     pub(crate) disk_room: Option<u64>,
     /// The last shard whose snapshot was too large for that, and its size.
     pub(crate) out_of_room: Option<(ShardId, u64)>,
+    pub(crate) frozen: Vec<Frozen>,
     pub(crate) callers: Callers,
     pub(crate) stats: Stats,
 }

@@ -21,6 +21,7 @@ use crate::group::{Asked, AskedChange, Lifecycle, Replica};
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::Peers;
 use crate::outbox::Outbox;
+use crate::ownership::Service;
 use crate::peer::PeerMessage;
 use crate::request::{Answer, BusyReason, Refusal};
 use crate::table::{Lap, Table};
@@ -53,6 +54,10 @@ impl Placement {
     pub(crate) fn forbid(&mut self, shard: ShardId, lowest: u64) {
         let known = self.tombstones.entry(shard).or_default();
         *known = lowest.max(*known);
+    }
+
+    pub(crate) fn tombstones(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.tombstones.iter().map(|(shard, lowest)| (shard.0, *lowest))
     }
 
     pub(crate) fn has_tombstone(&self, shard: ShardId) -> bool {
@@ -120,8 +125,8 @@ impl Placement {
         if replica.work.asked_change.is_some() {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
-        let founds_a_shard =
-            replica.raft.is_leader() && (self.awaits_meta(replica) || replica.is_splitting());
+        let founds_a_shard = replica.raft.is_leader()
+            && (self.awaits_meta(replica) || replica.is_splitting() || replica.service() == Service::Held);
         let is_too_early = founds_a_shard || matches!(replica.change_members(now, &asked)?, Asked::TooEarly);
         // A move looks at the descriptor anew before each try.
         if is_too_early && asked.id.is_some() {

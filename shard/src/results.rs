@@ -4,7 +4,7 @@
 //! The table is a part of a shard's replicated state. Snapshots hold it, and both shards of a split keep all of it. It
 //! has one session for each exactly-once client that writes to the shard.
 //!
-//! The shard's lock table travels in it, so that both are durable with the rows, at one mark.
+//! The shard's lock table and its `Ownership` travel in it, so that all are durable with the rows, at one mark.
 //!
 //! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
 //! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is
@@ -21,6 +21,7 @@
 //! before an Expiry:  horizon u64 | sessions                                      nothing if the table is empty
 //! since:             horizon u64 | 20 zeros | bound u32 | 0xFFFFFFFF | sessions  no session has that count
 //! with a lock table: 28 zeros | its length u32 | 0xFFFFFFFE | the lock table | one of the above
+//! with an ownership: version offset u64 | end epoch u64 | service u64 | 8 zeros | 0xFFFFFFFD | one of the above
 //!
 //! session:  handle u128 | lowest open number u64 | count u32 | since an Expiry: index of its last use u64 | results
 //! result:   number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed
@@ -35,13 +36,14 @@ mod tests;
 pub(crate) use expiry::EXPIRY_VERSION;
 pub use expiry::Expiry;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
 use floe_raft::{Index, Part, Planted, is_planted};
 
 use crate::command::Stamp;
 use crate::cursor::Cursor;
+use crate::ownership::Ownership;
 use crate::request::{Answer, REPLY_BYTES_MAX, Refusal};
 use crate::transaction::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 use session::{Noted, Session, Size};
@@ -53,8 +55,9 @@ pub(crate) const BOUND_MAX: u32 = 32 << 20;
 /// No encoded table is longer. The last write that was let in may have gone beyond the bound.
 const SESSIONS_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX + 1024;
 /// The same with a lock table.
-pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + HEAD_BYTES + LOCKS_ENCODED_BYTES_MAX;
+pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + 2 * HEAD_BYTES + LOCKS_ENCODED_BYTES_MAX;
 const LOCKS_TAG: [u8; 4] = (u32::MAX - 1).to_le_bytes();
+const OWNERSHIP_TAG: [u8; 4] = (u32::MAX - 2).to_le_bytes();
 const HEAD_BYTES: usize = 36;
 
 /// A shard's session table: the results of its exactly-once writes.
@@ -68,11 +71,21 @@ pub struct Results {
     bound: u32,
     /// `None` if it is empty.
     locks: Option<Box<LockTable>>,
+    pub(crate) ownership: Ownership,
 }
 
 impl Part for Results {
     fn empty() -> &'static Self {
-        const { &Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0, locks: None } }
+        const {
+            &Self {
+                sessions: BTreeMap::new(),
+                horizon: 0,
+                size: Size::ZERO,
+                bound: 0,
+                locks: None,
+                ownership: Ownership::FIRST,
+            }
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -99,14 +112,47 @@ impl Results {
 
     /// The answer to a write that isn't to be executed, because an earlier copy was, or may have been.
     pub fn recall(&self, stamp: Stamp) -> Option<Answer> {
-        let horizon = match self.sessions.get(&stamp.handle) {
+        let horizon = self.horizon_of(stamp.handle);
+        self.get(stamp)
+            .or((stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon })))
+    }
+
+    /// No write of this session is executed up to this number.
+    fn horizon_of(&self, handle: u128) -> u64 {
+        match self.sessions.get(&handle) {
             // The session began above the horizon, so the end of other sessions doesn't concern it.
             Some(session) if self.expires() => session.lowest_open.saturating_sub(1),
             Some(session) => session.lowest_open.saturating_sub(1).max(self.horizon),
             None => self.horizon,
-        };
-        self.get(stamp)
-            .or((stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon })))
+        }
+    }
+
+    /// Takes in the table of a frozen neighbour, at `index`. Neither shard's writes are executed again. O(sessions).
+    #[doc(hidden)]
+    pub fn absorb(&mut self, index: Index, mut other: Self) {
+        let used_at = if self.expires() || other.expires() { index } else { 0 };
+        for handle in BTreeSet::from_iter(self.sessions.keys().chain(other.sessions.keys()).copied()) {
+            let lowest_open = self.horizon_of(handle).max(other.horizon_of(handle)).saturating_add(1);
+            let session = self.sessions.entry(handle).or_insert_with(|| {
+                self.size += Size::SESSION;
+                Session::new(0)
+            });
+            (session.lowest_open, session.used_at) = (lowest_open, used_at);
+            for noted in other.sessions.remove(&handle).into_iter().flat_map(Session::into_results) {
+                self.size += session.insert(noted);
+            }
+        }
+        (self.horizon, self.bound) = (self.horizon.max(other.horizon), self.bound.max(other.bound));
+        let oldest_first =
+            BTreeSet::from_iter(self.sessions.iter().map(|(handle, it)| (it.newest(), *handle)));
+        for (_, handle) in oldest_first {
+            if self.memory_bytes() > BOUND_MAX as usize
+                || !self.expires() && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
+            {
+                self.end_session(handle);
+            }
+        }
+        other.locks().into_iter().for_each(|theirs| self.change_locks(|locks| locks.absorb(theirs)));
     }
 
     /// Whether there is room for the result of a write that [`Results::recall`] had no answer for. If not, the write
@@ -206,6 +252,7 @@ impl Results {
             ^ self.size.unexpiring_bytes() as u64
             ^ (u64::from(self.bound) << 32)
             ^ self.locks().map_or(0, LockTable::summary)
+            ^ self.ownership.version_offset.rotate_left(8)
     }
 
     /// The table as bytes.
@@ -214,6 +261,10 @@ impl Results {
             return Bytes::new();
         }
         let mut out = Vec::with_capacity(HEAD_BYTES + self.size.unexpiring_bytes() + 8 * self.sessions.len());
+        if self.ownership != Ownership::FIRST {
+            out.put_slice(self.ownership.encode().as_flattened());
+            out.put_slice(&OWNERSHIP_TAG);
+        }
         if let Some(locks) = self.locks().map(LockTable::encode) {
             out.put_bytes(0, 28);
             out.put_u32_le(locks.len() as u32);
@@ -243,8 +294,23 @@ impl Results {
         encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&LOCKS_TAG)
     }
 
+    /// Whether an encoded table has an ownership.
+    pub(crate) fn has_ownership(encoded: &[u8]) -> bool {
+        encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&OWNERSHIP_TAG)
+    }
+
     /// The table that the bytes encode; `None` if they are no table.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        if !Self::has_ownership(bytes) {
+            return Self::decode_with_locks(bytes);
+        }
+        Some(Self {
+            ownership: Ownership::decode(&mut Cursor::new(bytes))?,
+            ..Self::decode_with_locks(&bytes[HEAD_BYTES..])?
+        })
+    }
+
+    fn decode_with_locks(bytes: &[u8]) -> Option<Self> {
         if !Self::has_locks(bytes) {
             return Self::decode_sessions(bytes);
         }

@@ -47,6 +47,7 @@ mod saved;
 mod schedule;
 mod sender;
 
+pub(crate) use file::SnapshotFile;
 pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub(crate) use receiver::{Incoming, Install};
 pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};

@@ -34,7 +34,7 @@ use crate::ids::ShardId;
 
 pub use child::Half;
 pub(crate) use child::NewChild;
-pub use finder::SplitLimits;
+pub use finder::{IN_MEMORY_PART, SplitLimits};
 pub use order::Split;
 pub(crate) use order::{SplitOrder, advance_order};
 pub(crate) use parent::Splitting;

@@ -173,6 +173,11 @@ impl Replica {
     pub(crate) fn readable(&self) -> Option<Readable> {
         let (lease, fresh_at, range_epoch) =
             (self.raft.lease(), self.raft.fresh_at(), self.descriptor.epoch.range);
-        self.is_fed().then_some(Readable { lease, fresh_at, range_epoch, applied: self.applied.index })
+        (self.is_fed() && self.serves(range_epoch)).then_some(Readable {
+            lease,
+            fresh_at,
+            range_epoch,
+            applied: self.applied.index,
+        })
     }
 }

@@ -54,6 +54,7 @@ pub use part::{Change, Check, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX};
 pub use request::{Checkpoint, Event, LeaderReply, LeaderRequest, Page, Recovery, Resumed, Token};
 pub use small_bytes::SmallBytes;
 pub use span::Span;
+pub(crate) use step::unarchive;
 pub use step::{Cleanup, STEP_VERSION, Step, TransactionId};
 pub(crate) use tenure::Tenure;
 pub(crate) use watch::Watch;

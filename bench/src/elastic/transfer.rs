@@ -9,6 +9,7 @@ use crate::load::tally::Tally;
 use crate::load::workload::fill_value;
 use crate::processes::{Floe, Nodes};
 use crate::traffic::Traffic;
+use floe::{Client, NodeId, ShardId};
 use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
@@ -26,7 +27,7 @@ const CALM: Duration = Duration::from_secs(2);
 #[derive(Serialize)]
 pub struct Transfer {
     megabytes: u32,
-    /// From the start of `floe move` to its end.
+    /// From the order until the cluster says that the shard's only voter is the new one.
     move_seconds: f64,
     copy_seconds: f64,
     /// By how much the sender's files grew meanwhile, at the most.
@@ -55,37 +56,26 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
     nodes.join()?;
     await_rest(&traffic.client(), "two nodes", 2)?;
-    let endpoints = nodes.endpoints();
-    floe.run(&["tune", "set", "--endpoints", &endpoints, "store.background_bytes_per_second=64GiB"])?;
-    let move_shard = |from, to| {
-        let began = Instant::now();
-        floe.run(&["move", "--endpoints", &endpoints, "1", "--from", from, "--to", to])
-            .map(|_| began.elapsed().as_secs_f64())
-    };
+
+    floe.run(&["tune", "set", "--endpoints", &nodes.endpoints(), "store.background_bytes_per_second=64GiB"])?;
+    let client = traffic.client();
     let (before, mut extra) = (await_calm(&nodes, 1), 0);
-    let move_seconds = watching(
-        || move_shard("1", "2"),
-        || {
-            extra = nodes.disk_bytes(1).saturating_sub(before).max(extra);
-            Ok(())
-        },
-    )?;
+    let move_seconds = move_shard(&client, [1, 2], || {
+        extra = nodes.disk_bytes(1).saturating_sub(before).max(extra);
+        Ok(())
+    })?;
     await_calm(&nodes, 2);
     let (before, mut cuts) = (loopback_bytes()?, 0);
-    watching(
-        || move_shard("2", "1"),
-        || {
-            if cuts < CUTS
-                && loopback_bytes()? - before
-                    >= (cuts + 1) * u64::from(megabytes) * MEGABYTE as u64 / (CUTS + 2)
-            {
-                let node = 1 + cuts as usize % 2;
-                cuts += 1;
-                nodes.kill(node).and_then(|()| nodes.restart(node..=node))?;
-            }
-            Ok(())
-        },
-    )?;
+    move_shard(&client, [2, 1], || {
+        if cuts < CUTS
+            && loopback_bytes()? - before >= (cuts + 1) * u64::from(megabytes) * MEGABYTE as u64 / (CUTS + 2)
+        {
+            let node = 1 + cuts as usize % 2;
+            cuts += 1;
+            nodes.kill(node).and_then(|()| nodes.restart(node..=node))?;
+        }
+        Ok(())
+    })?;
     let [extra_megabytes, travelled_megabytes] =
         [extra, loopback_bytes()? - before].map(|it| it as f64 / MEGABYTE as f64);
     traffic.verify();
@@ -97,19 +87,24 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     ))
 }
 
-/// Calls `look` regularly while `work` runs.
-fn watching<T: Send>(
-    work: impl FnOnce() -> Result<T, BenchError> + Send,
+/// Moves the shard, and calls `look` regularly meanwhile. Returns the seconds that it took.
+fn move_shard(
+    client: &Client,
+    [from, to]: [u64; 2],
     mut look: impl FnMut() -> Result<(), BenchError>,
-) -> Result<T, BenchError> {
-    thread::scope(|scope| {
-        let work = scope.spawn(work);
-        while !work.is_finished() {
-            look()?;
-            thread::sleep(LOOK_EVERY);
+) -> Result<f64, BenchError> {
+    let began = Instant::now();
+    client.move_replica_blocking(ShardId(1), NodeId(from), NodeId(to))?;
+    loop {
+        look()?;
+        match client.explain(ShardId(1)).wait()? {
+            shard if shard.voters == [to] => return Ok(began.elapsed().as_secs_f64()),
+            shard if shard.moving.is_none() => {
+                return Err(BenchError::Command { said: format!("the shard hasn't moved: {shard:?}") });
+            }
+            _ => thread::sleep(LOOK_EVERY),
         }
-        work.join().expect("a command's caller doesn't panic")
-    })
+    }
 }
 
 /// Returns the size of the node's files.

@@ -42,6 +42,11 @@ fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTa
             routing_table.inspect(|routing_table| routing_table.learn_encoded(shards));
             keys.get(*done as usize..).filter(|_| *done > 0).map(|rest| SplitAt(None, rest.to_vec()))
         }
+        (MetaRequest::Merge(_, key), Ok(Reply::Shard(shard))) => Some(MetaRequest::Merge(Some(*shard), key)),
+        (MetaRequest::Merge(..), Ok(Reply::Ranges(_, merged))) => {
+            routing_table?.learn_encoded(merged);
+            None
+        }
         // The meta shard's leader runs an older release, which checks no version.
         (ChangeAt(_, change), Err(ControlError::Unsupported)) => Some(Change(change)),
         // An older node lets only the admin of all keys ask what it doesn't know. A newer one denies both requests.

@@ -95,6 +95,13 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     fn on_answer(mut self, answer: Answer) {
         let has_failed = matches!(answer, Answer::Refused(_) | Answer::Unknown(_));
         let Some(sink) = has_failed.then(|| self.sink.upgrade()).flatten() else { return self.end(answer) };
+        if W::LOOKS_UP
+            && let Answer::Refused(Refusal::NoSuchShard { .. }) = answer
+            && let Some(position) = self.routed_request.position()
+        {
+            // The shard may be gone since before the node's start. A later copy goes by what this brings.
+            _ = sink.look_up(position, 0, self.routed_request.deadline(), Slot::new());
+        }
         let next = self.routed_request.on_answer(clock::now(), answer, sink.routing_table());
         self.go_on(next);
     }

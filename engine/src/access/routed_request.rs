@@ -151,9 +151,11 @@ impl RoutedRequest {
 
     /// Where the request's keys lie, if it is aimed at a gap of the map.
     pub(crate) fn position_in_gap(&self) -> Option<Position> {
-        if range_epoch_of(&self.request)? > 0 {
-            return None;
-        }
+        (range_epoch_of(&self.request)? == 0).then(|| self.position())?
+    }
+
+    /// Where the request's keys lie.
+    pub(crate) fn position(&self) -> Option<Position> {
         Some(match (&self.routing_key, &self.request) {
             (RoutingKey::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
                 Position::At(key.clone())
@@ -209,11 +211,15 @@ impl RoutedRequest {
             return map.locate(key).map(Ok);
         }
         let mut span = self.span()?;
+        let owner = map.locate(&span.start)?;
         if span.end.is_empty() {
             let RoutingKey::UpTo(end) = &self.routing_key else { return None };
+            // After a merge the batch would delete more than its caller meant.
+            if owner.epoch.range > 0 && owner.range.is_parted_by(end) {
+                return None;
+            }
             span.end = end.clone();
         }
-        let owner = map.locate(&span.start)?;
         Some(if owner.range.covers(&span) {
             Ok(owner)
         } else {

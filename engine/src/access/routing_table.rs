@@ -3,8 +3,8 @@
 //! A node's routing table learns of splits from replicas here, from refusals, and from other nodes
 //! (`worker/splits.rs`). A remote client's routing table begins as one gap, and learns the ranges that its calls need.
 //!
-//! A routing table always covers every key. Ranges only nest, so a newer descriptor lies within one known entry. The
-//! rest of that entry becomes a *gap* with range epoch 0, which no shard serves. Nodes fill gaps from each other, so
+//! A routing table always covers every key. A newer descriptor takes its keys from the entries that had them. The
+//! rest of these becomes a *gap* with range epoch 0, which no shard serves. Nodes fill gaps from each other, so
 //! the table is never saved, and a restart doesn't need the meta shard.
 
 use arc_swap::{ArcSwap, Guard};
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Bytes of descriptors that [`RoutingTable::since`] hands out at a time, roughly.
 const PAGE_BYTES: usize = 256 << 10;
@@ -49,12 +50,13 @@ pub struct RoutingTable {
     map: ArcSwap<ShardMap>,
     /// What the map has learned, in that order. Whoever changes the map holds this lock.
     journal: Mutex<Vec<Descriptor>>,
+    is_doubted: AtomicBool,
 }
 
 impl RoutingTable {
     /// A routing table that begins with these shards, which cover every key.
     pub fn new(shards: &[Descriptor]) -> Self {
-        Self { map: ArcSwap::from_pointee(ShardMap::new(shards.to_vec())), journal: Mutex::default() }
+        Self { map: ArcSwap::from_pointee(ShardMap::new(shards.to_vec())), ..Self::default() }
     }
 
     /// A routing table that knows no shard: all keys lie in one gap.
@@ -83,6 +85,15 @@ impl RoutingTable {
     /// Whether some keys have an owner that isn't known.
     pub fn has_gaps(&self) -> bool {
         self.map().has_gaps()
+    }
+
+    /// A shard doesn't serve, so it may have a successor. The node's peers are to be asked.
+    pub(crate) fn doubt(&self) {
+        self.is_doubted.store(true, Relaxed);
+    }
+
+    pub(crate) fn take_doubt(&self) -> bool {
+        self.is_doubted.swap(false, Relaxed)
     }
 
     /// Refuses a shard that the map doesn't have.

@@ -7,9 +7,11 @@
 //!
 //! - `coordinator`: the two-phase commit, and recovery; `plan` cuts a batch into its shards' parts;
 //! - `snapshot`: pauses the writers of some ranges, and has their leaders keep views;
+//! - `merge`: the requests between two shards that merge;
 //! - `service`: where a real node takes requests, once the cluster has enabled transactions.
 
 mod coordinator;
+mod merge;
 mod plan;
 pub(crate) mod service;
 mod snapshot;
@@ -82,6 +84,7 @@ impl dyn Port + '_ {
                 None => drop(result_of(self.look_up(position.clone(), deadline).await)?),
                 Some((route, sent)) => match sent.await {
                     Err(Failure::WrongEpoch(newer)) => self.routing_table().learn_encoded(&[newer.into()]),
+                    Err(Failure::NoSuchShard(_)) => drop(self.look_up(position.clone(), deadline)),
                     Err(failure) if failure.is_of_routing() => {}
                     result => return Ok((route, result?)),
                 },

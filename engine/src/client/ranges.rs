@@ -2,7 +2,9 @@
 
 use super::cluster::misfit;
 use super::{Backend, Call, Client};
+use crate::access::routing_table::Position;
 use crate::error::ClusterError;
+use crate::error::WriteError;
 use crate::meta::{Change, MetaRequest, RangePin, Reply};
 use floe_shard::{KeyRange, ShardId};
 use std::collections::BTreeSet;
@@ -56,7 +58,42 @@ impl Client {
         })
     }
 
-    /// The shards and their ranges in order of their keys. A split shows within a few seconds.
+    /// Removes the boundary at `key`: the shard that begins there becomes a part of the one before it. Done at once if
+    /// there is no such boundary. Callers of the right shard wait for a moment.
+    ///
+    /// # Errors
+    /// The right shard has more than 8 MiB, the merged one would split again, a [pin](Client::pin) needs the boundary,
+    /// or the state machine can't merge. After the deadline the merge may still happen.
+    pub async fn merge(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.ask_to_merge(key.as_ref()).await
+    }
+
+    /// [`Client::merge`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Client::merge`].
+    pub fn merge_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.ask_to_merge(key.as_ref()).wait()
+    }
+
+    fn ask_to_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
+        self.ask(MetaRequest::Merge(None, key.to_vec()), |reply| match reply.map_err(ClusterError::from) {
+            Ok(Reply::Ranges(..)) => Ok(()),
+            Ok(_) => Err(misfit()),
+            Err(ClusterError::Unanswered(why)) => Err(ClusterError::Unanswered(format!(
+                "the merge waits for both shards to have a leader, no move and no locks; or {why}"
+            ))),
+            Err(error) => Err(error),
+        })
+    }
+
+    /// The error for a batch across a boundary. A remote client looks whether that is still there, for the next call.
+    pub(super) fn spans_shards(&self, boundary: bytes::Bytes) -> WriteError {
+        self.caller().port.look_up(Position::At(boundary.clone()), self.deadline());
+        WriteError::SpansShards { boundary }
+    }
+
+    /// The shards and their ranges in order of their keys. A split or a merge shows within a few seconds.
     ///
     /// A remote client asks the nodes for them, page by page, and this thread waits for that. If no node answers by the
     /// client's deadline, or none is connected, the result has only the shards that the client knows.

@@ -34,6 +34,7 @@ mod link;
 mod lookups;
 mod plain;
 mod pool;
+mod recover;
 mod routes;
 mod slab;
 

@@ -10,6 +10,7 @@ use super::ControlMessage;
 use crate::codec::{busy_reason, unknown_reason};
 use bytes::Bytes;
 use floe_raft::Nanos;
+use floe_shard::ownership::MergeRequest;
 use floe_shard::transaction::{Cleanup, LeaderReply, LeaderRequest, Part, STEP_VERSION, SmallBytes, Span};
 use floe_shard::{Answer, BusyReason, CommandHead, Descriptor, NodeId, Refusal, ShardId, UnknownReason};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -159,6 +160,10 @@ impl TransactionRequest {
                 Self::Holder(_, HolderRequest::DropCheckpoints(_, Some(numbers))) => {
                     size_of_val(&numbers[..])
                 }
+                Self::Leader(
+                    _,
+                    LeaderRequest::Merge(MergeRequest::MayAbsorb(bytes, _) | MergeRequest::Absorb(bytes)),
+                ) => bytes.len(),
                 Self::Leader(..) | Self::Holder(..) => 0,
             }
     }

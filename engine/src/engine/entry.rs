@@ -78,14 +78,7 @@ pub(super) fn enter(
         Founding { boundaries, ..config.founding() }
     };
     keyring.iter().try_for_each(|keyring| keyring.check_node(config.node))?;
-    let policy = match config.listed().count() {
-        0 if listener.is_some() => {
-            Policy { split_load: SPLIT_LOAD, ..Policy::new(Balance::Full, config.replication as u32) }
-        }
-        // A node without an address has nowhere to spread to, and its program may rely on one shard.
-        0 => Policy { split_bytes: 0, ..Policy::new(Balance::Full, config.replication as u32) },
-        _ => Policy { balance_after_split: true, ..Policy::new(Balance::Off, founding.replication) },
-    };
+    let policy = first_policy(config, listener.is_some(), &founding);
     let new_store = node_info.store;
     let setup = ClusterStateSetup {
         cluster: config.cluster,
@@ -94,10 +87,26 @@ pub(super) fn enter(
         listed: config.listed().map(|member| (member.node, member.address.clone())).collect(),
         machine: machine.into(),
         can_split: empty.split(ShardId(1), &KeyRange::all()).is_some(),
+        can_merge: empty.can_merge(),
+        has_files: empty.has_files(),
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
-    Ok(Entry { founding, new_store, cluster_state: ClusterState::new(setup, copy), keyring })
+    let (cluster_state, plan) = (ClusterState::new(setup, copy), notes::read(&config.dir, notes::RECOVERY));
+    plan.map_err(Failure::Boot)?.into_iter().for_each(|plan| cluster_state.on_plan_saved(plan.into()));
+    Ok(Entry { founding, new_store, cluster_state, keyring })
+}
+
+/// The settings of a cluster that this node founds.
+fn first_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
+    match config.listed().count() {
+        0 if listens => {
+            Policy { split_load: SPLIT_LOAD, ..Policy::new(Balance::Full, config.replication as u32) }
+        }
+        // A node without an address has nowhere to spread to, and its program may rely on one shard.
+        0 => Policy { split_bytes: 0, ..Policy::new(Balance::Full, config.replication as u32) },
+        _ => Policy { balance_after_split: true, ..Policy::new(Balance::Off, founding.replication) },
+    }
 }
 
 /// Where others reach this node.

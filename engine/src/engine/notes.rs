@@ -5,6 +5,7 @@
 //! ```
 
 use crate::codec::checksum;
+use crate::meta::recovery::Plan;
 use crate::meta::{Registry, unpack};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -15,6 +16,8 @@ pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
 
 /// The node's copy of the registry.
 pub(super) const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
+/// The plan of the last recovery, with the nodes that it has barred.
+pub(super) const RECOVERY: Note<Plan> = Note("recovery.floe", unpack);
 /// The store id with which the node asks to join.
 pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
 

@@ -77,6 +77,8 @@ impl Parts {
             (node.transactions.get_or_init(new).coordinator.clone(), self.checkpoints.clone());
         let runner: ChoreRunner = Arc::new(move |chore| match chore {
             Chore::Recover(recovery) => coordinator.recover(recovery),
+            Chore::Merge(order) => coordinator.merge(order),
+            Chore::Absorb(frozen) => coordinator.absorb(frozen),
             Chore::SaveCheckpoint(backup, number, checkpoint) => files.save(backup, number, checkpoint),
             Chore::RemoveCheckpoint(number) => files.remove(number),
         });

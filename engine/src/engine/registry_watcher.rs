@@ -89,6 +89,13 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
         }
         let goes_on = goes_on(until_dropped, LOOK_EVERY);
         saved.maybe_save(cluster_state, dir);
+        if let Some(plan) = cluster_state.unsaved_plan() {
+            match notes::write(dir, notes::RECOVERY, &crate::meta::pack(&*plan)) {
+                Ok(()) => cluster_state.on_plan_saved(plan),
+                Err(_) if std::mem::replace(&mut saved.has_failed, true) => {}
+                Err(error) => tracing::error!(%error, "can't write {}; it is tried again", notes::RECOVERY.0),
+            }
+        }
         if !goes_on {
             return;
         }

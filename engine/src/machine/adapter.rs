@@ -22,6 +22,7 @@ pub(super) type Make<M> = Arc<dyn Fn(ShardId) -> M + Send + Sync>;
 pub(super) struct Kind<M> {
     pub(super) make: Make<M>,
     pub(super) split: Option<SplitMethods<M>>,
+    pub(super) merge: Option<fn(&mut M, &KeyRange, M)>,
     pub(super) files: Option<Arc<FileStore<M>>>,
 }
 
@@ -165,6 +166,19 @@ impl<M: Machine> StateMachine for Adapter<M> {
         if let Some(split) = &self.kind.split {
             (split.shrink)(&mut self.machine, range);
         }
+    }
+
+    fn can_merge(&self) -> bool {
+        self.kind.merge.is_some()
+    }
+
+    fn merge(&mut self, _: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
+        let lacking =
+            || BadPayload::Malformed("this node's machines lack `with_merges`: upgrade the program".into());
+        let (merge, mut right) = (self.kind.merge.ok_or_else(lacking)?, (self.kind.make)(self.shard));
+        right.restore(snapshot).map_err(|error| BadPayload::Malformed(reason(error)))?;
+        merge(&mut self.machine, range, right);
+        Ok(())
     }
 
     fn rows(&self) -> Option<Rows> {

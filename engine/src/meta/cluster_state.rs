@@ -7,6 +7,7 @@
 //! itself shows that they do.
 
 use super::meta_request::{NodeInfo, ShardReport};
+use super::recovery::NodeRecovery;
 use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
 use super::status::ClusterStatus;
 use crate::boot_record::{BootRecord, Founding, Stage};
@@ -33,6 +34,10 @@ pub struct ClusterStateSetup {
     pub machine: String,
     /// Whether that machine can split.
     pub can_split: bool,
+    /// Whether it can merge.
+    pub can_merge: bool,
+    /// Whether it has files.
+    pub has_files: bool,
     /// The settings of the cluster, if this node becomes its first placement driver.
     pub policy: Policy,
     /// Time between two reports. While something moves it is a tenth of this.
@@ -67,6 +72,8 @@ pub(crate) struct Pins {
     pub newer: BTreeMap<ShardId, Descriptor>,
     /// The nodes that the meta shard's core is connected to.
     pub connected: BTreeSet<NodeId>,
+    /// Since when each other member has been without such a connection.
+    pub absent: BTreeMap<NodeId, Nanos>,
     /// The nodes that run a release without splits.
     pub older: BTreeSet<NodeId>,
     /// The nodes that have connected with a release that has them.
@@ -87,6 +94,8 @@ pub(crate) struct Pins {
     pub is_older_copy: bool,
     /// The nodes whose last connection was with a protocol before version 6.
     pub outdated: BTreeSet<NodeId>,
+    /// The plan of the last recovery, and the survey that the cores are asked for.
+    pub recovery: NodeRecovery,
 }
 
 /// A shard whose voter on this node doesn't exist.
@@ -170,7 +179,7 @@ impl ClusterState {
     pub(crate) fn check_takes_older_nodes(&self) -> Result<(), String> {
         match self.registry().map(|registry| registry.transactions) {
             Some(Transactions::On) => {
-                Err("the cluster has enabled transactions: upgrade the node to a release with protocol 6"
+                Err("the cluster has enabled transactions or merges: upgrade the node to a release with protocol 6"
                     .into())
             }
             _ => Ok(()),
@@ -178,7 +187,7 @@ impl ClusterState {
     }
 
     /// A node that may get a replica, and hasn't told this process that it speaks protocol 6.
-    fn unconfirmed_node(&self) -> Option<NodeId> {
+    pub(crate) fn unconfirmed_node(&self) -> Option<NodeId> {
         let pins = self.pins();
         let records = pins.registry.as_ref().map_or(&[][..], |registry| &registry.nodes);
         let is_out = |node: NodeId| {
@@ -254,6 +263,15 @@ impl ClusterState {
                  `advertise` changes that address"
             )
         })
+    }
+
+    /// Notes the nodes that the meta shard's core is connected to.
+    pub(crate) fn note_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
+        let (members, mut pins) = (self.members(), self.pins());
+        let absent =
+            members.into_keys().filter(|node| node.0 != pins.node_info.node && !connected.contains(node));
+        pins.absent = absent.map(|node| (node, pins.absent.get(&node).copied().unwrap_or(now))).collect();
+        pins.connected = connected;
     }
 
     /// Time until the next report.
@@ -348,12 +366,18 @@ impl ClusterState {
                 members.remove(&NodeId(node_info.node));
             }
         }
+        members.retain(|node, _| !pins.recovery.bars(*node));
         members
     }
 
-    /// What the node's copy of the registry says of a node.
+    /// What the node's copy of the registry says of a node. One that a recovery has barred is gone.
     pub fn record_of(&self, node: NodeId) -> Option<NodeRecord> {
-        self.registry()?.node(node.0).cloned()
+        let record = self.registry()?.node(node.0)?.clone();
+        Some(if self.pins().recovery.bars(node) {
+            NodeRecord { standing: MemberState::Gone, ..record }
+        } else {
+            record
+        })
     }
 
     /// Has this node's copy of the registry accept another directory id under a number, without the meta shard. A newer

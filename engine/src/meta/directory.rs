@@ -9,10 +9,13 @@
 //! "shard:" id u64, big-endian   the descriptor of a shard whose start key is too long for the first form
 //! ```
 
+use super::kept::KeptBoundaries;
 use super::meta_request::ShardReport;
 use super::registry::MoveRecord;
 use bytes::Bytes;
-use floe_shard::{BadDescriptor, Descriptor, KEY_BYTES_MAX, NodeId, ReplicaRole, ShardId, WriteBatch};
+use floe_shard::{
+    BadDescriptor, Descriptor, KEY_BYTES_MAX, KeyRange, NodeId, ReplicaRole, ShardId, WriteBatch,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -22,6 +25,8 @@ const BY_ID: &[u8] = b"shard:";
 /// Descriptors in one write, and the bytes after which it takes no further one.
 const ROWS_MAX: usize = 1024;
 const WRITE_BYTES_MAX: usize = 256 << 10;
+/// Rows that one write deletes.
+const DELETES_MAX: usize = 64;
 /// No shard counts as larger, so that no sum of sizes overflows.
 const BYTES_MAX: u64 = 1 << 42;
 
@@ -33,13 +38,14 @@ pub(super) struct Listing {
     term: u64,
     pub bytes: u64,
     pub percent: u8,
+    pub is_busy: bool,
     /// Where its leader wants it to split.
     pub split_at: Option<Vec<u8>>,
 }
 
 impl Listing {
     fn new(descriptor: Descriptor) -> Self {
-        Self { descriptor, leader: None, term: 0, bytes: 0, percent: 0, split_at: None }
+        Self { descriptor, leader: None, term: 0, bytes: 0, percent: 0, is_busy: false, split_at: None }
     }
 
     pub fn shard(&self) -> u64 {
@@ -143,7 +149,12 @@ pub(super) struct Directory {
     sums: Sums,
     /// All shards but the meta shard, by their first keys.
     starts: BTreeMap<Bytes, u64>,
-    /// Boundaries at which no known shard begins. Shards never merge, so a boundary stays one.
+    /// How many shards end at each key. One that has split may not have said so yet.
+    ends: BTreeMap<Bytes, u32>,
+    /// The keys of the rows of superseded shards.
+    dropped: BTreeSet<Vec<u8>>,
+    pub kept: KeptBoundaries,
+    /// Ends at which no known shard begins.
     gaps: BTreeSet<Bytes>,
     /// Rises with each new descriptor.
     version: u64,
@@ -156,9 +167,12 @@ impl Directory {
     pub fn new(stored: impl Iterator<Item = Descriptor>) -> Self {
         let mut directory = Self { gaps: [Bytes::new()].into(), ..Self::default() };
         for descriptor in stored {
-            let listing = directory.take(descriptor.shard.0).unwrap_or_else(|| Listing::new(descriptor));
-            directory.index(&listing.descriptor);
-            directory.put(listing);
+            if directory.superseder(&descriptor).is_some() {
+                directory.dropped.insert(row_key(&descriptor));
+            } else if directory.get(descriptor.shard.0).is_none() {
+                directory.index(&descriptor);
+                directory.put(Listing::new(descriptor));
+            }
         }
         directory
     }
@@ -172,26 +186,69 @@ impl Directory {
         self.shards.insert(listing.shard(), listing);
     }
 
-    fn index(&mut self, Descriptor { shard, range, .. }: &Descriptor) {
+    fn superseder(&self, descriptor: &Descriptor) -> Option<&Descriptor> {
+        self.owner_of(&descriptor.range.start).map(|it| &it.descriptor).filter(|it| it.supersedes(descriptor))
+    }
+
+    /// Notes the range of a shard that is taken out or new, and drops the shards that it supersedes.
+    fn index(&mut self, descriptor: &Descriptor) {
+        let Descriptor { shard, range, .. } = descriptor;
         self.version += 1;
+        if *shard == ShardId::META {
+            return;
+        }
+        let within = self.starts.range(range.start.clone()..).take_while(|(start, _)| range.contains(start));
+        let over = within
+            .filter_map(|(_, it)| self.shards.get(it))
+            .filter(|it| descriptor.supersedes(&it.descriptor));
+        for over in Vec::from_iter(over.map(|it| it.descriptor.clone())) {
+            self.take(over.shard.0);
+            self.unindex(&over);
+            self.unstored.remove(&over.shard.0);
+            self.dropped.insert(row_key(&over));
+            self.kept.lost.extend(self.kept.has(&over.range.start).then_some(over.range.start));
+        }
+        self.dropped.remove(&row_key(descriptor));
+        self.starts.insert(range.start.clone(), shard.0);
+        *self.ends.entry(range.end.clone()).or_default() += 1;
+        self.update_gaps(range);
+    }
+
+    fn unindex(&mut self, Descriptor { shard, range, .. }: &Descriptor) {
         if *shard != ShardId::META {
-            self.starts.insert(range.start.clone(), shard.0);
-            self.gaps.remove(&range.start);
-            if !self.is_known_end(&range.end) {
-                self.gaps.insert(range.end.clone());
-            }
+            self.starts.remove(&range.start);
+            let others = self.ends.remove(&range.end).map_or(0, |count| count - 1);
+            self.ends.extend((others > 0).then(|| (range.end.clone(), others)));
+            self.update_gaps(range);
         }
     }
 
-    /// Takes in what a node says of a shard. Returns the encoded descriptor if it is newer than the node's.
+    fn update_gaps(&mut self, range: &KeyRange) {
+        for key in [&range.start, &range.end] {
+            let is_gap = (key.is_empty() || self.ends.contains_key(key)) && !self.is_boundary(key);
+            _ = if is_gap { self.gaps.insert(key.clone()) } else { self.gaps.remove(key) };
+        }
+    }
+
+    /// Whether a shard that once was known is superseded. A new placement driver may lack one that isn't.
+    pub fn is_over(&self, shard: u64) -> bool {
+        self.get(shard).is_none() && self.is_measured() && self.is_stored()
+    }
+
+    /// Takes in what a node says of a shard. Returns the encoded descriptor of the shard or of its successor, if that
+    /// is newer than the node's.
     ///
     /// # Errors
     /// The descriptor can't be read.
     pub fn hear(&mut self, node: u64, report: &ShardReport) -> Result<Option<Vec<u8>>, BadDescriptor> {
         let told = Descriptor::decode(&report.descriptor)?;
         let (shard, epoch) = (told.shard.0, told.epoch);
+        if let Some(owner) = self.superseder(&told) {
+            return Ok(Some(owner.encode().to_vec()));
+        }
         let known = self.take(shard);
         let is_news = known.as_ref().is_none_or(|known| known.descriptor.epoch < epoch);
+        known.iter().filter(|_| is_news).for_each(|known| self.unindex(&known.descriptor));
         let mut listing = known.unwrap_or_else(|| Listing::new(told.clone()));
         if is_news {
             self.index(&told);
@@ -200,7 +257,7 @@ impl Directory {
         }
         match report.term {
             Some(term) if term >= listing.term => {
-                (listing.leader, listing.term) = (Some(node), term);
+                (listing.leader, listing.term, listing.is_busy) = (Some(node), term, report.is_busy);
                 (listing.bytes, listing.percent) = (report.bytes.min(BYTES_MAX), report.percent.min(100));
                 listing.split_at = report
                     .split_at
@@ -216,7 +273,7 @@ impl Directory {
     }
 
     /// Hands rows that are out of date to `write`, which says whether they have entered the log.
-    pub fn store(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
+    pub fn store(&mut self, mut write: impl FnMut(&WriteBatch) -> bool) {
         let (mut batch, mut bytes, mut last) = (WriteBatch::new(), 0, 0);
         for &shard in self.unstored.iter().take(ROWS_MAX) {
             let descriptor = &self.shards[&shard].descriptor;
@@ -227,10 +284,14 @@ impl Directory {
                 break;
             }
         }
+        let dropped = Vec::from_iter(self.dropped.iter().take(DELETES_MAX).cloned());
+        dropped.iter().for_each(|key| _ = batch.delete(key.clone()));
         if !batch.is_empty() && write(&batch) {
             self.unstored = self.unstored.split_off(&last);
             self.unstored.remove(&last);
+            dropped.iter().for_each(|key| _ = self.dropped.remove(key));
         }
+        self.kept.store(write);
     }
 
     /// Whether all rows have entered the log.

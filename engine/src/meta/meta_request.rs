@@ -44,6 +44,8 @@ pub struct Report {
     pub(crate) has_meta_replica: bool,
     /// Whether the node's state machine implements `split`.
     pub(crate) can_split: bool,
+    /// Whether it implements `merge`. It lies in what was padding.
+    pub(crate) can_merge: bool,
     /// Shards that it leads and that have changed, and those of which it knows no leader.
     pub(crate) shards: Vec<ShardReport>,
 }
@@ -58,6 +60,8 @@ pub struct ShardReport {
     pub(crate) bytes: u64,
     /// How far the newcomer of a move has been fed.
     pub(crate) percent: u8,
+    /// The shard has too many requests to merge by itself. It lies in what was padding.
+    pub(crate) is_busy: bool,
     /// Where the shard should split, by size or by load.
     pub(crate) split_at: Option<Vec<u8>>,
 }
@@ -91,6 +95,8 @@ pub enum MetaRequest {
     /// [`MetaRequest::Split`], but new boundaries are noted only if the registry still has this version. `None` only
     /// asks for the version.
     SplitAt(Option<u64>, Vec<Vec<u8>>),
+    /// The boundary at this key is to go, if this shard still begins there. The reply comes when it is gone.
+    Merge(Option<u64>, Vec<u8>),
 }
 
 /// A change of the registry.
@@ -163,6 +169,8 @@ pub enum Reply {
     Version(u64),
     /// To [`MetaRequest::Stuck`].
     Stuck(Vec<StuckOrder>),
+    /// To [`MetaRequest::Merge`]: nothing was changed, since this shard begins at the key.
+    Shard(u64),
 }
 
 pub(crate) fn pack(

@@ -5,6 +5,7 @@
 //! change counts as done only once it is in the committed registry.
 
 use super::directory::{Directory, Listing};
+use super::merges::{MergeOrder, Merges, Setting};
 use super::meta_request::{Change, MetaRequest, NodeInfo, Reply, Report};
 use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
 use super::registry::Transactions;
@@ -15,6 +16,7 @@ use super::sweep::Sweep;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::{Descriptor, NodeId, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Intervals without a report after which a node is silent.
 const SILENT_AFTER: Nanos = 3;
@@ -33,6 +35,7 @@ struct Notes {
     room: u64,
     replicas: u64,
     lacks_meta_since: Option<Nanos>,
+    lacks_merge: bool,
     /// Until then the node's moves so far use up its rate.
     sends_until: Nanos,
     receives_until: Nanos,
@@ -53,6 +56,11 @@ pub(crate) struct PlacementDriver {
     charged: BTreeSet<(u64, u64, Option<u64>)>,
     stalls: Stalls,
     sweep: Sweep,
+    merges: Merges,
+    /// Whether the shards' machine has files.
+    pub(crate) has_files: bool,
+    /// A node that isn't known to run a release with merges.
+    pub(crate) unconfirmed: Option<NodeId>,
     /// The nodes that are known to run a release which can't cancel a split.
     pub(crate) outdated: BTreeSet<NodeId>,
     /// Why the nodes can't take transactions, if they can't.
@@ -86,6 +94,9 @@ impl PlacementDriver {
             charged,
             stalls: Stalls::default(),
             sweep: Sweep::default(),
+            merges: Merges::default(),
+            has_files: true,
+            unconfirmed: None,
             outdated: BTreeSet::new(),
             transactions_obstacle: None,
             write_error: None,
@@ -101,6 +112,7 @@ impl PlacementDriver {
         meta_request: &MetaRequest,
         draft: &mut Registry,
     ) -> Result<Reply, String> {
+        draft.keep_cuts(&mut self.directory);
         Ok(match meta_request {
             MetaRequest::Report(report) => self.hear(now, report, draft)?,
             MetaRequest::Change(Change::Cancel(_)) => {
@@ -124,10 +136,16 @@ impl PlacementDriver {
             MetaRequest::Split(keys) => {
                 self.plan_splits(now, draft);
                 let reply = draft.cut(keys, &self.directory)?;
+                keys.iter().for_each(|key| self.directory.kept.set(key, true));
                 self.plan_splits(now, draft);
                 reply
             }
             MetaRequest::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
+            MetaRequest::Merge(seen, key) => {
+                self.with_merges(now, draft, |merges, draft, directory, setting| {
+                    merges.by_hand(*seen, key, draft, directory, setting)
+                })?
+            }
             MetaRequest::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
             MetaRequest::Swap(..) | MetaRequest::Ranges(_) => {
                 return Err("nodes ask that among themselves".into());
@@ -147,8 +165,43 @@ impl PlacementDriver {
     }
 
     /// Hands rows of the directory to `write`, which says why they haven't entered the log.
-    pub fn store_directory(&mut self, write: impl FnOnce(&WriteBatch) -> Result<(), String>) {
+    pub fn store_directory(&mut self, mut write: impl FnMut(&WriteBatch) -> Result<(), String>) {
         self.directory.store(|rows| write(rows).map_err(|why| self.write_error = Some(why)).is_ok());
+    }
+
+    /// Takes in the key of a stored row of a kept boundary.
+    pub fn load_kept(&mut self, row_key: &[u8]) {
+        self.directory.kept.load(row_key);
+    }
+
+    /// The merges that are to begin.
+    pub fn take_merges(&mut self) -> Vec<Arc<MergeOrder>> {
+        std::mem::take(&mut self.merges.new)
+    }
+
+    fn with_merges<T>(
+        &mut self,
+        now: Nanos,
+        draft: &mut Registry,
+        call: impl FnOnce(&mut Merges, &mut Registry, &mut Directory, &Setting) -> T,
+    ) -> T {
+        let heard = BTreeSet::from_iter(self.notes.keys().copied().filter(|&node| self.is_heard(now, node)));
+        let obstacle = match self.unconfirmed.filter(|_| draft.transactions != Transactions::On) {
+            Some(NodeId(node)) => {
+                Some(format!("merges need node {node} to run this release and to be up, or to be drained"))
+            }
+            None => heard
+                .iter()
+                .find(|&&node| self.notes(node).lacks_merge)
+                .map(|node| format!("the state machine of node {node} lacks `merge`")),
+        };
+        let is_led = &|shard: &Listing| shard.leader.is_some_and(|node| heard.contains(&node));
+        call(
+            &mut self.merges,
+            draft,
+            &mut self.directory,
+            &Setting { now, obstacle: obstacle.as_ref(), has_files: self.has_files, is_led },
+        )
     }
 
     /// How many listings were looked at.
@@ -212,7 +265,8 @@ impl PlacementDriver {
     /// The cluster's status, and the moves that may begin now.
     fn survey(&mut self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
         let mut sweep = std::mem::take(&mut self.sweep);
-        let surveyed = self.planner(now, registry).survey(self.me, &mut sweep);
+        let mut surveyed = self.planner(now, registry).survey(self.me, &mut sweep);
+        surveyed.0.is_settled &= self.merges.is_idle();
         self.sweep = sweep;
         surveyed
     }
@@ -247,9 +301,10 @@ impl PlacementDriver {
         let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
         let notes = self.notes.entry(node).or_default();
         (notes.heard_at, notes.room, notes.replicas) = (Some(now), report.room, report.replicas);
+        notes.lacks_merge = !report.can_merge;
         notes.lacks_meta_since =
             notes.lacks_meta_since.or(Some(now)).filter(|_| votes && !report.has_meta_replica);
-        let pause = self.interval_ns / if draft.is_busy() { 20 } else { 2 };
+        let pause = self.interval_ns / if draft.is_busy() || !self.merges.is_idle() { 20 } else { 2 };
         let status = match &self.surveyed {
             Some((at, status)) if now < at + pause => status.clone(),
             _ => self.look_after(now, draft),
@@ -268,6 +323,7 @@ impl PlacementDriver {
         self.charge_moves(now, draft);
         self.end_moves(now, draft);
         self.plan_splits(now, draft);
+        self.with_merges(now, draft, Merges::plan);
         // The next placement driver must find the rows that show a node to be empty.
         let knows_hosts = self.directory.is_complete() && self.directory.is_stored();
         for record in draft.nodes.iter_mut().filter(|_| knows_hosts) {
@@ -316,7 +372,9 @@ impl PlacementDriver {
             if let Some(descriptor) = stored {
                 record.maybe_follow_learner(descriptor);
             }
-            if stored.is_some_and(|descriptor| record.order().is_over(descriptor)) {
+            if stored.is_some_and(|descriptor| record.order().is_over(descriptor))
+                || self.directory.is_over(record.shard)
+            {
                 // A node that comes back from the dead is to get its part again.
                 let left = if record.is_given_up { record.to } else { record.from };
                 let left = left.filter(|&node| self.is_heard(now, node));
@@ -378,6 +436,7 @@ impl PlacementDriver {
         if reply == Reply::NotYet && !accept(seen, changed, draft) {
             return Ok(Reply::Version(draft.version));
         }
+        keys.iter().for_each(|key| self.directory.kept.set(key, true));
         self.plan_splits(now, draft);
         Ok(reply)
     }
@@ -392,7 +451,9 @@ impl PlacementDriver {
                 let balance_after_split = policy.balance_after_split && policy.balance == Balance::Off;
                 policy.validate().map(|()| draft.policy = Policy { balance_after_split, ..policy.clone() })
             }
-            Change::Pin(ref pin) => draft.pin(pin, &self.directory),
+            Change::Pin(ref pin) => draft
+                .pin(pin, &self.directory)
+                .map(|()| [&pin.start, &pin.end].iter().for_each(|key| self.directory.kept.set(key, true))),
             Change::Unpin(ref start) => {
                 draft.pins.retain(|pin| pin.start != *start);
                 Ok(())
@@ -462,7 +523,10 @@ impl PlacementDriver {
                 "the cluster's state machine is \"{theirs}\", and this node's is \"{machine}\""
             ));
         }
-        let node = draft.nodes.last().and_then(|last| last.node_info.node.checked_add(1));
+        let node = draft
+            .nodes
+            .last()
+            .and_then(|last| last.node_info.node.checked_add(1 + u64::from(draft.numbers_to_skip)));
         let node = node.filter(|_| draft.nodes.len() < NODES_MAX).ok_or("the cluster has no number left")?;
         if ![0, node].contains(&node_info.node) {
             return Err(format!(
@@ -475,6 +539,7 @@ impl PlacementDriver {
             node_info: NodeInfo { node, ..checked(node_info)? },
             standing: MemberState::Active,
         });
+        draft.numbers_to_skip = 0;
         // Its report follows; until then its machine counts as one like the others.
         draft.can_split.insert(node, true);
         // The newcomer is silent, and not dead, until it reports.

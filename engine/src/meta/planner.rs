@@ -104,7 +104,7 @@ impl<'a> Planner<'a> {
         health: impl Fn(u64) -> Health,
         is_stuck: impl Fn(u64) -> bool,
     ) -> Self {
-        let fixed_load = SMALL_BYTES + directory.bytes() / registry.next_shard.max(1) / 4;
+        let fixed_load = SMALL_BYTES + directory.bytes() / directory.count().max(1) / 4;
         let host = |record: &'a NodeRecord| {
             let (node, holding) = (record.node_info.node, directory.holding(record.node_info.node));
             let load = holding.bytes + holding.replicas() * fixed_load;

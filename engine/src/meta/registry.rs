@@ -48,6 +48,11 @@ pub struct Policy {
     /// Concurrent moves that a node sends, and that it receives: 1 to 64 each. Eight shards below 1 MiB count as one.
     /// Default 2.
     pub moves_per_node: u32,
+    /// Two neighbours merge when they have been far below the limits of size and load for so many seconds. The first
+    /// boundaries stay, and so do those of [`Client::split`](crate::Client::split) and of pins. 0 = never. Default
+    /// 3,600; 0 in a cluster that an earlier release has founded.
+    // It lies in what was padding, so older releases ignore it, and write 0.
+    pub merge_after_seconds: u32,
     /// Bytes per second that a node sends for moves, and that it receives, as a mean over several moves. At least 1
     /// MiB; default 64 MiB.
     pub move_bytes_per_second: u64,
@@ -73,6 +78,7 @@ impl Policy {
             replication,
             dead_after,
             moves_per_node: 2,
+            merge_after_seconds: 3600,
             move_bytes_per_second: 64 << 20,
             split_bytes: 512 << 20,
             split_load: 0,
@@ -82,7 +88,7 @@ impl Policy {
 
     /// Programs of an earlier release may rely on keys that stay in one shard.
     pub(super) fn taken_over(self) -> Self {
-        Self { split_bytes: 0, split_load: 0, balance_after_split: false, ..self }
+        Self { split_bytes: 0, merge_after_seconds: 0, split_load: 0, balance_after_split: false, ..self }
     }
 
     pub(super) fn validate(&self) -> Result<(), String> {
@@ -198,14 +204,19 @@ const NOT_ENABLED: &str = "transactions are off: upgrade all nodes, then run `fl
 /// A registry with transactions is stored behind this, so that no earlier release runs its cluster.
 const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
 const _: () = assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` moves no field");
+const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` moves no field");
 
 /// A cluster's nodes, settings, moves and splits.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     /// Rises with each change.
     pub version: u64,
-    /// It lies in what was padding in `floemet2`. So older nodes ignore it, and write `Off`.
+    /// This and the next two lie in what was padding in `floemet2`. So older nodes ignore them, and write zeros.
     pub(crate) transactions: Transactions,
+    /// Shards may have merged, or were recovered. So a range may be wider than a map says, or have another shard.
+    pub(crate) has_merges: bool,
+    /// Node numbers that a lost majority may have given. The next node that joins skips them.
+    pub(super) numbers_to_skip: u32,
     /// The directory id of the first placement driver. It tells apart clusters that have the same number.
     pub(crate) origin: u128,
     pub(crate) cluster: u128,
@@ -239,6 +250,8 @@ impl Registry {
         Self {
             version: 0,
             transactions: Transactions::Off,
+            has_merges: false,
+            numbers_to_skip: 0,
             origin: 0,
             cluster: 0,
             founding,
@@ -285,6 +298,13 @@ impl Registry {
             (_, None) => self.transactions = Transactions::On,
         }
         Ok(())
+    }
+
+    /// Whether the registry allows merges. If not, this draft of it does. That ends an upgrade, as transactions do.
+    pub(super) fn allow_merges(&mut self, obstacle: Option<&String>) -> Result<bool, String> {
+        obstacle.cloned().map_or(Ok(()), Err)?;
+        self.transactions = Transactions::On;
+        Ok(std::mem::replace(&mut self.has_merges, true))
     }
 
     /// The node with this number.

@@ -52,6 +52,16 @@ impl Registry {
             .filter(|pin| pin.covers(range))
     }
 
+    /// Notes the cuts of a committed registry as kept, and asks again for kept boundaries that a merge has removed.
+    pub(super) fn keep_cuts(&mut self, directory: &mut Directory) {
+        self.cuts.iter().for_each(|key| directory.kept.set(key, true));
+        let mut lost = std::mem::take(&mut directory.kept.lost);
+        lost.retain(|key| {
+            !directory.is_boundary(key) && self.pin_against(key).is_none() && self.cuts.insert(key.to_vec())
+        });
+        directory.kept.lost = lost;
+    }
+
     fn pin_against(&self, key: &[u8]) -> Option<&RangePin> {
         self.pins.iter().find(|pin| !pin.may_split && pin.contains(key) && pin.start != key)
     }
@@ -224,11 +234,13 @@ impl SplitRecord {
     /// Whether the parent has left the order's range epoch, and the next placement driver finds what has come of that.
     fn is_over(&self, directory: &Directory) -> bool {
         let parent = directory.stored(self.shard).map(|parent| &parent.descriptor);
-        let Some(parent) = parent.filter(|it| it.epoch.range > self.range_epoch) else { return false };
+        let Some(parent) = parent.filter(|it| it.epoch.range > self.range_epoch) else {
+            return directory.is_over(self.shard);
+        };
         match directory.get(self.child) {
             Some(child) => child.leader.is_some() && directory.stored(self.child).is_some(),
             // After a split the parent would end where the child begins.
-            None => self.is_cancelled() && directory.is_known_end(&parent.range.end),
+            None => directory.is_known_end(&parent.range.end),
         }
     }
 }

@@ -38,6 +38,10 @@ impl Sweep {
     pub fn begin(&mut self, directory: &Directory, circumstances: Circumstances) -> BTreeSet<u64> {
         let before = directory.ids_from(0).take_while(|&shard| shard < self.next);
         let slice = Vec::from_iter(directory.ids_from(self.next).chain(before).take(SLICE));
+        if slice.contains(&0) {
+            // Once per round: some may be superseded.
+            self.short.retain(|&shard| directory.ids_from(shard).next() == Some(shard));
+        }
         self.next = slice.last().map_or(0, |last| last.saturating_add(1));
         if self.circumstances.as_ref() != Some(&circumstances) {
             (self.circumstances, self.unseen) = (Some(circumstances), directory.count());

@@ -45,6 +45,8 @@ fn setup(shards: u32) -> ClusterStateSetup {
         listed,
         machine,
         can_split: true,
+        can_merge: true,
+        has_files: true,
         policy,
         interval_ns: SECOND,
     }
@@ -106,6 +108,7 @@ impl Play {
         let shards =
             self.shards.iter().filter(|shard| leader(shard) == Some(node_info.node)).filter(is_news).map(
                 |shard| ShardReport {
+                    is_busy: false,
                     descriptor: shard.encode().to_vec(),
                     term: Some(self.now).filter(|_| !self.unled.contains(&shard.shard.0)),
                     bytes: if shard.shard == ShardId::META { 0 } else { (self.bytes)(shard.shard.0) },
@@ -122,6 +125,7 @@ impl Play {
             replicas: 0,
             has_meta_replica: true,
             can_split: true,
+            can_merge: true,
             shards,
         };
         self.placement_driver.answer(self.now, &MetaRequest::Report(report), &mut self.registry)
@@ -329,6 +333,7 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
         newer: vec![vec![1]],
     };
     let shard = ShardReport {
+        is_busy: false,
         descriptor: play.shards[1].encode().to_vec(),
         term: Some(1),
         bytes: 2,
@@ -343,6 +348,7 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
         replicas: 6,
         has_meta_replica: true,
         can_split: true,
+        can_merge: true,
         shards: vec![shard],
     };
     let questions = [

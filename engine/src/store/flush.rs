@@ -38,6 +38,7 @@ pub(super) struct TreeFlush {
 impl TreeFlush {
     fn ingest(&self) -> Result<(), String> {
         let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
+        tree.widen_to(&self.head.descriptor)?;
         let tables = tree.tables();
         let memtable = Sealed::merged(&self.sealed);
         let (descriptor, meta) =

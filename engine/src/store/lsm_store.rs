@@ -516,6 +516,36 @@ impl StateMachine for LsmStore {
         self.range = range.clone();
     }
 
+    fn can_merge(&self) -> bool {
+        true
+    }
+
+    fn merge(&mut self, at: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
+        // What is known of deleted rows may reach into the range.
+        self.deletions = Deletions::default();
+        self.deletions.begin(at.index);
+        let (active, mut rows) = (self.active.get_mut(), snapshot_format::RowReader::default());
+        if !floe_raft::Bug::OldRowsNotDeleted.is_planted() {
+            active.delete_range(
+                StoredKey::new(&range.start),
+                (!range.end.is_empty()).then(|| StoredKey::new(&range.end)),
+            );
+        }
+        let set = |key: &[u8], version, value: &[u8]| {
+            active.set(key, version, Some(value));
+            Ok(())
+        };
+        rows.add(snapshot)
+            .and_then(|()| rows.read(set))
+            .and_then(|()| rows.finish())
+            .map_err(BadPayload::Malformed)?;
+        (self.range.end, self.hash) =
+            (range.end.clone(), chain(self.hash, at, snapshot, CommandResult::Written));
+        self.end_command();
+        self.charge.follow(self.active.get_mut().bytes());
+        Ok(())
+    }
+
     fn rows(&self) -> Option<Rows> {
         let view = self.current_view();
         Some(Box::new(move |see| view.sample(see)))

@@ -20,6 +20,7 @@ mod status;
 mod writes;
 
 pub(crate) use self::permit::Permit;
+use self::requests::Follows;
 use crate::access::NodeAccess;
 use crate::access::client_poller::PollerHandle;
 use crate::access::mailbox::Control;
@@ -100,7 +101,7 @@ struct Visit {
     gateway: Arc<Gateway>,
     session: Arc<Session>,
     is_spare: bool,
-    knows_splits: bool,
+    follows: Follows,
     /// `None` = the client has come without TLS, and may do anything.
     permit: Option<Permit>,
 }
@@ -223,7 +224,7 @@ impl Gateway {
             gateway: Arc::clone(self),
             session: Arc::clone(&session),
             is_spare,
-            knows_splits: hello.knows_splits(),
+            follows: Follows::of(hello),
             permit,
         };
         poller_handle.enter(session, Box::new(move |frame, began| visit.on_frame(frame, began))).map_err(io)

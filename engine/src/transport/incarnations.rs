@@ -241,7 +241,7 @@ pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Object
     match () {
         () if record.standing == MemberState::Gone => Err((
             RefusalCode::UnknownNode,
-            format!("{node} was drained. To join anew it needs an empty directory"),
+            format!("{node} was drained, or given up as lost. To join anew it needs an empty directory"),
         )),
         () if record.has_other_store(store_uuid) => Err(other_store(node)),
         () if record.has_later_start(store_uuid, boot_epoch) => Err(older_copy(RefusalCode::OlderCopy, node)),

@@ -10,6 +10,7 @@ use crate::worker::core::Core;
 use crate::worker::requests::{Origin, Task};
 use floe_raft::Nanos;
 
+use floe_shard::ownership::Service;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,13 +29,13 @@ pub(crate) struct Agent {
     looked: Option<(Nanos, u64)>,
     /// The shards that the look under way hasn't come to.
     unseen: Vec<ShardId>,
-    /// Shards whose replicas knew no leader at that look. They are reported again and again.
+    /// Shards whose replicas knew no leader at that look, or didn't serve. They may be superseded.
     unled: Vec<ShardId>,
     /// When to look next whether missed voters may still come from replicas here.
     look_at_missed_at: Nanos,
-    /// Epoch, term, size, progress and wish to split of each shard that is led here, as the placement driver of
+    /// Epoch, term, size, progress, wish to split and load of each shard that is led here, as the placement driver of
     /// `placement_term` is told them.
-    told: BTreeMap<ShardId, (Epoch, u64, u64, u8, bool)>,
+    told: BTreeMap<ShardId, (Epoch, u64, u64, u8, [bool; 2])>,
     placement_term: u64,
     report_at: Nanos,
     /// The shards in the report that is under way.
@@ -51,6 +52,8 @@ pub(crate) struct Agent {
     pub(crate) ranges_heard: BTreeMap<NodeId, u64>,
     /// All nodes are known to apply commands of version 2.
     pub(crate) all_are_current: bool,
+    /// The registry says that shards may have merged.
+    pub(crate) has_merges: bool,
 }
 
 impl Core {
@@ -63,6 +66,7 @@ impl Core {
         self.multi.allow_expiry(
             self.config.cluster_state.as_ref().is_none_or(|cluster_state| cluster_state.all_know_expiry()),
         );
+        self.config.cluster_state.clone().into_iter().for_each(|it| self.maybe_survey(now, &it, effects));
         let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
         let Some(cluster_state) = self.config.cluster_state.clone().filter(|_| takes_part) else { return };
         self.take_reply(now, &cluster_state);
@@ -78,7 +82,7 @@ impl Core {
         }
     }
 
-    fn owns(&self, shard: ShardId) -> bool {
+    pub(crate) fn owns(&self, shard: ShardId) -> bool {
         shard.core(self.config.cores) == self.config.me.core
     }
 
@@ -93,6 +97,7 @@ impl Core {
         match registry {
             Some(registry) => {
                 self.multi.note_meta_alive();
+                self.agent.has_merges = registry.has_merges;
                 let moving = registry.moves().map(|order| order.shard).collect();
                 let before = std::mem::replace(&mut self.agent.moving, moving);
                 before.difference(&self.agent.moving).for_each(|&shard| self.multi.withdraw_move(shard));
@@ -128,8 +133,12 @@ impl Core {
         }
         agent.looked.get_or_insert((now, 0));
         let shards = agent.unseen.split_off(agent.unseen.len().saturating_sub(LOOKS_MAX));
+        shards.iter().for_each(|&shard| self.maybe_give_way(shard));
         self.look_for_splits(now, cluster_state, &shards);
         let (news, replicas) = (self.news_of(&shards), self.multi.replica_count() as u64);
+        if !self.agent.unled.is_empty() {
+            self.config.cells.routing_table.doubt();
+        }
         if now >= self.agent.look_at_missed_at {
             self.agent.look_at_missed_at = now + pause_for(replicas) / 2;
             self.look_at_missed(now, cluster_state);
@@ -161,14 +170,17 @@ impl Core {
                 agent.told.remove(&shard);
                 continue;
             };
-            agent.unled.extend((!glance.knows_leader).then_some(shard));
-            let (bytes, percent) = (glance.bytes, glance.percent);
+            agent.unled.extend(
+                (!glance.knows_leader || self.multi.service(shard) != Some(Service::Serving))
+                    .then_some(shard),
+            );
+            let (bytes, percent, is_busy) = (glance.bytes, glance.percent, self.multi.is_busy(shard));
             // A split needs room before it frees any.
             let split_at =
                 glance.split_at.filter(|_| self.config.disk.fill() == Fill::Roomy).map(<[u8]>::to_vec);
             let is_news = match glance
                 .leads_in
-                .map(|term| (glance.descriptor.epoch, term, bytes, percent, split_at.is_some()))
+                .map(|term| (glance.descriptor.epoch, term, bytes, percent, [split_at.is_some(), is_busy]))
             {
                 Some(state) => agent.told.insert(shard, state) != Some(state),
                 None => agent.told.remove(&shard).is_some() || !glance.knows_leader,
@@ -177,7 +189,7 @@ impl Core {
                 let descriptor = glance.descriptor.encode().to_vec();
                 news.push((
                     shard,
-                    ShardReport { descriptor, term: glance.leads_in, bytes, percent, split_at },
+                    ShardReport { descriptor, term: glance.leads_in, bytes, percent, is_busy, split_at },
                 ));
             }
         }
@@ -193,8 +205,9 @@ impl Core {
         {
             return;
         }
+        cluster_state.note_connected(now, self.connections.nodes().collect());
         let (interval, mut pins) = (cluster_state.setup.interval_ns, cluster_state.pins());
-        pins.connected = self.connections.nodes().collect();
+
         // A node with a core that has ended or hangs is to count as silent.
         if pins.cores.values().filter(|(at, _)| now < at + 3 * interval).count()
             < usize::from(self.config.cores)
@@ -209,6 +222,7 @@ impl Core {
             room: self.config.disk.room_for_moves(),
             replicas: pins.cores.values().map(|(_, replicas)| replicas).sum(),
             can_split: cluster_state.setup.can_split,
+            can_merge: cluster_state.setup.can_merge,
             has_meta_replica: self.multi.raft(ShardId::META).is_some(),
             shards: shards.iter().map(|(_, shard)| shard.clone()).collect(),
         };
@@ -245,6 +259,7 @@ impl Core {
                 missed.listed = listed.and_then(|it| Some(it.replica_on(self.config.me.node)?.replica));
             }
         }
+        self.config.cells.routing_table.learn(newer.values());
         pins.newer.extend(newer);
         drop(pins);
         registry.into_iter().for_each(|registry| cluster_state.offer(registry));
@@ -273,7 +288,8 @@ mod tests {
     #[test]
     fn a_report_of_shards_with_the_longest_keys_fits_into_a_frame() {
         let descriptor = vec![0; 2 * KEY_BYTES_MAX];
-        let report = ShardReport { descriptor, term: Some(1), bytes: 0, percent: 0, split_at: None };
+        let report =
+            ShardReport { descriptor, term: Some(1), bytes: 0, is_busy: false, percent: 0, split_at: None };
         let mut untold = (1..=1024).map(|shard| (ShardId(shard), report.clone())).collect();
         let news = take_news(&mut untold);
         assert!((1..crate::codec::FRAME_BYTES_MAX).contains(&(news.len() * report.descriptor.len())));

@@ -153,6 +153,10 @@ impl Connections {
         home.and_then(|peer| self.up.get(&peer)).is_some_and(|connection| connection.is_heard)
     }
 
+    pub(crate) fn peers(&self) -> impl Iterator<Item = CoreAddr> {
+        self.up.keys().copied()
+    }
+
     /// The nodes that a connection leads to, ascending.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         let mut last = None;

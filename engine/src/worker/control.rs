@@ -35,6 +35,8 @@ impl Core {
                     | ControlRequest::Tls
                     | ControlRequest::Driver
                     | ControlRequest::LockedKeys
+                    | ControlRequest::Absent
+                    | ControlRequest::Recover(_)
                     | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
                 };
                 self.outbox.send_control(from, ControlMessage::Reply(id, reply));
@@ -52,6 +54,8 @@ impl Core {
                     | ControlReply::Tls(_)
                     | ControlReply::Driver(_)
                     | ControlReply::LockedKeys(_)
+                    | ControlReply::Absent(_)
+                    | ControlReply::Recover(_)
                     | ControlReply::Tune(_),
                 ) => {}
             },

@@ -5,6 +5,7 @@ use crate::control::transaction::refuse_step;
 use crate::control::{ControlMessage, legacy};
 use crate::meta::PlacementDriver;
 use crate::metrics::{add, set};
+use crate::seam::Chore;
 use crate::seam::disk::{DiskResult, OpId, OpOwner};
 use crate::seam::{CoreMessage, DisconnectReason, Effects, Event, Failure, Input, OutFrame};
 use crate::wal::{FrameSeq, Record, Wal};
@@ -124,6 +125,7 @@ impl Core {
                 self.multi.on_arriving(now, from);
             }
             Input::Disk { op, result } => self.on_disk(now, op, result, effects)?,
+            Input::PeerUp { peer, .. } if self.maybe_bar(peer, effects) => {}
             Input::PeerUp { peer, cores, version } => self.peer_up(now, peer, cores, version),
             Input::PeerDown { peer } => self.peer_down(now, peer, effects),
             Input::FrameDropped { peer } => self.frame_dropped(peer),
@@ -317,6 +319,7 @@ impl Core {
         }
         self.pass_answers_on(now, &mut output.answers, effects);
         self.pass_transactions_on(now, effects);
+        effects.chores.extend(self.multi.take_frozen().into_iter().map(Chore::Absorb));
         self.note_leaders(&output.leaders, effects);
         self.unpark_split(now, &output.leaders, effects);
         output.leaders.clear();

@@ -10,14 +10,16 @@
 use crate::control::ControlError;
 use crate::key_text::escape;
 use crate::meta::{Change, DIRECTORY_END, DIRECTORY_START, MetaRequest, PlacementDriver, Registry, Reply};
+use crate::meta::{ClusterState, KEPT_PREFIX};
+use crate::seam::Chore;
 use crate::seam::Effects;
 
 use crate::worker::core::Core;
 use crate::worker::requests::{NOBODY, Task};
-use bytes::Bytes;
+
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, RequestId, Row};
-use floe_shard::{Descriptor, MultiRaft, ShardId, StateView, WriteBatch};
+use floe_shard::{Descriptor, KeyRange, MultiRaft, ShardId, StateView, WriteBatch};
 
 const REGISTRY_KEY: &[u8] = b"registry";
 /// The meta shard never splits.
@@ -50,6 +52,9 @@ impl Core {
             Some(reply) => self.finish_meta(id, reply.map_err(ControlError::Refused), effects),
             None => self.park(id),
         }
+        effects
+            .chores
+            .extend(self.placement_driver.iter_mut().flat_map(|it| it.take_merges()).map(Chore::Merge));
     }
 
     /// `None` = ask again in a moment.
@@ -57,43 +62,38 @@ impl Core {
         let (cluster_state, multi) = (self.config.cluster_state.as_ref()?, &mut self.multi);
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
-        let stored = match state.view.get(REGISTRY_KEY) {
-            Ok(stored) => stored,
-            Err(why) => return Some(Err(format!("the meta shard's registry can't be read: {why}"))),
-        };
         // While another write is under way, a draft's condition would probably fail.
         let may_write = status.applied == status.last;
-        let Some(stored) = stored else {
-            if may_write {
-                write_registry(
-                    now,
-                    multi,
-                    cluster_state.first_registry(),
-                    WriteBatch::new().if_absent(REGISTRY_KEY),
-                )
-                .unwrap_or_else(|why| tracing::warn!("the meta shard's first registry isn't written: {why}"));
-            }
-            return None;
-        };
-        let Some(registry) = Registry::decode(&stored.value) else {
-            return Some(Err("a later release wrote the registry: upgrade the meta shard's leader".into()));
-        };
+        let (registry, version) =
+            match committed_registry(now, &state, cluster_state, may_write.then_some(&mut *multi)) {
+                Ok(found) => found?,
+                Err(why) => return Some(Err(why)),
+            };
         cluster_state.offer(registry.clone());
         self.placement_driver.take_if(|placement_driver| placement_driver.term != status.term);
         let (me, interval_ns) = (self.config.me.node.0, cluster_state.setup.interval_ns);
         if self.placement_driver.is_none() {
-            let stored = match directory(&state) {
+            let kept = rows(&state, KeyRange::prefix(KEPT_PREFIX.into()));
+            let (stored, kept) = match directory(&state).and_then(|stored| Ok((stored, kept?))) {
                 Ok(stored) => stored,
                 Err(why) => return Some(Err(format!("the meta shard's directory can't be read: {why}"))),
             };
             // Nobody else knows the ranges of shards whose nodes are all down.
             self.config.cells.routing_table.learn(&stored);
-            self.placement_driver =
-                Some(PlacementDriver::new(now, me, status.term, interval_ns, stored.into_iter()));
+            let new = self.placement_driver.insert(PlacementDriver::new(
+                now,
+                me,
+                status.term,
+                interval_ns,
+                stored.into_iter(),
+            ));
+            kept.iter().for_each(|row| new.load_kept(&row.key));
+            new.has_files = cluster_state.setup.has_files;
         }
         let placement_driver = self.placement_driver.as_mut()?;
         placement_driver.outdated.clone_from(&cluster_state.pins().outdated);
         placement_driver.transactions_obstacle = cluster_state.check_all_know_transactions().err();
+        placement_driver.unconfirmed = cluster_state.unconfirmed_node();
         let needs_reports = matches!(
             meta_request,
             MetaRequest::Status
@@ -101,6 +101,7 @@ impl Core {
                 | MetaRequest::Plan
                 | MetaRequest::Split(_)
                 | MetaRequest::SplitAt(..)
+                | MetaRequest::Merge(..)
                 | MetaRequest::Change(Change::Move { .. } | Change::Pin(_))
                 | MetaRequest::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
         );
@@ -111,7 +112,7 @@ impl Core {
         let reply = placement_driver.answer(now, meta_request, &mut draft);
         let has_changed = reply.is_ok() && draft != registry;
         if has_changed && may_write {
-            write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, stored.version))
+            write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, version))
                 .unwrap_or_else(|why| placement_driver.on_write_error(why));
         }
         if may_write {
@@ -123,11 +124,49 @@ impl Core {
     }
 }
 
-/// The rows of the directory. A row that holds no descriptor is left out: its shard's leader reports it again.
-fn directory(state: &StateView) -> Result<Vec<Descriptor>, String> {
-    let (start, end) = (Bytes::from_static(DIRECTORY_START), Bytes::from_static(DIRECTORY_END));
+/// The registry and the version of its row. `None` = it is yet to be written, or to be amended for a recovery. That is
+/// proposed if there is a `writer`.
+fn committed_registry(
+    now: Nanos,
+    state: &StateView,
+    cluster_state: &ClusterState,
+    writer: Option<&mut MultiRaft>,
+) -> Result<Option<(Registry, u64)>, String> {
+    let stored = state
+        .view
+        .get(REGISTRY_KEY)
+        .map_err(|why| format!("the meta shard's registry can't be read: {why}"))?;
+    let (plan, mut condition) = (cluster_state.pins().recovery.stored.clone(), WriteBatch::new());
+    let due = match stored {
+        None => {
+            condition.if_absent(REGISTRY_KEY);
+            plan.and_then(|plan| plan.first_registry()).unwrap_or_else(|| cluster_state.first_registry())
+        }
+        Some(row) => {
+            let registry = Registry::decode(&row.value)
+                .ok_or("a later release wrote the registry: upgrade the meta shard's leader")?;
+            let Some(amended) = plan.and_then(|plan| plan.amended(&registry)) else {
+                return Ok(Some((registry, row.version)));
+            };
+            condition.if_version(REGISTRY_KEY, row.version);
+            amended
+        }
+    };
+    if let Some(Err(why)) = writer.map(|multi| write_registry(now, multi, due, &mut condition)) {
+        tracing::warn!("the meta shard's registry isn't written: {why}");
+    }
+    Ok(None)
+}
+
+fn rows(state: &StateView, KeyRange { start, end }: KeyRange) -> Result<Vec<Row>, String> {
     let query = Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view: None };
     let Answer::Rows { rows, .. } = state.read(&query)? else { return Err("a scan brought no rows".into()) };
+    Ok(rows)
+}
+
+/// The rows of the directory. A row that holds no descriptor is left out: its shard's leader reports it again.
+fn directory(state: &StateView) -> Result<Vec<Descriptor>, String> {
+    let rows = rows(state, KeyRange { start: DIRECTORY_START.into(), end: DIRECTORY_END.into() })?;
     let decode = |row: &Row| {
         let key = escape(&row.key);
         Descriptor::decode(&row.value.value)

@@ -159,6 +159,7 @@ impl Core {
             None => self.config.cells.views.hold_rest(now, request.and_then(Request::view), answer),
         };
         let is_local = pending.origin.is_local();
+        let stays_here = request.is_some_and(Request::is_for_local_replica);
         let is_transfer = matches!(request, Some(Request::TransferLeadership { .. }));
         if let Some(from) = from
             && pending.asked > 0
@@ -166,6 +167,12 @@ impl Core {
             note_member(&mut self.members_found, pending.task.shard(), from.node, &answer);
         }
         let (is_meta, is_read) = (pending.task.is_meta(), matches!(request, Some(Request::Read { .. })));
+        let shard = pending.task.shard();
+        if let Answer::Refused(refusal) = &answer
+            && let Some(better) = self.successor_of(shard, refusal)
+        {
+            return self.finish(now, id, better, effects);
+        }
         match answer {
             Answer::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
             // That replica may have been removed long ago, and only the placement driver can tell it.
@@ -173,9 +180,7 @@ impl Core {
                 self.seek(now, id, ShardId::META, from, effects);
             }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
-            Answer::Refused(Refusal::NotLeader { .. })
-                if is_local && request.is_some_and(Request::is_for_local_replica) =>
-            {
+            Answer::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => {
                 self.park(id);
             }
             Answer::Refused(Refusal::NotLeader { leader }) if is_local => {
@@ -184,10 +189,7 @@ impl Core {
             Answer::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
                 self.seek(now, id, shard, from, effects);
             }
-            Answer::Refused(Refusal::WrongEpoch { ref descriptor }) => {
-                self.config.cells.routing_table.learn([&**descriptor]);
-                self.finish(now, id, answer, effects);
-            }
+
             // Only the leader lets a read wait for a lock.
             Answer::Refused(Refusal::Locked { leader }) if is_local && is_read => {
                 self.forward(now, id, leader, effects)

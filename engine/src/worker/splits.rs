@@ -9,6 +9,7 @@ use crate::control::ControlRequest;
 use crate::meta::{ClusterState, Missed, ShardReport};
 use crate::seam::{CoreMessage, Effects, SplitChildMessage};
 use floe_raft::{Bug, Nanos};
+use floe_shard::ownership::Service;
 use floe_shard::{
     Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, Request, ShardId, SplitEvent,
 };
@@ -64,8 +65,14 @@ impl Core {
         if !is_safe && !Bug::LostVoterCreated.is_planted() {
             // The reply has the directory's descriptor, if that is newer.
             let encoded = descriptor.encode().to_vec();
-            let report =
-                ShardReport { descriptor: encoded, term: None, bytes: 0, percent: 0, split_at: None };
+            let report = ShardReport {
+                descriptor: encoded,
+                term: None,
+                bytes: 0,
+                percent: 0,
+                is_busy: false,
+                split_at: None,
+            };
             pins.untold.entry(descriptor.shard).or_insert(report);
         } else if now >= since + 2 * cluster_state.setup.interval_ns {
             drop(pins);
@@ -78,13 +85,19 @@ impl Core {
     /// while a voter is missed.
     pub(crate) fn look_at_missed(&self, now: Nanos, cluster_state: &ClusterState) {
         let mut pins = cluster_state.pins();
-        pins.missed.retain(|&shard, _| self.multi.raft(shard).is_none());
+        pins.missed.retain(|&shard, _| {
+            self.multi.raft(shard).is_none()
+                && self.config.cells.routing_table.map().successor(shard).is_none()
+        });
         let starts = Vec::from_iter(pins.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
         drop(pins);
         if starts.is_empty() {
             return;
         }
-        let shards = self.multi.shards().filter(|&shard| shard != ShardId::META);
+        let shards = self
+            .multi
+            .shards()
+            .filter(|&shard| shard != ShardId::META && self.multi.service(shard) != Some(Service::Held));
         let ranges = shards.filter_map(|shard| Some(&self.multi.descriptor(shard)?.range));
         let (covered, mut pins) = (within(starts, ranges), cluster_state.pins());
         for shard in covered {
@@ -92,13 +105,17 @@ impl Core {
         }
     }
 
-    /// Asks all peers for ranges, if the routing table is known to lack some.
+    /// Asks all peers for ranges, if the routing table may lack some.
     pub(crate) fn maybe_ask_for_ranges(&mut self, cluster_state: &ClusterState) {
         let (routing_table, shards) = (
             &self.config.cells.routing_table,
             cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards),
         );
-        if !routing_table.has_gaps() && routing_table.map().len() as u64 >= shards {
+        let known = routing_table.map().len() as u64;
+        if !routing_table.take_doubt()
+            && !routing_table.has_gaps()
+            && (known == shards || known > shards && !self.agent.has_merges)
+        {
             return;
         }
         for node in

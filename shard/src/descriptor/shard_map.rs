@@ -1,7 +1,7 @@
 //! [`ShardMap`]: which shard owns which key. A map is a hint. Every request carries the epoch by which its shard was
 //! chosen, and an outdated one gets the new descriptor back, with which [`ShardMap::update`] corrects the map.
 //!
-//! Ranges only nest, so the descriptor of a split lies within one known entry ([`ShardMap::learn`]).
+//! Of two descriptors that hold one key, the one with the higher range epoch stays ([`ShardMap::learn`]).
 
 mod tree;
 
@@ -29,6 +29,8 @@ pub struct ShardMap {
 struct Start {
     shard: ShardId,
     key: Bytes,
+    /// Another shard has taken that key.
+    is_over: bool,
 }
 
 impl Item for Descriptor {
@@ -79,7 +81,9 @@ impl ShardMap {
         Self {
             len: shards.len(),
             gaps: shards.iter().filter(|shard| is_gap(shard)).count(),
-            starts: Tree::of(starts.into_iter().map(|(shard, key)| (shard.0, Start { shard, key }))),
+            starts: Tree::of(
+                starts.into_iter().map(|(shard, key)| (shard.0, Start { shard, key, is_over: false })),
+            ),
             shards: Tree::of(shards.into_iter().map(|shard| (head(&shard.range.start), shard))),
         }
     }
@@ -115,11 +119,19 @@ impl ShardMap {
     pub fn get(&self, shard: ShardId) -> Option<&Descriptor> {
         let has_id = |known: &&Descriptor| known.shard == shard;
         // A split leaves each shard its start. Only descriptors that contradict each other need the search.
-        self.last_from(self.start_of(shard)?).filter(has_id).or_else(|| self.iter().find(has_id))
+        self.last_from(&self.start_of(shard).filter(|it| !it.is_over)?.key)
+            .filter(has_id)
+            .or_else(|| self.iter().find(has_id))
     }
 
-    fn start_of(&self, shard: ShardId) -> Option<&Bytes> {
-        self.starts.last_before(shard.0, |_| true).filter(|it| it.shard == shard).map(|it| &it.key)
+    /// The shard that has the first key of one that is known to be over.
+    #[doc(hidden)]
+    pub fn successor(&self, shard: ShardId) -> Option<&Descriptor> {
+        self.locate(&self.start_of(shard).filter(|it| it.is_over)?.key).filter(|owner| !is_gap(owner))
+    }
+
+    fn start_of(&self, shard: ShardId) -> Option<&Start> {
+        self.starts.last_before(shard.0, |_| true).filter(|it| it.shard == shard)
     }
 
     /// Takes in a descriptor unless a newer one of that shard is known. Returns whether it did. O(log shards), unless
@@ -145,8 +157,11 @@ impl ShardMap {
     /// Adds a descriptor, in place of one with the same start.
     fn put(&mut self, descriptor: Descriptor) {
         let (shard, start) = (descriptor.shard, &descriptor.range.start);
-        if self.start_of(shard).is_none_or(|known| start < known) {
-            self.starts.put(shard.0, Start { shard, key: start.clone() });
+        if self
+            .start_of(shard)
+            .is_none_or(|known| *start < known.key || known.is_over && !is_gap(&descriptor))
+        {
+            self.starts.put(shard.0, Start { shard, key: start.clone(), is_over: false });
         }
         self.gaps += usize::from(is_gap(&descriptor));
         match self.shards.put(head(start), descriptor) {
@@ -155,32 +170,49 @@ impl ShardMap {
         }
     }
 
-    /// Whether [`ShardMap::learn`] would take the descriptor: it tells of a split that the map doesn't know.
+    /// Whether [`ShardMap::learn`] would take the descriptor: the map has only older owners for its keys.
     pub fn lacks(&self, descriptor: &Descriptor) -> bool {
         let Descriptor { shard, range, epoch, .. } = descriptor;
-        let is_older = |known: &Descriptor| known.epoch.range < epoch.range && known.range.covers(range);
+        let is_older = |known: &Descriptor| known.epoch.range < epoch.range;
         *shard != ShardId::META
             && range.contains(&range.start)
             && self.locate(&range.start).is_some_and(is_older)
+            && self.covering(range).all(is_older)
     }
 
     /// Takes in a descriptor that some replica has applied, if the map lacks it. Returns whether it did.
-    /// O(log shards), also while clones exist.
+    /// O(log shards) for each entry that it overlaps, also while clones exist.
     ///
-    /// The map goes on covering every key. What is left of the former owner's range becomes a *gap*: it keeps that
+    /// The map goes on covering every key. What is left of a former owner's range becomes a *gap*: it keeps that
     /// owner's id, under range epoch 0, which no shard serves.
     pub fn learn(&mut self, descriptor: &Descriptor) -> bool {
         if !self.lacks(descriptor) {
             return false;
         }
         let KeyRange { start, end } = &descriptor.range;
-        let former = self.locate(start).expect("the map lacks only what lies within an entry").clone();
-        let gap = |start: &Bytes, end: &Bytes| {
-            let range = KeyRange { start: start.clone(), end: end.clone() };
-            (start != end).then(|| Descriptor { range, epoch: Epoch::default(), ..former.clone() })
-        };
-        let parts = [gap(&former.range.start, start), Some(descriptor.clone()), gap(end, &former.range.end)];
-        parts.into_iter().flatten().for_each(|part| self.put(part));
+        let formers = Vec::from_iter(self.covering(&descriptor.range).cloned());
+        self.put(descriptor.clone());
+        for former in formers {
+            let (shard, range) = (former.shard, &former.range);
+            let gap = |start: &Bytes, end: &Bytes| Descriptor {
+                range: KeyRange { start: start.clone(), end: end.clone() },
+                epoch: Epoch::default(),
+                ..former.clone()
+            };
+            if range.start < start {
+                self.put(gap(&range.start, start));
+            } else if range.start > start {
+                self.shards.remove(head(&range.start), &range.start);
+                (self.len, self.gaps) = (self.len - 1, self.gaps - usize::from(is_gap(&former)));
+            }
+            if range.is_parted_by(end) {
+                self.put(gap(end, &range.end));
+            }
+            if descriptor.supersedes(&former) && self.start_of(shard).is_some_and(|it| it.key == range.start)
+            {
+                self.starts.put(shard.0, Start { shard, key: range.start.clone(), is_over: true });
+            }
+        }
         true
     }
 

@@ -61,7 +61,7 @@ pub(crate) enum Asked {
 }
 
 /// Encodes where newcomers live, as the context of a membership entry: replica u64, node u64, each.
-fn encode_newcomers(newcomers: &[(ReplicaId, NodeId)]) -> Vec<u8> {
+pub(crate) fn encode_newcomers(newcomers: &[(ReplicaId, NodeId)]) -> Vec<u8> {
     newcomers.iter().flat_map(|(id, node)| [id.get().to_le_bytes(), node.0.to_le_bytes()].concat()).collect()
 }
 
@@ -203,6 +203,8 @@ impl Replica {
             && self.install.is_none()
             && !self.raft.is_leader()
             && self.descriptor.has_removed(self.id)
+// It may have seized the shard later in its log.
+&& self.raft.membership().voters != [self.id]
     }
 }
 

@@ -16,8 +16,9 @@ use crate::leadership::Peers;
 use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
 use crate::outbox::Outbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
+use crate::ownership::OWNERSHIP_VERSION;
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
-use crate::results::{EXPIRY_VERSION, Expiry, Results};
+use crate::results::{Expiry, Results};
 use crate::sink::Sink;
 use crate::snapshot::{Incoming, Install, SaveState};
 use crate::transaction::{STEP_VERSION, Step};
@@ -205,6 +206,7 @@ impl Replica {
         self.has_transfer_or_change()
             || self.work.split_order.is_some()
             || self.work.is_unborn
+            || self.work.merging.is_some()
             || self.work.kept_export.is_some()
     }
 
@@ -274,7 +276,7 @@ impl Replica {
         let Entry { mark, kind, version, data } = entry;
         let known = match kind {
             EntryKind::Command => CommandHead::VERSION_MAX,
-            EntryKind::Admin => EXPIRY_VERSION,
+            EntryKind::Admin => OWNERSHIP_VERSION,
             EntryKind::Membership => floe_raft::MEMBERSHIP_VERSION,
             EntryKind::Noop => 0,
         };
@@ -443,11 +445,12 @@ impl Replica {
         if let Some(answer) = head.stamp.and_then(|stamp| self.sessions.recall(stamp)) {
             return Applied::Answered(Box::new(answer));
         }
-        let is_routed_right = head.range_epoch == self.descriptor.epoch.range;
+        let is_routed_right = self.serves(head.range_epoch);
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.sessions.admit(stamp)) {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
-        let (at, version) = (entry.mark, entry.mark.index);
+        let (index, at) = (entry.mark.index, self.versioned(entry.mark));
+        let version = at.index;
         let is_blocked = || self.sessions.locks().is_some_and(|locks| locks.blocks(payload));
         let applied = if !is_routed_right {
             Applied::WrongEpoch
@@ -476,7 +479,7 @@ impl Replica {
             }
             _ => return applied,
         };
-        head.stamp.into_iter().for_each(|stamp| self.sessions.note_at(version, stamp, &answer));
+        head.stamp.into_iter().for_each(|stamp| self.sessions.note_at(index, stamp, &answer));
         Applied::Answered(Box::new(answer.without_long_reply()))
     }
 
@@ -510,7 +513,7 @@ impl Replica {
         std::mem::replace(&mut self.base.generation, generation)
     }
 
-    /// The answer for whoever proposed the entry at `version`.
+    /// The answer for whoever proposed the entry with this version.
     pub(crate) fn answer_for(&self, applied: &Applied, version: Index) -> Answer {
         match applied {
             Applied::Command(CommandResult::Written) => Answer::Written { version },

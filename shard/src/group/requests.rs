@@ -9,10 +9,11 @@ use crate::ids::NodeId;
 use crate::machine::{BadPayload, Job, QueryResult, StateView};
 use crate::outbox::{Outbox, Waiter};
 use crate::output::Output;
+use crate::ownership::Service;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
 use crate::transaction::STEP_VERSION;
 use bytes::Bytes;
-use floe_raft::{ChangeError, EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, is_planted};
+use floe_raft::{Bug, ChangeError, EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, is_planted};
 use std::time::Duration;
 
 impl Replica {
@@ -29,7 +30,7 @@ impl Replica {
         if head.stamp.is_some() && !self.keeps_sessions() {
             return Err(malformed(format!("exactly-once writes aren't possible here: {LACKS_SESSIONS}")));
         }
-        if head.range_epoch != self.descriptor.epoch.range {
+        if !self.serves(head.range_epoch) {
             return Err(self.wrong_epoch());
         }
         if CommandHead::version_of(command) == STEP_VERSION {
@@ -100,7 +101,7 @@ impl Replica {
     }
 
     fn fits_turn(&self, command: &[u8], bytes_max: usize) -> bool {
-        self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max
+        (self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max) && !self.holds_writers()
     }
 
     fn propose_command(&mut self, now: Nanos, it: HeldCommand, outbox: &mut Outbox) -> Result<(), Refusal> {
@@ -128,7 +129,7 @@ impl Replica {
                     self.hold(id, entry.data.clone());
                     continue;
                 }
-                Fate::Applied => self.answer_for(applied, self.applied.index),
+                Fate::Applied => self.answer_for(applied, self.versioned(self.applied).index),
                 Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
             };
             outbox.callers.answer(id, answer, out);
@@ -155,8 +156,13 @@ impl Replica {
             outbox.answer(id, Answer::Refused(Refusal::NotLeader { leader: None }));
         }
         work.held_bytes = 0;
+        // No command behind a freeze has an effect.
+        let answer = match self.service() {
+            Service::Frozen => Answer::Refused(self.wrong_epoch()),
+            _ => Answer::Unknown(UnknownReason::LeadershipLost),
+        };
         while let Some(id) = self.proposals.skip(Index::MAX) {
-            outbox.answer(id, Answer::Unknown(UnknownReason::LeadershipLost));
+            outbox.answer(id, answer.clone());
         }
     }
 
@@ -196,7 +202,8 @@ impl Replica {
     }
 
     pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Refusal> {
-        if read.range_epoch != self.descriptor.epoch.range {
+        let is_planted = Bug::FrozenShardRead.is_planted() && read.range_epoch == self.descriptor.epoch.range;
+        if !self.serves(read.range_epoch) && !is_planted {
             return Err(self.wrong_epoch());
         }
         let Reading::Query(query) = &read.reading else { return Ok(()) };

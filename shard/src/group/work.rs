@@ -5,6 +5,7 @@ use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
 use super::replica::{HeldCommand, OnDurable};
 use crate::output::LogWrite;
+use crate::ownership::Merging;
 use crate::placement::Move;
 use crate::request::RequestId;
 use crate::snapshot::{KeptExport, Outgoing};
@@ -40,6 +41,8 @@ pub(crate) struct Work {
     pub(crate) split_order: Option<Box<SplitOrder>>,
     /// Splits that the replica has applied, and that aren't finished on this node.
     pub(crate) splitting: Option<Box<Splitting>>,
+    /// The merge into its left neighbour that this replica carries out as the leader.
+    pub(crate) merging: Option<Box<Merging>>,
     /// The replica was split off, and its first snapshot isn't saved yet.
     pub(crate) is_unborn: bool,
     /// Snapshots on their way to followers.
@@ -79,6 +82,7 @@ impl Part for Work {
             moving: None,
             split_order: None,
             splitting: None,
+            merging: None,
             is_unborn: false,
             outgoing: Vec::new(),
             kept_export: None,
@@ -102,6 +106,7 @@ impl Part for Work {
             && self.moving.is_none()
             && self.split_order.is_none()
             && self.splitting.is_none()
+            && self.merging.is_none()
             && !self.is_unborn
             && self.outgoing.is_empty()
             && self.kept_export.is_none()

@@ -119,13 +119,13 @@ impl MemoryStore {
         if &cursor.array::<8>()? != MEMORY_DUMP_MAGIC {
             return None;
         }
-        let count = cursor.u64()?;
+        let (count, before) = (cursor.u64()?, self.rows.len());
         for _ in 0..count {
             let (key, value) = (cursor.len32()?, cursor.len32()?);
             let version = cursor.u64()?;
             self.put(cursor.take(key)?, cursor.take(value)?, version);
         }
-        (cursor.is_empty() && self.rows.len() as u64 == count).then_some(())
+        (cursor.is_empty() && (self.rows.len() - before) as u64 == count).then_some(())
     }
 }
 
@@ -198,6 +198,16 @@ impl StateMachine for MemoryStore {
             self.hash = self.hash.wrapping_add(slot.hash);
             true
         });
+    }
+
+    fn can_merge(&self) -> bool {
+        true
+    }
+
+    fn merge(&mut self, _: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.delete_range(&range.start, &range.end, range);
+        self.restore_rows(snapshot)
+            .ok_or_else(|| BadPayload::Malformed("it holds no rows of a memory store".into()))
     }
 
     fn rows(&self) -> Option<Rows> {

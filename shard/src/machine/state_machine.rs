@@ -43,6 +43,8 @@ pub trait StateMachine: Send {
 
     /// Applies one committed command. Deterministic; never panics on any payload. [`CommandResult::Pending`] says that
     /// nothing was changed and the same command is to be applied again once [`StateMachine::fetch`]'s job is done.
+    ///
+    /// `at.index` is the command's version. That is its log index, until a merge or a recovery raises the versions.
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult;
 
     /// The job that brings into memory what a `Pending` command needs. Asked for only after there was one. What it
@@ -155,6 +157,20 @@ pub trait StateMachine: Send {
     /// After a split the shard has only this range. Rows outside of it count for nothing from now on. They must stay in
     /// the machine's files until the next flush, because a restart before that does the split again.
     fn shrink(&mut self, _range: &KeyRange) {}
+
+    /// Whether the machine implements [`StateMachine::merge`]. If not, its shards never merge.
+    fn can_merge(&self) -> bool {
+        false
+    }
+
+    /// The shard gets `range`, which begins at its end. `snapshot` is the [`StateMachine::dump`] of the shard that had
+    /// it: about 8 MiB at most. Whatever a split has left here of that range must be dropped first.
+    ///
+    /// # Errors
+    /// The bytes are no snapshot. The replica stops.
+    fn merge(&mut self, _at: Mark, _range: &KeyRange, _snapshot: &Bytes) -> Result<(), BadPayload> {
+        Err(BadPayload::Malformed("this node's state machine lacks `merge`: upgrade the program".into()))
+    }
 
     /// The rows as they are now, to find the key at which a large shard splits. `None` = it doesn't split by size.
     fn rows(&self) -> Option<Rows> {

@@ -6,6 +6,7 @@ use crate::group::{FOUNDED_AT, OnDurable};
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
+use crate::ownership::OwnershipEntry;
 use crate::results::Results;
 use crate::split::{Half, NewChild};
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
@@ -112,6 +113,19 @@ impl MultiRaft {
         self.snapshots.schedule.maybe_start_first(slot, &mut self.table, &mut self.outbox);
     }
 
+    /// Founds a shard for a recovery. A replica of it without a state has to leave first, and the order is repeated.
+    pub(super) fn found_held(&mut self, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
+        let Some(place) = self.placement.creatable(&descriptor, &self.table) else {
+            return self.maybe_leave(&descriptor);
+        };
+        let (mut state, floor) =
+            (ShardState::first(&descriptor, place.replica, FOUNDED_AT), descriptor.epoch.membership);
+        (state.entries, state.hard_state.term) =
+            (vec![OwnershipEntry::hold_after(FOUNDED_AT.index, floor)], floor);
+        self.placement.on_created(descriptor.shard);
+        self.add(state, descriptor, machine, Origin::Empty);
+    }
+
     fn add_empty(&mut self, replica: ReplicaId, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         self.placement.on_created(descriptor.shard);
         self.add(ShardState::first(&descriptor, replica, Mark::ZERO), descriptor, machine, Origin::Empty);
@@ -200,6 +214,8 @@ impl MultiRaft {
         self.snapshots.on_leaving(slot, &mut self.table, &mut self.outbox);
         self.table[slot].begin_leave();
         self.table[slot].fail_requests(&mut self.outbox);
+        let now = self.table.now();
+        self.table[slot].advance_merge(now, &mut self.outbox);
         self.table.touch(slot);
     }
 

@@ -7,6 +7,7 @@ use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
 use crate::ids::ShardId;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::Waiter;
+use crate::ownership::MergeRequest;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
 use crate::transaction::{LeaderRequest, STEP_VERSION, Step};
 use bytes::Bytes;
@@ -67,8 +68,9 @@ impl MultiRaft {
         Ok(())
     }
 
-    /// Takes a request of a transaction or a snapshot. Its reply follows in [`MultiRaft::take_transaction_events`]. A
-    /// refusal, and the result of a cleanup, follow in [`crate::Output::answers`].
+    /// Takes a request of a transaction, a snapshot or a merge. Its reply follows in
+    /// [`MultiRaft::take_transaction_events`]. A refusal, and the result of a cleanup, follow in
+    /// [`crate::Output::answers`].
     ///
     /// # Errors
     /// The refusal, if there is one at once.
@@ -82,7 +84,18 @@ impl MultiRaft {
     ) -> Result<(), Answer> {
         let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
         let replica = &mut self.table[slot];
-        replica.check_takes_transactions().and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
+        let is_able = match (&request, self.admission.refused_for) {
+            (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => Err(Refusal::Busy(reason)),
+            (LeaderRequest::Merge(_), _) => Ok(()),
+            _ => replica.check_takes_transactions(),
+        };
+        if floe_raft::Bug::ShownBeforeApplied.is_planted()
+            && let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = &request
+            && let Ok((right, _)) = crate::open_dump(snapshot)
+        {
+            self.splits.on_descriptor(&replica.descriptor.merged_with(&right.descriptor));
+        }
+        is_able.and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
         let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(Box::new(request)));
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
         match needs_confirming {

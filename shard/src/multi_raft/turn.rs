@@ -185,12 +185,17 @@ impl MultiRaft {
         }
         let (replica, config) = table.with_config(slot);
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
+        let now = table.now();
+        if table[slot].advance_merge(now, &mut self.outbox) {
+            table.watch(slot);
+        }
         self.sessions.count(slot, table);
         self.transactions.after_turn(slot, table, &mut self.outbox);
         self.leadership.note_progress(slot, table);
         let replica = &mut table[slot];
-        let has_more =
-            replica.raft.has_ready() || !replica.work.held.is_empty() || !replica.work.own_records.is_empty();
+        let has_more = replica.raft.has_ready()
+            || !replica.work.held.is_empty() && !replica.holds_writers()
+            || !replica.work.own_records.is_empty();
         if replica.raft.is_quiet() || replica.raft.is_at_rest() {
             replica.shrink();
         }
@@ -318,7 +323,12 @@ impl MultiRaft {
             let other = (kind != EntryKind::Command).then(|| entry.clone());
             let applied = match &other {
                 None => replica.apply_command(now, outbox),
-                Some(entry) if self.splits.maybe_apply(replica, entry) => Applied::Nothing,
+                Some(entry)
+                    if self.splits.maybe_apply(replica, entry)
+                        && replica.maybe_change_ownership(entry, &mut self.splits) =>
+                {
+                    Applied::Nothing
+                }
                 Some(_) => break,
             };
             if let Applied::Awaits(job) = applied {

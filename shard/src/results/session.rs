@@ -114,6 +114,10 @@ impl Session {
         Self { lowest_open, used_at: 0, results: VecDeque::with_capacity(1) }
     }
 
+    pub(super) fn into_results(self) -> VecDeque<Noted> {
+        self.results
+    }
+
     fn find(&self, number: u64) -> Result<usize, usize> {
         self.results.binary_search_by_key(&number, |noted| noted.number)
     }

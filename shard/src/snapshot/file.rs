@@ -15,7 +15,7 @@
 //! them.
 //!
 //! A snapshot has the lowest version that can hold it, so that older releases read it: 2 without sessions, 3 with a
-//! session table that has had no [`Expiry`](crate::Expiry) and has no lock table, and 4 with all others.
+//! session table that has had no [`Expiry`](crate::Expiry) and has only sessions, and 4 with all others.
 
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
@@ -143,7 +143,12 @@ pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8
 fn version_for(sessions: &[u8]) -> u32 {
     match sessions {
         [] => VERSION,
-        _ if Results::is_expiring(sessions) || Results::has_locks(sessions) => VERSION_WITH_EXPIRY,
+        _ if Results::is_expiring(sessions)
+            || Results::has_locks(sessions)
+            || Results::has_ownership(sessions) =>
+        {
+            VERSION_WITH_EXPIRY
+        }
         _ => VERSION_WITH_SESSIONS,
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! Either key is then cut to its shortest prefix that parts the shard as well, since every node holds every boundary.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -30,7 +30,7 @@ const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
 /// Keys among which the middle of a shard is chosen, roughly.
 const CANDIDATES: u64 = 4096;
 /// A machine without files is saved whole, so it splits at this part of the size.
-const IN_MEMORY_PART: u64 = 8;
+pub const IN_MEMORY_PART: u64 = 8;
 
 /// When shards split by themselves. A limit of 0 means never.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +54,8 @@ pub(crate) struct Finder {
     window_began: Nanos,
     samples: BTreeMap<ShardId, Samples>,
     findings: BTreeMap<ShardId, Finding>,
+    /// The shards that had a tenth of the limit of requests in the last window.
+    busy: BTreeSet<ShardId>,
     /// Why the rows of shards couldn't be read.
     failures: BTreeMap<ShardId, String>,
 }
@@ -76,6 +78,10 @@ struct Finding {
 impl Finder {
     pub(crate) fn key_for(&self, replica: &Replica) -> Option<&[u8]> {
         self.finding(replica)?.key.as_deref().filter(|_| replica.raft.is_leader())
+    }
+
+    pub(crate) fn is_busy(&self, shard: ShardId) -> bool {
+        self.busy.contains(&shard)
     }
 
     fn finding(&self, replica: &Replica) -> Option<&Finding> {
@@ -128,10 +134,16 @@ impl Finder {
             return;
         }
         self.window_began = now;
-        self.findings.keys().chain(self.samples.keys()).for_each(|shard| note_changed(*shard, table));
+        self.findings
+            .keys()
+            .chain(self.samples.keys())
+            .chain(&std::mem::take(&mut self.busy))
+            .for_each(|shard| note_changed(*shard, table));
         self.findings.retain(|_, finding| finding.job.is_some());
         for (shard, samples) in std::mem::take(&mut self.samples) {
-            if samples.count.saturating_mul(self.stride) >= limits.requests
+            let requests = samples.count.saturating_mul(self.stride);
+            self.busy.extend((requests >= limits.requests / 10).then_some(shard));
+            if requests >= limits.requests
                 && let Some(Replica { descriptor, .. }) = table.get(shard)
                 && let key @ Some(_) = samples.even_key(&descriptor.range)
             {

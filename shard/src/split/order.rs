@@ -17,6 +17,7 @@ use crate::cursor::Cursor;
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
+use crate::ownership::OWNERSHIP_VERSION;
 use crate::table::Table;
 
 const SPLIT_VERSION: u8 = 2;
@@ -88,13 +89,14 @@ impl Replica {
     }
 
     /// Whether no entry in the log is going to change the descriptor.
-    fn has_final_descriptor(&self) -> bool {
-        self.has_final_members() && !self.has_unapplied(SPLIT_VERSION) && !self.has_unapplied(ADMIN_VERSION)
+    pub(crate) fn has_final_descriptor(&self) -> bool {
+        self.has_final_members()
+            && ![ADMIN_VERSION, SPLIT_VERSION, OWNERSHIP_VERSION].iter().any(|&it| self.has_unapplied(it))
     }
 
     /// Notes an order to split, if the replica leads and has none. Returns whether it did.
     pub(crate) fn order_split(&mut self, now: Nanos, split: Split) -> bool {
-        let is_due = self.raft.is_leader() && self.descriptor.epoch.range == split.range_epoch;
+        let is_due = self.raft.is_leader() && self.serves(split.range_epoch);
         if !is_due || self.work.split_order.is_some() {
             return false;
         }
@@ -105,7 +107,7 @@ impl Replica {
 
     /// Drops the order, and proposes the next range epoch. Returns whether it has proposed.
     pub(crate) fn cancel_split(&mut self, now: Nanos, range_epoch: u64) -> bool {
-        if !self.raft.is_leader() || self.descriptor.epoch.range != range_epoch {
+        if !self.raft.is_leader() || !self.serves(range_epoch) {
             return false;
         }
         self.work.split_order = None;
@@ -119,7 +121,10 @@ impl Replica {
 pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
     let (now, replica) = (table.now(), &mut table[slot]);
     let Some(order) = &replica.work.split_order else { return };
-    if !replica.is_leading() || order.split.halves(&replica.descriptor).is_none() {
+    if !replica.is_leading()
+        || !replica.serves(order.split.range_epoch)
+        || order.split.halves(&replica.descriptor).is_none()
+    {
         replica.work.split_order = None;
         return;
     }

@@ -13,6 +13,7 @@ use crate::descriptor::Descriptor;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::machine::StateMachine;
+use crate::ownership::Ownership;
 use crate::results::Results;
 
 /// A shard's state at one mark, outside of any replica.
@@ -56,36 +57,63 @@ impl Splits {
     /// Does what the replica's next entry says, if that is one of a split. Returns false if the replica can't.
     #[inline]
     pub(crate) fn maybe_apply(&mut self, replica: &mut Replica, entry: &Entry) -> bool {
-        if is_of_split(entry) && self.apply(replica, entry).is_none() {
-            let why = "but this node's state machine lacks `split`: upgrade the program";
-            replica.break_down(format!("entry {} splits the shard, {why}", entry.mark));
+        if is_of_split(entry) {
+            self.apply(replica, entry);
         }
         replica.takes_part()
     }
 
-    fn apply(&mut self, replica: &mut Replica, entry: &Entry) -> Option<()> {
+    fn apply(&mut self, replica: &mut Replica, entry: &Entry) {
         let Some([mut parent, child]) = Split::of(entry).and_then(|split| split.halves(&replica.descriptor))
         else {
             self.is_to_flush |= entry.data.is_empty();
-            return Some(());
+            return;
         };
         parent.epoch.range -= u64::from(is_planted(Planted::SplitKeepsEpoch));
-        let before = replica.saved_state(replica.applied, replica.descriptor.clone())?;
-        let state = replica.saved_state(entry.mark, child)?;
+        // A shard that has never merged keeps the state that older releases know.
+        let whole = replica.sessions.ownership;
+        let end_epoch = if whole.end_epoch > 0 { child.epoch.range } else { 0 };
+        self.divide(replica, entry.mark, vec![(parent, Ownership { end_epoch, ..whole }), (child, whole)]);
+    }
+
+    /// Leaves the first part to the replica, and makes a child of each other one. The replica breaks down if it can't.
+    pub(crate) fn divide(
+        &mut self,
+        replica: &mut Replica,
+        at: Mark,
+        mut parts: Vec<(Descriptor, Ownership)>,
+    ) {
+        let (parent, ownership) = parts.remove(0);
         self.on_descriptor(&parent);
+        if parts.into_iter().try_for_each(|child| self.split_off(replica, at, child)).is_none() {
+            let why = "but this node's state machine lacks `split`: upgrade the program";
+            return replica.break_down(format!("entry {at} splits the shard, {why}"));
+        }
+        replica.machine.shrink(&parent.range);
+        replica.sessions.change_locks(|locks| *locks = locks.within(&parent.range));
+        replica.sessions.ownership = ownership;
+        replica.change_descriptor(parent);
+    }
+
+    fn split_off(
+        &mut self,
+        replica: &mut Replica,
+        at: Mark,
+        (child, ownership): (Descriptor, Ownership),
+    ) -> Option<()> {
+        let before = replica.saved_state(replica.applied, replica.descriptor.clone())?;
+        let mut state = replica.saved_state(at, child)?;
+        state.sessions.ownership = ownership;
         self.on_descriptor(&state.descriptor);
         // A replica that came to the shard later may have been fed a state from before the split.
-        if parent.node_of(replica.id).is_some() {
+        if state.descriptor.node_of(replica.id).is_some() {
             let earlier = replica.work.splitting.take().filter(|_| !Bug::FirstChildForgotten.is_planted());
             let mut children = earlier.map_or_else(Vec::new, |earlier| earlier.children);
             children.push(state.descriptor.shard);
             replica.work.splitting = Some(Box::new(Splitting { children, before }));
-            let child = Half { parent: parent.shard, state, is_heir: replica.raft.is_leader() };
+            let child = Half { parent: replica.shard, state, is_heir: replica.raft.is_leader() };
             self.events.push(SplitEvent::Half(Box::new(child)));
         }
-        replica.machine.shrink(&parent.range);
-        replica.sessions.change_locks(|locks| *locks = locks.within(&parent.range));
-        replica.change_descriptor(parent);
         Some(())
     }
 }

@@ -13,6 +13,7 @@ use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::machine::{JobDone, QueryResult, StateView};
 use crate::outbox::{Outbox, Waiter};
+use crate::ownership::MergeRequest;
 use crate::query::{Query, Row};
 use crate::request::{Answer, Refusal, RequestId};
 use floe_raft::{Bug, EntryKind, Nanos};
@@ -33,9 +34,9 @@ impl LeaderRequest {
     pub(crate) fn needs_confirming(&self) -> bool {
         match self {
             Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
-            Self::Read { .. } | Self::Ping => true,
+            Self::Read { .. } | Self::Ping | Self::Merge(MergeRequest::MayAbsorb(..)) => true,
             Self::Resume { keeps_view, .. } => *keeps_view,
-            Self::Release { .. } | Self::Pause { .. } | Self::Cleanup(_) => false,
+            Self::Release { .. } | Self::Pause { .. } | Self::Cleanup(_) | Self::Merge(_) => false,
         }
     }
 }
@@ -83,6 +84,7 @@ impl Replica {
                 self.tenure(outbox).optimistic.release(reader);
                 outbox.reply(id, LeaderReply::Done);
             }
+            LeaderRequest::Merge(request) => self.serve_merge(now, id, request, outbox)?,
             LeaderRequest::Ping => outbox.reply(id, LeaderReply::Done),
             LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup } => {
                 let stage =

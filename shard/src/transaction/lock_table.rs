@@ -14,6 +14,7 @@ use super::step::{TransactionId, unarchive};
 use crate::descriptor::KeyRange;
 use crate::machine::{QueryResult, View, mix};
 use crate::query::{Query, Versioned};
+use bytes::Bytes;
 use floe_raft::Bug;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::util::AlignedVec;
@@ -66,6 +67,12 @@ impl PartialEq for LockTable {
 impl Eq for LockTable {}
 
 impl Prepared {
+    /// One of its keys, for operators.
+    pub(super) fn key(&self) -> Bytes {
+        let span = self.changes.first().map(|it| it.span().cloned()).or(self.reads.first().cloned());
+        span.map_or_else(Bytes::new, |span| span.to_range().start)
+    }
+
     pub(super) fn size(&self) -> usize {
         let items = self.reads.iter().map(Span::size).chain(self.changes.iter().map(Change::size));
         ENTRY_BYTES + self.primary.len() + items.sum::<usize>()
@@ -159,6 +166,24 @@ impl LockTable {
         });
         records.retain(|(_, record)| range.contains(&record.primary));
         Self::of((parts, records, watermarks))
+    }
+
+    /// Whether a part writes this key or a higher one.
+    pub(crate) fn writes_from(&self, key: &[u8]) -> bool {
+        self.locks.writes.first(Span::Range(key, &[])).is_some()
+    }
+
+    /// Takes in the watermarks of a frozen shard, which has nothing else.
+    pub(crate) fn absorb(&mut self, other: &Self) {
+        other
+            .watermarks
+            .iter()
+            .for_each(|(&coordinator, &serial)| self.bar(TransactionId { coordinator, serial }));
+    }
+
+    /// A key and the primary key of each part.
+    pub(crate) fn keys_of_parts(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.parts.values().map(|part| (part.key(), part.primary.to_bytes()))
     }
 
     /// A view that fails wherever a write lock lies now.

@@ -1,5 +1,5 @@
-//! What transactions and snapshots ask a shard's leader, besides `Prepare` and `Commit`, and what comes of it. Each of
-//! these requests may be repeated. Their archived layouts are part of the protocol.
+//! What transactions, snapshots and merges ask a shard's leader, besides `Prepare` and `Commit`, and what comes of it.
+//! Each of these requests may be repeated. Their archived layouts are part of the protocol.
 
 // The derive makes types for the variants' fields without carrying the docs over.
 #![allow(missing_docs)]
@@ -8,6 +8,7 @@ use super::small_bytes::SmallBytes;
 use super::span::Span;
 use super::step::{Cleanup, TransactionId};
 use crate::machine::{DumpHead, StateMachine, StateView};
+use crate::ownership::MergeRequest;
 use crate::request::RequestId;
 use floe_raft::{Index, Nanos, Term};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -34,12 +35,20 @@ pub enum LeaderRequest {
     Resume { pause: Token, keeps_view: bool },
     /// Is proposed as a log entry.
     Cleanup(Cleanup),
+    /// A step of a merge.
+    Merge(MergeRequest),
 }
 
 impl LeaderRequest {
-    /// Whether it frees a lock or a pause. No backpressure refuses it then.
+    /// Whether it frees a lock, a pause or frozen keys. No backpressure refuses it then.
     pub fn frees(&self) -> bool {
-        matches!(self, Self::Release { .. } | Self::Resume { .. } | Self::Cleanup(_))
+        matches!(
+            self,
+            Self::Release { .. }
+                | Self::Resume { .. }
+                | Self::Cleanup(_)
+                | Self::Merge(MergeRequest::Absorb(_))
+        )
     }
 }
 

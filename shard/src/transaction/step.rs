@@ -100,7 +100,7 @@ impl Step {
 }
 
 /// Validates and reads an archive that lies at any address.
-pub(super) fn unarchive<T: Archive>(bytes: &[u8]) -> Option<T>
+pub(crate) fn unarchive<T: Archive>(bytes: &[u8]) -> Option<T>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
 {

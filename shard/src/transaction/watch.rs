@@ -169,9 +169,12 @@ impl Watch {
             let (shard, age_ns) = (table[slot].shard, table.now() - since);
             stats.oldest_ns = stats.oldest_ns.max(age_ns);
             if age_ns >= Nanos::from(part.time_to_live_ms) * MS && stats.overdue.len() < NAMED_MAX {
-                let span = part.changes.first().map(|it| it.span().cloned()).or(part.reads.first().cloned());
-                let key = span.map_or_else(Bytes::new, |span| span.to_range().start);
-                stats.overdue.push(OverdueLock { shard, key, primary: part.primary.to_bytes(), age_ns });
+                stats.overdue.push(OverdueLock {
+                    shard,
+                    key: part.key(),
+                    primary: part.primary.to_bytes(),
+                    age_ns,
+                });
             }
         }
         stats

@@ -76,6 +76,8 @@ fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
         listed,
         machine,
         can_split: true,
+        can_merge: true,
+        has_files: true,
         policy,
         interval_ns: REPORT_EVERY_NS,
     };

@@ -158,6 +158,8 @@ impl Node {
             listed: listed.map(|&node| (node, first_address(node))).collect(),
             machine: String::new(),
             can_split: true,
+            can_merge: true,
+            has_files: true,
             policy,
             interval_ns: REPORT_EVERY_NS,
         };

@@ -15,8 +15,10 @@ use crate::access::task::spawn;
 use crate::control::transaction::{
     Failure, Route, Transact, TransactionReply, TransactionRequest, TransactionResult, result_of,
 };
+use crate::meta::MergeOrder;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
+use floe_shard::ownership::Frozen;
 use floe_shard::transaction::{
     Change, Check, Cleanup, LeaderRequest, Recovery, SmallBytes, Span, Step, TransactionId,
 };
@@ -187,6 +189,18 @@ impl Coordinator {
                 drop(this.resolve(id, spans, commits, deadline + patience_ns).await);
             }
         });
+    }
+
+    /// Begins a merge that the placement driver has ordered.
+    pub fn merge(&self, order: Arc<MergeOrder>) {
+        let port = Arc::clone(&self.port);
+        spawn(async move { super::merge::freeze(&*port, &order).await });
+    }
+
+    /// Sends a frozen shard to its left neighbour.
+    pub fn absorb(&self, frozen: Frozen) {
+        let port = Arc::clone(&self.port);
+        spawn(async move { super::merge::absorb(&*port, frozen).await });
     }
 
     /// Whether the transaction has committed; if not, it never will. `None` = the primary doesn't say.

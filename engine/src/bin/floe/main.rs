@@ -13,6 +13,7 @@ mod members;
 mod node;
 mod placement;
 mod ranges;
+mod recover;
 mod scrape;
 mod signals;
 mod status;
@@ -82,6 +83,7 @@ enum Command {
     #[command(subcommand)]
     Enable(backup::EnableCommand),
     Split(ranges::SplitArgs),
+    Merge(ranges::MergeArgs),
     Pin(ranges::PinArgs),
     Drain(placement::DrainArgs),
     Move(placement::MoveArgs),
@@ -90,6 +92,7 @@ enum Command {
     Balance(placement::BalanceArgs),
     Evict(members::EvictArgs),
     Admit(members::AdmitArgs),
+    Recover(recover::RecoverArgs),
     Cert(cert::CertArgs),
     /// Prints the default settings with their meaning, as a file for `floe node --config`.
     Config,
@@ -133,6 +136,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Restore(args) => backup::restore(&args)?,
         Command::Enable(command) => backup::enable(&command)?,
         Command::Split(args) => ranges::split(args)?,
+        Command::Merge(args) => ranges::merge(args)?,
         Command::Pin(args) => ranges::pin(args)?,
         Command::Drain(args) => placement::drain(&args)?,
         Command::Move(args) => placement::move_replica(&args)?,
@@ -141,6 +145,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Balance(args) => placement::balance(&args)?,
         Command::Evict(args) => members::evict(&args)?,
         Command::Admit(args) => members::admit(&args)?,
+        Command::Recover(args) => recover::run(&args)?,
         Command::Cert(args) => cert::run(args)?,
         Command::Config => print(&floe::config_file::explain_settings(&node::of_new_node()))?,
         Command::Tune(command) => tune::run(&command)?,

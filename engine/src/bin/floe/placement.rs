@@ -110,6 +110,9 @@ pub struct BalanceArgs {
     /// A shard splits at this load, if some key divides it evenly; 0 = never.
     #[arg(long, value_name = "REQUESTS_PER_SECOND")]
     split_load: Option<u32>,
+    /// Small idle neighbours merge after this long; 0 = never. Boundaries that were made by hand stay.
+    #[arg(long, value_name = "SECONDS", conflicts_with = "dry_run")]
+    merge_after: Option<u32>,
     /// Only show the first moves that `--mode full` would begin now.
     #[arg(long, conflicts_with_all = ["mode", "replication", "dead_after", "moves_per_node", "move_rate", "split_size", "split_load"])]
     dry_run: bool,
@@ -142,7 +145,7 @@ pub fn say(line: &str) -> Result<(), Failure> {
 pub fn watch<T>(
     mut look: impl FnMut() -> Result<ControlFlow<T, String>, ClusterError>,
 ) -> Result<T, Failure> {
-    let (mut told, mut told_at) = (String::new(), Instant::now());
+    let (mut told, mut told_at, began) = (String::new(), Instant::now(), Instant::now());
     loop {
         let text = match look() {
             Ok(ControlFlow::Break(result)) => return Ok(result),
@@ -154,7 +157,7 @@ pub fn watch<T>(
             eprintln!("{text}");
             (told, told_at) = (text, Instant::now());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep((began.elapsed() / 50).clamp(LOOK_EVERY / 10, LOOK_EVERY));
     }
 }
 
@@ -284,6 +287,7 @@ pub fn balance(args: &BalanceArgs) -> Result<(), Failure> {
         args.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
     policy.split_bytes = args.split_size.map_or(policy.split_bytes, |size| u64::from(size) << 20);
     policy.split_load = args.split_load.unwrap_or(policy.split_load);
+    policy.merge_after_seconds = args.merge_after.unwrap_or(policy.merge_after_seconds);
     policy.balance_after_split &= args.mode.is_none();
     if policy != before {
         client.set_policy(policy.clone()).wait()?;

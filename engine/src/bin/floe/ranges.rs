@@ -1,4 +1,4 @@
-//! `floe split` and `floe pin`: where shards end, and what holds for a range.
+//! `floe split`, `floe merge` and `floe pin`: where shards end, and what holds for a range.
 
 use crate::Failure;
 use crate::bytes::Form;
@@ -18,8 +18,8 @@ const ASK_FOR: Duration = Duration::from_secs(3);
 
 /// Makes each key the first key of a shard, and waits until that is done. Without a key, lists the shards' ranges.
 ///
-/// Reads and writes go on meanwhile, and the splits go on after Ctrl-C. A split can't be undone, and no batch can
-/// span it. `floe balance` says when shards split by themselves.
+/// Reads and writes go on meanwhile, and the splits go on after Ctrl-C. No plain batch can span a boundary, and
+/// only `floe merge` removes these. `floe balance` says when shards split by themselves.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe split --endpoints 127.0.0.1:7401 orders/ users/")]
 pub struct SplitArgs {
@@ -32,6 +32,22 @@ pub struct SplitArgs {
     json: bool,
     /// The boundaries.
     #[arg(allow_negative_numbers = true, value_name = "KEY")]
+    keys: Vec<OsString>,
+}
+
+/// Removes the boundary at each key, and waits until that is done.
+///
+/// The shard that begins at the key becomes a part of the one before it. It may have 8 MiB at most. Its callers wait
+/// for a moment. `floe balance` says when shards merge by themselves.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe merge --endpoints 127.0.0.1:7401 orders/")]
+pub struct MergeArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    form: Form,
+    /// The boundaries; `floe split` lists them.
+    #[arg(required = true, allow_negative_numbers = true, value_name = "KEY")]
     keys: Vec<OsString>,
 }
 
@@ -96,6 +112,25 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
                 false => format!("shard {}: \"{start}\"..\"{end}\"", shard.0),
             })?;
         }
+    }
+    Ok(())
+}
+
+pub fn merge(args: MergeArgs) -> Result<(), Failure> {
+    let keys: Vec<_> = args.keys.into_iter().map(|key| args.form.key(key)).collect::<Result<_, _>>()?;
+    let client = args.cluster.administer()?;
+    client.cluster().wait()?;
+    let before = client.shards();
+    for key in keys {
+        watch(|| client.with_timeout(ASK_FOR).merge_blocking(&key).map(ControlFlow::Break))?;
+        let text = String::from_utf8_lossy(&args.form.write(&key)).into_owned();
+        say(&match before.iter().find(|(_, range)| range.start == key) {
+            Some((shard, _)) => format!(
+                "shard {} is merged into its left neighbour: \"{text}\" is no boundary any more",
+                shard.0
+            ),
+            None => format!("\"{text}\" is no boundary; `floe split` lists them"),
+        })?;
     }
     Ok(())
 }

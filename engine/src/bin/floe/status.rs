@@ -139,6 +139,8 @@ struct Picture {
     /// What the meta shard says.
     cluster: Result<ClusterStatus, String>,
     stuck: Vec<StuckOrder>,
+    /// The nodes that a working one has no connection to, and for how long.
+    absent: Vec<(u64, Duration)>,
 }
 
 impl Picture {
@@ -171,7 +173,8 @@ impl Picture {
             Ok(cluster)
         });
         let cluster = cluster.map_err(|error| error.to_string());
-        Ok(Self { nodes, shards, replication: map.replication as usize, cluster, stuck })
+        let absent = connector.ask_absent_nodes(&asked.address, limit).unwrap_or_default();
+        Ok(Self { nodes, shards, replication: map.replication as usize, cluster, stuck, absent })
     }
 
     fn verdict(&self) -> Result<(), String> {
@@ -188,6 +191,7 @@ impl Picture {
                  majority of the shard's replicas"
             ));
         }
+        wrong.extend(crate::recover::hint(&self.absent).filter(|_| without > 0 || self.cluster.is_err()));
         for node in self.nodes.iter().filter(|node| self.is_missed(node)) {
             wrong.push(match &node.notice {
                 Some(notice) => notice.text.clone(),
@@ -460,6 +464,7 @@ mod tests {
         };
         let nodes = vec![node(1, Ok(NodeStatus::default())), node(2, down()), node(4, down())];
         let mut picture = Picture {
+            absent: Vec::new(),
             nodes,
             shards: vec![shard(0), shard(1)],
             replication: 1,

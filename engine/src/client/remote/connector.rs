@@ -109,6 +109,22 @@ impl Connector {
         }
     }
 
+    /// Asks one node which members it isn't connected to, and for how long. A node of an older build names none.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_absent_nodes(
+        &self,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<Vec<(u64, Duration)>, ConnectError> {
+        match self.ask_node(endpoint, ControlRequest::Absent, limit)? {
+            Ok(ControlReply::Absent(nodes)) => Ok(nodes),
+            Err(ControlError::Unsupported) => Ok(Vec::new()),
+            _ => Err(no_answer(endpoint)),
+        }
+    }
+
     /// Asks one node which driver it runs on. A node of an older build doesn't say.
     ///
     /// # Errors

@@ -66,6 +66,16 @@ impl Tree {
         }
     }
 
+    /// The next flush has this descriptor. If a merge has widened the range, no compaction may drop its rows.
+    pub(in crate::store) fn widen_to(&self, descriptor: &Descriptor) -> Result<(), String> {
+        if self.tables().kept.as_ref().zip(Kept::of(descriptor)).is_some_and(|(now, next)| now.1 < next.1) {
+            self.changes.take_turn()?;
+            self.keep_to(descriptor);
+            self.changes.give_turn_back();
+        }
+        Ok(())
+    }
+
     /// Drops tables that lie wholly outside of the range; `None` if there are none.
     pub(super) fn maybe_drop_foreign(&self) -> Option<Result<Step, String>> {
         let tables = self.tables();
@@ -75,6 +85,9 @@ impl Tree {
         let side = if **spare.max() < *kept.0 { &[][..]..&kept.0[..] } else { &kept.1[..]..&META_KEY[..] };
         let Some(_alone) = self.merging.try_write() else { return Some(Ok(Step::Blocked)) };
         Some(self.merge(|| {
+            if self.tables().kept != tables.kept {
+                return Ok(());
+            }
             self.tree.drop_range(side)?;
             // The library would keep the former list, and so the files, until its next merge.
             self.tree.get_version_history_lock().maintenance(&self.dir, NEWEST)

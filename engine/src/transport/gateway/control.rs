@@ -12,6 +12,7 @@ use floe_raft::Nanos;
 use floe_shard::Answer;
 use floe_shard::transaction::LeaderRequest;
 use std::sync::Arc;
+use std::time::Duration;
 
 impl Visit {
     /// Serves a control frame of `bytes`.
@@ -110,6 +111,24 @@ impl Visit {
                 keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
                 Ok(ControlReply::LockedKeys(keys))
             }
+            ControlRequest::Recover(request) => match &gateway.shared.cluster_state {
+                Some(state) => state
+                    .serve_recovery(request, gateway.shared.cores)
+                    .map(ControlReply::Recover)
+                    .map_err(ControlError::Refused),
+                None => Err(ControlError::NoMetaShard),
+            },
+            ControlRequest::Absent => {
+                let absent =
+                    gateway.shared.cluster_state.iter().flat_map(|state| state.pins().absent.clone());
+                Ok(ControlReply::Absent(
+                    absent
+                        .map(|(node, since)| {
+                            (node.0, Duration::from_nanos(clock::now().saturating_sub(since)))
+                        })
+                        .collect(),
+                ))
+            }
             ControlRequest::Tune(tune) => Ok(ControlReply::Tune(gateway.tuner.serve(&tune))),
             ControlRequest::Meta(request) => match gateway.intercept(&request, permit.and_then(Permit::node))
             {
@@ -136,8 +155,9 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         ControlRequest::Notice
         | ControlRequest::Tls
         | ControlRequest::Driver
+        | ControlRequest::Absent
         | ControlRequest::LockedKeys => Ok(()),
-        ControlRequest::Tune(_) => permit.check_admin(),
+        ControlRequest::Recover(_) | ControlRequest::Tune(_) => permit.check_admin(),
         ControlRequest::Meta(request) => permit.check_meta(request),
         ControlRequest::Founding | ControlRequest::Ranges(_) => Err(FOR_CORES.into()),
     }

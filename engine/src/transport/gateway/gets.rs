@@ -7,7 +7,7 @@
 //! Gets of one shard share a view and a reading of the clock. All calls of a frame began before the frame was read. So
 //! a view that is right at some moment after that is right for each of them.
 
-use super::requests::{Plain, Taken};
+use super::requests::{Follows, Plain, Taken};
 use super::{Gateway, Visit};
 use crate::access::read_cell::{Open, ReadCells};
 use crate::access::session::{Session, Ticket};
@@ -88,7 +88,7 @@ impl Visit {
         if all.is_empty() {
             return Ok(());
         }
-        self.gateway.read(&self.session, Gets { left: all.into_iter(), body }, self.knows_splits, began)
+        self.gateway.read(&self.session, Gets { left: all.into_iter(), body }, self.follows, began)
     }
 }
 
@@ -98,18 +98,18 @@ impl Gateway {
         self: &Arc<Self>,
         session: &Arc<Session>,
         mut gets: Gets,
-        knows_splits: bool,
+        follows: Follows,
         began: Nanos,
     ) -> Result<(), String> {
         let post = |Plain { ticket, deadline, request, .. }, key| {
-            self.post(session, Taken { ticket, request: request.with(key), deadline, knows_splits });
+            self.post(session, Taken { ticket, request: request.with(key), deadline, follows });
         };
         session.finish_gets(gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
         if gets.left.len() == 0 || session.is_closed() {
             return Ok(());
         }
         let (gateway, session) = (Arc::clone(self), Arc::clone(session));
-        self.helpers.run(move || match gateway.read(&session, gets, knows_splits, clock::now()) {
+        self.helpers.run(move || match gateway.read(&session, gets, follows, clock::now()) {
             Ok(()) => session.send(),
             Err(_) => session.close(),
         })

@@ -99,8 +99,11 @@ impl Gateway {
     /// The reply to [`Lookup::Leaders`].
     fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
         let (map, mut room) = (self.shared.cells.routing_table.map(), PAGE_BYTES);
-        let newer =
-            |&(shard, epoch): &(u64, u64)| map.get(ShardId(shard)).filter(|it| it.epoch.range > epoch);
+        let newer = |&(shard, epoch): &(u64, u64)| {
+            map.get(ShardId(shard))
+                .or_else(|| map.successor(ShardId(shard)))
+                .filter(|it| it.epoch.range > epoch)
+        };
         Listing::Leaders {
             leaders: shards.iter().map(|&(shard, _)| (shard, self.leader_of(ShardId(shard)))).collect(),
             split: Page { shards: self.fill(&mut room, shards.iter().filter_map(newer)) },

@@ -67,8 +67,8 @@ impl Permit {
         takes_batches: bool,
     ) -> Result<(), String> {
         match request {
-            Request::Read { shard, query, .. } if query.as_custom().is_some() => {
-                self.check_range(Right::Read, &range_of(*shard, routing_table))
+            Request::Read { shard, range_epoch, query, .. } if query.as_custom().is_some() => {
+                self.check_range(Right::Read, &range_of((*shard, *range_epoch), routing_table))
             }
             Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
@@ -106,12 +106,13 @@ impl Permit {
         if self.role.allows(Right::Write, &KeyRange::all()) {
             return Ok(());
         }
+        let route = (shard, CommandHead::split(command).map_or(0, |(head, _)| head.range_epoch));
         let of_batch =
-            |payload| with_batch(payload, |batch| self.check_batch(batch, shard, routing_table)).ok();
+            |payload| with_batch(payload, |batch| self.check_batch(batch, route, routing_table)).ok();
         let payload = CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
         payload
             .and_then(of_batch)
-            .unwrap_or_else(|| self.check_range(Right::Write, &range_of(shard, routing_table)))
+            .unwrap_or_else(|| self.check_range(Right::Write, &range_of(route, routing_table)))
     }
 
     /// Says what is missing for a request of a transaction or a snapshot.
@@ -168,14 +169,14 @@ impl Permit {
             | MetaRequest::ChangeAt(_, Change::Join(..)) => {
                 Err(format!("{} can't speak for a node: that takes the node's own certificate", self.holder))
             }
-            MetaRequest::Change(_) | MetaRequest::ChangeAt(..) => self.check_admin(),
+            MetaRequest::Change(_) | MetaRequest::ChangeAt(..) | MetaRequest::Merge(..) => self.check_admin(),
         }
     }
 
     fn check_batch(
         &self,
         batch: &Batch<'_>,
-        shard: ShardId,
+        route: (ShardId, u64),
         routing_table: &RoutingTable,
     ) -> Result<(), String> {
         batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key))?;
@@ -183,7 +184,7 @@ impl Permit {
             EffectView::Put { key, .. } | EffectView::Delete { key } => self.check_key(Right::Write, key),
             EffectView::DeleteRange { start, end } => {
                 let end = if end.is_empty() {
-                    range_of(shard, routing_table).end
+                    range_of(route, routing_table).end
                 } else {
                     Bytes::copy_from_slice(end)
                 };
@@ -224,9 +225,13 @@ impl Permit {
     }
 }
 
-/// A range that has all keys of a shard. Shards only shrink, so an old routing table errs on the safe side.
-fn range_of(shard: ShardId, routing_table: &RoutingTable) -> KeyRange {
-    routing_table.map().get(shard).map_or(KeyRange::all(), |known| known.range.clone())
+/// A range that has all keys that a request with this route can touch. Under a range epoch that the routing table
+/// doesn't know yet, the shard may have grown by a merge. Under an older one the request is refused.
+fn range_of((shard, range_epoch): (ShardId, u64), routing_table: &RoutingTable) -> KeyRange {
+    let map = routing_table.map();
+    let known =
+        map.get(shard).or_else(|| map.successor(shard)).filter(|known| known.epoch.range >= range_epoch);
+    known.map_or(KeyRange::all(), |known| known.range.clone())
 }
 
 fn quoted(key: &[u8]) -> String {

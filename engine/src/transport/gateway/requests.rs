@@ -17,6 +17,7 @@ use crate::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
 use crate::control::transaction::{TransactionRequest, TransactionResult, refuse_step};
 use crate::control::{MetaResult, legacy};
 use crate::meta::MetaRequest;
+use crate::transport::Hello;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 use floe_shard::peer::PeerMessage;
@@ -30,13 +31,31 @@ pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
 /// that isn't cut off from the others.
 pub(super) const PARK_NS: Nanos = 1_000_000_000;
 
+/// The changes of ranges that a client's release can follow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Follows {
+    Nothing,
+    Splits,
+    Merges,
+}
+
+impl Follows {
+    pub(super) fn of(hello: &Hello) -> Self {
+        match (hello.knows_splits(), hello.has_control_frames()) {
+            (_, true) => Self::Merges,
+            (true, _) => Self::Splits,
+            _ => Self::Nothing,
+        }
+    }
+}
+
 /// A request that its session has counted in.
 pub(super) struct Taken {
     pub(super) ticket: Ticket,
     pub(super) request: Request,
     pub(super) deadline: Nanos,
-    /// Whether its client can follow a split.
-    pub(super) knows_splits: bool,
+
+    pub(super) follows: Follows,
 }
 
 /// A get or a short write that the client may ask for.
@@ -60,7 +79,7 @@ impl Visit {
 
     fn on_question(&self, mut question: Info) -> Result<(), String> {
         if let Info::AskMap { known } = &mut question
-            && !self.knows_splits
+            && self.follows == Follows::Nothing
         {
             // An older client takes it for a fault if the shards are left out and it has got another map meanwhile.
             *known = 0;
@@ -192,7 +211,7 @@ impl Visit {
             self.check_rows().map_err(Answer::Refused)?;
         }
         let ticket = self.session.begin(id, &request).map_err(Answer::Refused)?;
-        Ok(Taken { ticket, request, deadline, knows_splits: self.knows_splits })
+        Ok(Taken { ticket, request, deadline, follows: self.follows })
     }
 }
 
@@ -215,10 +234,22 @@ impl RequestSink for Gateway {
 }
 
 /// What a client is told of a route that couldn't be mended here.
-pub(super) fn unmended(answer: Answer, knows_splits: bool, gateway: &Weak<Gateway>) -> Answer {
+pub(super) fn unmended(answer: Answer, follows: Follows, gateway: &Weak<Gateway>) -> Answer {
     const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
+    const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, or use a release with protocol 6";
+    let has_merges = || {
+        gateway
+            .upgrade()
+            .and_then(|it| it.shared.cluster_state.as_ref()?.registry())
+            .is_some_and(|it| it.has_merges)
+    };
     Answer::Refused(match answer {
-        Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. }) if !knows_splits => {
+        Answer::Refused(
+            Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. } | Refusal::SpansShards { .. },
+        ) if follows != Follows::Merges && has_merges() => Refusal::BadCommand { reason: MERGED.into() },
+        Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. })
+            if follows == Follows::Nothing =>
+        {
             Refusal::BadCommand { reason: UPGRADE.into() }
         }
         // The client finds the boundary by itself once it has a descriptor that ends there.
@@ -239,12 +270,12 @@ impl Gateway {
     pub(super) fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        Taken { ticket, request, deadline, knows_splits }: Taken,
+        Taken { ticket, request, deadline, follows }: Taken,
     ) {
         let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
         let finish =
             if matches!(request, Request::Read { .. }) { Session::finish_read } else { Session::finish };
-        let done = move |answer| finish(&asker, ticket, unmended(answer, knows_splits, &gateway));
+        let done = move |answer| finish(&asker, ticket, unmended(answer, follows, &gateway));
         let shows_keys = match &request {
             Request::Read { query: Query::Get { .. }, .. } => true,
             Request::Write { .. } => self.takes_batches,

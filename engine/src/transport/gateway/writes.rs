@@ -1,6 +1,6 @@
 //! The short writes of a client's frame. They go to each core in groups, and share one recipient for their answers.
 
-use super::requests::{PARK_NS, Plain, unmended};
+use super::requests::{Follows, PARK_NS, Plain, unmended};
 use super::{Gateway, Visit};
 use crate::access::dispatch::Rerouter;
 use crate::access::mailbox::Recipient;
@@ -16,12 +16,12 @@ struct Tickets {
     tickets: Vec<Ticket>,
     session: Arc<Session>,
     gateway: Weak<Gateway>,
-    knows_splits: bool,
+    follows: Follows,
 }
 
 impl Recipient for Tickets {
     fn receive(&self, place: u32, answer: Answer) {
-        self.session.finish(self.tickets[place as usize], unmended(answer, self.knows_splits, &self.gateway));
+        self.session.finish(self.tickets[place as usize], unmended(answer, self.follows, &self.gateway));
     }
 
     /// Only the client knows the key of a custom machine's command.
@@ -50,7 +50,7 @@ impl Visit {
             tickets: all.iter().map(|write| write.ticket).collect(),
             session: Arc::clone(&self.session),
             gateway: Arc::downgrade(&self.gateway),
-            knows_splits: self.knows_splits,
+            follows: self.follows,
         });
         let mut place = 0;
         while let Some(first) = all.get(place) {

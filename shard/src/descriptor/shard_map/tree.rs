@@ -1,5 +1,5 @@
 //! [`Tree`]: a copy-on-write B-tree. A clone shares all nodes but the root, and a change copies only the shared nodes
-//! on its path. Nothing is ever removed.
+//! on its path. A node goes when it is empty; nodes are never joined.
 //!
 //! Items are ordered by a number, their *head*, and then by their key. A node keeps its heads side by side, so a search
 //! rarely has to follow a pointer to a key.
@@ -75,6 +75,11 @@ impl<T: Item> Row<T> {
 
     fn first(&self) -> (u64, Bytes) {
         (self.heads[0], self.items[0].key().clone())
+    }
+
+    fn remove(&mut self, at: usize) {
+        self.heads.copy_within(at + 1..self.items.len(), at);
+        self.items.remove(at);
     }
 
     /// Returns the upper half if the row has become too long.
@@ -158,6 +163,29 @@ impl<T: Item> Tree<T> {
             *self = Self::Inner(Row::of(halves.into_iter().map(Self::into_child)));
         }
         replaced
+    }
+
+    /// Removes the last item with this head and key. There must be one, and it must not be the only item.
+    pub(super) fn remove(&mut self, head: u64, key: &[u8]) {
+        match self {
+            Self::Leaf(row) => row.remove(row.count_before(head, &|other| other <= key) - 1),
+            Self::Inner(row) => {
+                let at = row.count_before(head, &|other| other <= key) - 1;
+                let child = Arc::make_mut(&mut row.items[at].tree);
+                child.remove(head, key);
+                match child.is_empty() {
+                    true => row.remove(at),
+                    false => (row.heads[at], row.items[at].key) = child.first(),
+                }
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Leaf(row) => row.items.is_empty(),
+            Self::Inner(row) => row.items.is_empty(),
+        }
     }
 
     /// Returns the node's upper half if it has split.

@@ -45,14 +45,18 @@ pub fn policy_text(policy: &Policy) -> String {
     let by_load = (policy.split_load > 0).then(|| format!("at {} requests/s", policy.split_load));
     let splits = by_size.into_iter().chain(by_load).reduce(|size, load| format!("{size} or {load}"));
     format!(
-        "balance {}{}; {} voters per shard; a node is dead after {} s; {} moves per node at a time, {}/s; shards split {}",
+        "balance {}{}; {} voters per shard; a node is dead after {} s; {} moves per node at a time, {}/s; shards split {}{}",
         policy.balance,
         if policy.balance_after_split { " until a shard splits by itself" } else { "" },
         policy.replication,
         policy.dead_after.as_secs(),
         policy.moves_per_node,
         BinaryBytes(policy.move_bytes_per_second),
-        splits.as_deref().unwrap_or("by hand only")
+        splits.as_deref().unwrap_or("by hand only"),
+        match policy.merge_after_seconds {
+            0 => String::new(),
+            seconds => format!(", and merge after {seconds} s"),
+        }
     )
 }
 
@@ -95,6 +99,7 @@ pub fn policy_json(policy: &Policy) -> Value {
         "move_bytes_per_second": policy.move_bytes_per_second,
         "split_bytes": policy.split_bytes,
         "split_load": policy.split_load,
+        "merge_after_seconds": policy.merge_after_seconds,
         "balance_after_split": policy.balance_after_split,
     })
 }

@@ -1,0 +1,131 @@
+//! `floe-bench merge`: a table grows into many shards by splits, and is dropped. Its shards then merge by themselves,
+//! while a remote client reads and writes a few rows in all of them.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::{Args, value_parser};
+use floe::{Client, ClusterStatus};
+use serde::Serialize;
+
+use crate::error::BenchError;
+use crate::home::Home;
+use crate::options::Output;
+use crate::processes::{Floe, Nodes};
+use crate::progress::Progress;
+use crate::report::{Head, write_json};
+use crate::text::micros;
+use crate::traffic::{self, Traffic};
+
+/// The smallest size at which shards split, and a row of the table.
+const SPLIT_BYTES: u64 = 1 << 20;
+const ROW_BYTES: usize = 100 << 10;
+/// About what a shard has after its splits.
+const ROWS_PER_SHARD: u32 = 7;
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The splits, or the merges, are over if the number of shards stays for this long.
+const CALM: Duration = Duration::from_secs(5);
+
+/// The options of `merge`.
+#[derive(Args, Clone, Debug)]
+pub struct MergeOptions {
+    /// About how many shards the table grows to
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(2..=100_000))]
+    shards: u32,
+    /// Operations per second, nine reads to one write
+    #[arg(long, default_value_t = 2000, value_parser = value_parser!(u32).range(1..))]
+    rate: u32,
+    /// The command `floe` [default: the one beside this program]
+    #[arg(long, value_name = "PATH")]
+    floe: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    head: Head,
+    shards_before: u64,
+    shards_after: u64,
+    seconds: f64,
+    p99_us: f64,
+    errors: BTreeMap<&'static str, u64>,
+    lost: u64,
+    wrong: u64,
+}
+
+/// Runs the benchmark. Returns false if a value is lost or wrong.
+pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
+    let (floe, home) =
+        (Floe::find(options.floe.as_deref())?, Home::new(options.output.dir.as_deref(), false)?);
+    let mut nodes = Nodes::found(&floe, home.path(), "shards = 1")?;
+    (0..2).try_for_each(|_| nodes.join())?;
+    let mut traffic = Traffic::fill(&nodes, 2)?;
+    let (client, failed) =
+        (traffic.client(), |error: floe::Error| BenchError::Command { said: error.to_string() });
+    let ClusterStatus { shards: shards_before, mut policy, .. } =
+        grow_and_drop(&client, options.shards).map_err(failed)?;
+    (policy.split_bytes, policy.merge_after_seconds) = (0, 1);
+    client.set_policy(policy).wait()?;
+    let (after, tally) = traffic.during(options.rate, || await_shards(&client, "merging", 1));
+    let (shards_after, seconds, p99_us) =
+        (after.map_err(failed)?.shards, traffic.seconds(), traffic::p99_us(&tally));
+    traffic.verify();
+    traffic.found.say_samples();
+    let errors = BTreeMap::from_iter(tally.errors.iter().map(|(kind, count)| (kind.name(), *count)));
+    let (lost, wrong, failures) = (traffic.found.lost, traffic.found.wrong, errors.values().sum::<u64>());
+    println!(
+        "{shards_before} shards merge down to {shards_after} in {seconds:.1} s; latency p99 {}",
+        micros(p99_us)
+    );
+    println!(
+        "{failures} of {} requests have failed; {lost} values lost, {wrong} wrong",
+        tally.ops() + failures
+    );
+    let head = Head::new("merge", home.path());
+    write_json(
+        &Report { head, shards_before, shards_after, seconds, p99_us, errors, lost, wrong },
+        options.output.json.as_deref(),
+    )?;
+    drop(nodes);
+    home.close(lost + wrong > 0);
+    Ok(lost + wrong == 0)
+}
+
+/// The table's rows lie evenly between those of the load.
+fn grow_and_drop(client: &Client, shards: u32) -> Result<ClusterStatus, floe::Error> {
+    let (client, rows) =
+        (client.exactly_once().with_timeout(Duration::from_secs(60)), shards * ROWS_PER_SHARD);
+    let keys = || (0..rows).map(|row| row.reverse_bits().to_be_bytes());
+    let (mut policy, progress) = (client.cluster().wait()?.policy, Progress::new("growing", rows.into()));
+    policy.split_bytes = SPLIT_BYTES;
+    client.set_policy(policy).wait()?;
+    for (done, key) in (0..).zip(keys()) {
+        client.put_blocking(key, vec![7; ROW_BYTES])?;
+        progress.at(done, String::new);
+    }
+    progress.finish(&format!("{rows} rows"));
+    let grown = await_shards(&client, "splitting", 0)?;
+    keys().try_for_each(|key| client.delete_blocking(key).map(drop))?;
+    Ok(grown)
+}
+
+/// Waits until so few shards are left, or until their number stays.
+fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, floe::Error> {
+    let (progress, mut shards, mut changed_at) = (Progress::new(name, 1), 0, Instant::now());
+    loop {
+        let cluster = client.cluster().wait()?;
+        if cluster.shards <= few || changed_at.elapsed() >= if cluster.is_settled { CALM } else { 12 * CALM }
+        {
+            progress.finish(&format!("{} shards", cluster.shards));
+            return Ok(cluster);
+        } else if cluster.shards != shards {
+            (shards, changed_at) = (cluster.shards, Instant::now());
+        }
+        progress.at(0, || format!("{shards} shards"));
+        sleep(LOOK_EVERY);
+    }
+}

@@ -1,0 +1,135 @@
+//! `floe recover`: the way back from a lost majority.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use floe::{KeyRange, RecoveryOptions, RecoveryPlan};
+
+use crate::Failure;
+use crate::bytes::Form;
+use crate::cluster::Cluster;
+use crate::placement::say;
+
+const TELL_EVERY: Duration = Duration::from_secs(2);
+/// Longer than a restart takes.
+const LONG_AWAY: Duration = Duration::from_secs(30);
+
+/// Brings shards back whose majority is lost for good. Without --accept-loss it only shows the plan.
+///
+/// Each such shard goes on from the survivor with the newest log. Writes that only the lost nodes had are gone, even
+/// acknowledged ones. If the nodes can still be started, do that instead. After a break, run the command again.
+#[derive(Args)]
+#[command(after_help = "Example:\n  floe recover --endpoints 127.0.0.1:7401 --lost 2,3")]
+pub struct RecoverArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    #[command(flatten)]
+    form: Form,
+    /// The nodes that are lost. All others must run.
+    #[arg(long, required = true, value_delimiter = ',', value_name = "NODE,...")]
+    lost: Vec<u64>,
+    /// Carry the plan out. This also confirms that the lost nodes stay off.
+    #[arg(long)]
+    accept_loss: bool,
+    /// The first key of a range that nobody has, and that is to begin anew without rows. May be given several times.
+    #[arg(long, allow_negative_numbers = true, value_name = "KEY")]
+    found_empty: Vec<std::ffi::OsString>,
+}
+
+pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
+    let (connector, endpoints) = (args.cluster.connector()?, args.cluster.named()?);
+    let mut options = RecoveryOptions::lost(args.lost.clone());
+    for key in &args.found_empty {
+        options.found_empty.push(args.form.key(key.clone())?.to_vec());
+    }
+    let plan = connector.plan_recovery(endpoints, &options)?;
+    if plan.is_empty() && !plan.is_begun {
+        return say(
+            "no majority is lost, and nothing was changed. `floe drain NODE` replaces a lost node's replicas",
+        );
+    }
+    crate::print(&args.describe(&plan, &options))?;
+    if !args.accept_loss {
+        return say(
+            "Nothing was changed. To carry this out, make sure that the lost nodes stay off, and add --accept-loss",
+        );
+    }
+    let mut told_at = Instant::now();
+    let left = connector.recover(endpoints, &options, |left| {
+        if told_at.elapsed() >= TELL_EVERY {
+            eprintln!("{} shards are left", left.shards.len());
+            told_at = Instant::now();
+        }
+    })?;
+    say("The shards are recovered, with one voter each. Let new nodes join: repair then adds the others")?;
+    let missing = Vec::from_iter(left.missing.iter().map(|range| args.missing(range)));
+    if missing.is_empty() { Ok(()) } else { Err(Failure::No(missing.join("\n      "))) }
+}
+
+/// What `floe status` says of these absent nodes while shards have no leader.
+pub fn hint(absent: &[(u64, Duration)]) -> Option<String> {
+    let seconds = absent.iter().map(|(_, away)| *away).min().filter(|away| *away >= LONG_AWAY)?.as_secs();
+    let nodes = Vec::from_iter(absent.iter().map(|(node, _)| node.to_string())).join(",");
+    Some(format!(
+        "a majority has been away for {seconds} s. If it is lost for good: `floe recover --lost {nodes}`"
+    ))
+}
+
+impl RecoverArgs {
+    fn key(&self, key: &[u8]) -> String {
+        format!("\"{}\"", String::from_utf8_lossy(&self.form.write(key)))
+    }
+
+    fn range(&self, KeyRange { start, end }: &KeyRange) -> String {
+        format!("{}..{}", self.key(start), self.key(end))
+    }
+
+    fn missing(&self, range: &KeyRange) -> String {
+        format!(
+            "nobody has {}: it isn't served, unless you add --found-empty {}",
+            self.range(range),
+            self.key(&range.start)
+        )
+    }
+
+    fn describe(&self, plan: &RecoveryPlan, options: &RecoveryOptions) -> String {
+        let mut lines = vec![format!(
+            "survivors: {}",
+            Vec::from_iter(plan.survivors.iter().map(u64::to_string)).join(", ")
+        )];
+        if plan.founds_meta {
+            lines.push(
+                "the meta shard begins anew from a copy of the registry; automatic merges are turned off"
+                    .into(),
+            );
+        }
+        for lost in &plan.shards {
+            let ranges = Vec::from_iter(lost.ranges.iter().map(|range| self.range(range))).join(" and ");
+            let name = if lost.shard == 0 {
+                "the meta shard".into()
+            } else {
+                format!("shard {} ({ranges})", lost.shard)
+            };
+            lines.push(format!(
+                "{name} goes on from node {}, with {} uncommitted entries",
+                lost.node, lost.uncommitted
+            ));
+        }
+        lines.extend(plan.missing.iter().map(|range| {
+            match options.found_empty.iter().any(|key| *key == range.start) {
+                true => format!("nobody has {}: it begins anew, without rows", self.range(range)),
+                false => self.missing(range),
+            }
+        }));
+        lines.extend(plan.parts_in_doubt.iter().map(|(key, primary)| {
+            format!(
+                "the transaction on {} and {} is aborted if its commit is lost, and may be half done",
+                self.key(primary),
+                self.key(key)
+            )
+        }));
+        lines.push("Writes that only the lost nodes had are gone, also their parts of transactions.".into());
+        lines.push("The lost nodes are barred for good, and repair is turned on.\n".into());
+        lines.join("\n")
+    }
+}

@@ -1,0 +1,220 @@
+//! The operator's side of a recovery: it asks each survivor what `meta/recovery.rs` says.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::Connector;
+use crate::client::cluster::misfit;
+use crate::clock;
+use crate::control::{ControlError, ControlReply, ControlRequest};
+use crate::error::ClusterError;
+use crate::key_text::escape;
+use crate::meta::recovery::{
+    Recoverer, RecoveryOptions, RecoveryPlan, RecoveryReply, RecoveryRequest, Step, Survey, SurveyPage,
+};
+
+/// How long a node may take for one request, and a lost one to show that it runs.
+const ASK_LIMIT: Duration = Duration::from_secs(20);
+const PROBE_LIMIT: Duration = Duration::from_secs(2);
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(25);
+const SURVEY_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// A recovery ends if no shard comes back for this long.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+impl Connector {
+    /// Shows what [`Connector::recover`] would do, and changes nothing. One survivor among the `endpoints` is enough.
+    ///
+    /// # Errors
+    /// A node that isn't named as lost doesn't answer, or one that is does.
+    pub fn plan_recovery(
+        &self,
+        endpoints: &[impl AsRef<str>],
+        options: &RecoveryOptions,
+    ) -> Result<RecoveryPlan, ClusterError> {
+        Run::begin(self, endpoints, options).map(|(_, plan)| plan)
+    }
+
+    /// Brings back the shards whose majorities lay on the lost nodes, and the meta shard. **Writes that only these
+    /// nodes had are lost**, even acknowledged ones. The nodes are barred for good, and must stay off: two of them that
+    /// reach only each other would serve on.
+    ///
+    /// Each shard goes on with its best survivor as the only voter, and repair adds others. `on_progress` gets what is
+    /// left to do, and so does the caller in the end: the [missing](RecoveryPlan::missing) ranges. If no majority is
+    /// lost, nothing changes.
+    ///
+    /// ```no_run
+    /// let options = floe::RecoveryOptions::lost([2, 3]);
+    /// let left = floe::remote::Connector::default().recover(&["10.0.0.1:7401"], &options, |_| {})?;
+    /// assert!(left.missing.is_empty());
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Connector::plan_recovery`], or nothing gets on for a minute. Call it again: it goes on where it was.
+    pub fn recover(
+        &self,
+        endpoints: &[impl AsRef<str>],
+        options: &RecoveryOptions,
+        mut on_progress: impl FnMut(&RecoveryPlan),
+    ) -> Result<RecoveryPlan, ClusterError> {
+        let (mut run, mut left) = Run::begin(self, endpoints, options)?;
+        let (mut carries_out, mut got_on_at, mut why) = (None, Instant::now(), String::new());
+        while !left.is_empty() || left.is_begun {
+            let surveys = run.survey_all(carries_out.take())?;
+            let before =
+                std::mem::replace(&mut left, run.recoverer.assess(&surveys).map_err(ClusterError::Refused)?);
+            on_progress(&left);
+            if before.shards != left.shards {
+                got_on_at = Instant::now();
+            } else if got_on_at.elapsed() > PATIENCE {
+                return Err(ClusterError::Refused(format!(
+                    "the recovery doesn't get on: {why}. Mend that, and run it again"
+                )));
+            }
+            match run.recoverer.next(&surveys).map_err(ClusterError::Refused)? {
+                Step::Store(plan) => {
+                    let request = RecoveryRequest::Store(plan);
+                    run.survivors
+                        .iter()
+                        .try_for_each(|(node, it)| run.ask(it, &request).map(drop).map_err(silent(*node)))?;
+                }
+                Step::CarryOut(number) => carries_out = Some(number),
+                Step::Wait(reason) => {
+                    why = reason;
+                    sleep(SURVEY_AGAIN_AFTER);
+                }
+                Step::Done => break,
+            }
+        }
+        Ok(left)
+    }
+}
+
+struct Run<'a> {
+    connector: &'a Connector,
+    recoverer: Recoverer,
+    /// With their addresses.
+    survivors: BTreeMap<u64, String>,
+    /// The identity of their cluster; 0 while it isn't known.
+    origin: u128,
+}
+
+fn silent(node: u64) -> impl Fn(ClusterError) -> ClusterError {
+    move |error| match error {
+        ClusterError::Unanswered(why) => {
+            ClusterError::Refused(format!("node {node} doesn't answer: start it, or name it as lost. {why}"))
+        }
+        error => error,
+    }
+}
+
+impl<'a> Run<'a> {
+    fn begin(
+        connector: &'a Connector,
+        endpoints: &[impl AsRef<str>],
+        options: &RecoveryOptions,
+    ) -> Result<(Self, RecoveryPlan), ClusterError> {
+        let mut run = Self {
+            connector,
+            recoverer: Recoverer::new(options.clone()),
+            survivors: BTreeMap::new(),
+            origin: 0,
+        };
+        let (refused, mut failure) = (ClusterError::Refused, "no endpoint is given".to_owned());
+        let node_at = |address: &str| connector.converse(address, PROBE_LIMIT).map(|it| it.hello.node.0);
+        let runs = |node, address: &str| {
+            refused(format!("node {node} answers at {address}: a lost node must be off"))
+        };
+        for address in endpoints.iter().map(AsRef::as_ref) {
+            match node_at(address) {
+                Ok(node) if options.lost.contains(&node) => return Err(runs(node, address)),
+                Ok(node) => drop(run.survivors.insert(node, address.into())),
+                Err(error) => failure = error.reason(),
+            }
+        }
+        let surveys = run.survey_all(None)?;
+        let members =
+            &surveys.first().ok_or_else(|| refused(format!("no survivor answers: {failure}")))?.members;
+        if let Some((node, address)) =
+            members.iter().find(|(node, it)| options.lost.contains(node) && node_at(it).ok() == Some(*node))
+        {
+            return Err(runs(*node, address));
+        }
+        let plan = run.recoverer.assess(&surveys).map_err(refused)?;
+        match options
+            .found_empty
+            .iter()
+            .find(|key| !plan.is_begun && plan.missing.iter().all(|it| it.start != **key))
+        {
+            Some(key) => Err(refused(format!(
+                "no range that nobody has begins at \"{}\"; the plan lists them",
+                escape(key)
+            ))),
+            None => Ok((run, plan)),
+        }
+    }
+
+    /// Surveys the known survivors, and those that they know of.
+    fn survey_all(&mut self, carries_out: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
+        let known = self.survivors.clone().into_iter().map(|(node, it)| self.survey(node, it, carries_out));
+        let mut surveys = known.collect::<Result<Vec<_>, _>>()?;
+        while let Some((node, addresses)) = self.recoverer.unsurveyed(&surveys).pop_first() {
+            let mut survey = Err(misfit());
+            for address in addresses {
+                survey = survey.or_else(|_| self.survey(node, address, None));
+            }
+            surveys.push(survey?);
+        }
+        Ok(surveys)
+    }
+
+    fn survey(
+        &mut self,
+        node: u64,
+        address: String,
+        carries_out: Option<u64>,
+    ) -> Result<Survey, ClusterError> {
+        let (round, mut replicas) = (clock::random(), Vec::new());
+        loop {
+            let request =
+                RecoveryRequest::Survey(SurveyPage { round, carries_out, skipped: replicas.len() as u64 });
+            let RecoveryReply::Survey(mut page, is_last) =
+                self.ask(&address, &request).map_err(silent(node))?
+            else {
+                return Err(misfit());
+            };
+            replicas.append(&mut page.replicas);
+            if is_last {
+                let origin = page.registry.as_ref().map_or(self.origin, |registry| registry.origin);
+                if page.node != node || ![0, origin].contains(&self.origin) {
+                    return Err(silent(node)(ClusterError::Unanswered(format!(
+                        "Another node or cluster is at {address}"
+                    ))));
+                }
+                self.origin = origin;
+                self.survivors.insert(node, address);
+                return Ok(Survey { replicas, ..*page });
+            }
+        }
+    }
+
+    fn ask(&self, address: &str, request: &RecoveryRequest) -> Result<RecoveryReply, ClusterError> {
+        let began = Instant::now();
+        while began.elapsed() < ASK_LIMIT {
+            let reply = self.connector.ask_node(address, ControlRequest::Recover(request.clone()), ASK_LIMIT);
+            match reply.map_err(|error| ClusterError::Unanswered(error.reason()))? {
+                Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(ASK_AGAIN_AFTER),
+                Ok(ControlReply::Recover(reply)) => return Ok(reply),
+                Ok(_) => return Err(misfit()),
+                Err(ControlError::Unsupported) => {
+                    return Err(ClusterError::Refused(format!(
+                        "the node at {address} runs an older release: upgrade it first"
+                    )));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(ClusterError::Unanswered(format!("A core or the disk hangs at {address}: see that node's log")))
+    }
+}

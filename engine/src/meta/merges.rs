@@ -1,0 +1,189 @@
+//! [`Merges`]: which neighbours merge next. `shard/src/ownership/merge.rs` draws the protocol.
+//!
+//! An order isn't stored. Before the right shard freezes nothing has happened, and afterwards its leader goes on by
+//! itself. An order names both range epochs, so a late one does no harm.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::Descriptor;
+use floe_shard::ownership::MERGE_BYTES_MAX;
+
+use super::directory::{Directory, Listing};
+use super::meta_request::Reply;
+use super::registry::Registry;
+use super::status::mebibytes;
+use super::sweep::SLICE;
+use crate::key_text::escape;
+
+/// Automatic merges at a time.
+const RUNNING_MAX: usize = 16;
+/// An order is made anew after so long.
+const PATIENCE_NS: Nanos = 10_000_000_000;
+/// Two shards merge by themselves if they have this part of the size at which a shard splits, or of the default size.
+const SMALL_PART: u64 = 4;
+const DEFAULT_SPLIT_BYTES: u64 = 512 << 20;
+
+/// Two neighbours of which the right one is to freeze.
+#[derive(Debug)]
+pub struct MergeOrder {
+    pub(crate) left: Descriptor,
+    pub(crate) right: Descriptor,
+    pub(crate) deadline: Nanos,
+    /// Whether it has frozen, or why it never will.
+    pub(crate) outcome: OnceLock<Result<bool, String>>,
+}
+
+/// What the placement driver knows besides its registry.
+pub(super) struct Setting<'a> {
+    pub now: Nanos,
+    /// Why the nodes can't merge shards, if they can't.
+    pub obstacle: Option<&'a String>,
+    /// Whether the shards' machine has files. Others split at an eighth of the size.
+    pub has_files: bool,
+    /// Whether a shard has a leader that reports.
+    pub is_led: &'a dyn Fn(&Listing) -> bool,
+}
+
+#[derive(Default)]
+pub(super) struct Merges {
+    /// By the right shard. With each, whether an operator had made its boundary.
+    running: BTreeMap<u64, (Arc<MergeOrder>, bool)>,
+    /// Orders that the core has yet to pass on.
+    pub new: Vec<Arc<MergeOrder>>,
+    /// Since when each shard and its left neighbour were small and idle at every look.
+    idle_since: BTreeMap<u64, Nanos>,
+    /// The id at which the next look begins.
+    next: u64,
+}
+
+impl Merges {
+    pub fn is_idle(&self) -> bool {
+        self.running.values().all(|(order, _)| matches!(order.outcome.get(), Some(Err(_))))
+    }
+
+    /// Removes the boundary at `key`, if the shard `seen` still begins there.
+    pub fn by_hand(
+        &mut self,
+        seen: Option<u64>,
+        key: &[u8],
+        draft: &mut Registry,
+        directory: &mut Directory,
+        setting: &Setting,
+    ) -> Result<Reply, String> {
+        if key.is_empty() {
+            return Err("the empty key is no boundary; `floe split` lists them".into());
+        }
+        if let Some(pin) = draft.pins.iter().find(|pin| pin.start == key || pin.end == key) {
+            return Err(format!(
+                "the pin {pin} needs the boundary \"{}\": remove the pin first",
+                escape(key)
+            ));
+        }
+        self.end_orders(setting.now, directory);
+        let Some(right) = directory.owner_of(key) else { return Ok(Reply::NotYet) };
+        if right.descriptor.range.start != key {
+            return Ok(Reply::Ranges(0, vec![right.descriptor.encode().to_vec()]));
+        } else if seen != Some(right.shard()) {
+            return Ok(Reply::Shard(right.shard()));
+        } else if let Some(Err(why)) =
+            self.running.get(&right.shard()).and_then(|(order, _)| order.outcome.get().cloned())
+        {
+            self.running.remove(&right.shard());
+            return Err(why);
+        }
+        let Some(left) = directory.ending_at(key) else { return Ok(Reply::NotYet) };
+        let limit = setting.limit(draft.policy.split_bytes);
+        if limit > 0 && left.bytes + right.bytes >= limit && left.bytes >= right.bytes {
+            let (shard, bytes) = (left.shard(), mebibytes(left.bytes));
+            return Err(format!(
+                "the left side, shard {shard}, is too large: with its {bytes} the merged shard would split again"
+            ));
+        }
+        if draft.allow_merges(setting.obstacle)? && self.may_begin([left, right], draft, setting) {
+            self.begin([left, right], directory.kept.has(key), setting.now);
+            directory.kept.set(key, false);
+        }
+        Ok(Reply::NotYet)
+    }
+
+    /// Ends the orders that are over, and looks at the next slice of the shards.
+    pub fn plan(&mut self, draft: &mut Registry, directory: &mut Directory, setting: &Setting) {
+        self.end_orders(setting.now, directory);
+        let wait_ns @ 1.. = Nanos::from(draft.policy.merge_after_seconds) * 1_000_000_000 else {
+            return self.idle_since.clear();
+        };
+        let slice =
+            Vec::from_iter(directory.ids_from(self.next.max(u64::from(draft.founding.1) + 1)).take(SLICE));
+        let end = slice.get(SLICE - 1).map_or(u64::MAX, |last| last + 1);
+        let before = BTreeMap::from_iter(self.idle_since.extract_if(self.next..end, |_, _| true));
+        self.next = end % u64::MAX;
+        let split_bytes = Some(draft.policy.split_bytes).filter(|&it| it > 0).unwrap_or(DEFAULT_SPLIT_BYTES);
+        for right in slice.into_iter().filter_map(|shard| directory.get(shard)) {
+            let key = &right.descriptor.range.start;
+            if right.is_busy
+                || right.bytes > MERGE_BYTES_MAX as u64 / 2
+                || directory.kept.has(key)
+                || is_pinned(key, draft)
+            {
+                continue;
+            }
+            let is_small = |left: &&Listing| {
+                !left.is_busy && left.bytes + right.bytes <= setting.limit(split_bytes) / SMALL_PART
+            };
+            let Some(left) = directory.ending_at(key).filter(is_small) else { continue };
+            let since = before.get(&right.shard()).copied().unwrap_or(setting.now);
+            self.idle_since.insert(right.shard(), since);
+            if setting.now >= since + wait_ns
+                && self.running.len() < RUNNING_MAX
+                && self.may_begin([left, right], draft, setting)
+            {
+                if draft.allow_merges(setting.obstacle) != Ok(true) {
+                    return self.idle_since.extend(before);
+                }
+                self.begin([left, right], false, setting.now);
+            }
+        }
+    }
+
+    fn may_begin(&self, pair: [&Listing; 2], registry: &Registry, setting: &Setting) -> bool {
+        let has = |shard| {
+            self.running.values().any(|(order, _)| [order.left.shard.0, order.right.shard.0].contains(&shard))
+        };
+        pair.iter().all(|it| (setting.is_led)(it) && !registry.has_order(it.shard()) && !has(it.shard()))
+    }
+
+    fn begin(&mut self, pair: [&Listing; 2], was_kept: bool, now: Nanos) {
+        let [left, right] = pair.map(|it| it.descriptor.clone());
+        let order =
+            Arc::new(MergeOrder { left, right, deadline: now + PATIENCE_NS, outcome: OnceLock::new() });
+        self.running.insert(order.right.shard.0, (order.clone(), was_kept));
+        self.new.push(order);
+    }
+
+    /// A refusal stays until its deadline, for an operator who waits.
+    fn end_orders(&mut self, now: Nanos, directory: &mut Directory) {
+        self.running.retain(|&shard, (order, was_kept)| {
+            if let Some(Err(_)) = order.outcome.get() {
+                self.idle_since.remove(&shard);
+                if *was_kept {
+                    directory.kept.set(&order.right.range.start, true);
+                }
+            }
+            now < order.deadline && order.outcome.get() != Some(&Ok(false)) && directory.get(shard).is_some()
+        });
+    }
+}
+
+impl Setting<'_> {
+    fn limit(&self, split_bytes: u64) -> u64 {
+        split_bytes / if self.has_files { 1 } else { floe_shard::IN_MEMORY_PART }
+    }
+}
+
+fn is_pinned(key: &Bytes, registry: &Registry) -> bool {
+    let pins = &registry.pins[..registry.pins.partition_point(|pin| pin.start <= *key)];
+    pins.last().is_some_and(|pin| pin.start == *key || pin.end == *key)
+}

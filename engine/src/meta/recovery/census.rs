@@ -1,0 +1,188 @@
+//! [`Census`]: what the surveys of all survivors say of each shard, and whose each key is.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use floe_raft::{Bug, Index};
+use floe_shard::ownership::{ReplicaReport, Service};
+use floe_shard::{Descriptor, KeyRange, ShardId};
+
+use super::Survey;
+
+/// One shard of which some survivor has a state.
+pub(super) struct Shard<'a> {
+    /// The survivor with the newest log, which is the leader if there is one.
+    pub node: u64,
+    pub best: &'a ReplicaReport,
+    /// The newest that any survivor has applied.
+    pub descriptor: Descriptor,
+    /// Whether the survivors can elect a leader by themselves.
+    pub has_majority: bool,
+    pub has_leader: bool,
+    /// Its keys that no newer shard has, in order. The first piece begins where the shard does.
+    pub pieces: Vec<KeyRange>,
+}
+
+pub(super) struct Census<'a> {
+    /// Without those that are superseded.
+    pub shards: BTreeMap<u64, Shard<'a>>,
+    /// The end and the shard of each piece, by its start.
+    owners: BTreeMap<Bytes, (Bytes, u64)>,
+    /// The highest shard id, the highest version, and the highest term, epoch or replica id.
+    pub highest: [u64; 3],
+}
+
+type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
+
+impl<'a> Census<'a> {
+    /// O(replicas × log shards).
+    pub fn new(surveys: &'a [Survey]) -> Result<Self, String> {
+        let (mut groups, mut tombstones, mut highest) =
+            (BTreeMap::<u64, Replicas>::new(), BTreeMap::new(), [0; 3]);
+        for Survey { node, replicas, tombstones: own, .. } in surveys {
+            tombstones.insert(*node, BTreeMap::from_iter(own.iter().copied()));
+            highest[0] = own.iter().map(|(shard, _)| *shard).fold(highest[0], u64::max);
+            for report in replicas {
+                let it = Descriptor::decode(&report.descriptor)
+                    .map_err(|error| format!("node {node}: {error}"))?;
+                let epoch = report.term.max(it.epoch.range).max(it.epoch.membership).max(it.next_replica_id);
+                let own = [it.shard.0, report.last.1 + report.ownership.version_offset, epoch];
+                highest = [0, 1, 2].map(|at| highest[at].max(own[at]));
+                groups.entry(it.shard.0).or_default().push((*node, report, it));
+            }
+        }
+        let mut shards =
+            Vec::from_iter(groups.values().filter_map(|replicas| Shard::of(replicas, &tombstones)));
+        shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
+        let mut census = Self { shards: BTreeMap::new(), owners: BTreeMap::new(), highest };
+        shards.into_iter().for_each(|shard| census.add(shard));
+        Ok(census)
+    }
+
+    /// Gives a shard what those with higher range epochs have left of its range.
+    fn add(&mut self, mut shard: Shard<'a>) {
+        let Descriptor { shard: id, ref range, .. } = shard.descriptor;
+        if id != ShardId::META {
+            shard.pieces = self.unowned(range);
+            if shard.pieces.first().is_none_or(|first| first.start != range.start) {
+                return;
+            }
+            self.owners.extend(shard.pieces.iter().map(|it| (it.start.clone(), (it.end.clone(), id.0))));
+            if Bug::ParentKeepsRange.is_planted() {
+                shard.pieces = vec![range.clone()];
+            }
+        }
+        self.shards.insert(id.0, shard);
+    }
+
+    /// The parts of a range that no shard has.
+    pub fn unowned(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let first =
+            self.owners.range(..=range.start.clone()).next_back().map_or(&range.start, |(start, _)| start);
+        let (mut free, mut from) = (Vec::new(), range.start.clone());
+        for (start, (end, _)) in
+            self.owners.range(first.clone()..).take_while(|(it, _)| range.end.is_empty() || **it < range.end)
+        {
+            free.extend((from < start).then(|| KeyRange { start: from.clone(), end: start.clone() }));
+            if end.is_empty() {
+                return free;
+            }
+            from = from.max(end.clone());
+        }
+        free.extend(range.contains(&from).then(|| KeyRange { start: from, end: range.end.clone() }));
+        free
+    }
+
+    pub fn owner_of(&self, key: &Bytes) -> Option<&Shard<'a>> {
+        let (_, (end, shard)) = self.owners.range(..=key.clone()).next_back()?;
+        self.shards.get(shard).filter(|_| end.is_empty() || key < end)
+    }
+
+    /// Whether a shard waits for a `Release`. A frozen one does if it was taken in before, by a shard that is lost.
+    pub fn needs_release(&self, shard: &Shard) -> bool {
+        let Descriptor { range, epoch, .. } = &shard.descriptor;
+        let left =
+            self.owners.range(..range.start.clone()).next_back().map(|(_, (_, left))| &self.shards[left]);
+        let is_refused = left.is_some_and(|it| {
+            it.descriptor.range.end == range.start && it.best.ownership.end_epoch >= epoch.range
+        });
+        match shard.best.ownership.service {
+            Service::Serving => false,
+            Service::Frozen => is_refused || !shard.is_whole(),
+            Service::Held => true,
+        }
+    }
+
+    /// The last entry of the best log that may be committed. A merge can't have been, if the shard has split instead.
+    pub fn trusted_through(&self, shard: &Shard) -> Index {
+        let overwritten = shard.best.absorbs.iter().find(|absorb| {
+            let within = self
+                .owners
+                .range(shard.descriptor.range.start.clone()..)
+                .take_while(|(it, _)| **it < absorb.boundary);
+            let mut others = within
+                .map(|(_, (_, it))| &self.shards[it].descriptor)
+                .filter(|it| it.shard != shard.descriptor.shard);
+            others.any(|it| (absorb.epochs.0 + 1..=absorb.epochs.1).contains(&it.epoch.range))
+        });
+        overwritten.map_or(shard.best.last.1, |absorb| absorb.index - 1)
+    }
+}
+
+impl<'a> Shard<'a> {
+    fn of(replicas: &Replicas<'a>, tombstones: &BTreeMap<u64, BTreeMap<u64, u64>>) -> Option<Self> {
+        let fed = || replicas.iter().filter(|(_, report, _)| report.last.1 > 0);
+        let descriptor = fed().map(|(.., it)| it).max_by_key(|it| it.epoch)?.clone();
+        let votes_for =
+            |candidate: &ReplicaReport, (id, node): (u64, u64)| match replicas.iter().find(|it| it.0 == node)
+            {
+                // A follower that was surveyed later may be ahead of its leader.
+                Some((_, voter, _)) => {
+                    voter.replica == id
+                        && (voter.last <= candidate.last || candidate.leads && voter.term == candidate.term)
+                }
+                // A voter that has missed the split that made its shard is created when it is needed.
+                None => {
+                    descriptor.epoch.range > 1
+                        && tombstones.get(&node).is_some_and(|own| {
+                            own.get(&descriptor.shard.0).is_none_or(|&lowest| lowest <= id)
+                        })
+                }
+            };
+        let has_majority = fed().any(|(_, it, _)| {
+            let wins = |half: &Vec<_>| {
+                half.is_empty() || half.iter().filter(|voter| votes_for(it, **voter)).count() > half.len() / 2
+            };
+            it.may_stand && it.voters.iter().all(wins)
+        });
+        let &(node, best, _) = match Bug::OldestLogSeized.is_planted() && !has_majority {
+            true => fed().min_by_key(|(_, it, _)| it.last)?,
+            false => fed().max_by_key(|(_, it, _)| (it.last.0, it.leads, it.last.1))?,
+        };
+        Some(Self {
+            node,
+            best,
+            descriptor,
+            has_majority,
+            has_leader: fed().any(|(_, it, _)| it.leads),
+            pieces: Vec::new(),
+        })
+    }
+
+    pub fn is_serving(&self) -> bool {
+        self.has_majority && self.best.ownership.service == Service::Serving
+    }
+
+    pub fn is_whole(&self) -> bool {
+        self.pieces.iter().all(|piece| *piece == self.descriptor.range)
+    }
+
+    /// Whether its descriptor is final, as far as its own log goes.
+    pub fn is_settled(&self) -> bool {
+        self.has_majority
+            && self.best.is_settled
+            && self.best.descriptor == self.descriptor.encode()
+            && (self.is_whole() || !self.is_serving())
+    }
+}

@@ -1,0 +1,74 @@
+//! The calls of merges and recoveries.
+
+use floe_raft::Nanos;
+
+use super::MultiRaft;
+use crate::descriptor::Descriptor;
+use crate::group::Lifecycle;
+use crate::ids::ShardId;
+use crate::machine::StateMachine;
+use crate::ownership::{Frozen, RecoveryOrder, ReplicaReport, Service};
+
+#[doc(hidden)]
+impl MultiRaft {
+    /// Whether the shard serves, as its replica here knows.
+    pub fn service(&self, shard: ShardId) -> Option<Service> {
+        self.table.get(shard).map(|replica| replica.service())
+    }
+
+    /// Whether the shard is led here, and has too many requests to merge by itself.
+    pub fn is_busy(&self, shard: ShardId) -> bool {
+        self.splits.finder.is_busy(shard)
+    }
+
+    /// The shards that are to be sent to their left neighbours now. Call it once the turn's views are published.
+    pub fn take_frozen(&mut self) -> Vec<Frozen> {
+        std::mem::take(&mut self.outbox.frozen)
+    }
+
+    /// Destroys the shard's replica here if `owner` supersedes it. Some replica must have applied `owner`.
+    pub fn maybe_give_way(&mut self, shard: ShardId, owner: &Descriptor) {
+        if let Some(slot) = self.table.running(shard)
+            && owner.supersedes(&self.table[slot].descriptor)
+            && self.table[slot].install.is_none()
+        {
+            self.leave(slot);
+        }
+    }
+
+    /// Reports each replica that works, or is about to. For other shards that had one here, it tells the lowest replica
+    /// that may come. O(shards of this core).
+    pub fn survey(&self) -> (Vec<ReplicaReport>, Vec<(u64, u64)>) {
+        let (mut reports, mut tombstones) = (Vec::new(), Vec::from_iter(self.placement.tombstones()));
+        for (_, replica) in self.table.range(..) {
+            match replica.lifecycle {
+                Lifecycle::Booting | Lifecycle::Running => reports.push(replica.report()),
+                Lifecycle::Leaving | Lifecycle::Broken => tombstones.push((replica.shard.0, u64::MAX)),
+            }
+        }
+        (reports, tombstones)
+    }
+
+    /// Carries an order of a recovery out, unless it is out of date.
+    pub fn recover(
+        &mut self,
+        now: Nanos,
+        shard: ShardId,
+        order: &RecoveryOrder,
+        machine: impl FnOnce() -> Box<dyn StateMachine>,
+    ) {
+        let (now, me, slot) =
+            (self.advance_clock(now), self.leadership.peers().me().node, self.table.running(shard));
+        match (order, slot) {
+            (RecoveryOrder::Seize(seizure), Some(slot)) => self.table[slot].seize(now, me, seizure),
+            (RecoveryOrder::Release(release), Some(slot)) => self.table[slot].propose_release(now, release),
+            (RecoveryOrder::Found(descriptor), _) => {
+                if let Some(descriptor) = Descriptor::decode(descriptor).ok().filter(|it| it.shard == shard) {
+                    self.found_held(descriptor, machine());
+                }
+            }
+            (_, None) => {}
+        }
+        slot.into_iter().for_each(|slot| self.table.touch(slot));
+    }
+}

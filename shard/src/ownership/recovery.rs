@@ -1,0 +1,145 @@
+//! A replica's part in a recovery. The engine gathers the reports of all survivors, and plans the orders.
+//!
+//! A shard is recovered in place, so that needs nothing of its machine and no copy. The survivor with the newest log
+//! *seizes* it: it appends `Hold`, and a membership in which it votes alone. Raft then commits its whole log, with the
+//! splits and merges in that. Only then is it known which keys are left to it, and `Release` says so.
+
+use bytes::Bytes;
+use floe_raft::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
+use crate::group::{Replica, encode_newcomers};
+use crate::ids::NodeId;
+use crate::snapshot::open_dump;
+
+/// Prepared parts that one report names.
+const PARTS_MAX: usize = 64;
+
+/// What a survivor says of one replica.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// The applied descriptor, encoded.
+    pub descriptor: Bytes,
+    /// What was applied of merges and recoveries.
+    pub ownership: Ownership,
+    /// The replica's id.
+    pub replica: u64,
+    /// Its term.
+    pub term: Term,
+    /// The end of its log; zeros if it has no state.
+    pub last: (Term, Index),
+    /// Entries that it doesn't know to be committed.
+    pub uncommitted: u64,
+    /// Id and node of each voter in its newest membership, and in the outgoing half of that.
+    pub voters: [Vec<(u64, u64)>; 2],
+    /// Whether it may ask for votes.
+    pub may_stand: bool,
+    /// Whether it leads.
+    pub leads: bool,
+    /// It leads, has committed in its term, and has no change of its range or its members under way.
+    pub is_settled: bool,
+    /// The merges among its uncommitted entries.
+    pub absorbs: Vec<PendingAbsorb>,
+    /// A key and the primary key of some of its prepared parts.
+    pub parts: Vec<(Bytes, Bytes)>,
+}
+
+/// An `Absorb` that a lost leader may have overwritten.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct PendingAbsorb {
+    /// Its place in the log.
+    pub index: Index,
+    /// The boundary that it removes.
+    pub boundary: Bytes,
+    /// The range epochs before and after it.
+    pub epochs: (u64, u64),
+}
+
+/// An order to seize a shard. It has no effect unless the replica's log still ends at `last`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Seizure {
+    /// The replica.
+    pub replica: u64,
+    /// The end of its log.
+    pub last: (Term, Index),
+    /// Entries after this one are dropped.
+    pub through: Index,
+    /// Terms, membership epochs and replica ids go on from here.
+    pub floor: u64,
+}
+
+/// What a recovery has one node do with one shard. Each may be repeated.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum RecoveryOrder {
+    /// The node's replica becomes the only voter, and is held.
+    Seize(Seizure),
+    /// The node founds an empty shard with this encoded descriptor, which is held.
+    Found(Bytes),
+    /// The node's replica, which leads, proposes this.
+    Release(Release),
+}
+
+impl OwnershipEntry {
+    /// The `Hold` that follows `index`. Its term is its floor.
+    pub(crate) fn hold_after(index: Index, floor: u64) -> Entry {
+        let (mark, data) = (Mark::new(floor, index + 1), Self::Hold(floor).encode());
+        Entry { mark, kind: EntryKind::Admin, version: OWNERSHIP_VERSION, data }
+    }
+}
+
+impl Replica {
+    pub(crate) fn report(&self) -> ReplicaReport {
+        let (raft, last) = (&self.raft, self.raft.last_mark());
+        let placed = |voters: &Vec<ReplicaId>| {
+            let node_of = |id| self.members().find(|(member, _)| *member == id).map_or(0, |(_, node)| node.0);
+            Vec::from_iter(voters.iter().map(|&id| (id.get(), node_of(id))))
+        };
+        let uncommitted = raft.slice(raft.commit() + 1..last.index + 1).into_iter().flatten();
+        let absorbs = uncommitted.filter_map(|entry| {
+            let OwnershipEntry::Absorb(before, snapshot) = OwnershipEntry::of(entry)? else { return None };
+            let right = open_dump(&snapshot).ok()?.0.descriptor;
+            let epochs = (before, before.max(right.epoch.range) + 1);
+            Some(PendingAbsorb { index: entry.mark.index, boundary: right.range.start, epochs })
+        });
+        ReplicaReport {
+            descriptor: self.descriptor.encode(),
+            ownership: self.sessions.ownership,
+            replica: self.id.get(),
+            term: raft.term(),
+            last: (last.term, last.index),
+            uncommitted: last.index - raft.commit(),
+            voters: [&raft.membership().voters, &raft.membership().voters_outgoing].map(placed),
+            may_stand: self.is_fed() && raft.may_stand(),
+            leads: self.is_leading(),
+            is_settled: self.is_leading() && self.has_final_descriptor() && !self.is_splitting(),
+            absorbs: absorbs.collect(),
+            parts: self
+                .sessions
+                .locks()
+                .into_iter()
+                .flat_map(|locks| locks.keys_of_parts())
+                .take(PARTS_MAX)
+                .collect(),
+        }
+    }
+
+    pub(crate) fn seize(&mut self, now: Nanos, me: NodeId, order: &Seizure) {
+        if (self.id.get(), self.raft.last_mark()) == (order.replica, Mark::new(order.last.0, order.last.1)) {
+            let hold = OwnershipEntry::hold_after(order.through, order.floor);
+            self.raft.seize(now, hold, &encode_newcomers(&[(self.id, me)]));
+        }
+    }
+
+    pub(crate) fn propose_release(&mut self, now: Nanos, release: &Release) {
+        if self.service() != Service::Serving && self.has_final_descriptor() {
+            // After a refusal the next plan has the order again.
+            _ = self.raft.propose(
+                now,
+                EntryKind::Admin,
+                OWNERSHIP_VERSION,
+                OwnershipEntry::Release(release.clone()).encode(),
+            );
+        }
+    }
+}

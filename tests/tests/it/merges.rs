@@ -1,0 +1,104 @@
+//! Shards of real nodes merge.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use floe::testing::Cluster;
+use floe::{Client, RangePin, ScanOptions, WriteBatch};
+
+use crate::elastic::await_cluster;
+use crate::elastic_commands::said;
+use crate::processes::GUARD;
+
+fn start(nodes: u64) -> (Cluster, Client) {
+    let cluster = Cluster::start_with(nodes, |_, node| node.set("shards", "1").set("cores", "2")).unwrap();
+    let client = cluster.connect().unwrap().with_timeout(GUARD);
+    (cluster, client)
+}
+
+pub fn keys(client: &Client) -> Vec<String> {
+    let rows = client.scan_blocking(ScanOptions::default()).unwrap();
+    rows.iter().map(|row| String::from_utf8_lossy(&row.key).into()).collect()
+}
+
+#[test]
+fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_follows() {
+    let (mut cluster, client) = start(3);
+    // Enough for a flush ahead of the split, which leaves the row in the left shard's tables.
+    client.put_blocking("n", vec![7; 300 << 10]).unwrap();
+    client.put_blocking("a", vec![7; 900 << 10]).unwrap();
+    client.split_blocking("m").unwrap();
+    client.delete_blocking("n").unwrap();
+    let version = (0..50).map(|_| client.put_blocking("x", "right").unwrap()).max().unwrap();
+    let [early, late] = [(); 2].map(|()| cluster.connect().unwrap().with_timeout(GUARD));
+    assert_eq!([keys(&early), keys(&late)], [["a", "x"]; 2]);
+
+    assert!(said(cluster.address(1), "merge m").contains("shard 2 is merged"));
+    assert_eq!(keys(&early), ["a", "x"]);
+    await_cluster(&client, |it| it.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1));
+    (1..=3).for_each(|node| cluster.stop(node));
+    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    assert_eq!(keys(&late), ["a", "x"]);
+    let batch = WriteBatch::new().if_version("x", version).put("b", "1").put("x", "2").clone();
+    assert!(late.write_blocking(&batch).unwrap().written().unwrap() > version);
+}
+
+#[test]
+fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
+    let ((cluster, client), goes_on) = (start(3), &AtomicBool::new(true));
+    std::thread::scope(|scope| {
+        for (key, client) in [("b", client.clone()), ("h", client.exactly_once()), ("t", cluster.client(2))] {
+            let client = client.with_timeout(GUARD);
+            scope.spawn(move || {
+                for count in (1..).take_while(|_| goes_on.load(Relaxed)) {
+                    assert_eq!(client.add_blocking(key, 1).unwrap(), count);
+                    client
+                        .write_across_blocking(WriteBatch::new().add("a", 1).add("z", -1))
+                        .unwrap()
+                        .committed()
+                        .unwrap();
+                }
+            });
+        }
+        let changed = [["g", "s"], ["s", "g"], ["g", "s"]].iter().try_for_each(|keys| {
+            client.split_all_blocking(keys)?;
+            keys.iter().try_for_each(|key| client.merge_blocking(key))
+        });
+        goes_on.store(false, Relaxed);
+        changed.unwrap();
+    });
+    assert_eq!(client.add_blocking("a", 0).unwrap(), -client.add_blocking("z", 0).unwrap());
+}
+
+#[test]
+fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
+    let (_cluster, client) = start(1);
+    let refusal = |key| client.merge_blocking(key).unwrap_err().to_string();
+    client.split_all_blocking(&["g", "m"]).unwrap();
+    client.pin(RangePin::range("x", "y")).wait().unwrap();
+    assert!(refusal("x").contains("remove the pin first"));
+    (0..3).for_each(|row| _ = client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap());
+    assert!(refusal("g").contains("the right side, shard"));
+    client.delete_range_blocking("h1".."i").unwrap();
+    client.merge_blocking("g").unwrap();
+
+    // One row can't split.
+    let mut policy = client.cluster().wait().unwrap().policy;
+    policy.split_bytes = 2 << 20;
+    client.set_policy(policy).wait().unwrap();
+    assert!(refusal("m").contains("the left side, shard 1, is too large"));
+    assert_eq!(keys(&client), ["h0"]);
+}
+
+#[test]
+fn idle_shards_merge_by_themselves_but_not_across_a_boundary_that_was_made_by_hand() {
+    let (mut cluster, client) = start(1);
+    said(cluster.address(1), "balance --split-size 1");
+    client.split_blocking("m").unwrap();
+    (0..60).for_each(|row| _ = client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap());
+    await_cluster(&client, |it| it.shards >= 4);
+    cluster.restart(1).unwrap();
+    assert!(said(cluster.address(1), "balance --split-size 512 --merge-after 1").contains("merge after 1 s"));
+    await_cluster(&client, |it| it.shards <= 2 && it.is_settled);
+    assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
+    assert_eq!(keys(&client).len(), 60);
+}

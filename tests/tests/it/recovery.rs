@@ -1,0 +1,198 @@
+//! Processes lose their majority under load, and are recovered by the commands of troubleshooting.md.
+
+use std::collections::BTreeMap;
+use std::process::Output;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use floe::{Client, Descriptor, NodeState, ShardId};
+
+use crate::elastic::{address, await_cluster, await_rest};
+use crate::elastic_commands::said;
+use crate::processes::{GUARD, Process, floe, temp_dir};
+
+const PAGE: &str = include_str!("../../../docs/src/troubleshooting.md");
+
+/// Nodes by the order in which they have come, from 1.
+struct Nodes {
+    running: BTreeMap<usize, Process>,
+    addresses: Vec<String>,
+    founding: String,
+    dir: tempfile::TempDir,
+}
+
+impl Nodes {
+    fn grown(count: usize, replication: usize) -> (Self, Client) {
+        let founding = format!("--new --set shards=8 --set replication={replication}");
+        let mut nodes = Self { running: BTreeMap::new(), addresses: Vec::new(), founding, dir: temp_dir() };
+        (0..count).for_each(|_| nodes.add());
+        let client = nodes.client();
+        await_rest(&client, count);
+        (nodes, client)
+    }
+
+    fn add(&mut self) {
+        self.addresses.push(address());
+        self.start(self.addresses.len());
+    }
+
+    fn start(&mut self, node: usize) {
+        let how = if node == 1 { self.founding.clone() } else { format!("--join {}", self.addresses[0]) };
+        let line = format!("node {how} --dir {node} --listen {} --set cores=2", self.addresses[node - 1]);
+        let mut process = Process::start(floe().current_dir(self.dir.path()).args(line.split(' ')));
+        process.await_line("serves on");
+        self.running.insert(node, process);
+    }
+
+    fn kill(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.running[node].signal("KILL"));
+        nodes.iter().for_each(|node| drop(self.running.remove(node).unwrap().rest()));
+    }
+
+    fn client(&self) -> Client {
+        Client::connect(&self.addresses[..1]).unwrap().with_timeout(GUARD)
+    }
+
+    fn run(&self, line: &str) -> (Option<i32>, String) {
+        let Output { status, stdout, stderr } =
+            floe().args(line.split(' ')).env("FLOE_ENDPOINTS", &self.addresses[0]).output().unwrap();
+        (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+    }
+
+    /// Waits until the running nodes have applied all that was acknowledged.
+    fn await_applied(&self) {
+        let status =
+            |node: &usize| floe::remote::ask_status(&self.addresses[node - 1], GUARD).unwrap().shards;
+        let mut committed = BTreeMap::new();
+        self.running.keys().flat_map(status).for_each(|it| {
+            _ = committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)))
+        });
+        await_cluster(&self.client(), |_| {
+            self.running.keys().flat_map(status).all(|it| it.commit >= committed[&it.shard])
+        });
+    }
+}
+
+/// Keys in all eight shards.
+fn rows() -> impl Iterator<Item = [u8; 2]> {
+    (0..=255).step_by(8).map(|first| [first, 1])
+}
+
+fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Nodes)) {
+    let ((mut nodes, client), goes_on) = (Nodes::grown(count, 3), AtomicBool::new(true));
+    let is_kept = |it: &Descriptor| {
+        client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
+    };
+    let (kept, missing): (Vec<_>, Vec<_>) =
+        floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
+    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    nodes.await_applied();
+    let versions = std::thread::scope(|scope| {
+        let (hasty, goes_on) = (client.with_timeout(Duration::from_secs(1)), &goes_on);
+        let keys =
+            (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| goes_on.load(Relaxed));
+        let load = scope.spawn(move || {
+            BTreeMap::from_iter(keys.filter_map(|key| Some((key, hasty.put_blocking(key, "load").ok()?))))
+        });
+        await_cluster(&client, |_| client.get_blocking([224, 2]).unwrap().is_some());
+        nodes.kill(lost);
+        goes_on.store(false, Relaxed);
+        load.join().unwrap()
+    });
+    before_recovery(&nodes);
+
+    let names = Vec::from_iter(lost.iter().map(usize::to_string)).join(",");
+    let empty = String::from_iter(
+        missing.iter().filter(|it| missing.iter().all(|left| left.shard.0 + 1 != it.shard.0)).map(|it| {
+            format!(
+                " --found-empty={}",
+                String::from_iter(it.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
+            )
+        }),
+    );
+    let lines =
+        Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
+    let [plan, done] = <[_; 2]>::try_from(lines).unwrap().map(|rest| {
+        assert!(!nodes.dir.path().join("1/recovery.floe").exists());
+        said(&nodes.addresses[0], &format!("recover --lost {names}{rest}{empty}"))
+    });
+    assert!(
+        plan.contains("the meta shard goes on from node") && plan.contains("Nothing was changed"),
+        "{plan}"
+    );
+    assert!(done.contains("The shards are recovered"), "{done}");
+    assert!(
+        versions
+            .into_iter()
+            .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
+    );
+
+    // The bar outlasts a crash, and a lost node that comes back harms nothing.
+    nodes.kill(&[1]);
+    [1, lost[0]].into_iter().for_each(|node| nodes.start(node));
+    (count - lost.len()..3).for_each(|_| nodes.add());
+    let client = nodes.client();
+    await_cluster(&client, |it| {
+        it.is_settled
+            && it.under_replicated == 0
+            && it.nodes.iter().all(|it| it.state == NodeState::Up || it.replicas == 0)
+    });
+    let cluster = client.cluster().wait().unwrap();
+    assert!(cluster.nodes.last().unwrap().node > 1000 && cluster.next_shard >= 50_000, "{cluster:?}");
+    assert_eq!(cluster.node(lost[0] as u64).unwrap().state, NodeState::Gone);
+    for key in rows() {
+        assert_eq!(
+            client.get_blocking(key).unwrap().is_some(),
+            kept.iter().any(|it| it.range.contains(&key)),
+            "{key:?}"
+        );
+    }
+}
+
+#[test]
+fn two_of_three_nodes_are_lost_and_status_points_the_way() {
+    lose_and_recover(3, &[2, 3], |nodes| {
+        assert!(
+            nodes.run("recover --lost 2").1.contains("node 3 doesn't answer: start it, or name it as lost")
+        );
+        assert!(nodes.run("recover --lost 1,2,3").1.contains("node 1 answers"));
+        assert!(nodes.run("recover --lost 2,3,9").1.contains("there is no node 9"));
+        let points = |_| {
+            std::thread::sleep(Duration::from_secs(1));
+            nodes.run("status").1.contains("`floe recover --lost 2,3`")
+        };
+        assert!((0..90).any(points));
+    });
+}
+
+#[test]
+fn three_of_five_nodes_are_lost() {
+    lose_and_recover(5, &[2, 4, 5], |_| {});
+}
+
+#[test]
+fn one_of_two_nodes_is_lost() {
+    lose_and_recover(2, &[2], |_| {});
+}
+
+#[test]
+fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
+    let (mut nodes, client) = Nodes::grown(1, 1);
+    said(&nodes.addresses[0], "balance --mode off");
+    (0..2).for_each(|_| nodes.add());
+    await_rest(&client, 3);
+    said(&nodes.addresses[0], "move 1 --from 1 --to 2");
+    let version = client.put_blocking("\x01", "lost").unwrap();
+    nodes.kill(&[3]);
+    assert!(nodes.run("recover --lost 3 --accept-loss").1.contains("no majority is lost"));
+    nodes.start(3);
+    nodes.kill(&[2]);
+    let (status, text) = nodes.run("recover --lost 2 --accept-loss");
+    assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
+    said(&nodes.addresses[0], "recover --lost 2 --accept-loss --found-empty=");
+    assert_eq!(client.get_blocking("\x01").unwrap(), None);
+    assert!(client.put_blocking("\x01", "anew").unwrap() > version);
+    await_cluster(&client, |it| {
+        it.is_settled && it.shards == 8 && client.explain(ShardId(1)).wait().is_err()
+    });
+}
