@@ -80,6 +80,8 @@ impl<'a> Nodes<'a> {
 
     /// Starts one more node, as `floe node --join` does.
     pub fn join(&mut self) -> Result<(), BenchError> {
+        // A founder that others have joined restarts as they do.
+        self.flags[0] = vec!["--join".into(), self.endpoints()];
         self.add("", &["--join", &self.endpoints()])
     }
 

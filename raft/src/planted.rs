@@ -414,8 +414,6 @@ pub enum Bug {
     PlanNotAwaited,
     /// A survivor that lags behind a split keeps its whole range.
     ParentKeepsRange,
-    /// A recovery picks the survivor with the oldest log.
-    OldestLogSeized,
 }
 
 impl Bug {
@@ -462,6 +460,16 @@ impl Bug {
         Self::LocksNotInherited,
         Self::WritesPassPause,
         Self::PauseIgnoresLocks,
+        Self::FrozenShardThaws,
+        Self::FrozenShardRead,
+        Self::FreezeIgnoresLocks,
+        Self::VersionsNotRaised,
+        Self::SessionsNotAbsorbed,
+        Self::AbsorbedTwice,
+        Self::ShownBeforeApplied,
+        Self::LostNodesNotBarred,
+        Self::VersionsReused,
+        Self::PlanNotAwaited,
     ];
 
     /// All that the simulator hunts.

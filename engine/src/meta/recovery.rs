@@ -23,6 +23,8 @@ mod assessment;
 mod census;
 mod node;
 mod recoverer;
+#[cfg(test)]
+mod tests;
 
 use floe_shard::ownership::{RecoveryOrder, ReplicaReport};
 use rkyv::{Archive, Deserialize, Serialize};

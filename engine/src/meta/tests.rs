@@ -323,11 +323,13 @@ fn a_number_belongs_to_one_store_until_it_is_in_no_shard() {
 #[test]
 fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
     let mut play = Play::new(2, &["zone=a", ""]);
-    let status = play.run(2);
+    let mut status = play.run(2);
     assert!(play.registry.moves().count() > 0);
+    // An older node has padding where transactions and merges have their fields.
+    (play.registry.policy.merge_after_seconds, status.policy.merge_after_seconds) = (0, 0);
     let heard = Reply::Heard {
         term: 1,
-        // An older node has padding there.
+
         registry: Some(Registry { transactions: Transactions::Off, ..play.registry.clone() }),
         status: status.into(),
         newer: vec![vec![1]],
@@ -348,7 +350,7 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
         replicas: 6,
         has_meta_replica: true,
         can_split: true,
-        can_merge: true,
+        can_merge: false,
         shards: vec![shard],
     };
     let questions = [

@@ -22,6 +22,7 @@ mod failures;
 mod file_calls;
 mod hashed;
 mod large_batches;
+mod merges;
 mod partitions;
 mod splits;
 mod staging;

@@ -49,6 +49,7 @@ pub enum MergeRequest {
 }
 
 /// A frozen shard, for its left neighbour.
+#[derive(Clone)]
 pub struct Frozen {
     /// Its descriptor.
     pub descriptor: Descriptor,

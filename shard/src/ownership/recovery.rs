@@ -35,8 +35,10 @@ pub struct ReplicaReport {
     pub voters: [Vec<(u64, u64)>; 2],
     /// Whether it may ask for votes.
     pub may_stand: bool,
-    /// Whether it leads.
+    /// Whether it leads. An idle leader does so without a majority, too.
     pub leads: bool,
+    /// Whether it serves reads without asking anybody.
+    pub has_lease: bool,
     /// It leads, has committed in its term, and has no change of its range or its members under way.
     pub is_settled: bool,
     /// The merges among its uncommitted entries.
@@ -89,7 +91,7 @@ impl OwnershipEntry {
 }
 
 impl Replica {
-    pub(crate) fn report(&self) -> ReplicaReport {
+    pub(crate) fn report(&self, now: Nanos) -> ReplicaReport {
         let (raft, last) = (&self.raft, self.raft.last_mark());
         let placed = |voters: &Vec<ReplicaId>| {
             let node_of = |id| self.members().find(|(member, _)| *member == id).map_or(0, |(_, node)| node.0);
@@ -112,6 +114,7 @@ impl Replica {
             voters: [&raft.membership().voters, &raft.membership().voters_outgoing].map(placed),
             may_stand: self.is_fed() && raft.may_stand(),
             leads: self.is_leading(),
+            has_lease: raft.lease().is_some_and(|lease| now < lease.until),
             is_settled: self.is_leading() && self.has_final_descriptor() && !self.is_splitting(),
             absorbs: absorbs.collect(),
             parts: self

@@ -68,6 +68,8 @@ pub struct Durability {
     /// also
     /// have commands on other keys, which another checker judges.
     pub reached: Option<BTreeSet<(ShardId, Index)>>,
+    /// Shards merge. `reached` then has versions, which are no indexes.
+    pub has_merges: bool,
     /// Expiries that have ended sessions, in all replays.
     pub expiries: Cell<u64>,
     /// Committed writes that a full session table has refused, in all replays.
@@ -151,9 +153,12 @@ impl Durability {
         let (mut replayed, family) = (Replayed::default(), history.family(shard));
         let founded =
             Position { shard, index: FOUNDED_AT.index, range_epoch: 1, results: Results::default() };
-        self.replay_from(shard, founded, history, &mut replayed)?;
+        match self.has_merges {
+            true => self.replay_by_version(shard, history, &mut replayed),
+            false => self.replay_from(shard, founded, history, &mut replayed)?,
+        }
         let Replayed { changes, executed } = replayed;
-        for (_, index, command) in self.unseen.iter().filter(|(of, _, _)| *of == shard) {
+        for (_, index, command) in self.unseen.iter().filter(|(of, _, _)| *of == shard && !self.has_merges) {
             let committed = history.committed(shard, *index);
             let mut of_family = family.iter().filter_map(|shard| history.committed(*shard, *index));
             if !of_family.any(|committed| self.command_in(&committed) == *command) {
@@ -168,6 +173,24 @@ impl Durability {
             agree(shard, sent, executed.get(command).map_or(&[][..], Vec::as_slice))?;
         }
         Ok(changes)
+    }
+
+    /// Replays the commands that have reached the machines of a family. A key's versions must rise over all its owners.
+    fn replay_by_version(&self, founder: ShardId, history: &RaftSafety, replayed: &mut Replayed) {
+        let mut commands = BTreeSet::new();
+        for shard in history.family(founder) {
+            let all = history
+                .history(shard)
+                .map(|(index, entry)| (history.version(shard, index), shard, self.command_in(&entry)));
+            commands.extend(
+                all.filter(|(version, ..)| self.reached.iter().all(|it| it.contains(&(shard, *version)))),
+            );
+        }
+        for (version, _, command) in commands {
+            if let Some(sent) = self.sent.get(&(founder, command)).filter(|sent| sent.intent.is_at_home) {
+                replayed.execute(version, command, &sent.intent);
+            }
+        }
     }
 
     /// Replays one shard of a family from a position on, and the shards that are split from it.

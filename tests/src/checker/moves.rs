@@ -57,6 +57,11 @@ impl Moves {
         self.guests.extend(inherited);
     }
 
+    /// The shard was taken in by its neighbour.
+    pub fn on_over(&mut self, shard: ShardId) {
+        self.descriptors.retain(|(of, _), _| *of != shard);
+    }
+
     /// The shard to which a move has added a learner since the last call.
     pub fn take_added(&mut self) -> Option<ShardId> {
         self.last_added.take()

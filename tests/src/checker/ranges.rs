@@ -16,6 +16,12 @@ pub struct Ranges {
 }
 
 impl Ranges {
+    /// The shard owns no key any more.
+    pub fn on_frozen(&mut self, shard: ShardId) {
+        self.starts.retain(|_, owner| *owner != shard);
+        self.newest.insert(shard, (u64::MAX, KeyRange::all()));
+    }
+
     /// Looks at a replica's descriptor; a few comparisons unless it is news.
     ///
     /// # Errors

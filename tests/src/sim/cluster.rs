@@ -93,6 +93,8 @@ pub struct Cluster {
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
     pub(crate) splits: Splits,
+    pub(crate) merges: super::merges::Merges,
+    pub(crate) disaster: super::disaster::Disaster,
     pub(crate) transactions: Transactions,
     pub(crate) routed_requests: RoutedRequests,
     violation: Option<Violation>,
@@ -125,6 +127,7 @@ impl Cluster {
         let mut clients = Clients::new(random.fork(), plan.load.clone(), &shards);
         clients.meet_splits = plan.splits;
         clients.durability.reached = plan.load.transacts.then(Default::default);
+        clients.durability.has_merges = plan.merges;
         let transactions = Transactions::new(&plan, clients.key_names());
         let mut cluster = Self {
             random,
@@ -139,6 +142,8 @@ impl Cluster {
             trace: Trace::new(plan.prints),
             founded: shards.clone(),
             splits: Splits::default(),
+            merges: Default::default(),
+            disaster: Default::default(),
             transactions,
             routed_requests: RoutedRequests::default(),
             shards,
@@ -270,6 +275,7 @@ impl Cluster {
             Event::Job(number) => self.run_job(number),
             Event::AskForSplits => self.ask_for_splits(),
             Event::Crowd(node, key) => self.crowd_in(node, key),
+            Event::SplitAgain(key) => self.split_again(key),
             Event::AmidSplit => self.strike_amid_split(),
             Event::ReadHere(node, incarnation, client, read) => {
                 self.read_here(node, incarnation, client, *read)
@@ -473,7 +479,7 @@ impl Cluster {
     }
 
     fn client_turn(&mut self, client: ClientId) {
-        if self.traffic == Traffic::None || self.clients.is_waiting(client) {
+        if self.traffic == Traffic::None || self.disaster.has_begun || self.clients.is_waiting(client) {
             return;
         }
         if self.is_ahead_of_faults() {
@@ -512,6 +518,7 @@ impl Cluster {
     pub(crate) fn client_answer(&mut self, client: ClientId, answer: Option<Answer>) {
         let now = self.queue.now();
         match self.clients.end(now, client, answer, &self.safety) {
+            Err(_) if self.disaster.has_begun => {}
             Err(violation) => self.break_promise(violation),
             Ok(done) if client < BURSTS => {
                 // Who is refused waits a little before he asks for more.

@@ -71,6 +71,8 @@ pub enum Event {
     Crowd(usize, u32),
     /// Nodes are struck while a split isn't finished.
     AmidSplit,
+    /// The operator asks for a boundary that a merge has removed.
+    SplitAgain(Vec<u8>),
     /// A client's routed request goes on.
     RoutedRequest(ClientId),
     /// A fault ends.

@@ -35,6 +35,10 @@ pub struct Found {
     pub strangers: u64,
     /// Splits that were committed.
     pub splits: u64,
+    /// Merges that were applied.
+    pub merges: u64,
+    /// Orders in the plans of recoveries.
+    pub recovery_orders: u64,
     /// Splits that were cancelled in time.
     pub cancelled_splits: u64,
     /// Exactly-once writes that were sent again because their outcome was unknown.
@@ -69,6 +73,8 @@ impl std::ops::AddAssign for Found {
         self.strays += other.strays;
         self.strangers += other.strangers;
         self.splits += other.splits;
+        self.merges += other.merges;
+        self.recovery_orders += other.recovery_orders;
         self.commits += other.commits;
         self.snapshots += other.snapshots;
         self.overdue_parts += other.overdue_parts;

@@ -17,6 +17,8 @@ pub struct Papers {
     pub(crate) incarnations: PeerIncarnations,
     /// What `cluster.floe` says.
     pub(crate) copy: Option<Arc<floe::meta::Registry>>,
+    /// What `recovery.floe` says.
+    pub(crate) recovery: Option<Arc<floe::meta::recovery::Plan>>,
     boots: u64,
     /// How many directories the node had before this one.
     directory: u64,

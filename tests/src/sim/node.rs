@@ -143,6 +143,9 @@ impl Node {
             1 if plan.splits => policy.split_load = 20,
             _ => {}
         }
+        if plan.merges {
+            policy.merge_after_seconds = 1;
+        }
         let zones = plan.seed % 4;
         let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
         let listed = founding.members.iter().filter(|_| plan.lists(self.id));
@@ -163,7 +166,9 @@ impl Node {
             policy,
             interval_ns: REPORT_EVERY_NS,
         };
-        Some(ClusterState::new(setup, self.papers.copy.as_deref().cloned()))
+        let state = ClusterState::new(setup, self.papers.copy.as_deref().cloned());
+        self.papers.recovery.clone().into_iter().for_each(|plan| state.on_plan_saved(plan));
+        Some(state)
     }
 
     /// Mostly as far off as it may be.

@@ -248,6 +248,8 @@ pub struct Plan {
     pub meta: Meta,
     /// Shards split, and writes are exactly-once.
     pub splits: bool,
+    /// Whether shards merge, too, and a majority is lost in the end.
+    pub merges: bool,
     /// Bounds on the results of these writes.
     pub sessions: SessionLimits,
     /// Until this time nodes say that they don't know the expiry of sessions, so tables follow the older rules.
@@ -417,6 +419,12 @@ impl Plan {
         }
     }
 
+    /// Adds merges to a changing cluster with transactions, and a recovery at its end. All shards come from one.
+    pub fn add_merges(&mut self) {
+        self.make_elastic();
+        (self.merges, self.shards) = (true, 1);
+    }
+
     /// Adds transactions and snapshots across shards that split and move.
     pub fn make_transacting(&mut self) {
         self.make_splitting();
@@ -457,6 +465,7 @@ impl Plan {
             older: Older::None,
             meta: Meta::Absent,
             splits: false,
+            merges: false,
             sessions: SessionLimits::default(),
             upgraded_at: 0,
             drifts_apart: false,

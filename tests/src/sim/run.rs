@@ -111,7 +111,8 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.run_some_trial()?;
     cluster.demand_leaders_beside_restarts()?;
     cluster.demand_rest()?;
-    cluster.finish()
+    cluster.finish()?;
+    if cluster.plan.merges { cluster.lose_and_recover() } else { Ok(()) }
 }
 
 #[cfg(feature = "planted")]

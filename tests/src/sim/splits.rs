@@ -72,6 +72,9 @@ impl Cluster {
     /// The operator asks for some boundaries, and will again. Clients hear of earlier ones late.
     pub(crate) fn ask_for_splits(&mut self) {
         self.clients.remap(&self.shards);
+        if self.plan.merges {
+            self.ask_for_merges();
+        }
         if self.faults_on && self.found.splits < SPLITS_MAX {
             let keys = (0..*self.random.pick(&[1, 1, 3]))
                 .map(|_| self.random.below(self.clients.keys().into()) as u32);
@@ -86,6 +89,12 @@ impl Cluster {
     pub fn split_at(&mut self, keys: &[u32]) {
         let keys = keys.iter().map(|&key| self.clients.boundary_at(key).to_vec()).collect();
         self.ask_placement_driver(OPERATOR, MetaRequest::Split(keys));
+    }
+
+    pub(crate) fn split_again(&mut self, key: Vec<u8>) {
+        if self.faults_on {
+            self.ask_placement_driver(OPERATOR, MetaRequest::Split(vec![key]));
+        }
     }
 
     /// One of the calls around a split.
@@ -105,8 +114,7 @@ impl Cluster {
     pub(crate) fn follow_splits(&mut self, node: usize) -> Result<(), Violation> {
         self.follow_cancels();
         for (index, split, is_committed) in self.safety.open_splits() {
-            let at =
-                self.shards.iter().position(|known| known.shard == split.shard).expect("a parent was born");
+            let Some(at) = self.shards.iter().position(|known| known.shard == split.shard) else { continue };
             let Some([parent, child]) = split.halves(&self.shards[at]) else { continue };
             let keys = self.clients.keys_of_shard(&child);
             if self.splits.proposed.insert(child.shard) && self.faults_on && !keys.is_empty() {
@@ -258,7 +266,7 @@ impl Cluster {
         // The operator's last question may be under way for a second.
         while self.plan.splits && calm < 15 {
             self.run_for(100 * MS)?;
-            calm = match self.splits_left() {
+            calm = match self.splits_left().or_else(|| self.merges_left()) {
                 None => calm + 1,
                 Some(what) if self.now() >= end => return Err(Violation::new("liveness", what)),
                 Some(_) => 0,
@@ -274,6 +282,9 @@ impl Cluster {
         };
         let mut policy = registry.policy.clone();
         (policy.split_bytes, policy.split_load) = (0, 0);
+        if self.plan.merges {
+            policy.merge_after_seconds = 0;
+        }
         if policy != registry.policy {
             self.ask_for(Change::Policy(policy));
             return Some("the policy can't be changed".into());

@@ -14,7 +14,7 @@ use crate::sim::plan::Plan;
 use bytes::Bytes;
 use floe::access::slot::Slot;
 use floe::access::task::spawn;
-use floe::access::transaction::Coordinator;
+use floe::access::transaction::{Coordinator, Port};
 use floe::control::transaction::{TransactionResult, result_of};
 use floe::seam::{Chore, StartReport};
 use floe_shard::{Answer, UnknownReason};
@@ -70,7 +70,13 @@ impl Cluster {
         }
         self.found.commits = shared.checker.moment() as u64;
         self.found.snapshots = shared.snapshots;
-        shared.checker.violation.take().into_iter().for_each(|violation| self.break_promise(violation));
+        shared
+            .checker
+            .violation
+            .take()
+            .filter(|_| !self.disaster.has_begun)
+            .into_iter()
+            .for_each(|violation| self.break_promise(violation));
     }
 
     pub(crate) fn run_job(&mut self, number: ClientId) {
@@ -104,12 +110,53 @@ impl Cluster {
                 puts.into_iter()
                     .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
             }
-            for chore in chores {
-                let Chore::Recover(recovery) = chore else { unreachable!("no backup is simulated") };
-                cluster.found.overdue_parts += u64::from(!recovery.has_record);
-                cluster.coordinator(node).into_iter().for_each(|it| it.recover(recovery.clone()));
-            }
+            chores.into_iter().for_each(|chore| cluster.do_chore(node, chore, world));
         });
+    }
+
+    fn do_chore(&mut self, node: usize, chore: Chore, world: &World) {
+        let Some(coordinator) = self.coordinator(node) else { return };
+        match chore {
+            Chore::Recover(recovery) => {
+                self.found.overdue_parts += u64::from(!recovery.has_record);
+                coordinator.recover(recovery);
+            }
+            Chore::Merge(order) => coordinator.merge(order),
+            Chore::Absorb(frozen) => {
+                // As from a leader that was cut off for long.
+                let (late, again) = (frozen.clone(), coordinator.clone());
+                world.after(self.random.below(3 * SEC), move |_| again.absorb(late));
+                coordinator.absorb(frozen);
+            }
+            Chore::SaveCheckpoint(..) | Chore::RemoveCheckpoint(_) => unreachable!("no backup is simulated"),
+        }
+    }
+
+    /// No transaction deletes these keys from now on.
+    pub(crate) fn spare_keys(&mut self, keys: impl Iterator<Item = super::disaster::Key>) {
+        self.with_world(|_, world| {
+            let foreign = &mut world.lock().foreign_keys;
+            foreign.extend(keys.map(|key| Bytes::copy_from_slice(&key)));
+            foreign.sort();
+        });
+    }
+
+    /// Sends one copy of a put of the last act.
+    pub(crate) fn put_last_row(&mut self, key: super::disaster::Key) {
+        let put = move |port: Arc<SimPort>| async move {
+            let Some((shard, epoch)) =
+                port.routing_table().map().locate(&key).map(|it| (it.shard, it.epoch.range))
+            else {
+                return;
+            };
+            let command = floe_shard::encode_put(epoch, &key, b"last").expect("it is small");
+            if let Answer::Written { version } =
+                port.send(floe_shard::Request::Write { shard, command }, port.now() + SEC).await
+            {
+                port.world.after(0, move |cluster| cluster.disaster.acknowledged.push((key, shard, version)));
+            }
+        };
+        self.operate(put, |_| {});
     }
 
     /// Takes the answer to a request of a transaction; `None` = its node has died.
@@ -176,7 +223,7 @@ impl Cluster {
         self.demand_no_locks()
     }
 
-    fn demand_no_locks(&mut self) -> Result<(), Violation> {
+    pub(crate) fn demand_no_locks(&mut self) -> Result<(), Violation> {
         // A replica that was removed may keep its table until it hears of that.
         let locked = |cluster: &Self| {
             Vec::from_iter(

@@ -37,12 +37,17 @@ impl Cluster {
     /// Lets the checkers look at the replicas of a core that has taken a step. One that has heard of support may have
     /// extended leases of replicas that took no turn.
     pub(crate) fn check_core(&mut self, node: usize, core: u16, has_heard_support: bool) {
+        if self.disaster.has_struck {
+            return;
+        }
         let elections = self.safety.elections;
         let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT
             && (has_heard_support || !self.plan.splits)
             || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
-        if let Err(violation) =
-            self.follow_registry(node).and_then(|()| self.look_at_core(node, core, looks_at_all))
+        if let Err(violation) = self
+            .follow_merges(node, core)
+            .and_then(|()| self.follow_registry(node))
+            .and_then(|()| self.look_at_core(node, core, looks_at_all))
         {
             self.break_promise(violation);
         }
@@ -144,7 +149,8 @@ impl Cluster {
             if shard != ShardId::META {
                 self.ranges.observe(descriptor)?;
             }
-            if shard == ShardId::META || self.plan.meta == Meta::Elastic {
+            if shard == ShardId::META || self.plan.meta == Meta::Elastic && !self.merges.over.contains(&shard)
+            {
                 self.elastic.moves.observe(descriptor, raft, state.0.index)?;
             }
         }
@@ -191,14 +197,16 @@ impl Cluster {
     /// removed.
     pub(crate) fn check_started(&mut self, node: usize) {
         let Node { id, incarnation, .. } = self.nodes[node];
-        if self.damaged.contains(&node) {
+        if self.damaged.contains(&node) || self.disaster.has_struck {
             return self.recovery.forget(id);
         }
         let is_here =
             |shard: ShardId| self.multis().any(|(of, multi)| of.id == id && multi.raft(shard).is_some());
         let was_removed =
             |shard, replica| self.safety.members(shard).is_some_and(|now| !now.contains(replica));
-        let is_lost = |&(shard, replica): &_| !is_here(shard) && !was_removed(shard, replica);
+        let is_lost = |&(shard, replica): &_| {
+            !is_here(shard) && !was_removed(shard, replica) && !self.merges.over.contains(&shard)
+        };
         let lost = self.recovery.missing(id, incarnation).find(is_lost);
         if let Some((shard, replica)) = lost {
             let detail = format!("{replica} of {shard} is not on {id} any more");

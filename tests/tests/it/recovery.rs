@@ -37,7 +37,11 @@ impl Nodes {
     }
 
     fn start(&mut self, node: usize) {
-        let how = if node == 1 { self.founding.clone() } else { format!("--join {}", self.addresses[0]) };
+        let how = if self.addresses.len() == 1 {
+            self.founding.clone()
+        } else {
+            format!("--join {}", self.addresses[0])
+        };
         let line = format!("node {how} --dir {node} --listen {} --set cores=2", self.addresses[node - 1]);
         let mut process = Process::start(floe().current_dir(self.dir.path()).args(line.split(' ')));
         process.await_line("serves on");

@@ -66,7 +66,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     if missing.is_empty() { Ok(()) } else { Err(Failure::No(missing.join("\n      "))) }
 }
 
-/// What `floe status` says of these absent nodes while shards have no leader.
+/// What `floe status` says of these absent nodes while shards lack a majority.
 pub fn hint(absent: &[(u64, Duration)]) -> Option<String> {
     let seconds = absent.iter().map(|(_, away)| *away).min().filter(|away| *away >= LONG_AWAY)?.as_secs();
     let nodes = Vec::from_iter(absent.iter().map(|(node, _)| node.to_string())).join(",");

@@ -191,7 +191,13 @@ impl Picture {
                  majority of the shard's replicas"
             ));
         }
-        wrong.extend(crate::recover::hint(&self.absent).filter(|_| without > 0 || self.cluster.is_err()));
+        let is_away = |voter: &&u64| self.absent.iter().any(|(node, _)| node == *voter);
+        let lacks_majority =
+            |shard: &Shard| 2 * shard.voters.iter().filter(is_away).count() >= shard.voters.len();
+        wrong.extend(
+            crate::recover::hint(&self.absent)
+                .filter(|_| self.shards.iter().any(lacks_majority) || self.cluster.is_err()),
+        );
         for node in self.nodes.iter().filter(|node| self.is_missed(node)) {
             wrong.push(match &node.notice {
                 Some(notice) => notice.text.clone(),

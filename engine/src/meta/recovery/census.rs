@@ -19,7 +19,7 @@ pub(super) struct Shard<'a> {
     pub descriptor: Descriptor,
     /// Whether the survivors can elect a leader by themselves.
     pub has_majority: bool,
-    pub has_leader: bool,
+    pub has_lease: bool,
     /// Its keys that no newer shard has, in order. The first piece begins where the shard does.
     pub pieces: Vec<KeyRange>,
 }
@@ -156,16 +156,13 @@ impl<'a> Shard<'a> {
             };
             it.may_stand && it.voters.iter().all(wins)
         });
-        let &(node, best, _) = match Bug::OldestLogSeized.is_planted() && !has_majority {
-            true => fed().min_by_key(|(_, it, _)| it.last)?,
-            false => fed().max_by_key(|(_, it, _)| (it.last.0, it.leads, it.last.1))?,
-        };
+        let &(node, best, _) = fed().max_by_key(|(_, it, _)| (it.last.0, it.leads, it.last.1))?;
         Some(Self {
             node,
             best,
             descriptor,
             has_majority,
-            has_leader: fed().any(|(_, it, _)| it.leads),
+            has_lease: fed().any(|(_, it, _)| it.has_lease),
             pieces: Vec::new(),
         })
     }

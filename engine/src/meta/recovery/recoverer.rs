@@ -195,8 +195,8 @@ impl<'a> Orders<'a> {
         if meta.is_none() {
             self.found(emptiest, 0, KeyRange::all(), 1);
         }
-        // A leader without a majority may still have a lease. It steps down by itself.
-        for shard in census.shards.values().filter(|it| !it.has_majority && !it.has_leader) {
+        // A lease without a majority ends by itself.
+        for shard in census.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
             let (replica, last, through) =
                 (shard.best.replica, shard.best.last, census.trusted_through(shard));
             self.add(

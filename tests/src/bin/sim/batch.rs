@@ -111,7 +111,8 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     }
     let least = options.coverage.unwrap_or(u64::from(count >= coverage::BATCH_MIN));
     let mut rare = totals.faults.rarer_than(least);
-    if options.change.elastic || options.change.splits || options.change.transactions {
+    if options.change.elastic || options.change.splits || options.change.transactions || options.change.merges
+    {
         rare.retain(|(kind, _)| kind.strikes_amid_changes());
     }
     if !rare.is_empty() {

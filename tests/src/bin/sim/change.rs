@@ -34,6 +34,9 @@ pub struct Change {
     /// Run transactions and snapshots across shards that split and move.
     #[arg(long)]
     pub transactions: bool,
+    /// Also merge shards, and in the end lose a majority and recover it.
+    #[arg(long)]
+    pub merges: bool,
     /// Draw the faults that strain support between cores, as every eleventh seed does by itself.
     #[arg(long)]
     pub support: bool,
@@ -53,8 +56,11 @@ impl Change {
         if self.support {
             plan.strain_support();
         }
-        if self.transactions {
+        if self.transactions || self.merges {
             plan.make_transacting();
+        }
+        if self.merges {
+            plan.add_merges();
         } else if self.splits {
             plan.make_splitting();
         }
@@ -86,6 +92,7 @@ impl Change {
             elastic,
             splits,
             transactions,
+            merges,
             support,
             bug,
         } = self;
@@ -103,6 +110,7 @@ impl Change {
             ("--elastic", elastic),
             ("--splits", splits),
             ("--transactions", transactions),
+            ("--merges", merges),
             ("--support", support),
         ];
         valued.chain(switches.into_iter().filter(|(_, is_on)| **is_on).map(|(flag, _)| flag.into())).collect()

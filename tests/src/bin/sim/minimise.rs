@@ -52,6 +52,7 @@ impl Case {
             elastic: base.elastic,
             splits: base.splits,
             transactions: base.transactions,
+            merges: base.merges,
             support: base.support,
         }
     }

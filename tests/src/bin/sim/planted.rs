@@ -49,6 +49,8 @@ const SPLITS: &[Bug] = &[
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 /// Bugs that need `--transactions`.
 const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::PauseIgnoresLocks;
+/// Bugs that need `--merges`.
+const MERGES: RangeInclusive<Bug> = Bug::FrozenShardThaws..=Bug::ParentKeepsRange;
 
 /// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
@@ -72,6 +74,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
             elastic: ELASTIC.contains(&bug),
             splits: SPLITS.contains(&bug),
             transactions: TRANSACTIONS.contains(&bug),
+            merges: MERGES.contains(&bug),
             support: SUPPORT.contains(&bug),
             ..options.change.clone()
         };

@@ -3,6 +3,7 @@
 use super::RaftSafety;
 use crate::checker::Violation;
 use floe_raft::{Entry, EntryKind, Index, Term};
+use floe_shard::ownership::OwnershipEntry;
 use floe_shard::{Descriptor, ShardId, Split};
 use std::collections::BTreeMap;
 
@@ -15,6 +16,10 @@ pub(super) struct Lineage {
     children: BTreeMap<Index, ShardId>,
     /// The range epochs of descriptors in anybody's log. One that is higher than the shard's cancels a split.
     range_epochs: BTreeMap<(Index, Term), u64>,
+    /// The range epochs that merges in anybody's log are meant for.
+    absorbs: BTreeMap<(Index, Term), u64>,
+    /// What versions are above indexes by, from the merge under each range epoch on. 0 stands for the shard's birth.
+    offsets: BTreeMap<u64, u64>,
 }
 
 impl Lineage {
@@ -22,6 +27,9 @@ impl Lineage {
         let split =
             Split::of(entry).filter(|split| self.children.values().all(|child| *child != split.child));
         self.open.extend(split.map(|split| ((entry.mark.index, entry.mark.term), split)));
+        if let Some(OwnershipEntry::Absorb(epoch, _)) = OwnershipEntry::of(entry) {
+            self.absorbs.insert((entry.mark.index, entry.mark.term), epoch);
+        }
         if (entry.kind, entry.version) == (EntryKind::Admin, 1)
             && let Ok(descriptor) = Descriptor::decode(&entry.data)
         {
@@ -50,6 +58,7 @@ impl RaftSafety {
 
     /// The split that is committed at this index has an effect.
     pub fn bear(&mut self, index: Index, split: &Split) {
+        let offset = self.version(split.shard, index) - index;
         let parent = self.shards.entry(split.shard).or_default();
         parent.lineage.open.retain(|_, other| other != split);
         parent.lineage.children.insert(index, split.child);
@@ -62,6 +71,34 @@ impl RaftSafety {
             split.child
         );
         child.committed.insert(index, entry);
+        child.lineage.offsets.insert(0, offset);
+    }
+
+    /// A shard with this descriptor has taken its neighbour in.
+    pub fn on_merge(&mut self, before: &Descriptor, version_offset: u64) {
+        self.shards
+            .entry(before.shard)
+            .or_default()
+            .lineage
+            .offsets
+            .insert(before.epoch.range, version_offset);
+    }
+
+    /// The version of the command that is committed at this index.
+    pub fn version(&self, shard: ShardId, index: Index) -> u64 {
+        let Some(Lineage { absorbs, offsets, .. }) = self.shards.get(&shard).map(|it| &it.lineage) else {
+            return index;
+        };
+        let before = absorbs
+            .range(..(index, 0))
+            .filter(|((at, term), _)| self.committed(shard, *at).is_some_and(|it| it.term == *term));
+        index
+            + before
+                .map(|(_, epoch)| epoch)
+                .chain([&0])
+                .filter_map(|epoch| offsets.get(epoch))
+                .max()
+                .unwrap_or(&0)
     }
 
     /// The shards that were split from this one, by the index of their splits.

@@ -419,6 +419,15 @@ impl StateMachine for Shelf {
         self.rows.shrink(range);
     }
 
+    fn can_merge(&self) -> bool {
+        true
+    }
+
+    fn merge(&mut self, at: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.written.add(snapshot.len() as u64);
+        self.rows.merge(at, range, &snapshot.slice(8..))
+    }
+
     fn rows(&self) -> Option<Rows> {
         self.rows.rows()
     }

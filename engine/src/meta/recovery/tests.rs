@@ -1,0 +1,112 @@
+//! Plans for surveys that runs of the simulator rarely come to. Node 1 survives, and nodes 2 and 3 are lost.
+
+use floe_shard::ownership::{Ownership, PendingAbsorb, Service};
+use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, pre_split};
+
+use super::*;
+use crate::meta::Policy;
+
+/// A leader that votes alone.
+fn led(shard: u64, [start, end]: [&'static str; 2], range_epoch: u64, service: Service) -> ReplicaReport {
+    let (range, epoch) =
+        (KeyRange { start: start.into(), end: end.into() }, Epoch { range: range_epoch, membership: 1 });
+    ReplicaReport {
+        descriptor: Descriptor {
+            shard: ShardId(shard),
+            range,
+            epoch,
+            ..pre_split(&[NodeId(1)], 1, 1).remove(0)
+        }
+        .encode(),
+        ownership: Ownership { service, ..Ownership::default() },
+        replica: 1,
+        term: 1,
+        last: (1, 9),
+        uncommitted: 0,
+        voters: [vec![(1, 1)], Vec::new()],
+        may_stand: true,
+        leads: true,
+        has_lease: true,
+        is_settled: true,
+        absorbs: Vec::new(),
+        parts: Vec::new(),
+    }
+}
+
+fn outvoted(report: ReplicaReport) -> ReplicaReport {
+    ReplicaReport { voters: [vec![(1, 1), (2, 2), (3, 3)], Vec::new()], has_lease: false, ..report }
+}
+
+fn survey(mut replicas: Vec<ReplicaReport>) -> Survey {
+    replicas.push(led(0, ["", ""], 1, Service::Serving));
+    let (registry, plan) = (
+        Registry::empty(Policy::new(Balance::Full, 3)),
+        Plan { number: 1, lost: vec![2, 3], ..Plan::default() },
+    );
+    Survey { node: 1, registry: Some(registry), plan, replicas, ..Survey::default() }
+}
+
+fn orders(replicas: Vec<ReplicaReport>) -> Vec<RecoveryOrder> {
+    let (mut recoverer, surveys) = (Recoverer::new(RecoveryOptions::lost([2, 3])), [survey(replicas)]);
+    assert!(matches!(recoverer.next(&surveys), Ok(Step::Wait(_))), "one survey orders nothing");
+    let Ok(Step::Store(plan)) = recoverer.next(&surveys) else { return Vec::new() };
+    plan.orders.into_iter().map(|(.., order)| order).collect()
+}
+
+fn released(replicas: Vec<ReplicaReport>) -> Vec<String> {
+    let pieces = orders(replicas)
+        .into_iter()
+        .flat_map(|it| if let RecoveryOrder::Release(it) = it { it.pieces } else { panic!("{it:?}") });
+    pieces
+        .map(|it| format!("{} {}..{}", it.shard, it.range.0.escape_ascii(), it.range.1.escape_ascii()))
+        .collect()
+}
+
+#[test]
+fn a_parent_that_lags_gives_way_to_a_child_and_keeps_what_nobody_else_has() {
+    let replicas = vec![led(1, ["", ""], 1, Service::Held), led(2, ["g", "m"], 3, Service::Serving)];
+    assert_eq!(released(replicas), ["1 ..g", "100000 m.."]);
+}
+
+#[test]
+#[cfg(feature = "planted")]
+#[should_panic = "1 ..g"]
+fn a_planted_parent_that_keeps_its_range_is_found() {
+    floe_raft::Bug::plant(Some(floe_raft::Bug::ParentKeepsRange));
+    a_parent_that_lags_gives_way_to_a_child_and_keeps_what_nobody_else_has();
+}
+
+#[test]
+fn a_frozen_shard_is_released_only_if_a_lost_one_had_taken_it_in() {
+    let mut replicas = vec![led(1, ["", "g"], 2, Service::Held), led(2, ["g", ""], 3, Service::Frozen)];
+    assert_eq!(released(replicas.clone()), ["1 ..g"]);
+    replicas.push(led(3, ["m", ""], 5, Service::Serving));
+    assert_eq!(released(replicas), ["1 ..g", "2 g..m"]);
+}
+
+#[test]
+fn an_idle_leader_without_a_majority_is_seized_once_its_lease_is_over() {
+    let idle = outvoted(led(1, ["", ""], 1, Service::Serving));
+    assert_eq!(orders(vec![ReplicaReport { has_lease: true, ..idle.clone() }]), []);
+    assert!(matches!(&orders(vec![idle])[..], [RecoveryOrder::Seize(it)] if it.through == 9));
+}
+
+#[test]
+fn a_merge_that_a_split_has_overwritten_isnt_committed() {
+    let absorbs = vec![PendingAbsorb { index: 7, boundary: "m".into(), epochs: (2, 4) }];
+    let left = ReplicaReport { absorbs, ..outvoted(led(1, ["", "m"], 2, Service::Serving)) };
+    for (childs_epoch, through) in [(3, 6), (5, 9)] {
+        let orders = orders(vec![left.clone(), led(3, ["g", "m"], childs_epoch, Service::Serving)]);
+        assert!(matches!(&orders[..], [RecoveryOrder::Seize(it)] if it.through == through), "{orders:?}");
+    }
+}
+
+#[test]
+fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
+    let parts = Vec::from(["b", "h", "x"].map(|primary| ("a".into(), primary.into())));
+    let healthy = ReplicaReport { parts: parts.clone(), ..led(1, ["", "g"], 1, Service::Serving) };
+    let surveys = [survey(vec![healthy, outvoted(led(2, ["g", "m"], 1, Service::Serving))])];
+    let plan = RecoveryPlan::of(&census::Census::new(&surveys).unwrap(), &surveys, false);
+    assert_eq!(plan.missing, [KeyRange { start: "m".into(), end: "".into() }]);
+    assert_eq!(plan.parts_in_doubt, parts[1..]);
+}

@@ -1,0 +1,43 @@
+//! A store takes back the range that it has split off.
+
+use super::*;
+
+#[test]
+fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let [mut left, mut right] = [(); 2].map(|()| LsmStore::new(shard(), &stores));
+    let flush = |store: &mut LsmStore, index, end: &'static str| {
+        let mut head = head(index);
+        (head.descriptor.range.end, head.descriptor.epoch.range) = (end.into(), index);
+        store.shrink(&head.descriptor.range);
+        saved(store.flush(&head).unwrap())
+    };
+    put(&mut left, 1, "a", "left");
+    put(&mut left, 2, "n", "deleted in the child");
+    flush(&mut left, 2, "");
+    flush(&mut left, 3, "m");
+    put(&mut right, 70, "x", "right");
+    left.merge(Mark::new(1, 71), &KeyRange { start: "m".into(), end: "".into() }, &saved(right.dump()))
+        .unwrap();
+
+    let versions = |store: &LsmStore| {
+        Vec::from_iter(all_rows(&*store.view().unwrap()).iter().map(|row| row.value.version))
+    };
+    assert_eq!(versions(&left), [1, 70]);
+    let name = (4..10).fold(Bytes::new(), |_, index| flush(&mut left, index, ""));
+    while left.compact_now() {}
+    drop((left, right, stores, _janitor));
+    let (stores, _janitor) = super::stores(dir.path());
+    let mut restarted = LsmStore::new(shard(), &stores);
+    restarted.restore(&name).unwrap();
+    assert_eq!(versions(&restarted), [1, 70]);
+}
+
+#[test]
+#[cfg(feature = "planted")]
+#[should_panic = "[1, 2, 70]"]
+fn planted_old_rows_come_back_with_a_merge() {
+    floe_raft::Bug::plant(Some(floe_raft::Bug::OldRowsNotDeleted));
+    a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart();
+}
