@@ -41,8 +41,11 @@ impl Cluster {
             return;
         }
         let elections = self.safety.elections;
+        // A replica that waits for its turn may have committed entries, which that turn applies and drops.
+        let has_work =
+            self.nodes[node].process.as_ref().is_some_and(|it| it.cores[usize::from(core)].worker.has_work());
         let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT
-            && (has_heard_support || !self.plan.splits)
+            && (has_heard_support || has_work || !self.plan.splits)
             || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
         if let Err(violation) = self
             .follow_merges(node, core)

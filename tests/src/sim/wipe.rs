@@ -316,7 +316,8 @@ impl Cluster {
                 let (Some(raft), Some(descriptor)) = (multi.raft(shard), multi.descriptor(shard)) else {
                     return false;
                 };
-                descriptor.epoch.membership < epoch || raft.membership_index() > raft.commit()
+                let applied = multi.status(shard).map_or(0, |status| status.applied.index);
+                descriptor.epoch.membership < epoch || raft.membership_index() > applied
             })
         };
         self.operators_wait() || self.shards.iter().any(|shard| is_behind(shard.shard))
