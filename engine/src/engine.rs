@@ -199,9 +199,7 @@ impl Engine {
         }
         if let Some(janitor) = engine.janitor.get_mut() {
             janitor.remove_strays();
-            janitor.keep_staged(|shard| {
-                parts.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard))
-            });
+            janitor.keep_staged(|shard| parts.has_replica(shard));
         }
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, &parts.identity, parts.stores)?;

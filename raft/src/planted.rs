@@ -464,8 +464,6 @@ impl Bug {
         Self::FrozenShardRead,
         Self::FreezeIgnoresLocks,
         Self::VersionsNotRaised,
-        Self::SessionsNotAbsorbed,
-        Self::AbsorbedTwice,
         Self::ShownBeforeApplied,
         Self::LostNodesNotBarred,
         Self::VersionsReused,

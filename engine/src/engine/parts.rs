@@ -85,6 +85,10 @@ impl Parts {
         self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::Chores(runner.clone())));
     }
 
+    pub fn has_replica(&self, shard: floe_shard::ShardId) -> bool {
+        self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard))
+    }
+
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {
         WorkerConfig {
             me,

@@ -189,7 +189,6 @@ impl Core {
             Answer::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
                 self.seek(now, id, shard, from, effects);
             }
-
             // Only the leader lets a read wait for a lock.
             Answer::Refused(Refusal::Locked { leader }) if is_local && is_read => {
                 self.forward(now, id, leader, effects)

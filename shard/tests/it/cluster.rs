@@ -391,6 +391,9 @@ impl Node {
             self.saved.push((save.shard, save.replica, save.generation, bytes.len() as u64));
             self.snapshots.insert((save.shard, save.generation), Bytes::from(bytes));
         }
+        for (token, job) in out.jobs {
+            self.multi.job_done(token, job());
+        }
         for remove in out.dump_removes {
             self.snapshots.remove(&(remove.shard, remove.generation)).expect("removed once");
         }

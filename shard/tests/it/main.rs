@@ -14,6 +14,7 @@ mod log_budget;
 mod many_flushes;
 mod members;
 mod memory;
+mod merges;
 mod moves;
 mod placement;
 mod quiescence;

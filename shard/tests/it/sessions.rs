@@ -12,7 +12,7 @@ use floe_shard::*;
 const BUSY: Answer = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
 const EXPIRE_AFTER_MS: u64 = 3_000;
 
-fn addition(shard: ShardId, handle: u128, number: u64, lowest_open: u64) -> Request {
+pub fn addition(shard: ShardId, handle: u128, number: u64, lowest_open: u64) -> Request {
     let command = encode(WriteBatch::new().add(if shard == S1 { b"a" } else { b"\xFF" }, 1), 1).unwrap();
     let (head, payload) = CommandHead::split(&command).unwrap();
     let stamp = Some(Stamp { handle, number, lowest_open });

@@ -93,7 +93,8 @@ impl Cluster {
             .faults
             .retain(|(kind, _)| !matches!(kind, FaultKind::Join | FaultKind::Loss | FaultKind::Drain));
         (self.disaster.has_begun, self.traffic) = (true, Traffic::Load);
-        let mut lost = Vec::from_iter((0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned));
+        let known = self.nodes.len();
+        let mut lost = Vec::from_iter((0..known).filter(|&node| !self.nodes[node].is_condemned));
         for _ in 0..self.random.between(1, lost.len() as u64 / 2) {
             self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
         }
@@ -117,6 +118,8 @@ impl Cluster {
             self.heal();
             self.run_for(5 * SEC)?;
         }
+        // A join that was due may have added a node.
+        lost.extend((known..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned));
         for &node in &lost {
             self.condemn(node, "it is lost with others".into());
             self.end_node(node, Crash::Power);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Connector;
 use crate::client::cluster::misfit;
@@ -59,15 +59,15 @@ impl Connector {
         mut on_progress: impl FnMut(&RecoveryPlan),
     ) -> Result<RecoveryPlan, ClusterError> {
         let (mut run, mut left) = Run::begin(self, endpoints, options)?;
-        let (mut carries_out, mut got_on_at, mut why) = (None, Instant::now(), String::new());
+        let (mut carries_out, mut got_on_at, mut why) = (None, clock::now(), String::new());
         while !left.is_empty() || left.is_begun {
             let surveys = run.survey_all(carries_out.take())?;
             let before =
                 std::mem::replace(&mut left, run.recoverer.assess(&surveys).map_err(ClusterError::Refused)?);
             on_progress(&left);
             if before.shards != left.shards {
-                got_on_at = Instant::now();
-            } else if got_on_at.elapsed() > PATIENCE {
+                got_on_at = clock::now();
+            } else if Duration::from_nanos(clock::now() - got_on_at) > PATIENCE {
                 return Err(ClusterError::Refused(format!(
                     "the recovery doesn't get on: {why}. Mend that, and run it again"
                 )));
@@ -200,8 +200,8 @@ impl<'a> Run<'a> {
     }
 
     fn ask(&self, address: &str, request: &RecoveryRequest) -> Result<RecoveryReply, ClusterError> {
-        let began = Instant::now();
-        while began.elapsed() < ASK_LIMIT {
+        let began = clock::now();
+        while Duration::from_nanos(clock::now() - began) < ASK_LIMIT {
             let reply = self.connector.ask_node(address, ControlRequest::Recover(request.clone()), ASK_LIMIT);
             match reply.map_err(|error| ClusterError::Unanswered(error.reason()))? {
                 Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(ASK_AGAIN_AFTER),

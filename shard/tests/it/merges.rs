@@ -1,0 +1,70 @@
+//! Rules of merges that the simulator's seeds seldom reach.
+
+use crate::S1;
+use crate::cluster::{Cluster, value_of};
+use crate::sessions::addition;
+use floe_shard::ownership::{Frozen, MergeRequest};
+use floe_shard::transaction::LeaderRequest;
+use floe_shard::*;
+
+const S2: ShardId = ShardId(2);
+
+fn descriptor(cluster: &Cluster, shard: ShardId) -> Descriptor {
+    cluster.nodes[0].multi.descriptor(shard).expect("the shard is there").clone()
+}
+
+fn ask(cluster: &mut Cluster, shard: ShardId, request: MergeRequest) -> Result<(), Answer> {
+    let (leader, epoch) = (cluster.await_leader(shard), descriptor(cluster, shard).epoch.range);
+    let (now, request) = (cluster.now, LeaderRequest::Merge(request));
+    cluster.nodes[leader].multi.submit_to_leader(now, RequestId(now), (shard, epoch), request)?;
+    cluster.run(100);
+    Ok(())
+}
+
+/// The right shard has applied one stamped addition, and the left one has taken it in.
+fn merged() -> (Cluster, Frozen) {
+    let mut cluster = Cluster::new(ShardConfig::default(), 2);
+    let leader = cluster.await_leader(S2);
+    assert_eq!(value_of(&cluster.ask(leader, addition(S2, 7, 1, 1))), Some(&1i64.to_le_bytes()[..]));
+    ask(&mut cluster, S2, MergeRequest::Freeze).expect("it is small");
+    let frozen = cluster.nodes[leader].multi.take_frozen().remove(0);
+    ask(&mut cluster, S1, MergeRequest::Absorb(frozen.snapshot.clone())).expect("they are neighbours");
+    assert_eq!(descriptor(&cluster, S1).range, KeyRange::all());
+    (cluster, frozen)
+}
+
+#[test]
+fn a_write_that_is_sent_again_after_a_merge_is_applied_once() {
+    let (mut cluster, _) = merged();
+    let Request::Write { command, .. } = addition(S2, 7, 1, 1) else { unreachable!() };
+    let (head, payload) = CommandHead::split(&command).expect("it was just encoded");
+    let command = CommandHead { range_epoch: descriptor(&cluster, S1).epoch.range, ..head }.join(payload);
+    let leader = cluster.await_leader(S1);
+    assert_eq!(
+        value_of(&cluster.ask(leader, Request::Write { shard: S1, command })),
+        Some(&1i64.to_le_bytes()[..])
+    );
+}
+
+#[test]
+fn a_late_absorb_is_refused_after_a_split_at_the_same_key() {
+    let (mut cluster, frozen) = merged();
+    let (leader, range_epoch) = (cluster.await_leader(S1), descriptor(&cluster, S1).epoch.range);
+    let split = Split { shard: S1, range_epoch, child: ShardId(3), key: frozen.descriptor.range.start };
+    cluster.nodes[leader].multi.order_split(cluster.now, split.clone());
+    cluster.run_until("the split", |it| descriptor(it, S1).range.end == split.key);
+    cluster.run(100);
+    cluster.nodes.iter_mut().for_each(|node| node.multi.finish_split(S1, split.child));
+    assert!(ask(&mut cluster, S1, MergeRequest::Absorb(frozen.snapshot)).is_err());
+    assert_eq!(descriptor(&cluster, S1).range.end, split.key);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_break_these_rules() {
+    use floe_raft::Bug;
+    Bug::plant(Some(Bug::SessionsNotAbsorbed));
+    assert!(std::panic::catch_unwind(a_write_that_is_sent_again_after_a_merge_is_applied_once).is_err());
+    Bug::plant(Some(Bug::AbsorbedTwice));
+    assert!(std::panic::catch_unwind(a_late_absorb_is_refused_after_a_split_at_the_same_key).is_err());
+}
