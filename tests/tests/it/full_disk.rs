@@ -105,8 +105,13 @@ fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_p
         };
         assert!(refused.shards.iter().all(|shard| shard.fault.contains("disk")), "{refused:?}");
         assert_eq!(client.get_blocking(0_u32.to_be_bytes()).unwrap().unwrap().len(), 65_536);
-        client.write_blocking(WriteBatch::new().delete_range("", "")).unwrap();
         let until = Instant::now() + GUARD;
+        // The puts may have outrun the flushes up to the log's own bound, which holds for deletes, too.
+        while let Err(error) = client.write_blocking(WriteBatch::new().delete_range("", "")) {
+            assert_eq!(error, WriteError::Busy(BusyReason::LogSpace), "round {round}");
+            assert!(Instant::now() < until, "round {round}: the log stays long on a full disk");
+            thread::sleep(Duration::from_millis(10));
+        }
         while matches!(client.put_blocking("again", "value"), Err(WriteError::Busy(_))) {
             assert!(Instant::now() < until, "round {round}: {:?}", engine.metrics().counters());
             thread::sleep(Duration::from_millis(50));
