@@ -30,6 +30,8 @@ const TELL_EVERY: Duration = Duration::from_secs(10);
 /// A step is given up if nothing moves for this long.
 const PATIENCE: Duration = Duration::from_secs(120);
 const DEAD_AFTER: Duration = Duration::from_secs(5);
+/// Writes are exactly-once in this step alone. Nobody could tell the outcome of a plain one that its node takes along.
+const KILL: &str = "kill, repair";
 
 /// The options of `elastic`.
 #[derive(Args, Clone, Debug)]
@@ -117,6 +119,9 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
         options.move_rate.map_or(policy.move_bytes_per_second, |rate| u64::from(rate) << 20);
     client.set_policy(policy).wait()?;
     let mut step = |name, up: usize, act: &mut dyn FnMut() -> Result<(), BenchError>| {
+        if name == KILL {
+            traffic.write_exactly_once();
+        }
         let began_seconds = traffic.seconds();
         let (cluster, tally) =
             traffic.during(options.rate, || act().and_then(|()| await_rest(&client, name, up)));
@@ -143,7 +148,7 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
             Ok(())
         })?,
         step("drain to 3", 3, &mut || drain(&mut nodes, 1).and_then(|()| drain(&mut nodes, 2)))?,
-        step("kill, repair", 3, &mut || nodes.kill(3).and_then(|()| nodes.join()))?,
+        step(KILL, 3, &mut || nodes.kill(3).and_then(|()| nodes.join()))?,
     ];
     traffic.verify();
     Ok((steps, traffic))

@@ -62,6 +62,11 @@ impl Traffic {
         self.site.clients[0].clone()
     }
 
+    /// From now on a write whose node dies is sent again, and counts once.
+    pub fn write_exactly_once(&mut self) {
+        self.site.clients[0] = self.client().exactly_once();
+    }
+
     /// Seconds of load so far.
     pub fn seconds(&self) -> f64 {
         self.timeline.last().map_or(0.0, |last| last.seconds)

@@ -33,6 +33,7 @@ mod lsm_store;
 mod manifest;
 mod memtable;
 mod ranges;
+mod removal;
 mod snapshot_format;
 mod staging;
 mod stores;

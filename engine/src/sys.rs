@@ -99,6 +99,18 @@ pub(crate) fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
 }
 
+/// Whether no process has the file open by another descriptor. False if the file system can't tell.
+pub(crate) fn is_only_opener(file: BorrowedFd<'_>) -> bool {
+    /// libc doesn't name it.
+    const F_SETSIG: libc::c_int = 10;
+    // The kernel grants a write lease only then. Whoever opens the file during the lease raises a signal, and the usual
+    // one would end the process.
+    let calls =
+        [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
+    // SAFETY: these commands take a number, and no pointer.
+    calls.into_iter().all(|(command, number)| unsafe { libc::fcntl(file.as_raw_fd(), command, number) } == 0)
+}
+
 /// Whether the page cache has all these bytes of a file, or is reading them. It starts no read.
 ///
 /// # Errors

@@ -133,12 +133,15 @@ impl Download {
         let part = self.part_of(&table);
         let mut open = self.open.take().map_or_else(|| resume(&part, place.offset), Ok)?;
         assert_eq!(open.len, place.offset, "chunks are staged in order");
-        open.write(bytes)?;
-        let step = self.limiter.step_bytes();
-        if open.len / step > place.offset / step {
-            sys::write_back(open.file.as_fd(), 0)?;
+        let step = self.limiter.transfer_step_bytes();
+        for part in bytes.chunks(step as usize) {
+            let steps_before = open.len / step;
+            open.write(part)?;
+            if open.len / step > steps_before {
+                sys::write_back(open.file.as_fd(), 0)?;
+            }
+            self.limiter.take(part.len() as u64);
         }
-        self.limiter.take(bytes.len() as u64);
         self.lacking_bytes -= bytes.len() as u64;
         self.folders
             .used

@@ -1,5 +1,5 @@
 //! [`TreeExport`]: the leader's side of a transfer of tables. It holds them as a view does, so it takes no room until
-//! a compaction replaces some.
+//! a compaction replaces some. Compactions wait meanwhile, unless tables pile up.
 //!
 //! Invariant: the last bytes of a table leave only if all of it still has the checksum that it was written with.
 
@@ -33,10 +33,9 @@ impl TreeExport {
     /// `None` = rows are better: the tree is small, mostly of a split's other half, or has failed to be read whole.
     pub(super) fn of(home: &Arc<Home>) -> Option<Self> {
         let is_worth_it = home.tables().is_some_and(|it| it.own_bytes() >= BYTES_MIN.max(it.bytes() / 3));
-        (is_worth_it && !home.has_bad_table.load(Relaxed)).then(|| Self {
-            home: home.clone(),
-            held: OnceLock::new(),
-            open: Mutex::default(),
+        (is_worth_it && !home.has_bad_table.load(Relaxed)).then(|| {
+            home.exports.fetch_add(1, Relaxed);
+            Self { home: home.clone(), held: OnceLock::new(), open: Mutex::default() }
         })
     }
 
@@ -58,6 +57,12 @@ impl TreeExport {
             return Err(io::Error::other("the table is damaged, and isn't sent: let another replica lead"));
         }
         Ok(bytes.into())
+    }
+}
+
+impl Drop for TreeExport {
+    fn drop(&mut self) {
+        self.home.exports.fetch_sub(1, Relaxed);
     }
 }
 

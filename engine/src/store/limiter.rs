@@ -74,6 +74,15 @@ impl Limiter {
         self.step_bytes.load(Ordering::Relaxed)
     }
 
+    /// The same for tables that come from a leader: at most what the rate allows in a millisecond. No rows have to be
+    /// encoded for them, so their steps follow each other closely.
+    pub(super) fn transfer_step_bytes(&self) -> u64 {
+        (self.bytes_per_second.load(Ordering::Relaxed) >> 10)
+            .next_power_of_two()
+            .max(64 << 10)
+            .min(self.step_bytes())
+    }
+
     /// Size at which a merge ends a table and begins another one.
     pub(super) fn table_bytes(&self) -> u64 {
         self.table_bytes.load(Ordering::Relaxed)

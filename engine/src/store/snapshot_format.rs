@@ -58,6 +58,11 @@ pub(super) struct RowReader {
 }
 
 impl RowReader {
+    /// A reader with a buffer of `bytes`, which grows when it must.
+    pub(super) fn with_room(bytes: usize) -> Self {
+        Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
+    }
+
     /// Bytes that wait to be read.
     pub(super) fn waiting(&self) -> usize {
         self.bytes.len()

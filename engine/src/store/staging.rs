@@ -25,6 +25,8 @@ use std::sync::{Arc, OnceLock};
 
 /// Bytes of rows that are ingested together. Each batch costs a few syncs.
 const BATCH_BYTES: usize = 16 << 20;
+/// Extra capacity for the part that brings a batch above [`BATCH_BYTES`].
+const PART_BYTES_MAX: usize = 4 << 20;
 
 /// A tree that no record names yet.
 pub(super) struct StagedTree {
@@ -101,7 +103,7 @@ impl Body {
             Self::Unread(bytes) if bytes.len() < MANIFEST_BYTES_MAX => {
                 bytes.extend_from_slice(part);
                 if bytes.first_chunk().is_some_and(|magic| magic != MANIFEST_MAGIC) {
-                    let mut rows = RowReader::default();
+                    let mut rows = RowReader::with_room(BATCH_BYTES + PART_BYTES_MAX);
                     rows.add(bytes)?;
                     *self = Self::Rows(rows);
                 }

@@ -16,7 +16,8 @@ use super::download::{Download, Folders, UNUSED_MAX};
 use super::gaps::Lookout;
 use super::manifest::Manifest;
 use super::memtable::Budget;
-use super::tree::{Step, Tables, Tree, TreeResources};
+use super::removal;
+use super::tree::{LEVEL0_RUNS_MAX, Step, Tables, Tree, TreeResources};
 use crate::config::{Compaction, LsmSettings};
 use crate::metrics::Latency;
 use crate::pool::{Pool, Priority};
@@ -30,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,7 @@ const RETRY_PART: u32 = 10;
 
 /// What is cleaned up.
 enum Task {
-    Remove(PathBuf),
+    RemoveStaged(PathBuf),
     /// Drops something big: freeing a memtable takes milliseconds, which its holder shouldn't spend.
     Drop(Box<dyn Any + Send>),
     /// Looks for gaps, which takes milliseconds as well.
@@ -182,7 +183,7 @@ impl Stores {
 
     /// Removes some staging folders, by their shards and the time since their use.
     pub(super) fn remove_staged(&self, goes: impl Fn(ShardId, Duration) -> bool) {
-        self.staging_folders.take(goes).into_iter().for_each(|path| self.hand_over(Task::Remove(path)));
+        self.staging_folders.take(goes).into_iter().for_each(|path| self.hand_over(Task::RemoveStaged(path)));
     }
 
     fn path(&self, number: u64) -> PathBuf {
@@ -194,6 +195,12 @@ impl Stores {
     pub(super) fn remove(self: &Arc<Self>, home: Arc<Home>) {
         assert!(home.removed_by.set(Arc::downgrade(self)).is_ok(), "tree {} is removed once", home.number);
         self.free(home);
+    }
+
+    fn remove_directory(&self, tree: u64) {
+        let (dir, due) = (self.path(tree), self.due.clone());
+        // Without a thread it waits for the next start.
+        let _ = self.shared.files.remover.run(move || removal::remove_tree(&dir, || !due.trees.lock().stops));
     }
 
     /// Compacts a tree if that is due.
@@ -257,7 +264,7 @@ impl Janitor {
     /// Removes all trees that no snapshot names. Called once every shard is restored.
     pub fn remove_strays(&self) {
         for number in std::mem::take(&mut *self.stores.strays.lock()) {
-            self.stores.hand_over(Task::Remove(self.stores.path(number)));
+            self.stores.remove_directory(number);
         }
     }
 }
@@ -273,12 +280,7 @@ impl Drop for Janitor {
 
 fn clean_up(task: Task) {
     match task {
-        Task::Remove(path) => match fs::remove_dir_all(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %path.display(), %error, "a tree that nothing names could not be removed");
-            }
-            _ => {}
-        },
+        Task::RemoveStaged(path) => removal::remove_at_once(&path),
         Task::Drop(what) => drop(what),
         Task::Look(lookout) => {
             if let Err(error) = lookout.look() {
@@ -362,7 +364,7 @@ impl Waiting {
 fn compact_all(due: &Due) {
     while let Some(home) = due.next() {
         let begun = Instant::now();
-        match home.tree.get().map_or(Ok(Step::Idle), |tree| tree.compact()) {
+        match home.compact() {
             Ok(Step::Done) => due.add(&home),
             Ok(Step::Idle) => {}
             Ok(Step::Blocked) => due.add_later(&home, RETRY_AFTER),
@@ -383,12 +385,16 @@ pub(super) struct Home {
     removed_by: OnceLock<Weak<Stores>>,
     /// A table lacks its checksum. Followers then get rows, of which each block is checked by itself.
     pub(super) has_bad_table: AtomicBool,
+    /// How many exports of the tree there are.
+    pub(super) exports: AtomicUsize,
 }
 
 impl Drop for Home {
     fn drop(&mut self) {
         if let Some(stores) = self.removed_by.get().and_then(Weak::upgrade) {
-            stores.hand_over(Task::Remove(stores.path(self.number)));
+            // That closes its files.
+            drop(self.tree.take());
+            stores.remove_directory(self.number);
         }
     }
 }
@@ -396,11 +402,20 @@ impl Drop for Home {
 impl Home {
     fn new(number: u64) -> Self {
         let (tree, removed_by) = (OnceLock::new(), OnceLock::new());
-        Self { number, tree, removed_by, has_bad_table: AtomicBool::new(false) }
+        Self { number, tree, removed_by, has_bad_table: AtomicBool::new(false), exports: AtomicUsize::new(0) }
     }
 
     pub(super) fn number(&self) -> u64 {
         self.number
+    }
+
+    /// One step of compaction. It waits for exports while flushes can go on: they hold the tables that it replaces, so
+    /// it would take room and free none.
+    pub(super) fn compact(&self) -> Result<Step, String> {
+        if self.exports.load(Ordering::Relaxed) > 0 && self.level0_runs() < LEVEL0_RUNS_MAX / 2 {
+            return Ok(Step::Blocked);
+        }
+        self.tree().map_or(Ok(Step::Idle), Tree::compact)
     }
 
     /// Runs of level 0, which wait for compaction.

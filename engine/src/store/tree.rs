@@ -151,7 +151,7 @@ pub(super) enum Step {
     Done,
     /// No step was due.
     Idle,
-    /// Another merge must end first, or the disk lacks the space.
+    /// Another merge or an export must end first, or the disk lacks the space.
     Blocked,
 }
 

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::store::manifest::Manifest;
+use crate::store::tree::Step;
 
 const CHUNK: u64 = 4096;
 
@@ -133,6 +134,36 @@ fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
     assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
     for (file, offset) in [(2, 0), (0, 1 << 30)] {
         assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no table has"));
+    }
+}
+
+#[test]
+fn compaction_waits_for_an_export_until_tables_pile_up() {
+    let mut leader = Node::leader();
+    let (offer, home) = (leader.offer(head(200)), leader.store.current_view().home.upgrade().unwrap());
+    // This thread is the only one that compacts.
+    drop(leader.janitor);
+    let flushes = (201..300).position(|index| {
+        put(&mut leader.store, index, "k001", "newer");
+        saved(leader.store.flush(&head(index)).unwrap());
+        home.compact().unwrap() != Step::Blocked
+    });
+    assert!((10..15).contains(&flushes.unwrap()));
+    assert_eq!(home.compact(), Ok(Step::Blocked));
+    Node::empty().install(&offer).unwrap();
+    drop(offer);
+    assert_ne!(home.compact(), Ok(Step::Blocked));
+}
+
+#[test]
+fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
+    let sound = Node::leader().offer(head(200)).manifest;
+    for at in 0..sound.len() {
+        let mut damaged = sound.to_vec();
+        damaged[at] ^= 0xFF;
+        for manifest in [&damaged, &sound[..at]].into_iter().filter_map(Manifest::decode) {
+            assert!(manifest.tables.iter().all(|it| it.len > 0 && it.len < 1 << 40), "byte {at}");
+        }
     }
 }
 
