@@ -21,7 +21,7 @@ use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
 use floe_shard::command::{Batch, EffectView};
-use floe_shard::request::{Query, Request};
+use floe_shard::request::{Query, Refusal, Request};
 use floe_shard::transaction::{LeaderRequest, Span};
 use floe_shard::{CommandHead, KeyRange, NodeId, ShardId, with_batch};
 
@@ -65,21 +65,24 @@ impl Permit {
         request: &Request,
         routing_table: &RoutingTable,
         takes_batches: bool,
-    ) -> Result<(), String> {
-        match request {
-            Request::Read { shard, range_epoch, query, .. } if query.as_custom().is_some() => {
-                self.check_range(Right::Read, &range_of((*shard, *range_epoch), routing_table))
-            }
+    ) -> Result<(), Refusal> {
+        let checked = match request {
+            Request::Read { shard, range_epoch, query, .. } if query.as_custom().is_some() => self
+                .check_range(
+                    Right::Read,
+                    &self.range_of((*shard, *range_epoch), Right::Read, routing_table)?,
+                ),
             Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
             Request::Read { query: Query::Scan { start, end, .. }, .. } => {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
             }
             Request::Write { shard, command } => {
-                self.check_write(*shard, command, routing_table, takes_batches)
+                return self.check_write(*shard, command, routing_table, takes_batches);
             }
             Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => self.check_admin(),
-        }
+        };
+        checked.map_err(denied)
     }
 
     /// [`Permit::check`] for a plain request with its key or command.
@@ -89,9 +92,9 @@ impl Permit {
         payload: &[u8],
         routing_table: &RoutingTable,
         takes_batches: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         match request {
-            PlainRequest::Get { .. } => self.check_key(Right::Read, payload),
+            PlainRequest::Get { .. } => self.check_key(Right::Read, payload).map_err(denied),
             PlainRequest::Write { shard } => self.check_write(shard, payload, routing_table, takes_batches),
         }
     }
@@ -102,7 +105,7 @@ impl Permit {
         command: &[u8],
         routing_table: &RoutingTable,
         takes_batches: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         if self.role.allows(Right::Write, &KeyRange::all()) {
             return Ok(());
         }
@@ -110,9 +113,29 @@ impl Permit {
         let of_batch =
             |payload| with_batch(payload, |batch| self.check_batch(batch, route, routing_table)).ok();
         let payload = CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
-        payload
-            .and_then(of_batch)
-            .unwrap_or_else(|| self.check_range(Right::Write, &range_of(route, routing_table)))
+        payload.and_then(of_batch).unwrap_or_else(|| {
+            self.check_range(Right::Write, &self.range_of(route, Right::Write, routing_table)?)
+                .map_err(denied)
+        })
+    }
+
+    /// A range that has all keys that a request with this route can touch. The shard refuses an older range epoch.
+    /// Under one that isn't known here it may have grown by a merge, so the client has to ask again.
+    fn range_of(
+        &self,
+        (shard, range_epoch): (ShardId, u64),
+        right: Right,
+        routing_table: &RoutingTable,
+    ) -> Result<KeyRange, Refusal> {
+        let map = routing_table.map();
+        match map.get(shard).or_else(|| map.successor(shard)) {
+            Some(known) if known.epoch.range >= range_epoch => Ok(known.range.clone()),
+            _ if self.role.allows(right, &KeyRange::all()) => Ok(KeyRange::all()),
+            _ => {
+                routing_table.doubt();
+                Err(Refusal::NotLeader { leader: None })
+            }
+        }
     }
 
     /// Says what is missing for a request of a transaction or a snapshot.
@@ -178,17 +201,20 @@ impl Permit {
         batch: &Batch<'_>,
         route: (ShardId, u64),
         routing_table: &RoutingTable,
-    ) -> Result<(), String> {
-        batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key))?;
+    ) -> Result<(), Refusal> {
+        batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key)).map_err(denied)?;
         batch.command.effects.iter().try_for_each(|effect| match effect {
-            EffectView::Put { key, .. } | EffectView::Delete { key } => self.check_key(Right::Write, key),
+            EffectView::Put { key, .. } | EffectView::Delete { key } => {
+                self.check_key(Right::Write, key).map_err(denied)
+            }
             EffectView::DeleteRange { start, end } => {
                 let end = if end.is_empty() {
-                    range_of(route, routing_table).end
+                    self.range_of(route, Right::Write, routing_table)?.end
                 } else {
                     Bytes::copy_from_slice(end)
                 };
                 self.check_range(Right::Write, &KeyRange { start: Bytes::copy_from_slice(start), end })
+                    .map_err(denied)
             }
         })
     }
@@ -225,16 +251,41 @@ impl Permit {
     }
 }
 
-/// A range that has all keys that a request with this route can touch. Under a range epoch that the routing table
-/// doesn't know yet, the shard may have grown by a merge. Under an older one the request is refused.
-fn range_of((shard, range_epoch): (ShardId, u64), routing_table: &RoutingTable) -> KeyRange {
-    let map = routing_table.map();
-    let known =
-        map.get(shard).or_else(|| map.successor(shard)).filter(|known| known.epoch.range >= range_epoch);
-    known.map_or(KeyRange::all(), |known| known.range.clone())
+fn denied(reason: String) -> Refusal {
+    Refusal::Denied { reason }
 }
 
 fn quoted(key: &[u8]) -> String {
     let more = if key.len() > QUOTED_BYTES_MAX { "..." } else { "" };
     format!("\"{}{more}\"", escape(&key[..key.len().min(QUOTED_BYTES_MAX)]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{Descriptor, pre_split};
+
+    #[test]
+    fn a_route_that_isnt_known_yet_is_neither_denied_nor_let_through() {
+        let permit = Permit { holder: Holder::Node(NodeId(1)), role: "write:b/".parse().unwrap() };
+        let mut shard = pre_split(&[NodeId(1)], 1, 1).remove(0);
+        let table = RoutingTable::new(std::slice::from_ref(&shard));
+        let check = |it: &Descriptor| {
+            let command =
+                CommandHead { range_epoch: it.epoch.range, stamp: None, wants_reply: false }.join(b"own");
+            permit.check_write(it.shard, &command, &table, false)
+        };
+        // A split, and then a merge.
+        for (end, is_allowed) in [("b0", true), ("c", false)] {
+            (shard.shard, shard.range) = (ShardId(2), KeyRange { start: "b/".into(), end: end.into() });
+            shard.epoch.range += 1;
+            assert_eq!(check(&shard), Err(Refusal::NotLeader { leader: None }));
+            assert!(table.take_doubt());
+            table.learn([&shard]);
+            assert!(matches!(
+                (check(&shard), is_allowed),
+                (Ok(()), true) | (Err(Refusal::Denied { .. }), false)
+            ));
+        }
+    }
 }

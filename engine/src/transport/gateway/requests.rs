@@ -54,7 +54,6 @@ pub(super) struct Taken {
     pub(super) ticket: Ticket,
     pub(super) request: Request,
     pub(super) deadline: Nanos,
-
     pub(super) follows: Follows,
 }
 
@@ -178,8 +177,7 @@ impl Visit {
         }
         if let Some(permit) = &self.permit {
             let Gateway { shared, takes_batches, .. } = &*self.gateway;
-            let checked = permit.check_plain(request, payload, shared.routing_table(), *takes_batches);
-            checked.map_err(|reason| Refusal::Denied { reason })?;
+            permit.check_plain(request, payload, shared.routing_table(), *takes_batches)?;
         }
         self.check_rows()
     }
@@ -199,7 +197,7 @@ impl Visit {
         }
         if let Some(permit) = &self.permit {
             let checked = permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches);
-            checked.map_err(|reason| Answer::Refused(Refusal::Denied { reason }))?;
+            checked.map_err(Answer::Refused)?;
         }
         if matches!(request, Request::TransferLeadership { .. } | Request::ChangeMembers { .. }) {
             self.gateway.routing_table().check_shard(request.shard()).map_err(Answer::Refused)?;
