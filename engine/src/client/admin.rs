@@ -43,7 +43,7 @@ pub(crate) struct LocalNode {
 }
 
 impl Client {
-    /// The calls that administer the cluster: status, drain, move, split, pin and tune.
+    /// The calls that administer the cluster: status, drain, move, split, merge, pin and tune.
     pub fn admin(&self) -> Admin {
         Admin { client: self.clone() }
     }
@@ -175,6 +175,24 @@ impl Admin {
     /// As [`Admin::split_all`].
     pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
         self.client.split_all_blocking(keys)
+    }
+
+    /// Removes the boundary at `key`: the shard that begins there becomes a part of the one before it. Done at once if
+    /// there is no such boundary. Callers of the right shard wait for a moment.
+    ///
+    /// # Errors
+    /// The right shard has more than 8 MiB, the merged one would split again, a [pin](Admin::pin) needs the boundary,
+    /// or the state machine can't merge. After the deadline the merge may still happen.
+    pub async fn merge(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.client.ask_to_merge(key.as_ref()).await
+    }
+
+    /// [`Admin::merge`] on this thread.
+    ///
+    /// # Errors
+    /// As [`Admin::merge`].
+    pub fn merge_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
+        self.client.ask_to_merge(key.as_ref()).wait()
     }
 
     /// Sets placement rules for a range, whose ends become boundaries of shards. Done once the cluster has recorded the

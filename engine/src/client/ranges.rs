@@ -58,25 +58,7 @@ impl Client {
         })
     }
 
-    /// Removes the boundary at `key`: the shard that begins there becomes a part of the one before it. Done at once if
-    /// there is no such boundary. Callers of the right shard wait for a moment.
-    ///
-    /// # Errors
-    /// The right shard has more than 8 MiB, the merged one would split again, a [pin](Client::pin) needs the boundary,
-    /// or the state machine can't merge. After the deadline the merge may still happen.
-    pub async fn merge(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
-        self.ask_to_merge(key.as_ref()).await
-    }
-
-    /// [`Client::merge`] on this thread.
-    ///
-    /// # Errors
-    /// As [`Client::merge`].
-    pub fn merge_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
-        self.ask_to_merge(key.as_ref()).wait()
-    }
-
-    fn ask_to_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
+    pub(super) fn ask_to_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
         self.ask(MetaRequest::Merge(None, key.to_vec()), |reply| match reply.map_err(ClusterError::from) {
             Ok(Reply::Ranges(..)) => Ok(()),
             Ok(_) => Err(misfit()),

@@ -49,7 +49,7 @@ impl KeptBoundaries {
             _ = if self.all.contains(sum) { batch.put(key, "") } else { batch.delete(key) };
         }
         if !batch.is_empty() && write(&batch) {
-            self.unstored = self.unstored.iter().skip(ROWS_MAX).copied().collect();
+            self.unstored.extract_if(.., |_| true).take(ROWS_MAX).for_each(drop);
         }
     }
 }

@@ -96,10 +96,11 @@ impl Merges {
         }
         let Some(left) = directory.ending_at(key) else { return Ok(Reply::NotYet) };
         let limit = setting.limit(draft.policy.split_bytes);
-        if limit > 0 && left.bytes + right.bytes >= limit && left.bytes >= right.bytes {
-            let (shard, bytes) = (left.shard(), mebibytes(left.bytes));
+        if limit > 0 && left.bytes + right.bytes >= limit {
+            let (side, larger) = if left.bytes >= right.bytes { ("left", left) } else { ("right", right) };
+            let (shard, bytes) = (larger.shard(), mebibytes(larger.bytes));
             return Err(format!(
-                "the left side, shard {shard}, is too large: with its {bytes} the merged shard would split again"
+                "the {side} side, shard {shard}, is too large: with its {bytes} the merged shard would split again"
             ));
         }
         if draft.allow_merges(setting.obstacle)? && self.may_begin([left, right], draft, setting) {

@@ -27,6 +27,8 @@ use crate::transaction::{STEP_VERSION, Step};
 const KEPT: usize = 64;
 /// Samples in a window of a shard that is just too busy.
 const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
+/// Requests per second from which on a shard doesn't merge by itself, if no shard splits by load.
+const BUSY_RATE: u64 = 1000;
 /// Keys among which the middle of a shard is chosen, roughly.
 const CANDIDATES: u64 = 4096;
 /// A machine without files is saved whole, so it splits at this part of the size.
@@ -43,6 +45,13 @@ pub struct SplitLimits {
     pub window_ns: Nanos,
 }
 
+impl SplitLimits {
+    /// Requests within a window that keep a shard from merging.
+    fn busy_requests(self) -> u64 {
+        if self.requests > 0 { self.requests / 10 } else { self.window_ns / (1_000_000_000 / BUSY_RATE) }
+    }
+}
+
 /// The samples and findings of one core in the current window.
 #[derive(Default)]
 pub(crate) struct Finder {
@@ -54,7 +63,7 @@ pub(crate) struct Finder {
     window_began: Nanos,
     samples: BTreeMap<ShardId, Samples>,
     findings: BTreeMap<ShardId, Finding>,
-    /// The shards that had a tenth of the limit of requests in the last window.
+    /// The shards that had too many requests in the last window to merge.
     busy: BTreeSet<ShardId>,
     /// Why the rows of shards couldn't be read.
     failures: BTreeMap<ShardId, String>,
@@ -99,6 +108,10 @@ impl Finder {
     }
 
     fn sample(&mut self, replica: &Replica, request: &Request) {
+        if self.limits.requests == 0 {
+            self.samples.entry(replica.shard).or_default().count += 1;
+            return;
+        }
         let span = match request {
             Request::Write { command, .. } if CommandHead::version_of(command) == STEP_VERSION => {
                 split_head(command)
@@ -126,7 +139,7 @@ impl Finder {
     /// Takes new limits, and ends the window if it is over.
     pub(crate) fn advance(&mut self, now: Nanos, limits: SplitLimits, table: &mut Table) {
         if self.limits != limits {
-            let stride = if limits.requests == 0 { 0 } else { (limits.requests / BUSY_SAMPLES).max(1) };
+            let stride = (limits.requests.max(10 * limits.busy_requests()) / BUSY_SAMPLES).max(1);
             *self = Self { limits, stride, window_began: now, ..Self::default() };
             Vec::from_iter(table.shards()).iter().for_each(|shard| note_changed(*shard, table));
         }
@@ -142,8 +155,8 @@ impl Finder {
         self.findings.retain(|_, finding| finding.job.is_some());
         for (shard, samples) in std::mem::take(&mut self.samples) {
             let requests = samples.count.saturating_mul(self.stride);
-            self.busy.extend((requests >= limits.requests / 10).then_some(shard));
-            if requests >= limits.requests
+            self.busy.extend((requests >= limits.busy_requests()).then_some(shard));
+            if (1..=requests).contains(&limits.requests)
                 && let Some(Replica { descriptor, .. }) = table.get(shard)
                 && let key @ Some(_) = samples.even_key(&descriptor.range)
             {

@@ -66,3 +66,17 @@ fn rows_that_cannot_be_read_for_a_split_are_told_of() {
     multi.job_done(out.jobs[0].0, Err("table 9 is damaged".into()));
     assert_eq!(Vec::from_iter(multi.take_split_failures()), [(S1, "table 9 is damaged".into())]);
 }
+
+#[test]
+fn a_shard_is_too_busy_to_merge_even_if_none_splits_by_load() {
+    let mut cluster = Cluster::alone(1);
+    let (leader, limits) =
+        (cluster.await_leader(S1), SplitLimits { bytes: 0, requests: 0, window_ns: 1000 * MS });
+    for (puts, is_busy) in [(0, false), (2000, true), (20, false)] {
+        (0..puts).for_each(|key: u32| _ = cluster.put(leader, S1, &key.reverse_bits().to_be_bytes(), b""));
+        cluster.now += limits.window_ns;
+        let multi = &mut cluster.nodes[leader].multi;
+        multi.look_for_splits(cluster.now, limits, |_| true);
+        assert_eq!(multi.is_busy(S1), is_busy, "{puts} puts");
+    }
+}

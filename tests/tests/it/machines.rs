@@ -88,6 +88,12 @@ impl Split for Tally {
     }
 }
 
+impl floe::machine::Merge for Tally {
+    fn merge(&mut self, _range: &KeyRange, right: Self) {
+        self.counts.extend(right.counts);
+    }
+}
+
 impl Files for Tally {
     fn flush(&mut self, dir: &Path) -> Task<()> {
         let (file, text) = (dir.join("counts"), self.text());

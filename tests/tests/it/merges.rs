@@ -2,12 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use floe::machine::Machines;
 use floe::testing::Cluster;
-use floe::{Client, RangePin, ScanOptions, WriteBatch};
+use floe::{Client, Engine, RangePin, ScanOptions, WriteBatch};
 
 use crate::elastic::await_cluster;
 use crate::elastic_commands::said;
-use crate::processes::GUARD;
+use crate::machines::Tally;
+use crate::processes::{GUARD, temp_dir};
 
 fn start(nodes: u64) -> (Cluster, Client) {
     let cluster = Cluster::start_with(nodes, |_, node| node.set("shards", "1").set("cores", "2")).unwrap();
@@ -61,7 +63,7 @@ fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
         }
         let changed = [["g", "s"], ["s", "g"], ["g", "s"]].iter().try_for_each(|keys| {
             client.split_all_blocking(keys)?;
-            keys.iter().try_for_each(|key| client.merge_blocking(key))
+            keys.iter().try_for_each(|key| client.admin().merge_blocking(key))
         });
         goes_on.store(false, Relaxed);
         changed.unwrap();
@@ -72,20 +74,23 @@ fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
 #[test]
 fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
     let (_cluster, client) = start(1);
-    let refusal = |key| client.merge_blocking(key).unwrap_err().to_string();
+    let refusal = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
     client.split_all_blocking(&["g", "m"]).unwrap();
     client.pin(RangePin::range("x", "y")).wait().unwrap();
     assert!(refusal("x").contains("remove the pin first"));
     (0..3).for_each(|row| _ = client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap());
     assert!(refusal("g").contains("the right side, shard"));
     client.delete_range_blocking("h1".."i").unwrap();
-    client.merge_blocking("g").unwrap();
+    client.admin().merge_blocking("g").unwrap();
 
     // One row can't split.
     let mut policy = client.cluster().wait().unwrap().policy;
     policy.split_bytes = 2 << 20;
     client.set_policy(policy).wait().unwrap();
     assert!(refusal("m").contains("the left side, shard 1, is too large"));
+    client.split_blocking("h").unwrap();
+    await_cluster(&client, |_| client.explain(client.shards()[1].0).wait().unwrap().bytes >= 2 << 20);
+    assert!(refusal("h").contains("would split again"));
     assert_eq!(keys(&client), ["h0"]);
 }
 
@@ -101,4 +106,33 @@ fn idle_shards_merge_by_themselves_but_not_across_a_boundary_that_was_made_by_ha
     await_cluster(&client, |it| it.shards <= 2 && it.is_settled);
     assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
     assert_eq!(keys(&client).len(), 60);
+}
+
+#[test]
+fn a_custom_machine_merges_only_if_it_says_how() {
+    for has_files in [false, true] {
+        let dir = temp_dir();
+        let open = |merges: bool| {
+            let machines = Machines::new(|_| Tally::default()).with_splits();
+            let machines = if merges { machines.with_merges() } else { machines };
+            let machines = if has_files { machines.with_files(dir.path().join("tally")) } else { machines };
+            let engine =
+                Engine::builder(dir.path()).state_machine(machines.build()).set("shards", 1).open().unwrap();
+            (engine.client().with_timeout(GUARD), engine)
+        };
+        for (sum, merges) in [("1", false), ("2", true), ("3", true)] {
+            let (client, _engine) = open(merges);
+            if !merges {
+                client.split_blocking("m").unwrap();
+            }
+            assert_eq!(["a", "x"].map(|name| client.execute_blocking(name, name).unwrap().reply), [sum; 2]);
+            let refusal = client.admin().merge_blocking("m").err().map(|error| error.to_string());
+            assert_eq!(
+                refusal.as_ref().map(|it| it.contains("lacks `merge`")),
+                (!merges).then_some(true),
+                "{refusal:?}"
+            );
+            assert_eq!(client.query_blocking("x", "").unwrap(), sum);
+        }
+    }
 }

@@ -122,7 +122,7 @@ pub fn merge(args: MergeArgs) -> Result<(), Failure> {
     client.cluster().wait()?;
     let before = client.shards();
     for key in keys {
-        watch(|| client.with_timeout(ASK_FOR).merge_blocking(&key).map(ControlFlow::Break))?;
+        watch(|| client.with_timeout(ASK_FOR).admin().merge_blocking(&key).map(ControlFlow::Break))?;
         let text = String::from_utf8_lossy(&args.form.write(&key)).into_owned();
         say(&match before.iter().find(|(_, range)| range.start == key) {
             Some((shard, _)) => format!(
