@@ -11,6 +11,9 @@ use floe::codec::{
     self, Info, MapInfo, NodeStatus, check_body, decode, decode_info, encode, encode_info,
     parse_client_header,
 };
+use floe::control::transaction::{TransactionMessage, TransactionRequest};
+use floe::control::{ControlMessage, ControlRequest};
+use floe::meta::recovery::{Plan, RecoveryRequest};
 use floe::rows::{Format, Shape, line};
 use floe::transport::{HELLO_LEN, Hello};
 use floe::wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
@@ -18,8 +21,10 @@ use floe::wal::{Record, ShardState};
 use floe::{Config, NodeId, ShardId, WriteBatch, config_file};
 use floe_checker::history::{History, Model};
 use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
+use floe_shard::ownership::{MergeRequest, RecoveryOrder};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Consistency, Query, Request};
+use floe_shard::transaction::LeaderRequest;
 use floe_shard::{
     Answer, KeyRange, MemoryStore, Results, Stamp, StateMachine, encode_dump_with, open_dump_with, pre_split,
     split_head,
@@ -79,6 +84,14 @@ pub fn frame(bytes: &[u8]) {
         let again = decode(aligned(&again[codec::HEADER_LEN..])).expect("what was encoded can be decoded");
         assert_eq!(again, batch, "a batch changed on its way");
     }
+    if let Ok(message) = ControlMessage::decode(&body) {
+        let again = message.encode().expect("it came in a frame");
+        assert_eq!(
+            ControlMessage::decode(&aligned(&again[codec::HEADER_LEN..])),
+            Ok(message),
+            "a message changed on its way"
+        );
+    }
     if let Ok(info) = decode_info(&body) {
         let again = encode_info(&info).expect("it came in a frame");
         assert_eq!(
@@ -102,7 +115,20 @@ fn frames() -> Vec<Vec<u8>> {
     let nodes = MapInfo { nodes: vec![1], addresses: vec!["host:1".into()], ..MapInfo::default() };
     let infos = [Info::AskMap { known: 3 }, Info::Map(nodes), Info::Status(NodeStatus::default())];
     let infos = infos.iter().map(|info| encode_info(info).expect("it is small"));
-    infos.chain([on_the_wire(&batch)]).collect()
+    infos.chain([on_the_wire(&batch)]).chain(control_frames()).collect()
+}
+
+fn control_frames() -> [Vec<u8>; 2] {
+    let mut plan = Plan::default();
+    plan.orders.push((1, 2, RecoveryOrder::Found(a_descriptor().encode())));
+    let request = ControlRequest::Recover(RecoveryRequest::Store(plan.into()));
+    let absorb =
+        TransactionRequest::Leader((1, 2), LeaderRequest::Merge(MergeRequest::Absorb(a_snapshot().into())));
+    [
+        ControlMessage::Request { id: 1, remaining_ns: 2, request },
+        ControlMessage::Transactions(vec![TransactionMessage::Request(1, 2, absorb)]),
+    ]
+    .map(|message| message.encode().expect("it is small"))
 }
 
 /// What both ends of a connection say first.

@@ -59,6 +59,8 @@ mod routed_requests;
 pub mod run;
 mod splits;
 pub mod support;
+#[cfg(test)]
+mod tests;
 mod theme;
 pub mod trace;
 mod transactions;

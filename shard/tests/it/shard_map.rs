@@ -1,6 +1,7 @@
-//! What it costs to keep a map of many shards.
+//! A map of many shards: what it costs, and that it follows their changes.
 
 use crate::allocator::HELD;
+use crate::decoders::Random;
 use bytes::Bytes;
 use floe_shard::*;
 
@@ -26,4 +27,49 @@ fn learning_one_shard_copies_a_sliver_of_a_map_that_readers_hold() {
         assert!(copied < 64 << 10, "{copied} bytes for one more than {} shards", read.len());
     }
     assert_eq!(map.len(), SHARDS as usize);
+}
+
+/// Shards split for a while, and then merge. The map learns of that in any order, and some of it twice.
+#[test]
+fn a_map_covers_every_key_once_through_splits_and_merges() {
+    let bound = |at: usize| Bytes::from(format!("{:02} alike {at:04}", at / 30));
+    for seed in 0..10 {
+        let (mut random, mut shards) = (Random(seed), pre_split(&[NodeId(1)], 1, 1));
+        let (mut map, mut news, mut over) = (ShardMap::new(shards.clone()), Vec::new(), Vec::new());
+        for step in 0..3000 {
+            let key = bound(random.below(3000));
+            let at = shards.partition_point(|it| it.range.start <= key) - 1;
+            if random.below(3000) > step && shards[at].range.start != key {
+                shards[at].epoch.range += 1;
+                let range =
+                    KeyRange { start: key.clone(), end: std::mem::replace(&mut shards[at].range.end, key) };
+                shards.insert(
+                    at + 1,
+                    Descriptor { shard: ShardId(step as u64 + 2), range, ..shards[at].clone() },
+                );
+                news.extend_from_slice(&shards[at..at + 2]);
+            } else if at > 0 {
+                let (right, left) = (shards.remove(at), &mut shards[at - 1]);
+                (left.range.end, left.epoch.range) =
+                    (right.range.end, left.epoch.range.max(right.epoch.range) + 1);
+                news.push(left.clone());
+                over.push(right.shard);
+            }
+            map.learn(&news[random.below(news.len())]);
+            let all = Vec::from_iter(map.iter());
+            assert_eq!((map.len(), map.has_gaps()), (all.len(), all.iter().any(|it| it.epoch.range == 0)));
+            assert!(
+                all.iter().zip(all.iter().cycle().skip(1)).all(|(it, next)| it.range.end == next.range.start)
+            );
+            if step % 100 == 99 {
+                shards.iter().for_each(|it| _ = map.learn(it));
+                assert!(map.iter().eq(&shards), "seed {seed}, step {step}");
+                assert!(
+                    shards.iter().all(|it| [map.get(it.shard), map.locate(&it.range.start)] == [Some(it); 2])
+                );
+                assert!(over.iter().all(|&shard| map.get(shard).is_none()));
+                news.drain(..news.len() / 2);
+            }
+        }
+    }
 }

@@ -308,7 +308,7 @@ impl Cluster {
     }
 
     /// Whether somebody asks for other members of a shard, or some log holds a change that isn't applied everywhere.
-    fn is_changing(&self) -> bool {
+    pub(super) fn is_changing(&self) -> bool {
         let epoch = |shard| self.descriptor(shard).epoch.membership;
         let is_behind = |shard: ShardId| {
             let epoch = epoch(shard);

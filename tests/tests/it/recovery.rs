@@ -200,3 +200,23 @@ fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
         it.is_settled && it.shards == 8 && client.explain(ShardId(1)).wait().is_err()
     });
 }
+
+#[test]
+fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
+    let (mut nodes, client) = Nodes::grown(4, 4);
+    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    nodes.await_applied();
+    let voters = client.explain(ShardId(0)).wait().unwrap().voters;
+    nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
+    let survivor = *nodes.running.keys().next().expect("the meta shard has three voters");
+    nodes.addresses[0] = nodes.addresses[survivor - 1].clone();
+    let names = Vec::from_iter(voters.iter().map(u64::to_string)).join(",");
+    said(&nodes.addresses[0], &format!("recover --lost {names} --accept-loss"));
+    nodes.add();
+    let client = nodes.client();
+    client.split_blocking("m").unwrap();
+    await_cluster(&client, |it| {
+        it.shards == 9 && it.nodes.last().is_some_and(|it| it.node > 1000 && it.replicas == 9)
+    });
+    assert!(rows().all(|key| client.get_blocking(key).unwrap().is_some()));
+}

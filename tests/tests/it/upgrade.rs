@@ -7,8 +7,10 @@ use crate::elastic::{address, await_rest, join_at, next_round};
 use crate::elastic_commands::said;
 use crate::processes::{GUARD, Process, floe, temp_dir};
 use crate::tls::{Ca, eventually, holds};
+use floe::testing::Cluster;
 use floe::{Client, Consistency, ReadError, Tls, WriteBatch, WriteError};
-use std::process::Command;
+use std::io::Read;
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 #[test]
@@ -149,6 +151,38 @@ fn an_older_node_is_sent_no_request_that_it_does_not_know() {
         } else {
             let forwarded = join_at(dir.path(), "2", &at).client().query_blocking("a", "b");
             assert!(matches!(&forwarded, Err(ReadError::Unavailable(why)) if is_named(why)), "{forwarded:?}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs both releases: FLOE_BEFORE=PATH FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
+fn an_older_client_that_scans_across_a_merge_gets_all_rows_or_is_told_what_it_needs() {
+    for release in ["FLOE_BEFORE", "FLOE_LAST"] {
+        let cluster = Cluster::start_with(1, |_, node| node.set("shards", "1")).unwrap();
+        let client = cluster.client(1).with_timeout(GUARD);
+        client.split_all_blocking(&["m", "t"]).unwrap();
+        // The first rows fill the pipe, so the scan waits there with its map.
+        let keys = Vec::from_iter((10..50).map(|row| format!("a{row}")).chain(["n".into(), "x".into()]));
+        keys.iter().for_each(|key| _ = client.put_blocking(key, vec![b'v'; 200 << 10]).unwrap());
+        let scan = || {
+            let mut command = Command::new(std::env::var_os(release).expect(release));
+            command
+                .args(["scan", "--endpoints", cluster.address(1)])
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped());
+            command.spawn().unwrap()
+        };
+        let mut early = scan();
+        early.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        client.admin().merge_blocking("t").unwrap();
+        for (process, may_fail) in [(early, true), (scan(), false)] {
+            let Output { status, stdout, stderr } = process.wait_with_output().unwrap();
+            let [rows, why] = [stdout, stderr].map(|it| String::from_utf8(it).unwrap());
+            match status.success() {
+                true => assert_eq!(rows.lines().count(), keys.len(), "{release}"),
+                false => assert!(may_fail && why.contains("a release with protocol 6"), "{release}: {why}"),
+            }
         }
     }
 }

@@ -1,0 +1,72 @@
+//! Scenarios in which the simulator itself must keep its bounds, and its checkers must miss nothing.
+
+use crate::checker::Violation;
+use crate::sim::clock::SEC;
+use crate::sim::cluster::Cluster;
+use crate::sim::plan::{Meta, Plan};
+use floe_shard::{MemberChange, NodeId, Seat, ShardId};
+
+const S1: ShardId = ShardId(1);
+
+/// Else a directory could be lost that the new members count on.
+#[test]
+fn members_are_changing_until_a_committed_change_is_applied() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 1, replication: 1, ..Plan::quiet(1, 3) });
+    cluster.wait_until_started()?;
+    cluster.demand_fresh_writes()?;
+    cluster.ask_for_members(0, S1, vec![MemberChange { node: NodeId(2), to: Seat::Learner }], false);
+    let is_open = |cluster: &mut Cluster| {
+        cluster.multis().filter_map(|(_, it)| it.raft(S1)).any(|it| it.membership_index() > it.commit())
+    };
+    assert!(cluster.run_until(SEC, is_open)?);
+    cluster.put_off_turn(0, S1, 60 * SEC);
+    assert!(cluster.run_until(30 * SEC, |cluster| !cluster.operators_wait() && !is_open(cluster))?);
+    assert!(cluster.descriptor(S1).replicas.len() == 1 && cluster.is_changing());
+    Ok(())
+}
+
+/// The next turn of a sole voter may apply such entries and drop them.
+#[test]
+fn a_commit_is_seen_while_its_replica_waits_for_a_turn() -> Result<(), Violation> {
+    let mut plan =
+        Plan { cores: vec![1], replication: 1, splits: true, meta: Meta::Idle, ..Plan::quiet(1, 1) };
+    (plan.shard.turn_apply_bytes_max, plan.wal.frames_in_flight, plan.load.think_ns) = (1, 1, 1000);
+    let mut cluster = Cluster::new(plan);
+    cluster.wait_until_started()?;
+    cluster.demand_fresh_writes()?;
+    cluster.start_clients();
+    let is_done = cluster.run_until(60 * SEC, |cluster| {
+        let commit = cluster.multis().find_map(|(_, it)| it.raft(S1)).unwrap().commit();
+        assert!(cluster.safety.committed(S1, commit).is_some(), "entry {commit} is missed");
+        cluster.clients.counts.begun > 1000
+    })?;
+    assert!(is_done);
+    Ok(())
+}
+
+#[test]
+fn repair_begins_once_the_lost_nodes_are_no_more_than_a_third() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 1, meta: Meta::Elastic, ..Plan::quiet(1, 5) });
+    cluster.demand_rest()?;
+    let has_replica = |node: usize| cluster.descriptor(S1).replica_on(cluster.nodes[node].id).is_some();
+    for node in [true, false].map(|has| (0..5).find(|&node| has_replica(node) == has).unwrap()) {
+        cluster.condemn(node, "its machine is lost".into());
+    }
+    cluster.demand_rest()?;
+    assert!(cluster.found.joins > 0);
+    Ok(())
+}
+
+#[test]
+fn a_node_that_joins_just_before_a_loss_is_lost_too() -> Result<(), Violation> {
+    let mut plan = Plan::quiet(1, 3);
+    plan.make_transacting();
+    plan.add_merges();
+    let mut cluster = Cluster::new(Plan { faults_only: Some([].into()), ..plan });
+    cluster.demand_rest()?;
+    let newcomer = cluster.nodes.len();
+    cluster.join();
+    cluster.lose_and_recover()?;
+    assert!(cluster.nodes[newcomer].is_condemned);
+    Ok(())
+}
