@@ -27,7 +27,9 @@ fn a_small_write_to_the_log_does_not_hold_its_core_in_the_file_system() {
         let marker = disk.path().join("marker");
         std::fs::write(&marker, "").unwrap();
         let stall = disk.stall();
-        let mut sync = Command::new("sync").arg(&marker).spawn().unwrap();
+        // Another commit may have come before the stall, so the file gets a new time first.
+        let mut sync =
+            Command::new("sh").args(["-c", r#": > "$0"; exec sync "$0""#]).arg(&marker).spawn().unwrap();
         let stat = format!("/proc/{}/stat", sync.id());
         await_that("the sync waits", || std::fs::read_to_string(&stat).unwrap().contains(") D "));
         let mut puts = Vec::new();
