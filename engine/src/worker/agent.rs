@@ -50,6 +50,8 @@ pub(crate) struct Agent {
     pub(crate) reply: Option<MetaResult>,
     /// How many descriptors each peer has told since it was connected.
     pub(crate) ranges_heard: BTreeMap<NodeId, u64>,
+    /// When they are asked again at the latest, if shards may have merged.
+    pub(crate) ask_for_ranges_at: Nanos,
     /// All nodes are known to apply commands of version 2.
     pub(crate) all_are_current: bool,
     /// The registry says that shards may have merged.
@@ -78,7 +80,7 @@ impl Core {
             self.placement_driver
                 .take_if(|_| !self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader()));
             self.maybe_report(now, &cluster_state, effects);
-            self.maybe_ask_for_ranges(&cluster_state);
+            self.maybe_ask_for_ranges(now, &cluster_state);
         }
     }
 

@@ -2,7 +2,8 @@
 //! creates voters that have missed their shard's birth.
 //!
 //! Nodes learn of each other's splits without the meta shard. A node whose routing table has a gap, or fewer shards
-//! than the placement driver counts, asks its peers what they have learned since it last asked.
+//! than the placement driver counts, asks its peers what they have learned since it last asked. A merge and a
+//! split leave that count as it was, so where shards merge a node also asks at intervals.
 
 use super::core::Core;
 use crate::control::ControlRequest;
@@ -14,6 +15,9 @@ use floe_shard::{
     Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, Request, ShardId, SplitEvent,
 };
 use std::sync::Arc;
+
+/// Intervals between reports after which a node asks for ranges unprompted, if shards may have merged.
+const ASK_AFTER: Nanos = 10;
 
 impl Core {
     /// Called in each turn, once the views are published.
@@ -106,18 +110,18 @@ impl Core {
     }
 
     /// Asks all peers for ranges, if the routing table may lack some.
-    pub(crate) fn maybe_ask_for_ranges(&mut self, cluster_state: &ClusterState) {
+    pub(crate) fn maybe_ask_for_ranges(&mut self, now: Nanos, cluster_state: &ClusterState) {
         let (routing_table, shards) = (
             &self.config.cells.routing_table,
             cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards),
         );
         let known = routing_table.map().len() as u64;
-        if !routing_table.take_doubt()
-            && !routing_table.has_gaps()
-            && (known == shards || known > shards && !self.agent.has_merges)
-        {
+        let may_miss_a_merge =
+            self.agent.has_merges && (known > shards || now >= self.agent.ask_for_ranges_at);
+        if !routing_table.take_doubt() && !routing_table.has_gaps() && known >= shards && !may_miss_a_merge {
             return;
         }
+        self.agent.ask_for_ranges_at = now + ASK_AFTER * cluster_state.setup.interval_ns;
         for node in
             Vec::from_iter(self.connections.nodes().filter(|node| !cluster_state.pins().older.contains(node)))
         {

@@ -1,9 +1,13 @@
-//! Scenarios in which the simulator itself must keep its bounds, and its checkers must miss nothing.
+//! Scenarios that need the simulator's inner parts. In most, it must keep its own bounds, or a checker miss nothing.
 
 use crate::checker::Violation;
 use crate::sim::clock::SEC;
 use crate::sim::cluster::Cluster;
+use crate::sim::elastic::OPERATOR;
+use crate::sim::machine::Machine;
 use crate::sim::plan::{Meta, Plan};
+use floe::Balance;
+use floe::meta::{Change, MetaRequest};
 use floe_shard::{MemberChange, NodeId, Seat, ShardId};
 
 const S1: ShardId = ShardId(1);
@@ -69,4 +73,38 @@ fn a_node_that_joins_just_before_a_loss_is_lost_too() -> Result<(), Violation> {
     cluster.lose_and_recover()?;
     assert!(cluster.nodes[newcomer].is_condemned);
     Ok(())
+}
+
+/// Together they leave the number of shards as it was.
+#[test]
+fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() -> Result<(), Violation> {
+    let mut plan = Plan { shards: 1, meta: Meta::Elastic, splits: true, merges: true, ..Plan::quiet(1, 7) };
+    (plan.load.transacts, plan.machine) = (true, Machine::Shelf);
+    let mut cluster = Cluster::new(plan);
+    let reshape = |cluster: &mut Cluster, request: MetaRequest, shards: usize| {
+        for _ in 0..100 {
+            cluster.ask_placement_driver(OPERATOR, request.clone());
+            if cluster.run_until(SEC / 10, |cluster| cluster.shards.len() == shards)? {
+                return Ok(());
+            }
+        }
+        Err(Violation::new("liveness", format!("{request:?} isn't carried out")))
+    };
+    cluster.demand_rest()?;
+    let mut policy = cluster.elastic.registry.as_ref().unwrap().policy.clone();
+    (policy.balance, policy.balance_after_split) = (Balance::Off, false);
+    (policy.split_bytes, policy.split_load, policy.merge_after_seconds) = (0, 0, 0);
+    cluster.ask_for(Change::Policy(policy));
+    cluster.run_for(SEC)?;
+    reshape(&mut cluster, MetaRequest::Split(vec!["g".into()]), 2)?;
+    cluster.demand_end_of_splits()?;
+    let is_empty = |node: &usize| {
+        cluster.multis().all(|(at, multi)| at.id != cluster.nodes[*node].id || multi.replica_count() == 0)
+    };
+    let (bystander, right) = ((0..7).find(is_empty).unwrap(), cluster.shards[1].shard);
+    cluster.isolate(bystander, false, false, 20 * SEC);
+    reshape(&mut cluster, MetaRequest::Merge(Some(right.0), "g".into()), 1)?;
+    reshape(&mut cluster, MetaRequest::Split(vec!["m".into()]), 2)?;
+    cluster.run_for(20 * SEC)?;
+    cluster.demand_end_of_splits()
 }
