@@ -10,8 +10,9 @@ use floe_shard::*;
 use std::collections::BTreeMap;
 
 const MS: u64 = 1_000_000;
+const SHARD_BYTES: u64 = 1000;
 
-/// The only voter of two shards. Each has a learner, which answers as a test says.
+/// The only voter of some shards. Each has a learner, which answers as a test says.
 struct Leader {
     multi: MultiRaft,
     descriptors: Vec<Descriptor>,
@@ -21,22 +22,24 @@ struct Leader {
 }
 
 impl Leader {
-    fn new() -> Self {
+    fn new(shards: usize) -> Self {
         let (flush_log_bytes, log_bytes_max, dumps_in_flight) = (4096, 4096, 1);
         let config =
             ShardConfig { flush_log_bytes, log_bytes_max, dumps_in_flight, ..ShardConfig::default() };
         let mut multi = MultiRaft::new(addr(0), config, 1, 7);
-        let mut descriptors = pre_split(&[addr(0).node, addr(1).node], 2, 2);
+        let mut descriptors = pre_split(&[addr(0).node, addr(1).node], shards as _, 2);
         for descriptor in &mut descriptors {
             let mut places = descriptor.replicas.to_vec();
             let learner = places.iter_mut().find(|place| place.node == addr(1).node).expect("it has one");
             learner.role = ReplicaRole::Learner;
             descriptor.replicas = places.into();
-            multi.bootstrap(0, descriptor.clone(), Box::new(Filing::default()));
+            let mut machine = Filing::default();
+            machine.size_bytes = SHARD_BYTES;
+            multi.bootstrap(0, descriptor.clone(), Box::new(machine));
         }
         multi.peer_up(0, addr(1).node, 1);
         let mut leader = Self { multi, descriptors, asked: BTreeMap::new(), now: 0 };
-        while leader.multi.leaders() < 2 {
+        while leader.multi.leaders() < shards {
             leader.now += 10 * MS;
             leader.multi.tick(leader.now);
             leader.turns();
@@ -71,8 +74,8 @@ impl Leader {
 
     /// Puts so many bytes into a shard.
     fn fill(&mut self, shard: usize, bytes: usize) -> Output {
-        let key: &[u8] = if shard == 0 { b"a" } else { &[0xF0] };
-        let command = encode_put(1, key, &vec![7; bytes]).expect("a small put");
+        let key = [&self.descriptors[shard].range.start[..], &[0]].concat();
+        let command = encode_put(1, &key, &vec![7; bytes]).expect("a small put");
         let request = Request::Write { shard: self.descriptors[shard].shard, command };
         self.multi.submit(self.now, RequestId(self.now), request).expect("it leads");
         self.now += MS;
@@ -145,7 +148,7 @@ fn names(writes: &[LogWrite], wanted: u64) -> bool {
 
 #[test]
 fn a_snapshot_for_a_follower_is_named_by_no_record() {
-    let mut leader = Leader::new();
+    let mut leader = Leader::new(2);
     assert!(names(&leader.leave_behind(0), 1));
     let out = leader.hear_nothing_is_there(0);
     let [DumpSave { is_long: true, generation, .. }] = out.dump_saves[..] else {
@@ -176,7 +179,7 @@ fn a_snapshot_for_a_follower_is_named_by_no_record() {
 
 #[test]
 fn a_snapshot_for_a_follower_that_is_gone_goes_at_once() {
-    let mut leader = Leader::new();
+    let mut leader = Leader::new(2);
     leader.leave_behind(0);
     let generation = leader.hear_nothing_is_there(0).dump_saves[0].generation;
     leader.multi.peer_down(leader.now, addr(1));
@@ -187,8 +190,29 @@ fn a_snapshot_for_a_follower_that_is_gone_goes_at_once() {
 }
 
 #[test]
+fn a_returning_follower_gets_snapshots_that_are_saved_in_turn_and_sent_four_at_a_time() {
+    let mut leader = Leader::new(6);
+    (0..6).for_each(|shard| _ = leader.leave_behind(shard));
+    let begun = [0, 1, 2, 3, 4, 5].map(|shard| leader.hear_nothing_is_there(shard).dump_saves.len());
+    assert_eq!(begun, [1, 0, 0, 0, 0, 0]);
+    assert_eq!([0, 1, 2, 3].map(|shard| leader.saved(shard, 2, 9000).dump_saves.len()), [1, 1, 1, 0]);
+    assert_eq!(leader.hear_pull(0, 2, 9000, 0).dump_saves.len(), 1, "the follower has the first one");
+}
+
+#[test]
+fn no_snapshot_for_a_follower_is_begun_that_the_disk_has_no_room_for() {
+    for (room, fits) in [(SHARD_BYTES - 1, false), (SHARD_BYTES, true)] {
+        let mut leader = Leader::new(1);
+        leader.leave_behind(0);
+        leader.multi.set_disk_room(room);
+        assert_eq!(leader.hear_nothing_is_there(0).dump_saves.len(), usize::from(fits));
+        assert_eq!(leader.multi.take_out_of_room(), (!fits).then_some((ShardId(1), SHARD_BYTES)));
+    }
+}
+
+#[test]
 fn a_busy_shard_keeps_only_the_log_that_a_follower_or_a_reset_needs() {
-    let mut leader = Leader::new();
+    let mut leader = Leader::new(2);
     leader.fill(0, 1000);
     leader.fill(0, 1000);
     assert!(leader.multi.log_bytes() > 2000, "the learner lacks it");

@@ -20,6 +20,8 @@ pub struct Filing {
     calls: Calls,
     /// What was staged of a snapshot.
     taken: Arc<Mutex<Vec<u8>>>,
+    /// The size that it claims.
+    pub size_bytes: u64,
 }
 
 fn note(calls: &Calls, call: &'static str) {
@@ -61,7 +63,7 @@ impl StateMachine for Filing {
         note(&self.calls, "installed");
     }
     fn size_bytes(&self) -> u64 {
-        0
+        self.size_bytes
     }
     fn state_hash(&self) -> u64 {
         0

@@ -89,8 +89,10 @@ fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
     client.set_policy(policy).wait().unwrap();
     assert!(refusal("m").contains("the left side, shard 1, is too large"));
     client.split_blocking("h").unwrap();
-    await_cluster(&client, |_| client.explain(client.shards()[1].0).wait().unwrap().bytes >= 2 << 20);
-    assert!(refusal("h").contains("would split again"));
+    let bytes = |at: usize| client.explain(client.shards()[at].0).wait().unwrap().bytes;
+    await_cluster(&client, |_| bytes(0) < 2 << 20 && bytes(1) >= 2 << 20);
+    let said = refusal("h");
+    assert!(said.contains("the right side") && said.contains("would split again"), "{said}");
     assert_eq!(keys(&client), ["h0"]);
 }
 
