@@ -219,7 +219,7 @@ table! {
     /// wait behind them.
     "store.step_bytes": [compaction.step_bytes], Bytes, 64 * KIB..=16 * MIB, Live;
     /// A shard is compacted when this many flushed tables wait. With more, rows are rewritten less often, but reads
-    /// look into more tables.
+    /// look into more tables. Of tables that are tiny for their shard, up to twice as many may gather.
     "store.compact_after_tables": [compaction.after_tables], Count, 2..=16, Live;
     /// Size of the tables that compaction writes. Larger ones make fewer files, but longer compactions.
     "store.table_bytes": [compaction.table_bytes], Bytes, MIB..=64 * MIB, Live;

@@ -74,7 +74,7 @@ impl Limiter {
         self.step_bytes.load(Ordering::Relaxed)
     }
 
-    /// The same for tables that come from a leader: at most what the rate allows in a millisecond. No rows have to be
+    /// The same for tables that come from a leader: about what the rate allows in a millisecond. No rows have to be
     /// encoded for them, so their steps follow each other closely.
     pub(super) fn transfer_step_bytes(&self) -> u64 {
         (self.bytes_per_second.load(Ordering::Relaxed) >> 10)

@@ -16,6 +16,13 @@ use std::{io, thread};
 const STEP_BYTES: u64 = 1 << 20;
 /// The pause after a step is this many times as long as the step.
 const PAUSE_PART: u32 = 2;
+/// With less than this part of the disk free, space matters more than latency.
+const FREE_PART_MIN: u64 = 8;
+
+/// Whether the disk has so much room that nothing waits for a tree's.
+pub(super) fn can_space_wait(dir: &Path) -> bool {
+    sys::disk_bytes(dir).is_ok_and(|(free, total)| free >= total / FREE_PART_MIN)
+}
 
 /// Removes a tree's directory. Once `has_time` says no, the rest goes at once.
 pub(super) fn remove_tree(dir: &Path, mut has_time: impl FnMut() -> bool) {

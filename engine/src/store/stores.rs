@@ -64,6 +64,8 @@ pub struct Stores {
     strays: Mutex<BTreeSet<u64>>,
     staging_folders: Arc<Folders>,
     cleanup: Arc<Pool>,
+    /// Removes trees, each of which takes seconds.
+    tree_remover: Arc<Pool>,
     compactors: Arc<Pool>,
     /// How many more compactors may be started. One that is started stays until the node stops.
     compactors_left: Mutex<usize>,
@@ -141,6 +143,7 @@ impl Stores {
             next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
             strays: Mutex::new(strays),
             cleanup: Pool::new("floe-store", 1, Priority::Low),
+            tree_remover: Pool::new("floe-trees", 1, Priority::Normal),
             compactors: Pool::new("floe-compact", compactors, Priority::Low),
             compactors_left: Mutex::new(compactors),
             due: Arc::default(),
@@ -200,7 +203,9 @@ impl Stores {
     fn remove_directory(&self, tree: u64) {
         let (dir, due) = (self.path(tree), self.due.clone());
         // Without a thread it waits for the next start.
-        let _ = self.shared.files.remover.run(move || removal::remove_tree(&dir, || !due.trees.lock().stops));
+        let _ = self.tree_remover.run(move || {
+            removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !due.trees.lock().stops);
+        });
     }
 
     /// Compacts a tree if that is due.
@@ -275,6 +280,7 @@ impl Drop for Janitor {
         self.stores.compactors.finish();
         self.stores.cleanup.finish();
         self.stores.shared.files.remover.finish();
+        self.stores.tree_remover.finish();
     }
 }
 
@@ -486,6 +492,23 @@ mod tests {
             tuner.tune(&[("store.compact_after_tables", tables)]).unwrap();
             assert_eq!(tree.compact(), Ok(step));
         }
+    }
+
+    #[test]
+    fn tiny_tables_make_a_compaction_due_only_when_they_are_twice_as_many() {
+        let dir = tempfile::tempdir().unwrap();
+        let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+        let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
+        let is_compacted_after = |bytes: usize| {
+            tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]).and(rows.put(b"x", 1, b"")), None).unwrap();
+            tree.compact() == Ok(Step::Done)
+        };
+        tree.ingest(|rows| rows.put(b"m", 1, &vec![7; 2 << 20]), None).unwrap();
+        assert_eq!(tree.compact(), Ok(Step::Done));
+        assert_eq!(
+            [10, 200_000].map(|bytes| (1..20).find(|_| is_compacted_after(bytes))),
+            [Some(8), Some(4)]
+        );
     }
 
     #[test]

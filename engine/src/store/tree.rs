@@ -73,6 +73,9 @@ const NEWEST: SeqNo = SeqNo::MAX >> 1;
 pub(super) const LEVEL0_RUNS_MAX: usize = 30;
 /// A smaller tree stays in level 0 until it has enough tables for a merge.
 const MOVED_BYTES_MIN: u64 = 1 << 20;
+/// A table is *tiny* if it is below both this size and this part of its tree.
+const TINY_BYTES: u64 = 1 << 20;
+const TINY_PART: u64 = 32;
 /// With fewer deletions than this a tree's tables are never written anew.
 const REWRITE_MIN: u64 = 100;
 /// The file in a tree's directory that names the newest version. Without it the library would begin with an empty tree,
@@ -241,7 +244,7 @@ impl Tree {
             let Some(_alone) = self.merging.try_write() else { return Ok(Step::Blocked) };
             return self.rewrite();
         }
-        if !is_rewrite_due && self.tables().are_few_and_small(self.limiter.compact_after_tables()) {
+        if !is_rewrite_due && self.tables().can_wait(self.limiter.compact_after_tables()) {
             return Ok(Step::Idle);
         }
         let Some(_beside_others) = self.merging.try_read() else { return Ok(Step::Blocked) };
@@ -420,6 +423,19 @@ impl Tables {
     /// Whether flushes must wait for compaction.
     pub(super) fn are_piled_up(&self) -> bool {
         self.level0_runs >= LEVEL0_RUNS_MAX
+    }
+
+    /// Whether the step that the library would take next isn't worth its cost.
+    fn can_wait(&self, compact_after: u8) -> bool {
+        self.are_few_and_small(compact_after) || self.are_due_by_tiny_ones(compact_after.into())
+    }
+
+    /// Whether level 0 is full only if its tiny tables count, and holds less than twice as many as make it full. Each
+    /// move flushes a tiny table, for which sender and receiver would write much of the tree anew.
+    fn are_due_by_tiny_ones(&self, full: usize) -> bool {
+        let sizes = || self.runs[..self.level0_runs].iter().flatten().map(|table| table.metadata.file_size);
+        (full..(2 * full).min(LEVEL0_RUNS_MAX / 2)).contains(&sizes().count())
+            && sizes().filter(|&size| size >= TINY_BYTES.min(self.bytes / TINY_PART)).count() < full
     }
 
     /// Whether there is only a little in level 0. The library would move a tree's first table down for five syncs.

@@ -33,7 +33,7 @@ pub(in crate::store) enum Reach {
 /// What the trees of a node share of their tables' files.
 pub(in crate::store) struct Files {
     pub(super) open: Arc<DescriptorTable>,
-    /// Removes trees, and tables that a merge has replaced. A long file takes tens of milliseconds.
+    /// Removes tables that a merge has replaced. A long file takes tens of milliseconds.
     pub(in crate::store) remover: Arc<Pool>,
     page_cache: PageCache,
 }
