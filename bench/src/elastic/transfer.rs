@@ -1,13 +1,14 @@
 //! One large shard moves from one idle node to another. Beside that stands a raw copy of as many bytes: from a file,
 //! over loopback, into a file on the same disk, with one sync at the end. The nodes' rate limits are lifted.
 //!
-//! The shard then moves back, while sender and receiver are killed in turn.
+//! Moves and copies take turns, three times. The shard then moves once more, while sender and receiver are killed in turn.
 
 use super::await_rest;
 use crate::error::BenchError;
 use crate::load::tally::Tally;
 use crate::load::workload::fill_value;
 use crate::processes::{Floe, Nodes};
+use crate::progress::Progress;
 use crate::traffic::Traffic;
 use floe::{Client, NodeId, ShardId};
 use serde::Serialize;
@@ -21,18 +22,18 @@ use std::{fmt, thread};
 const MEGABYTE: usize = 1_000_000;
 const CUTS: u64 = 5;
 const LOOK_EVERY: Duration = Duration::from_millis(25);
-/// A node whose files keep their size for this long is done with its compactions.
+/// A node whose files keep their size for this long is done with its compactions and removals.
 const CALM: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
 pub struct Transfer {
     megabytes: u32,
-    /// From the order until the cluster says that the shard's only voter is the new one.
+    /// The medians. A move lasts from the order until the cluster says that the shard's only voter is the new one.
     move_seconds: f64,
     copy_seconds: f64,
-    /// By how much the sender's files grew meanwhile, at the most.
+    /// By how much a sender's files grew meanwhile, at the most.
     extra_megabytes: f64,
-    /// How often the move back was cut, and what went over loopback during it.
+    /// How often the last move was cut, and what went over loopback during it.
     cuts: u64,
     travelled_megabytes: f64,
 }
@@ -59,12 +60,22 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
 
     floe.run(&["tune", "set", "--endpoints", &nodes.endpoints(), "store.background_bytes_per_second=64GiB"])?;
     let client = traffic.client();
-    let (before, mut extra) = (await_calm(&nodes, 1), 0);
-    let move_seconds = move_shard(&client, [1, 2], || {
-        extra = nodes.disk_bytes(1).saturating_sub(before).max(extra);
-        Ok(())
-    })?;
-    await_calm(&nodes, 2);
+    let (mut moves, mut copies, mut extra) = (Vec::new(), Vec::new(), 0);
+    for [from, to] in [[1, 2], [2, 1], [1, 2]] {
+        await_calm(&nodes);
+        let before = nodes.disk_bytes(from);
+        moves.push(move_shard(&client, [from, to].map(|node| node as u64), || {
+            extra = nodes.disk_bytes(from).saturating_sub(before).max(extra);
+            Ok(())
+        })?);
+        await_calm(&nodes);
+        copies.push(raw_copy(dir, megabytes).map_err(BenchError::file(dir))?);
+    }
+    Progress::new("one shard", 1).finish(&format!("moves took {moves:.1?} s, and raw copies {copies:.1?} s"));
+    let [move_seconds, copy_seconds] = [moves, copies].map(|mut seconds| {
+        seconds.sort_by(f64::total_cmp);
+        seconds[1]
+    });
     let (before, mut cuts) = (loopback_bytes()?, 0);
     move_shard(&client, [2, 1], || {
         if cuts < CUTS
@@ -79,8 +90,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     let [extra_megabytes, travelled_megabytes] =
         [extra, loopback_bytes()? - before].map(|it| it as f64 / MEGABYTE as f64);
     traffic.verify();
-    drop(nodes);
-    let copy_seconds = raw_copy(dir, megabytes).map_err(BenchError::file(dir))?;
+
     Ok((
         Transfer { megabytes, move_seconds, copy_seconds, extra_megabytes, cuts, travelled_megabytes },
         traffic.found,
@@ -107,13 +117,11 @@ fn move_shard(
     }
 }
 
-/// Returns the size of the node's files.
-fn await_calm(nodes: &Nodes, node: usize) -> u64 {
-    let mut bytes = 0;
-    while std::mem::replace(&mut bytes, nodes.disk_bytes(node)) != bytes {
+fn await_calm(nodes: &Nodes) {
+    let mut bytes = [0; 2];
+    while std::mem::replace(&mut bytes, [1, 2].map(|node| nodes.disk_bytes(node))) != bytes {
         thread::sleep(CALM);
     }
-    bytes
 }
 
 /// All that this machine has sent over loopback, with headers.
