@@ -194,6 +194,13 @@ impl Picture {
         let is_away = |voter: &&u64| self.absent.iter().any(|(node, _)| node == *voter);
         let lacks_majority =
             |shard: &Shard| 2 * shard.voters.iter().filter(is_away).count() >= shard.voters.len();
+        // The leader of an idle shard doesn't notice that its majority is gone.
+        let cut_off = self.shards.iter().filter(|shard| shard.leader > 0 && lacks_majority(shard)).count();
+        if cut_off > 0 && !down.is_empty() {
+            wrong.push(format!(
+                "shards whose leader lacks a majority, so that they take no writes: {cut_off}"
+            ));
+        }
         wrong.extend(
             crate::recover::hint(&self.absent)
                 .filter(|_| self.shards.iter().any(lacks_majority) || self.cluster.is_err()),
@@ -463,7 +470,7 @@ mod tests {
             leader,
             term: 1,
             commit: 1,
-            voters: Vec::new(),
+            voters: vec![1, 2, 4],
             unled: Vec::new(),
             missing: Vec::new(),
             replicas: Vec::new(),
@@ -479,6 +486,11 @@ mod tests {
         };
         let said = picture.verdict().unwrap_err();
         assert!(said.contains("no answer from node 2, 4: is") && said.contains("that answers: 1."), "{said}");
+        for (node, is_majority) in [(2, false), (4, true)] {
+            picture.absent.push((node, Duration::ZERO));
+            assert_eq!(picture.verdict().unwrap_err().contains("take no writes: 1"), is_majority);
+        }
+        picture.absent.clear();
         picture.nodes.truncate(1);
         assert!(!picture.verdict().unwrap_err().contains("no answer"));
         picture.shards.remove(0);
