@@ -36,6 +36,8 @@ const REQUEST_BYTES: usize = 1024;
 /// A part's first time to live. It doubles with each attempt that was too slow, up to the second.
 const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
+/// How often a `Commit` is sent to a busy shard. Its own parts may have filled that core, as they would again.
+const COMMIT_TRIES: u32 = 10;
 /// How long finished records gather for one `Forget` per shard.
 const FORGET_AFTER_NS: Nanos = 100 * MS;
 
@@ -115,13 +117,19 @@ impl Coordinator {
         if result == Ok(TransactionReply::Done) {
             let stamp =
                 transact.stamp.map(|(handle, number, lowest_open)| Stamp { handle, number, lowest_open });
-            let command = match prepared.is_empty().then(|| part.encode_plain(route.1)).flatten() {
-                Some(plain) if stamp.is_none() => plain,
-                Some(plain) => stamped(&plain, stamp),
-                None => Step::Commit { id, primary: primary.clone(), others: prepared.clone(), part }
-                    .encode(route.1, stamp),
-            };
-            result = numbers.translate(result_of(self.write(route, command, deadline).await));
+            result =
+                numbers.translate(match prepared.is_empty().then(|| part.encode_plain(route.1)).flatten() {
+                    Some(plain) => {
+                        let command = if stamp.is_some() { stamped(&plain, stamp) } else { plain };
+                        result_of(self.write(route, command, deadline).await)
+                    }
+                    None => {
+                        let step =
+                            Step::Commit { id, primary: primary.clone(), others: prepared.clone(), part };
+                        let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
+                        self.write_while_busy(route, || step.encode(route.1, stamp), tries, deadline).await
+                    }
+                });
         }
         let is_in_doubt = matches!(result, Err(Failure::Unknown(_))) && !Bug::AbortAfterDoubt.is_planted();
         if result != Ok(TransactionReply::Done) && !is_in_doubt && !prepared.is_empty() {
@@ -169,6 +177,26 @@ impl Coordinator {
             };
         }
         (prepared, verdict)
+    }
+
+    async fn write_while_busy(
+        &self,
+        route: Route,
+        command: impl Fn() -> Bytes,
+        mut tries: u32,
+        deadline: Nanos,
+    ) -> TransactionResult {
+        let mut backoff = Backoff::default();
+        loop {
+            let result = result_of(self.write(route, command(), deadline).await);
+            tries -= 1;
+            if !matches!(result, Err(Failure::Busy(_)))
+                || tries == 0
+                || backoff.wait(&*self.port, deadline).await.is_err()
+            {
+                return result;
+            }
+        }
     }
 
     fn write(&self, (shard, _): Route, command: Bytes, deadline: Nanos) -> Wait {
@@ -338,24 +366,42 @@ mod tests {
         }
     }
 
-    #[test]
-    fn no_step_is_repeated_after_a_doubt_and_a_broken_connection_earns_no_longer_locks() {
-        let doubt = Answer::Unknown(UnknownReason::Disconnected);
-        let answers =
-            vec![doubt.clone(), Answer::Done, Answer::Refused(Refusal::Aborted), Answer::Done, doubt.clone()];
+    /// Commits a batch on two shards. Returns the result, and each step's attempt and time to live.
+    fn commit(answers: Vec<Answer>) -> (TransactionResult, Vec<(u64, Option<u32>)>) {
         let port =
             Arc::new(Script(RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1)), answers, Mutex::default()));
         let batch = (&*WriteBatch::new().put("a", "").put(&[0xF0], "")).into();
         let transact = Transact { batch, primary: "a".into(), stamp: None };
-        assert_eq!(
-            block_on(Coordinator::new(port.clone(), 1, 1).commit(&transact, UNAWAITED_NS), 0),
-            Some(result_of(doubt))
-        );
+        let result = block_on(Coordinator::new(port.clone(), 1, 1).commit(&transact, UNAWAITED_NS), 0);
         let sent = Vec::from_iter(port.2.lock().iter().map(|step| match step {
             Step::Prepare { id, time_to_live_ms, .. } => (id.serial.1, Some(*time_to_live_ms)),
             Step::Commit { id, .. } => (id.serial.1, None),
             Step::Cleanup(_) => panic!("{step:?}"),
         }));
+        (result.unwrap(), sent)
+    }
+
+    #[test]
+    fn no_step_is_repeated_after_a_doubt_and_a_broken_connection_earns_no_longer_locks() {
+        let doubt = Answer::Unknown(UnknownReason::Disconnected);
+        let (result, sent) = commit(vec![
+            doubt.clone(),
+            Answer::Done,
+            Answer::Refused(Refusal::Aborted),
+            Answer::Done,
+            doubt.clone(),
+        ]);
+        assert_eq!(result, result_of(doubt));
         assert_eq!(sent, [(1, Some(1000)), (2, Some(1000)), (2, None), (3, Some(2000)), (3, None)]);
+    }
+
+    #[test]
+    fn a_commit_that_finds_its_shard_busy_is_sent_again_a_few_times() {
+        let busy = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
+        let after = |refusals| {
+            commit([vec![Answer::Done], vec![busy.clone(); refusals], vec![Answer::Done]].concat())
+        };
+        assert_eq!(after(1), (Ok(TransactionReply::Done), vec![(1, Some(1000)), (1, None), (1, None)]));
+        assert_eq!(after(COMMIT_TRIES as usize).0, result_of(busy));
     }
 }
