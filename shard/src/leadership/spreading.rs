@@ -9,9 +9,11 @@
 //! it shares with another node are led here and how many there. Example: nodes 1 and 2 lead six of twelve shards each,
 //! and node 3, which has just started, leads none; each hands two to it.
 //!
-//! A move must leave both sides closer to each other than they were, so nothing moves to and fro. Nothing moves
-//! for [`CALM_NS`] after a peer has connected or started. Nothing else delays a move, so it also works under load.
-//! Where no leader changes, nobody counts.
+//! A move must leave both sides closer to each other than they were, so nothing moves to and fro. That must hold for
+//! the two cores as well: if their nodes have different numbers of cores, each counts other shards.
+//!
+//! Nothing moves for [`CALM_NS`] after a peer has connected or started. Nothing else delays a move, so it also works
+//! under load. Where no leader changes, nobody counts.
 
 use super::Peers;
 use super::support::Supports;
@@ -62,6 +64,8 @@ pub(super) struct Spreading {
     /// The count that is under way: for each node, how many of the shards with voters on both nodes are led here, and
     /// how many there.
     counts: BTreeMap<NodeId, (usize, usize)>,
+    /// For each core: of the shards with voters on both cores, how many more are led here than there.
+    ahead_of: BTreeMap<CoreAddr, isize>,
     /// How many leaderships each node may still get before the next count.
     owed: BTreeMap<NodeId, usize>,
 }
@@ -156,6 +160,7 @@ impl Spreading {
         let (hands_over, slots) = (!self.owed.is_empty(), table.slot_count());
         if !hands_over && self.next == 0 {
             self.is_stirred = false;
+            self.ahead_of.clear();
         }
         for _ in 0..LOOKS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_COUNT).min(slots) {
             match hands_over {
@@ -175,10 +180,13 @@ impl Spreading {
         if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
             return;
         }
-        for CoreAddr { node, .. } in replica.voters_elsewhere().filter(|&core| has_been_up(core)) {
-            let (here, there) = self.counts.entry(node).or_default();
+        for core in replica.voters_elsewhere().filter(|&core| has_been_up(core)) {
+            let is_there = leader.and_then(|id| replica.descriptor.node_of(id)) == Some(core.node);
+            let (here, there) = self.counts.entry(core.node).or_default();
             *here += usize::from(replica.raft.is_leader());
-            *there += usize::from(leader.and_then(|id| replica.descriptor.node_of(id)) == Some(node));
+            *there += usize::from(is_there);
+            *self.ahead_of.entry(core).or_default() +=
+                isize::from(replica.raft.is_leader()) - isize::from(is_there);
         }
     }
 
@@ -188,14 +196,16 @@ impl Spreading {
         if !replica.is_leading() || stays || self.refused.contains(&slot) {
             return;
         }
-        let owed = |node: &NodeId| self.owed.get(node).copied().unwrap_or(0);
-        let Some(node) = replica.voters_elsewhere().map(|core| core.node).max_by_key(owed) else { return };
-        let to = replica.descriptor.replica_on(node).map(|place| place.replica);
+        let owed = |core: &CoreAddr| self.owed.get(&core.node).copied().unwrap_or(0);
+        let behind = replica.voters_elsewhere().filter(|core| self.ahead_of.get(core) >= Some(&2));
+        let Some(core) = behind.max_by_key(owed) else { return };
+        let to = replica.descriptor.replica_on(core.node).map(|place| place.replica);
         // Under load a follower is seldom level at this very moment. It catches up during the transfer.
         let raft = &replica.raft;
         let is_level = |id: &ReplicaId| raft.matched(*id) >= raft.commit() || raft.is_ready(*id);
-        if let Some(to) = to.filter(is_level).filter(|_| owed(&node) > 0) {
-            self.owed.entry(node).and_modify(|owed| *owed -= 1);
+        if let Some(to) = to.filter(is_level).filter(|_| owed(&core) > 0) {
+            self.owed.entry(core.node).and_modify(|owed| *owed -= 1);
+            self.ahead_of.entry(core).and_modify(|ahead| *ahead -= 2);
             self.tried += 1;
             self.hand_over(slot, to, 0, table);
         }
@@ -233,6 +243,8 @@ impl Spreading {
             counts.insert(node, (here - 1, there + 1));
             *self.owed.entry(node).or_default() += 1;
         }
+        self.owed
+            .retain(|node, _| self.ahead_of.iter().any(|(core, &ahead)| core.node == *node && ahead >= 2));
         // Other nodes may be about to hand something to the same one. It gets half now, and the rest after the next
         // count.
         self.owed.values_mut().for_each(|owed| *owed = owed.div_ceil(2));

@@ -331,6 +331,16 @@ fn planned_stops_are_felt_by_nobody_and_leaders_spread_again() {
 }
 
 #[test]
+fn leaders_come_to_rest_on_nodes_with_different_numbers_of_cores() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 17, cores: vec![2, 3, 1], ..Plan::quiet(1, 3) });
+    cluster.run_for(20 * SEC)?;
+    let before = cluster.safety.elections;
+    cluster.run_for(5 * SEC)?;
+    assert_eq!(cluster.safety.elections, before);
+    Ok(())
+}
+
+#[test]
 fn five_replicas_survive_two_crashes() {
     let plan = |seed| Plan { replication: 5, ..Plan::quiet(seed, 5) };
     on_plans(plan, |cluster| {
