@@ -261,6 +261,12 @@ impl MultiRaft {
         self.outbox.disk_room = Some(bytes);
     }
 
+    /// Whether the shard's replica holds a change of members that it can't propose yet.
+    #[doc(hidden)]
+    pub fn has_waiting_change(&self, shard: ShardId) -> bool {
+        self.table.get(shard).is_some_and(|replica| replica.work.asked_change.is_some())
+    }
+
     /// A shard whose snapshot had no room since the last call, and its size.
     #[doc(hidden)]
     pub fn take_out_of_room(&mut self) -> Option<(ShardId, u64)> {

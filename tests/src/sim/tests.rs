@@ -3,6 +3,7 @@
 use crate::checker::Violation;
 use crate::sim::clock::SEC;
 use crate::sim::cluster::Cluster;
+use crate::sim::disk::Crash;
 use crate::sim::elastic::OPERATOR;
 use crate::sim::machine::Machine;
 use crate::sim::plan::{Meta, Plan};
@@ -26,6 +27,25 @@ fn members_are_changing_until_a_committed_change_is_applied() -> Result<(), Viol
     cluster.put_off_turn(0, S1, 60 * SEC);
     assert!(cluster.run_until(30 * SEC, |cluster| !cluster.operators_wait() && !is_open(cluster))?);
     assert!(cluster.descriptor(S1).replicas.len() == 1 && cluster.is_changing());
+    Ok(())
+}
+
+#[test]
+fn members_are_changing_while_a_change_waits_that_its_asker_has_given_up() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 1, ..Plan::quiet(1, 5) });
+    let seat = |node, to| MemberChange { node: NodeId(node), to };
+    cluster.wait_until_started()?;
+    cluster.demand_fresh_writes()?;
+    cluster.ask_for_members(0, S1, vec![seat(4, Seat::Learner)], false);
+    cluster.run_for(SEC)?;
+    cluster.isolate(3, false, false, 60 * SEC);
+    cluster.start_clients();
+    cluster.run_for(2 * SEC)?;
+    cluster.ask_for_members(4, S1, vec![seat(4, Seat::Voter), seat(3, Seat::Vacant)], false);
+    assert!(cluster.run_until(SEC, |cluster| cluster.multis().any(|(_, it)| it.has_waiting_change(S1)))?);
+    cluster.end_node(4, Crash::Process);
+    assert!(cluster.run_until(SEC, |cluster| !cluster.operators_wait())?);
+    assert!(cluster.is_changing());
     Ok(())
 }
 

@@ -307,7 +307,7 @@ impl Cluster {
             && self.multis().filter(is_current).count() == meta.replicas.len()
     }
 
-    /// Whether somebody asks for other members of a shard, or some log holds a change that isn't applied everywhere.
+    /// Whether a change of members is asked for or waits, or some log holds a change that isn't applied everywhere.
     pub(super) fn is_changing(&self) -> bool {
         let epoch = |shard| self.descriptor(shard).epoch.membership;
         let is_behind = |shard: ShardId| {
@@ -317,7 +317,9 @@ impl Cluster {
                     return false;
                 };
                 let applied = multi.status(shard).map_or(0, |status| status.applied.index);
-                descriptor.epoch.membership < epoch || raft.membership_index() > applied
+                descriptor.epoch.membership < epoch
+                    || raft.membership_index() > applied
+                    || multi.has_waiting_change(shard)
             })
         };
         self.operators_wait() || self.shards.iter().any(|shard| is_behind(shard.shard))
