@@ -129,6 +129,13 @@ impl Raft {
         self.campaign(now);
     }
 
+    /// Counts the log as committed up to `index`, without asking anybody. It is as unsafe as [`Raft::seize`].
+    #[doc(hidden)]
+    pub fn assume_committed(&mut self, now: Nanos, index: Index) {
+        self.wake(now, now);
+        self.commit_to(index);
+    }
+
     /// Whether the replica's memberships let it ask for votes.
     #[doc(hidden)]
     pub fn may_stand(&self) -> bool {

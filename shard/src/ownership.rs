@@ -24,7 +24,7 @@ pub(crate) use entry::OWNERSHIP_VERSION;
 pub use entry::{OwnershipEntry, Piece, Release};
 pub(crate) use merge::{Awaited, Merging};
 pub use merge::{Frozen, MERGE_BYTES_MAX, MergeRequest};
-pub use recovery::{PendingAbsorb, RecoveryOrder, ReplicaReport, Seizure};
+pub use recovery::{PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, Salvage, Seizure};
 
 /// Whether a shard serves its keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]

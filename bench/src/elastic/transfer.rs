@@ -1,7 +1,7 @@
 //! One large shard moves from one idle node to another. Beside that stands a raw copy of as many bytes: from a file,
 //! over loopback, into a file on the same disk, with one sync at the end. The nodes' rate limits are lifted.
 //!
-//! Moves and copies take turns, three times. The shard then moves once more, while sender and receiver are killed in turn.
+//! Moves and copies take turns, three times. The shard then moves once more, under kills on both sides.
 
 use super::await_rest;
 use crate::error::BenchError;

@@ -11,6 +11,7 @@
 //!
 //! - `node`: what a survivor keeps and answers;
 //! - `census`: what all surveys together say of each shard, and whose each key is;
+//! - `remnant`: rows of a lost child that are left only in a replica of its parent;
 //! - `recoverer`: which step comes next;
 //! - `assessment`: what the operator is shown.
 //!
@@ -23,6 +24,7 @@ mod assessment;
 mod census;
 mod node;
 mod recoverer;
+mod remnant;
 #[cfg(test)]
 mod tests;
 

@@ -62,6 +62,9 @@ impl MultiRaft {
         match (order, slot) {
             (RecoveryOrder::Seize(seizure), Some(slot)) => self.table[slot].seize(now, me, seizure),
             (RecoveryOrder::Release(release), Some(slot)) => self.table[slot].propose_release(now, release),
+            (RecoveryOrder::Salvage(salvage), Some(slot)) => {
+                self.table[slot].salvage(now, me, salvage, &mut self.splits)
+            }
             (RecoveryOrder::Found(descriptor), _) => {
                 if let Some(descriptor) = Descriptor::decode(descriptor).ok().filter(|it| it.shard == shard) {
                     self.found_held(descriptor, machine());

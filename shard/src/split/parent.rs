@@ -95,6 +95,18 @@ impl Splits {
         replica.change_descriptor(parent);
     }
 
+    /// Makes a shard of a part of the replica's state, on this node alone. The replica stays as it is.
+    pub(crate) fn copy_off(&mut self, replica: &Replica, descriptor: Descriptor, ownership: Ownership) {
+        if let Some(mut state) = replica.saved_state(replica.applied, descriptor) {
+            state.sessions.ownership = ownership;
+            self.events.push(SplitEvent::Half(Box::new(Half {
+                parent: replica.shard,
+                state,
+                is_heir: true,
+            })));
+        }
+    }
+
     fn split_off(
         &mut self,
         replica: &mut Replica,

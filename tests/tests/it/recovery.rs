@@ -220,3 +220,32 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
     });
     assert!(rows().all(|key| client.get_blocking(key).unwrap().is_some()));
 }
+
+#[test]
+fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
+    let ((mut nodes, client), shard) = (Nodes::grown(6, 5), ShardId(1));
+    let endpoint = nodes.addresses[0].clone();
+    let voters = || client.explain(shard).wait().unwrap().voters;
+    let shift = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
+    said(&endpoint, "balance --mode off");
+    if voters().contains(&1) {
+        shift(1, (2..).find(|node| !voters().contains(node)).unwrap());
+    }
+
+    let version = client.put_blocking([16], "before").unwrap();
+    nodes.await_applied();
+    nodes.kill(&[2]);
+    client.split_blocking([8]).unwrap();
+    client.exactly_once().put_blocking([4], "after").unwrap();
+    shift(3, 1);
+    // As a leader, node 1 would send the laggard a snapshot.
+    nodes.kill(&[1, 3, 4, 5, 6]);
+    nodes.start(1);
+    nodes.start(2);
+    let (_, text) = nodes.run("recover --lost 3,4,5,6 --accept-loss");
+    assert!(text.contains(r#"shard 1 ("\x08".." \x00") goes on from node 2"#), "{text}");
+    nodes.kill(&[2]);
+    nodes.start(2);
+    assert_eq!([4, 16].map(|key| client.get_blocking([key]).unwrap().unwrap()), ["after", "before"]);
+    assert!(client.exactly_once().put_blocking([16], "later").unwrap() > version);
+}

@@ -14,7 +14,8 @@ use super::census::{Census, Shard};
 pub struct RecoveryPlan {
     /// The nodes that are left.
     pub survivors: Vec<u64>,
-    /// The shards without a majority; 0 is the meta shard. Writes that only the lost nodes had are gone.
+    /// The shards without a majority; 0 is the meta shard. Writes that only the lost nodes had are gone. A shard is
+    /// listed once more for the keys of a lost child that one of its replicas still has.
     pub shards: Vec<LostShard>,
     /// No survivor has the meta shard. It begins anew from a copy of the registry, and automatic merges are turned off.
     pub founds_meta: bool,
@@ -60,9 +61,15 @@ impl RecoveryPlan {
                     node: it.node,
                     uncommitted: it.best.uncommitted,
                 })
+                .chain(census.remnants.iter().map(|it| LostShard {
+                    shard: it.shard,
+                    ranges: vec![it.range.clone()],
+                    node: it.node,
+                    uncommitted: it.report.uncommitted,
+                }))
                 .collect(),
             founds_meta: !census.shards.contains_key(&0),
-            missing: census.unowned(&KeyRange::all()),
+            missing: census.missing(),
             parts_in_doubt: in_doubt.cloned().collect(),
             is_begun,
         }

@@ -9,6 +9,7 @@ use floe_shard::ownership::{ReplicaReport, Service};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 
 use super::Survey;
+use super::remnant::Remnant;
 
 /// One shard of which some survivor has a state.
 pub(super) struct Shard<'a> {
@@ -24,9 +25,12 @@ pub(super) struct Shard<'a> {
     pub pieces: Vec<KeyRange>,
 }
 
+#[derive(Default)]
 pub(super) struct Census<'a> {
     /// Without those that are superseded.
     pub shards: BTreeMap<u64, Shard<'a>>,
+    /// Those that are newer than all other rows of their keys. They don't overlap.
+    pub remnants: Vec<Remnant<'a>>,
     /// The end and the shard of each piece, by its start.
     owners: BTreeMap<Bytes, (Bytes, u64)>,
     /// The highest shard id, the highest version, and the highest term, epoch or replica id.
@@ -34,6 +38,8 @@ pub(super) struct Census<'a> {
 }
 
 type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
+/// By node and shard, the lowest replica that may come.
+type Tombstones = BTreeMap<u64, BTreeMap<u64, u64>>;
 
 impl<'a> Census<'a> {
     /// O(replicas × log shards).
@@ -55,9 +61,63 @@ impl<'a> Census<'a> {
         let mut shards =
             Vec::from_iter(groups.values().filter_map(|replicas| Shard::of(replicas, &tombstones)));
         shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
-        let mut census = Self { shards: BTreeMap::new(), owners: BTreeMap::new(), highest };
+        let mut census = Self { highest, ..Self::default() };
         shards.into_iter().for_each(|shard| census.add(shard));
+        let lost = census.shards.iter().filter(|(_, shard)| !shard.has_majority);
+        let dropped = lost.flat_map(|(id, shard)| census.dropped_by_seizure(shard, &groups[id], &tombstones));
+        census.keep_newest(dropped.collect());
         Ok(census)
+    }
+
+    fn dropped_by_seizure(
+        &self,
+        shard: &Shard,
+        replicas: &Replicas<'a>,
+        tombstones: &Tombstones,
+    ) -> Vec<Remnant<'a>> {
+        let (.., best) = replicas.iter().find(|it| it.0 == shard.node).expect("the best is one of them");
+        let came_later = shard.best.replica >= best.next_replica_id;
+        let all =
+            replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
+                // Once it is applied, such a removal would destroy a replica that is needed.
+                let removal = report
+                    .removal
+                    .iter()
+                    .filter(|(_, ids)| ids.contains(&report.replica) || ids.contains(&shard.best.replica));
+                let through = removal
+                    .map(|(index, _)| index - 1)
+                    .fold(self.trusted_through(report, applied), Index::min);
+                Remnant::all_of(*node, report, applied, through)
+            });
+        let is_dropped = |it: &Remnant| match it.node == shard.node {
+            true => it.child.is_some_and(|child| came_later || tombstones[&it.node].contains_key(&child)),
+            false => it.range_epoch < best.epoch.range,
+        };
+        all.filter(is_dropped).collect()
+    }
+
+    /// What overlaps a newer remnant waits for the census after that one's salvage.
+    fn keep_newest(&mut self, mut remnants: Vec<Remnant<'a>>) {
+        remnants.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
+        let absorbs = Vec::from_iter(self.shards.values().flat_map(|it| &it.best.absorbs));
+        for remnant in remnants {
+            let is_newer = |it: &Shard| it.is_serving() || it.descriptor.epoch.range > remnant.range_epoch;
+            let ranges = self.gaps(&remnant.range, |shard| is_newer(&self.shards[&shard]));
+            for part in ranges.into_iter().filter_map(|range| remnant.within(range, &absorbs)) {
+                if !self.remnants.iter().any(|it| it.overlaps(&part)) {
+                    self.remnants.push(part);
+                }
+            }
+        }
+    }
+
+    /// The ranges of which no survivor has a state.
+    pub fn missing(&self) -> Vec<KeyRange> {
+        let mut owners = self.owners.clone();
+        for Remnant { shard, range, .. } in &self.remnants {
+            owners.extend(self.unowned(range).into_iter().map(|it| (it.start, (it.end, *shard))));
+        }
+        Self { owners, ..Self::default() }.unowned(&KeyRange::all())
     }
 
     /// Gives a shard what those with higher range epochs have left of its range.
@@ -78,12 +138,17 @@ impl<'a> Census<'a> {
 
     /// The parts of a range that no shard has.
     pub fn unowned(&self, range: &KeyRange) -> Vec<KeyRange> {
+        self.gaps(range, |_| true)
+    }
+
+    /// The parts of a range that none of some shards has.
+    fn gaps(&self, range: &KeyRange, counts: impl Fn(u64) -> bool) -> Vec<KeyRange> {
         let first =
             self.owners.range(..=range.start.clone()).next_back().map_or(&range.start, |(start, _)| start);
         let (mut free, mut from) = (Vec::new(), range.start.clone());
-        for (start, (end, _)) in
-            self.owners.range(first.clone()..).take_while(|(it, _)| range.end.is_empty() || **it < range.end)
-        {
+        let pieces =
+            self.owners.range(first.clone()..).take_while(|(it, _)| range.end.is_empty() || **it < range.end);
+        for (start, (end, _)) in pieces.filter(|(_, (_, shard))| counts(*shard)) {
             free.extend((from < start).then(|| KeyRange { start: from.clone(), end: start.clone() }));
             if end.is_empty() {
                 return free;
@@ -114,24 +179,24 @@ impl<'a> Census<'a> {
         }
     }
 
-    /// The last entry of the best log that may be committed. A merge can't have been, if the shard has split instead.
-    pub fn trusted_through(&self, shard: &Shard) -> Index {
-        let overwritten = shard.best.absorbs.iter().find(|absorb| {
+    /// The last entry of a log that may be committed. A merge can't have been, if the shard has split instead.
+    pub fn trusted_through(&self, report: &ReplicaReport, descriptor: &Descriptor) -> Index {
+        let overwritten = report.absorbs.iter().find(|absorb| {
             let within = self
                 .owners
-                .range(shard.descriptor.range.start.clone()..)
+                .range(descriptor.range.start.clone()..)
                 .take_while(|(it, _)| **it < absorb.boundary);
             let mut others = within
                 .map(|(_, (_, it))| &self.shards[it].descriptor)
-                .filter(|it| it.shard != shard.descriptor.shard);
+                .filter(|it| it.shard != descriptor.shard);
             others.any(|it| (absorb.epochs.0 + 1..=absorb.epochs.1).contains(&it.epoch.range))
         });
-        overwritten.map_or(shard.best.last.1, |absorb| absorb.index - 1)
+        overwritten.map_or(report.last.1, |absorb| absorb.index - 1)
     }
 }
 
 impl<'a> Shard<'a> {
-    fn of(replicas: &Replicas<'a>, tombstones: &BTreeMap<u64, BTreeMap<u64, u64>>) -> Option<Self> {
+    fn of(replicas: &Replicas<'a>, tombstones: &Tombstones) -> Option<Self> {
         let fed = || replicas.iter().filter(|(_, report, _)| report.last.1 > 0);
         let descriptor = fed().map(|(.., it)| it).max_by_key(|it| it.epoch)?.clone();
         let votes_for =
@@ -165,6 +230,12 @@ impl<'a> Shard<'a> {
             has_lease: fed().any(|(_, it, _)| it.has_lease),
             pieces: Vec::new(),
         })
+    }
+
+    /// Whether a recovery has just made the shard, so that it may not be durable yet.
+    pub fn is_new(&self) -> bool {
+        let is_alone = self.best.voters.iter().flatten().map(|(id, _)| *id).eq([self.best.replica]);
+        is_alone && self.best.ownership.service == Service::Held && !self.best.leads
     }
 
     pub fn is_serving(&self) -> bool {

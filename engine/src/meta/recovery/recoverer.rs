@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use floe_raft::{Bug, ReplicaId};
-use floe_shard::ownership::{Piece, RecoveryOrder, Release, Seizure, Service};
+use floe_shard::ownership::{Piece, RecoveryOrder, Release, Salvage, Seizure, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
 
 use super::assessment::RecoveryPlan;
 use super::census::{Census, Shard};
+use super::remnant::Remnant;
 use super::{Plan, Survey};
 use crate::meta::registry::{MemberState, Registry};
 
@@ -192,13 +193,18 @@ impl<'a> Orders<'a> {
             (self.plan.registry, self.plan.next_shard) =
                 (Some((self.registry.clone(), version)), self.next_shard);
         }
+        // A seizure may destroy the replica that a salvage copies from.
+        self.salvage();
+        if !census.remnants.is_empty() || census.shards.values().any(Shard::is_new) {
+            return Some("new shards are being saved".into());
+        }
         if meta.is_none() {
             self.found(emptiest, 0, KeyRange::all(), 1);
         }
         // A lease without a majority ends by itself.
         for shard in census.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
             let (replica, last, through) =
-                (shard.best.replica, shard.best.last, census.trusted_through(shard));
+                (shard.best.replica, shard.best.last, census.trusted_through(shard.best, &shard.descriptor));
             self.add(
                 shard.node,
                 &shard.descriptor,
@@ -232,17 +238,36 @@ impl<'a> Orders<'a> {
         self.next_shard - 1
     }
 
+    /// Salvages what each replica has to give up first.
+    fn salvage(&mut self) {
+        let (mut remnants, mut first) = (Vec::from_iter(&self.census.remnants), BTreeMap::new());
+        remnants.sort_by_key(|it| it.through);
+        for &Remnant { node, shard, report, ref range, through, .. } in remnants {
+            if *first.entry((node, shard)).or_insert(through) == through {
+                let id = self.new_shard();
+                let new = self.sole(node, id, range.clone(), self.floor);
+                let salvage = Salvage { replica: report.replica, through, descriptor: new.encode() };
+                self.add(node, &Descriptor { shard: ShardId(shard), ..new }, RecoveryOrder::Salvage(salvage));
+            }
+        }
+    }
+
     fn found(&mut self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) {
+        let descriptor = self.sole(node, shard, range, range_epoch);
+        self.add(node, &descriptor, RecoveryOrder::Found(descriptor.encode()));
+    }
+
+    /// A new shard with one voter.
+    fn sole(&self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) -> Descriptor {
         let replica = ReplicaId::new(self.floor).expect("it is far above 0");
-        let descriptor = Descriptor {
+        Descriptor {
             shard: ShardId(shard),
             range,
             epoch: Epoch { range: range_epoch, membership: self.floor },
             replicas: [ReplicaPlace { replica, node: NodeId(node), role: ReplicaRole::Voter }].into(),
             next_replica_id: self.floor + 1,
             feature_level: 0,
-        };
-        self.add(node, &descriptor, RecoveryOrder::Found(descriptor.encode()));
+        }
     }
 
     fn release(&mut self, shard: &Shard) {

@@ -1,6 +1,6 @@
 //! Plans for surveys that runs of the simulator rarely come to. Node 1 survives, and nodes 2 and 3 are lost.
 
-use floe_shard::ownership::{Ownership, PendingAbsorb, Service};
+use floe_shard::ownership::{Ownership, PendingAbsorb, PendingSplit, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, pre_split};
 
 use super::*;
@@ -29,6 +29,8 @@ fn led(shard: u64, [start, end]: [&'static str; 2], range_epoch: u64, service: S
         has_lease: true,
         is_settled: true,
         absorbs: Vec::new(),
+        splits: Vec::new(),
+        removal: None,
         parts: Vec::new(),
     }
 }
@@ -47,9 +49,13 @@ fn survey(mut replicas: Vec<ReplicaReport>) -> Survey {
 }
 
 fn orders(replicas: Vec<ReplicaReport>) -> Vec<RecoveryOrder> {
-    let (mut recoverer, surveys) = (Recoverer::new(RecoveryOptions::lost([2, 3])), [survey(replicas)]);
-    assert!(matches!(recoverer.next(&surveys), Ok(Step::Wait(_))), "one survey orders nothing");
-    let Ok(Step::Store(plan)) = recoverer.next(&surveys) else { return Vec::new() };
+    orders_for(&[survey(replicas)])
+}
+
+fn orders_for(surveys: &[Survey]) -> Vec<RecoveryOrder> {
+    let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]));
+    assert!(matches!(recoverer.next(surveys), Ok(Step::Wait(_))), "one survey orders nothing");
+    let Ok(Step::Store(plan)) = recoverer.next(surveys) else { return Vec::new() };
     plan.orders.into_iter().map(|(.., order)| order).collect()
 }
 
@@ -93,7 +99,7 @@ fn an_idle_leader_without_a_majority_is_seized_once_its_lease_is_over() {
 
 #[test]
 fn a_merge_that_a_split_has_overwritten_isnt_committed() {
-    let absorbs = vec![PendingAbsorb { index: 7, boundary: "m".into(), epochs: (2, 4) }];
+    let absorbs = vec![PendingAbsorb { index: 7, boundary: "m".into(), end: "".into(), epochs: (2, 4) }];
     let left = ReplicaReport { absorbs, ..outvoted(led(1, ["", "m"], 2, Service::Serving)) };
     for (childs_epoch, through) in [(3, 6), (5, 9)] {
         let orders = orders(vec![left.clone(), led(3, ["g", "m"], childs_epoch, Service::Serving)]);
@@ -109,4 +115,79 @@ fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
     let plan = RecoveryPlan::of(&census::Census::new(&surveys).unwrap(), &surveys, false);
     assert_eq!(plan.missing, [KeyRange { start: "m".into(), end: "".into() }]);
     assert_eq!(plan.parts_in_doubt, parts[1..]);
+}
+
+fn split(index: u64, range_epoch: u64, key: &'static str) -> PendingSplit {
+    PendingSplit { index, range_epoch, child: range_epoch + 1, key: key.into() }
+}
+
+fn salvaged(surveys: &[Survey]) -> String {
+    let text = |order| {
+        let RecoveryOrder::Salvage(it) = order else { return None };
+        let KeyRange { start, end } = Descriptor::decode(&it.descriptor).unwrap().range;
+        Some(format!("{}..{} at {}", start.escape_ascii(), end.escape_ascii(), it.through))
+    };
+    orders_for(surveys).into_iter().filter_map(text).collect()
+}
+
+#[test]
+fn a_laggard_applies_its_log_as_far_as_it_keeps_the_rows_and_stays_a_member() {
+    let laggard = ReplicaReport {
+        replica: 4,
+        last: (1, 8),
+        splits: vec![split(4, 1, "m")],
+        ..outvoted(led(1, ["", ""], 1, Service::Serving))
+    };
+    let parent = outvoted(led(1, ["", "g"], 3, Service::Serving));
+    let mut surveys =
+        [survey(vec![parent]), Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) }];
+    assert_eq!(salvaged(&surveys), "m.. at 3");
+    surveys[0].replicas.push(led(2, ["m", ""], 2, Service::Serving));
+    for (removed, expected) in [(3, "g..m at 8"), (4, "g..m at 6"), (1, "g..m at 6")] {
+        surveys[1].replicas[0].removal = Some((7, vec![removed]));
+        assert_eq!(salvaged(&surveys), expected);
+    }
+}
+
+#[test]
+fn a_laggard_salvages_what_no_newer_shard_has_before_anything_is_seized() {
+    let laggard =
+        ReplicaReport { replica: 4, last: (1, 5), ..outvoted(led(1, ["", "x"], 1, Service::Serving)) };
+    let parent = outvoted(led(1, ["", "g"], 2, Service::Serving));
+    let mut surveys = [
+        survey(vec![parent, led(3, ["m", "x"], 3, Service::Serving)]),
+        Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) },
+    ];
+    assert_eq!(salvaged(&surveys), "g..m at 5");
+    assert_eq!(orders_for(&surveys).len(), 1);
+    assert_eq!(
+        census::Census::new(&surveys).unwrap().missing(),
+        [KeyRange { start: "x".into(), end: "".into() }]
+    );
+    surveys[1].replicas.push(ReplicaReport {
+        leads: false,
+        voters: [vec![(1, 4)], Vec::new()],
+        ..led(9, ["g", "m"], 9, Service::Held)
+    });
+    assert_eq!(orders_for(&surveys), [], "the new shard isn't durable yet");
+    surveys[1].replicas[1].leads = true;
+    assert!(matches!(orders_for(&surveys)[..], [RecoveryOrder::Seize(_)]));
+}
+
+#[test]
+fn a_parent_salvages_a_child_that_it_would_not_make_unless_its_log_takes_that_in_again() {
+    let parent =
+        ReplicaReport { splits: vec![split(4, 1, "g")], ..outvoted(led(1, ["", ""], 1, Service::Serving)) };
+    assert_eq!(salvaged(&[survey(vec![ReplicaReport { replica: 7, ..parent.clone() }])]), "g.. at 3");
+    let mut surveys = [survey(vec![parent])];
+    assert_eq!(salvaged(&surveys), "");
+    surveys[0].tombstones.push((2, 9));
+    assert_eq!(salvaged(&surveys), "g.. at 3");
+    surveys[0].replicas[0].absorbs.push(PendingAbsorb {
+        index: 9,
+        boundary: "g".into(),
+        end: "".into(),
+        epochs: (2, 4),
+    });
+    assert_eq!(salvaged(&surveys), "");
 }

@@ -1,0 +1,77 @@
+//! [`Remnant`]: rows of a split's child that a replica of the parent still has, and that a seizure would drop.
+//!
+//! A seizure removes all replicas but the best one. That one applies the splits in its log, but makes no child that its
+//! node has destroyed before, or that it is no member of. A replica that has restarted knows none of its log to be
+//! committed, so the whole log is looked at.
+
+use bytes::Bytes;
+use floe_raft::Index;
+use floe_shard::ownership::{PendingAbsorb, ReplicaReport};
+use floe_shard::{Descriptor, KeyRange};
+
+#[derive(Clone)]
+pub(super) struct Remnant<'a> {
+    pub node: u64,
+    pub shard: u64,
+    pub report: &'a ReplicaReport,
+    pub range: KeyRange,
+    /// The replica has these keys up to this entry, and under this range epoch then.
+    pub through: Index,
+    pub range_epoch: u64,
+    /// The child that the next entry makes of them, if the log goes on.
+    pub child: Option<u64>,
+}
+
+impl<'a> Remnant<'a> {
+    /// What each split in a replica's log gives away, and what is left at `through`. O(splits + merges).
+    pub fn all_of(node: u64, report: &'a ReplicaReport, applied: &Descriptor, through: Index) -> Vec<Self> {
+        let (shard, range, range_epoch) = (applied.shard.0, applied.range.clone(), applied.epoch.range);
+        let (mut all, mut rest) =
+            (Vec::new(), Self { node, shard, report, range, through, range_epoch, child: None });
+        let mut absorbs = report.absorbs.iter().filter(|it| it.index <= through).peekable();
+        for split in report.splits.iter().filter(|it| it.index <= through) {
+            while let Some(absorb) = absorbs.next_if(|it| it.index < split.index) {
+                rest.widen(absorb);
+            }
+            if split.range_epoch >= rest.range_epoch && rest.range.is_parted_by(&split.key) {
+                let end = std::mem::replace(&mut rest.range.end, split.key.clone());
+                let (range, child) = (KeyRange { start: split.key.clone(), end }, Some(split.child));
+                all.push(Self {
+                    range,
+                    through: split.index - 1,
+                    range_epoch: split.range_epoch,
+                    child,
+                    ..rest
+                });
+                rest.range_epoch = split.range_epoch + 1;
+            }
+        }
+        absorbs.for_each(|absorb| rest.widen(absorb));
+        all.push(rest);
+        all
+    }
+
+    fn widen(&mut self, absorb: &PendingAbsorb) {
+        if absorb.boundary == self.range.end && absorb.epochs.0 >= self.range_epoch {
+            (self.range.end, self.range_epoch) = (absorb.end.clone(), absorb.epochs.1);
+        }
+    }
+
+    /// Its part in `range`, without the keys of which later merges bring newer rows: these, or those in its own log.
+    pub fn within(&self, mut range: KeyRange, absorbs: &[&PendingAbsorb]) -> Option<Self> {
+        let taker = |key: &Bytes| {
+            let mut all = absorbs.iter().copied().chain(&self.report.absorbs);
+            all.find(|it| {
+                it.epochs.1 > self.range_epoch && it.boundary <= key && (it.end.is_empty() || *key < it.end)
+            })
+        };
+        while let Some(absorb) = taker(&range.start) {
+            range.start = Some(absorb.end.clone()).filter(|end| range.is_parted_by(end))?;
+        }
+        Some(Self { range, ..*self })
+    }
+
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.range.contains(&other.range.start) || other.range.contains(&self.range.start)
+    }
+}
