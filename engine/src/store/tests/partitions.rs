@@ -83,7 +83,7 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
     let tree = Tree::open(dir.path(), &shared).unwrap();
     ingest(&tree, 0..100, 100);
     let before = bytes_read_per_get(&tree.tables(), END);
-    (1..4).for_each(|_| ingest(&tree, 0..100, 100));
+    (1..8).for_each(|_| ingest(&tree, 0..100, 100));
     while tree.compact().unwrap() == Step::Done {}
     let after = bytes_read_per_get(&tree.tables(), END);
     assert!(before > 60_000 && after < 12_000, "{before} bytes per get, then {after}");
