@@ -335,9 +335,14 @@ impl ClusterState {
     pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
         let (setup, connected) = (&self.setup, self.pins().connected.clone());
         let hearsay = std::mem::take(&mut self.pins().hearsay);
+        // Until the registry has this node's address, a peer may have it for only some of its connections.
+        let NodeInfo { node: me, address, .. } = self.pins().node_info.clone();
+        let has_moved = self.record_of(NodeId(me)).is_some_and(|it| it.node_info.address != address);
         // Nodes in `members` know each other.
         let is_apart = |node| {
-            !connected.contains(&node) && !setup.listed.contains_key(&node) && node.0 != setup.node_info.node
+            (has_moved || !connected.contains(&node))
+                && !setup.listed.contains_key(&node)
+                && node.0 != setup.node_info.node
         };
         let members = self.members();
         let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));

@@ -128,3 +128,19 @@ fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() ->
     cluster.run_for(20 * SEC)?;
     cluster.demand_end_of_splits()
 }
+
+/// A peer forgets what an earlier start has shown it as soon as one pair of their cores is connected.
+#[test]
+fn a_node_shows_its_address_to_connected_peers_until_the_registry_has_it() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 1, meta: Meta::Elastic, ..Plan::quiet(1, 3) });
+    cluster.demand_rest()?;
+    cluster.join();
+    cluster.demand_rest()?;
+    let state = cluster.nodes[3].cluster_state().unwrap();
+    assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 0);
+    let mut registry = (*state.registry().unwrap()).clone();
+    (registry.version, registry.nodes[3].node_info.address) = (registry.version + 1, "former".into());
+    state.offer(registry);
+    assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 3);
+    Ok(())
+}
