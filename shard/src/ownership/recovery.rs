@@ -76,8 +76,6 @@ pub struct PendingSplit {
     pub index: Index,
     /// The range epoch before it.
     pub range_epoch: u64,
-    /// The child's id.
-    pub child: u64,
     /// The child's first key.
     pub key: Bytes,
 }
@@ -146,8 +144,8 @@ impl Replica {
             })
         });
         let splits = self.uncommitted().filter_map(|entry| {
-            let Split { range_epoch, child, key, .. } = Split::of(entry)?;
-            Some(PendingSplit { index: entry.mark.index, range_epoch, child: child.0, key })
+            let Split { range_epoch, key, .. } = Split::of(entry)?;
+            Some(PendingSplit { index: entry.mark.index, range_epoch, key })
         });
         let removal = Some(raft.membership_index()).filter(|&index| index > raft.commit()).map(|index| {
             let removed = raft

@@ -98,7 +98,10 @@ impl Cluster {
     /// Asks once that all guests go, and will again. Some go before the move's next step, and some long after.
     pub(crate) fn remove_guests(&mut self) {
         for (shard, place) in Vec::from_iter(self.elastic.moves.guests()) {
-            if let Some(leader) = self.leader(shard) {
+            // The checker doesn't follow a recovery, which may give a former guest's node another replica.
+            let is_there = !self.disaster.has_struck
+                || self.newest_descriptor(shard).is_some_and(|it| it.replicas.contains(&place));
+            if let Some(leader) = self.leader(shard).filter(|_| is_there) {
                 self.ask_for_members(
                     leader,
                     shard,

@@ -38,8 +38,6 @@ pub(super) struct Census<'a> {
 }
 
 type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
-/// By node and shard, the lowest replica that may come.
-type Tombstones = BTreeMap<u64, BTreeMap<u64, u64>>;
 
 impl<'a> Census<'a> {
     /// O(replicas × log shards).
@@ -64,19 +62,14 @@ impl<'a> Census<'a> {
         let mut census = Self { highest, ..Self::default() };
         shards.into_iter().for_each(|shard| census.add(shard));
         let lost = census.shards.iter().filter(|(_, shard)| !shard.has_majority);
-        let dropped = lost.flat_map(|(id, shard)| census.dropped_by_seizure(shard, &groups[id], &tombstones));
+        let dropped = lost.flat_map(|(id, shard)| census.dropped_by_seizure(shard, &groups[id]));
         census.keep_newest(dropped.collect());
         Ok(census)
     }
 
-    fn dropped_by_seizure(
-        &self,
-        shard: &Shard,
-        replicas: &Replicas<'a>,
-        tombstones: &Tombstones,
-    ) -> Vec<Remnant<'a>> {
+    fn dropped_by_seizure(&self, shard: &Shard, replicas: &Replicas<'a>) -> Vec<Remnant<'a>> {
         let (.., best) = replicas.iter().find(|it| it.0 == shard.node).expect("the best is one of them");
-        let came_later = shard.best.replica >= best.next_replica_id;
+
         let all =
             replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
                 // Once it is applied, such a removal would destroy a replica that is needed.
@@ -90,7 +83,7 @@ impl<'a> Census<'a> {
                 Remnant::all_of(*node, report, applied, through)
             });
         let is_dropped = |it: &Remnant| match it.node == shard.node {
-            true => it.child.is_some_and(|child| came_later || tombstones[&it.node].contains_key(&child)),
+            true => it.is_split_off,
             false => it.range_epoch < best.epoch.range,
         };
         all.filter(is_dropped).collect()
@@ -196,7 +189,7 @@ impl<'a> Census<'a> {
 }
 
 impl<'a> Shard<'a> {
-    fn of(replicas: &Replicas<'a>, tombstones: &Tombstones) -> Option<Self> {
+    fn of(replicas: &Replicas<'a>, tombstones: &BTreeMap<u64, BTreeMap<u64, u64>>) -> Option<Self> {
         let fed = || replicas.iter().filter(|(_, report, _)| report.last.1 > 0);
         let descriptor = fed().map(|(.., it)| it).max_by_key(|it| it.epoch)?.clone();
         let votes_for =

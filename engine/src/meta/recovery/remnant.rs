@@ -1,8 +1,8 @@
 //! [`Remnant`]: rows of a split's child that a replica of the parent still has, and that a seizure would drop.
 //!
-//! A seizure removes all replicas but the best one. That one applies the splits in its log, but makes no child that its
-//! node has destroyed before, or that it is no member of. A replica that has restarted knows none of its log to be
-//! committed, so the whole log is looked at.
+//! A seizure removes all replicas but the best one. That one applies the splits in its log, but a child may not come
+//! of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it in.
+//! A replica that has restarted knows none of its log to be committed, so the whole log is looked at.
 
 use bytes::Bytes;
 use floe_raft::Index;
@@ -18,8 +18,8 @@ pub(super) struct Remnant<'a> {
     /// The replica has these keys up to this entry, and under this range epoch then.
     pub through: Index,
     pub range_epoch: u64,
-    /// The child that the next entry makes of them, if the log goes on.
-    pub child: Option<u64>,
+    /// The next entry gives them to a child.
+    pub is_split_off: bool,
 }
 
 impl<'a> Remnant<'a> {
@@ -27,7 +27,7 @@ impl<'a> Remnant<'a> {
     pub fn all_of(node: u64, report: &'a ReplicaReport, applied: &Descriptor, through: Index) -> Vec<Self> {
         let (shard, range, range_epoch) = (applied.shard.0, applied.range.clone(), applied.epoch.range);
         let (mut all, mut rest) =
-            (Vec::new(), Self { node, shard, report, range, through, range_epoch, child: None });
+            (Vec::new(), Self { node, shard, report, range, through, range_epoch, is_split_off: false });
         let mut absorbs = report.absorbs.iter().filter(|it| it.index <= through).peekable();
         for split in report.splits.iter().filter(|it| it.index <= through) {
             while let Some(absorb) = absorbs.next_if(|it| it.index < split.index) {
@@ -35,12 +35,12 @@ impl<'a> Remnant<'a> {
             }
             if split.range_epoch >= rest.range_epoch && rest.range.is_parted_by(&split.key) {
                 let end = std::mem::replace(&mut rest.range.end, split.key.clone());
-                let (range, child) = (KeyRange { start: split.key.clone(), end }, Some(split.child));
+                let range = KeyRange { start: split.key.clone(), end };
                 all.push(Self {
                     range,
                     through: split.index - 1,
                     range_epoch: split.range_epoch,
-                    child,
+                    is_split_off: true,
                     ..rest
                 });
                 rest.range_epoch = split.range_epoch + 1;

@@ -118,7 +118,7 @@ fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
 }
 
 fn split(index: u64, range_epoch: u64, key: &'static str) -> PendingSplit {
-    PendingSplit { index, range_epoch, child: range_epoch + 1, key: key.into() }
+    PendingSplit { index, range_epoch, key: key.into() }
 }
 
 fn salvaged(surveys: &[Survey]) -> String {
@@ -175,13 +175,10 @@ fn a_laggard_salvages_what_no_newer_shard_has_before_anything_is_seized() {
 }
 
 #[test]
-fn a_parent_salvages_a_child_that_it_would_not_make_unless_its_log_takes_that_in_again() {
+fn a_parent_salvages_a_child_that_only_its_log_has_unless_its_log_takes_that_in_again() {
     let parent =
         ReplicaReport { splits: vec![split(4, 1, "g")], ..outvoted(led(1, ["", ""], 1, Service::Serving)) };
-    assert_eq!(salvaged(&[survey(vec![ReplicaReport { replica: 7, ..parent.clone() }])]), "g.. at 3");
     let mut surveys = [survey(vec![parent])];
-    assert_eq!(salvaged(&surveys), "");
-    surveys[0].tombstones.push((2, 9));
     assert_eq!(salvaged(&surveys), "g.. at 3");
     surveys[0].replicas[0].absorbs.push(PendingAbsorb {
         index: 9,
