@@ -69,7 +69,6 @@ impl<'a> Census<'a> {
 
     fn dropped_by_seizure(&self, shard: &Shard, replicas: &Replicas<'a>) -> Vec<Remnant<'a>> {
         let (.., best) = replicas.iter().find(|it| it.0 == shard.node).expect("the best is one of them");
-
         let all =
             replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
                 // Once it is applied, such a removal would destroy a replica that is needed.

@@ -188,6 +188,8 @@ fn bases_that_are_spread_over_more_blocks_than_a_lap_has_come_to_rest() {
         flush_and_reset(&mut node, due);
         node.settle();
     }
+    assert!(!node.wal.bases_due(node.now, LAP).is_empty());
+    assert_eq!(node.wal.bases_due(node.now + 2_000_000_000, LAP), [], "long before it is at rest");
     come_to_rest(&mut node, LAP);
 }
 
