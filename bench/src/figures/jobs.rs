@@ -13,7 +13,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
 }
 
 /// The jobs, in the order of a round. Those that are compared with each other run side by side in time.
-pub const JOBS: [Job; 24] = [
+pub const JOBS: [Job; 22] = [
     job("floor", 6, "put-floor --seconds 4"),
     job("puts", 37, "cluster --phases put --seconds 30"),
     job("gets", 16, "cluster --phases get,mixed --seconds 4"),
@@ -35,8 +35,6 @@ pub const JOBS: [Job; 24] = [
     job("bank-one-caller", 3, "bank --accounts 10000 --concurrency 1 --seconds 2 --audit-every 0"),
     job("overload", 20, "overload --concurrency 4096 --seconds 3"),
     job("split", 15, "split --splits 30 --megabytes 50"),
-    job("merge", 35, "merge --shards 300"),
-    job("elastic", 100, "elastic --megabytes 500 --shards 12 --quiet 8 --move-megabytes 500"),
     job("import", 20, "import --rows 1500000 --fit-shards --kill-every 0"),
 ];
 
@@ -51,8 +49,6 @@ impl Job {
             "idle" => "--seconds 0.3 --shards 1,3",
             "bank" => "--seconds 0.2 --accounts 100 --concurrency 2 --shards 5",
             "import" => "--rows 1000 --shards 3",
-            "merge" => "--shards 2 --rate 100",
-            "elastic" => "--megabytes 1 --shards 3 --quiet 1 --move-megabytes 2",
             "split" => "--splits 2 --megabytes 1 --rate 100",
             _ => "--seconds 0.5 --warmup 0 --keys 500 --concurrency 8 --shards 3",
         };
@@ -67,6 +63,6 @@ impl Job {
 
     /// Whether it runs nodes as processes of the command `floe`.
     pub fn needs_floe(&self) -> bool {
-        ["split", "merge", "elastic", "import"].iter().any(|command| self.line.starts_with(command))
+        self.line.starts_with("split") || self.line.starts_with("import")
     }
 }
