@@ -116,7 +116,7 @@ impl MultiRaft {
         if !self.table[slot].raft.is_quiet() {
             self.leadership.on_awake(slot);
         }
-        // What a turn applies is still in the log after it, for whoever looks at the replica.
+        // What a turn applies is still in the log after it for whoever looks at the replica, unless that falls idle.
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
         replica.detach_once_per_period(now);

@@ -292,6 +292,11 @@ impl Look<'_> {
         Violation::new(property, format!("{} on {}: {detail}", self.shard, self.node))
     }
 
+    /// Whether the replica has led since the last look.
+    fn leads_on(&self) -> bool {
+        self.replica.is_leader && self.view.is_leader && self.replica.term == self.view.term
+    }
+
     fn nothing_goes_back(&self) -> Result<(), Violation> {
         let (view, old) = (self.view, &*self.replica);
         let pairs = [
@@ -322,8 +327,7 @@ impl Look<'_> {
         while common > base && self.replica.term_at(common) != (view.term_at)(common) {
             common -= 1;
         }
-        let leads_on = self.replica.is_leader && view.is_leader && self.replica.term == view.term;
-        if leads_on && common < self.replica.last() {
+        if self.leads_on() && common < self.replica.last() {
             let (end, last) = (self.replica.last(), view.last);
             return Err(self.broken(
                 "leader append-only",
@@ -404,13 +408,14 @@ impl Look<'_> {
         }
         let known = if fresh { 0 } else { self.replica.commit };
         self.commit_has_a_quorum()?;
-        // The base is committed too: what lies before it was applied.
+
         let base = view.first - 1;
-        if base > known {
-            self.base_is_committed(base)?;
-        }
-        for index in known.max(base) + 1..=view.commit {
-            let Some(term) = (view.term_at)(index) else {
+        // A leader that falls idle may drop entries in the turn in which it commits them.
+        let checked = if self.leads_on() { known } else { known.max(base) };
+
+        for index in checked + 1..=view.commit {
+            let Some(term) = (view.term_at)(index).or_else(|| self.history.term_before(view.last, index))
+            else {
                 return Err(self.broken("log matching", format!("no term at committed index {index}")));
             };
             let Some(entry) = self.history.entries.get(&(index, term)) else {
@@ -430,15 +435,15 @@ impl Look<'_> {
                 self.later_leaders_have(index, term)?;
             }
         }
-        Ok(())
+        // The base is committed too: what lies before it was applied.
+        if base > known { self.base_is_committed(base) } else { Ok(()) }
     }
 
     /// What a leader has committed since the last look, a majority holds: of each half of a membership that
     /// was in force since then.
     fn commit_has_a_quorum(&self) -> Result<(), Violation> {
         let (view, old) = (self.view, &*self.replica);
-        let leads_on = old.is_leader && view.is_leader && old.term == view.term;
-        if !leads_on || view.commit <= old.commit {
+        if !self.leads_on() || view.commit <= old.commit {
             return Ok(());
         }
         let index = view.commit;

@@ -11,6 +11,8 @@ struct Fake {
     is_leader: bool,
     commit: Index,
     state: (Mark, u64),
+    /// Entries up to here are dropped.
+    base: Index,
     /// In force from here on; who votes.
     members: (Index, Vec<u64>),
     entries: Vec<(Term, &'static str)>,
@@ -23,7 +25,15 @@ fn membership(voters: impl IntoIterator<Item = u64>) -> Membership {
 impl Fake {
     fn new(term: Term, commit: Index, entries: &[(Term, &'static str)]) -> Self {
         let members = (0, vec![1, 2, 3]);
-        Self { term, is_leader: false, commit, state: (Mark::ZERO, 0), members, entries: entries.into() }
+        Self {
+            term,
+            is_leader: false,
+            commit,
+            state: (Mark::ZERO, 0),
+            base: 0,
+            members,
+            entries: entries.into(),
+        }
     }
 
     fn with_members(mut self, since: Index, voters: &[u64]) -> Self {
@@ -38,6 +48,7 @@ impl Fake {
 
     fn observe(&self, checker: &mut RaftSafety, node: u64) -> Result<(), &'static str> {
         let term_at = |index: Index| match index {
+            _ if index < self.base => None,
             0 => Some(0),
             index => self.entries.get(index as usize - 1).map(|entry| entry.0),
         };
@@ -69,7 +80,7 @@ impl Fake {
             is_leader: self.is_leader,
             commit: self.commit,
             state: self.state,
-            first: 1,
+            first: self.base + 1,
             last: Mark::new(term_at(last).unwrap_or(0), last),
             term_at: &term_at,
             entries: &entries,
@@ -185,4 +196,17 @@ fn a_commit_index_that_falls_breaks_monotony_within_one_incarnation() {
     assert_eq!(Fake::new(2, 2, LOG).observe(&mut checker, 1), Err("monotony"));
     checker.forget(NodeId(1));
     Fake::new(2, 0, LOG).observe(&mut checker, 1).unwrap();
+}
+
+#[test]
+fn only_a_leader_with_a_quorum_may_commit_entries_and_drop_them_between_two_looks() {
+    let mut checker = RaftSafety::default();
+    let dropped = |commit| Fake { base: 3, ..Fake::new(2, commit, LOG) };
+    Fake::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
+    assert_eq!(dropped(3).leading().observe(&mut checker, 1), Err("commit without a quorum"));
+    Fake::new(2, 0, LOG).observe(&mut checker, 2).unwrap();
+    assert_eq!(dropped(3).observe(&mut checker, 2), Err("state machine safety"));
+    assert_eq!(dropped(2).leading().observe(&mut checker, 1), Err("state machine safety"));
+    dropped(3).leading().observe(&mut checker, 1).unwrap();
+    assert_eq!(checker.history(SHARD).count(), 3);
 }
