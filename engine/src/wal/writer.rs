@@ -124,6 +124,7 @@ pub struct Wal {
     active_at: Nanos,
     /// Entries were appended since the last turn.
     has_entries: bool,
+    has_entries_since_reset: bool,
     /// When entries were last appended.
     written_at: Nanos,
     failure: Option<WalFailure>,
@@ -173,6 +174,7 @@ impl Wal {
             blocked: false,
             active_at: now,
             has_entries: false,
+            has_entries_since_reset: false,
             written_at: now,
             failure: None,
             stats: WalStats::default(),

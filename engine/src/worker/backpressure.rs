@@ -85,7 +85,7 @@ impl Backpressure {
             () if is_short => 2 * config.wal.segment_bytes_max,
             () => self.log_bytes_max,
         };
-        multi.free_bases(&wal.bases_due(now, log_bytes_max));
+        multi.free_bases(&wal.bases_due(log_bytes_max));
         multi.maybe_flush_deleted();
         multi.set_disk_room(config.disk.room_for_snapshots());
         let pressure = multi.pressure();

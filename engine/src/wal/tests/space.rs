@@ -118,7 +118,7 @@ fn tombstones_in_flight_keep_their_segment_while_the_next_one_is_begun() {
 fn come_to_rest(node: &mut Node, bytes_max: u64) {
     node.now += 20_000_000_000;
     for _ in 0..5000 {
-        flush_and_reset(node, node.wal.bases_due(node.now, bytes_max));
+        flush_and_reset(node, node.wal.bases_due(bytes_max));
         node.tick();
         if node.pending.is_empty() {
             return assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
@@ -165,7 +165,7 @@ fn shards_that_were_created_together_get_their_new_bases_evenly_and_once_per_lap
     while let Some(count) = resets.get_mut((node.wal.stats().bytes / (LAP / 16)) as usize) {
         index += 1;
         node.append(append(0, 1, entries(1, index, 1, &[3; 7000])));
-        let due = node.wal.bases_due(node.now, LAP);
+        let due = node.wal.bases_due(LAP);
         *count += due.len() as u64;
         flush_and_reset(&mut node, due);
         node.settle();
@@ -184,12 +184,13 @@ fn bases_that_are_spread_over_more_blocks_than_a_lap_has_come_to_rest() {
     (0..400).for_each(|shard| node.append(Record::ShardReset(Box::new(state(shard, 1)))));
     for index in 1..500 {
         node.append(append(0, 1, entries(1, index, 1, &[3; 3000])));
-        let due = node.wal.bases_due(node.now, LAP);
+        let due = node.wal.bases_due(LAP);
         flush_and_reset(&mut node, due);
         node.settle();
     }
-    assert!(!node.wal.bases_due(node.now, LAP).is_empty());
-    assert_eq!(node.wal.bases_due(node.now + 2_000_000_000, LAP), [], "long before it is at rest");
+    assert_eq!(node.wal.bases_due(LAP), [], "resets alone make none due");
+    node.append(append(0, 1, entries(1, 500, 1, b"")));
+    assert!(!node.wal.bases_due(LAP).is_empty());
     come_to_rest(&mut node, LAP);
 }
 

@@ -45,7 +45,7 @@ impl Wal {
         if entries.is_empty() {
             return;
         }
-        self.has_entries = true;
+        (self.has_entries, self.has_entries_since_reset) = (true, true);
         self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
         for (run, bytes) in split_entries(entries, self.body_bytes_max() - RECORD_HEAD) {
             let open = self.begin_record(RECORD_HEAD + bytes);
@@ -76,6 +76,7 @@ impl Wal {
     fn append_reset(&mut self, state: ShardState) {
         let shard = state.shard;
         self.bases.set(&state);
+        self.has_entries_since_reset = false;
         let mut clears_tombstone = false;
         if let Some(&lowest) = self.tombstones.get(&shard) {
             assert!(

@@ -12,7 +12,7 @@ use crate::wal::Record;
 use crate::wal::pins::PinMove;
 use crate::wal::record::{Item, TOMBSTONE_BYTES};
 use crate::wal::supply::LIGHT_BYTES;
-use floe_raft::{Nanos, Planted, is_planted};
+use floe_raft::{Planted, is_planted};
 use floe_shard::ShardId;
 
 /// Records are written anew only if their segments are this many times as long as they are. Even a segment that holds
@@ -20,8 +20,7 @@ use floe_shard::ShardId;
 const GAIN_MIN: u64 = 4;
 /// Bases are spread over this many quarters of a lap. So a log in its first quarter writes nothing anew.
 const SPREAD_QUARTERS: u64 = 3;
-/// Bases are named early for this long after the last entry.
-const EARLY_WITHIN_NS: Nanos = 1_000_000_000;
+
 /// [`Wal::bases_due`] names no more shards at a time. Flushes for other reasons queue behind theirs.
 const DUE_MAX: usize = 512;
 
@@ -75,13 +74,12 @@ impl Wal {
     /// The shards that should get a new base now: those of [`Wal::pinning`], or else those that are named early. The
     /// same shards are named again until their resets are appended. O(segments + shards named).
     ///
-    /// Only a log that gets entries names some early. Else each reset would fill a block, and make the next one due.
-    pub(crate) fn bases_due(&self, now: Nanos, bytes_max: u64) -> Vec<ShardId> {
+    /// None is named early until an entry follows the last reset. Else each reset would fill a block, and with that
+    /// make the next one due.
+    pub(crate) fn bases_due(&self, bytes_max: u64) -> Vec<ShardId> {
         let lap = self.lap_bytes(bytes_max);
         let count = match self.bases_overdue(lap) {
-            0 if self.has_entries || now < self.written_at.saturating_add(EARLY_WITHIN_NS) => {
-                self.bases_early(lap)
-            }
+            0 if self.has_entries_since_reset => self.bases_early(lap),
             overdue => overdue,
         };
         self.oldest_bases(count).take(DUE_MAX).collect()
