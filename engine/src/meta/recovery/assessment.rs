@@ -52,6 +52,10 @@ impl RecoveryPlan {
                     is_lost(shard) || census.owner_of(primary).is_none_or(is_lost)
                 })
             });
+        let salvaged = census
+            .remnants
+            .iter()
+            .flat_map(|it| it.report.parts.iter().filter(|(key, _)| it.range.contains(key)));
         Self {
             survivors: Vec::from_iter(BTreeSet::from_iter(surveys.iter().map(|it| it.node))),
             shards: lost
@@ -70,7 +74,7 @@ impl RecoveryPlan {
                 .collect(),
             founds_meta: !census.shards.contains_key(&0),
             missing: census.missing(),
-            parts_in_doubt: in_doubt.cloned().collect(),
+            parts_in_doubt: Vec::from_iter(BTreeSet::from_iter(in_doubt.chain(salvaged).cloned())),
             is_begun,
         }
     }

@@ -207,7 +207,8 @@ impl<'a> Orders<'a> {
                 (shard.best.replica, shard.best.last, census.trusted_through(shard.best, &shard.descriptor));
             self.add(
                 shard.node,
-                &shard.descriptor,
+                shard.descriptor.shard,
+                &shard.descriptor.range,
                 RecoveryOrder::Seize(Seizure { replica, last, through, floor: self.floor }),
             );
         }
@@ -225,7 +226,7 @@ impl<'a> Orders<'a> {
         None
     }
 
-    fn add(&mut self, node: u64, Descriptor { shard, range, .. }: &Descriptor, order: RecoveryOrder) {
+    fn add(&mut self, node: u64, shard: ShardId, range: &KeyRange, order: RecoveryOrder) {
         if self.bytes < PLAN_BYTES {
             self.bytes += 128 + range.start.len() + range.end.len();
             self.plan.orders.push((node, shard.0, order));
@@ -247,14 +248,14 @@ impl<'a> Orders<'a> {
                 let id = self.new_shard();
                 let new = self.sole(node, id, range.clone(), self.floor);
                 let salvage = Salvage { replica: report.replica, through, descriptor: new.encode() };
-                self.add(node, &Descriptor { shard: ShardId(shard), ..new }, RecoveryOrder::Salvage(salvage));
+                self.add(node, ShardId(shard), range, RecoveryOrder::Salvage(salvage));
             }
         }
     }
 
     fn found(&mut self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) {
         let descriptor = self.sole(node, shard, range, range_epoch);
-        self.add(node, &descriptor, RecoveryOrder::Found(descriptor.encode()));
+        self.add(node, descriptor.shard, &descriptor.range, RecoveryOrder::Found(descriptor.encode()));
     }
 
     /// A new shard with one voter.
@@ -285,6 +286,6 @@ impl<'a> Orders<'a> {
         }));
         let release =
             Release { held_epoch: epoch.range, range_epoch: self.floor, version: self.version, pieces };
-        self.add(shard.node, &shard.descriptor, RecoveryOrder::Release(release));
+        self.add(shard.node, *own, whole, RecoveryOrder::Release(release));
     }
 }

@@ -9,7 +9,6 @@ use floe_raft::Index;
 use floe_shard::ownership::{PendingAbsorb, ReplicaReport};
 use floe_shard::{Descriptor, KeyRange};
 
-#[derive(Clone)]
 pub(super) struct Remnant<'a> {
     pub node: u64,
     pub shard: u64,

@@ -117,6 +117,21 @@ fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
     assert_eq!(plan.parts_in_doubt, parts[1..]);
 }
 
+#[test]
+fn the_plan_names_the_parts_among_salvaged_rows() {
+    let parts = Vec::from(["a", "h"].map(|key| (key.into(), "b".into())));
+    let laggard = ReplicaReport {
+        replica: 4,
+        last: (1, 5),
+        parts: parts.clone(),
+        ..outvoted(led(1, ["", ""], 1, Service::Serving))
+    };
+    let parent = outvoted(led(1, ["", "g"], 2, Service::Serving));
+    let surveys = [survey(vec![parent]), Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) }];
+    let plan = RecoveryPlan::of(&census::Census::new(&surveys).unwrap(), &surveys, false);
+    assert_eq!(plan.parts_in_doubt, parts[1..]);
+}
+
 fn split(index: u64, range_epoch: u64, key: &'static str) -> PendingSplit {
     PendingSplit { index, range_epoch, key: key.into() }
 }
