@@ -60,18 +60,21 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
 
     floe.run(&["tune", "set", "--endpoints", &nodes.endpoints(), "store.background_bytes_per_second=64GiB"])?;
     let client = traffic.client();
-    let (mut moves, mut copies, mut extra) = (Vec::new(), Vec::new(), 0);
+    let (mut moves, mut copies, mut extras) = (Vec::new(), Vec::new(), Vec::new());
     for [from, to] in [[1, 2], [2, 1], [1, 2]] {
         await_calm(&nodes);
-        let before = nodes.disk_bytes(from);
+        let (before, mut extra) = (nodes.disk_bytes(from), 0);
         moves.push(move_shard(&client, [from, to].map(|node| node as u64), || {
             extra = nodes.disk_bytes(from).saturating_sub(before).max(extra);
             Ok(())
         })?);
+        extras.push(extra as f64 / MEGABYTE as f64);
         await_calm(&nodes);
         copies.push(raw_copy(dir, megabytes).map_err(BenchError::file(dir))?);
     }
-    Progress::new("one shard", 1).finish(&format!("moves took {moves:.1?} s, and raw copies {copies:.1?} s"));
+    Progress::new("one shard", 1).finish(&format!(
+        "moves took {moves:.1?} s and {extras:.0?} MB of room; raw copies took {copies:.1?} s"
+    ));
     let [move_seconds, copy_seconds] = [moves, copies].map(|mut seconds| {
         seconds.sort_by(f64::total_cmp);
         seconds[1]
@@ -87,8 +90,8 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
         }
         Ok(())
     })?;
-    let [extra_megabytes, travelled_megabytes] =
-        [extra, loopback_bytes()? - before].map(|it| it as f64 / MEGABYTE as f64);
+    let extra_megabytes = extras.into_iter().fold(0.0, f64::max);
+    let travelled_megabytes = (loopback_bytes()? - before) as f64 / MEGABYTE as f64;
     traffic.verify();
 
     Ok((

@@ -13,7 +13,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
 }
 
 /// The jobs, in the order of a round. Those that are compared with each other run side by side in time.
-pub const JOBS: [Job; 22] = [
+pub const JOBS: [Job; 24] = [
     job("floor", 6, "put-floor --seconds 4"),
     job("puts", 37, "cluster --phases put --seconds 30"),
     job("gets", 16, "cluster --phases get,mixed --seconds 4"),
@@ -35,6 +35,8 @@ pub const JOBS: [Job; 22] = [
     job("bank-one-caller", 3, "bank --accounts 10000 --concurrency 1 --seconds 2 --audit-every 0"),
     job("overload", 20, "overload --concurrency 4096 --seconds 3"),
     job("split", 15, "split --splits 30 --megabytes 50"),
+    job("merge", 17, "merge --shards 100"),
+    job("elastic", 63, "elastic --megabytes 120 --shards 12 --quiet 3 --move-megabytes 250"),
     job("import", 20, "import --rows 1500000 --fit-shards --kill-every 0"),
 ];
 
@@ -49,6 +51,8 @@ impl Job {
             "idle" => "--seconds 0.3 --shards 1,3",
             "bank" => "--seconds 0.2 --accounts 100 --concurrency 2 --shards 5",
             "import" => "--rows 1000 --shards 3",
+            "merge" => "--shards 2 --rate 100",
+            "elastic" => "--megabytes 1 --shards 3 --quiet 1 --move-megabytes 2",
             "split" => "--splits 2 --megabytes 1 --rate 100",
             _ => "--seconds 0.5 --warmup 0 --keys 500 --concurrency 8 --shards 3",
         };
@@ -63,6 +67,6 @@ impl Job {
 
     /// Whether it runs nodes as processes of the command `floe`.
     pub fn needs_floe(&self) -> bool {
-        self.line.starts_with("split") || self.line.starts_with("import")
+        ["split", "merge", "elastic", "import"].iter().any(|command| self.line.starts_with(command))
     }
 }

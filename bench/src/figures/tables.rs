@@ -33,6 +33,14 @@ fn bytes(number: f64) -> String {
     }
 }
 
+fn megabytes(number: f64) -> String {
+    bytes(number * 1e6)
+}
+
+fn seconds(number: f64) -> String {
+    micros(number * 1e6)
+}
+
 fn percent(number: f64) -> String {
     format!("{number:.1} %")
 }
@@ -72,7 +80,7 @@ pub const HEADLINE: Table = Table {
 };
 
 /// The tables of the page on performance.
-pub const TABLES: [Table; 12] = [
+pub const TABLES: [Table; 15] = [
     Table {
         name: "puts",
         title: "Puts",
@@ -202,13 +210,49 @@ pub const TABLES: [Table; 12] = [
         ],
     },
     Table {
+        name: "merges",
+        title: "Merges",
+        columns: ONE_FIGURE,
+        rows: &[
+            row("shards before", "merge", "/shards_before"),
+            row("shards after", "merge", "/shards_after"),
+            Row("all merges take", "merge", "/seconds", seconds),
+            Row("the callers' p99 meanwhile", "merge", "/p99_us", micros),
+        ],
+    },
+    Table {
+        name: "elastic",
+        title: "A cluster that changes",
+        columns: &[
+            Column("takes", "/seconds", Some(seconds)),
+            Column("the callers' p99", "/p99_us", Some(micros)),
+        ],
+        rows: &[
+            row("one node grows to five", "elastic", "/steps/0"),
+            row("nothing changes", "elastic", "/steps/1"),
+            row("two nodes are drained", "elastic", "/steps/2"),
+            row("a node is killed and replaced", "elastic", "/steps/3"),
+        ],
+    },
+    Table {
+        name: "move",
+        title: "One shard moves",
+        columns: ONE_FIGURE,
+        rows: &[
+            Row("a move", "elastic", "/transfer/move_seconds", seconds),
+            Row("*a raw copy*", "elastic", "/transfer/copy_seconds", seconds),
+            Row("the sender's extra room", "elastic", "/transfer/extra_megabytes", megabytes),
+            Row("sent for a move that five kills cut", "elastic", "/transfer/travelled_megabytes", megabytes),
+        ],
+    },
+    Table {
         name: "import",
         title: "Import and restart",
         columns: ONE_FIGURE,
         rows: &[
             Row("import", "import", "/import_mb_per_second", |it| format!("{it:.1} MB/s")),
             Row("a node's peak memory", "import", "/node_memory_peak_bytes", bytes),
-            Row("restart after `kill -9`", "import", "/recovery_seconds", |it| micros(it * 1e6)),
+            Row("restart after `kill -9`", "import", "/recovery_seconds", seconds),
         ],
     },
 ];
