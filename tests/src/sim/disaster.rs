@@ -51,9 +51,19 @@ fn version_of(multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
 impl Cluster {
     pub(crate) fn lose_and_recover(&mut self) -> Result<(), Violation> {
         let lost = self.lose_nodes()?;
+        self.recover_and_check(&lost)
+    }
+
+    pub(super) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
+        // A meta shard that has kept its majority may have let a node join since the loss.
+        for node in 0..self.nodes.len() {
+            if !self.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
+                self.disaster.survivors.push(node);
+            }
+        }
         let had = BTreeMap::from_iter(keys().map(|key| (key, self.newest_survived(&key))));
         self.disaster.has_struck = true;
-        self.recover(&lost)?;
+        self.recover(lost)?;
         self.end_node(lost[0], Crash::Process);
         self.nodes[lost[0]].is_condemned = true;
         self.run_while(Self::disorder)?;
@@ -88,7 +98,6 @@ impl Cluster {
 
     /// Returns the lost nodes, once the others run. Often one survivor has been away for all that time.
     fn lose_nodes(&mut self) -> Result<Vec<usize>, Violation> {
-        // The simulator can't hold the numbers that nodes get after a recovery.
         self.plan
             .faults
             .retain(|(kind, _)| !matches!(kind, FaultKind::Join | FaultKind::Loss | FaultKind::Drain));

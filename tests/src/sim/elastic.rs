@@ -208,6 +208,8 @@ impl Cluster {
     pub(crate) fn on_reply(&mut self, client: ClientId, reply: Option<MetaResult>) {
         match reply {
             _ if client == OPERATOR => {}
+            // The newcomer gives up: the simulator can't hold the numbers that nodes get after a recovery.
+            _ if self.disaster.has_struck => {}
             Some(Ok(Reply::Changed(registry))) if self.random.percent(70) => {
                 let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);
                 let mut node = Node::new(

@@ -95,6 +95,29 @@ fn a_node_that_joins_just_before_a_loss_is_lost_too() -> Result<(), Violation> {
     Ok(())
 }
 
+#[test]
+fn a_node_that_joins_after_a_loss_is_surveyed_or_gives_up() -> Result<(), Violation> {
+    for (lost, nodes_after) in [(&[0][..], 4), (&[0, 1], 3)] {
+        let mut plan =
+            Plan { shards: 1, meta: Meta::Elastic, splits: true, merges: true, ..Plan::quiet(1, 3) };
+        (plan.load.transacts, plan.machine) = (true, Machine::Shelf);
+        let mut cluster = Cluster::new(plan);
+        cluster.demand_rest()?;
+        for &node in lost {
+            cluster.condemn(node, "it is lost".into());
+            cluster.end_node(node, Crash::Power);
+        }
+        cluster.join();
+        cluster.run_for(10 * SEC)?;
+        cluster.disaster.has_begun = true;
+        cluster.recover_and_check(lost)?;
+        cluster.run_for(10 * SEC)?;
+        assert_eq!(cluster.nodes.len(), nodes_after);
+        assert!(cluster.nodes[lost.len()..].iter().all(|it| it.papers.recovery.is_some()));
+    }
+    Ok(())
+}
+
 /// Together they leave the number of shards as it was.
 #[test]
 fn a_node_without_replicas_learns_of_a_merge_and_a_split_that_it_has_missed() -> Result<(), Violation> {
