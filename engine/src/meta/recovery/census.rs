@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use floe_raft::{Bug, Index};
-use floe_shard::ownership::{ReplicaReport, Service};
+use floe_shard::ownership::{PendingAbsorb, ReplicaReport, Service};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 
 use super::Survey;
@@ -61,13 +61,19 @@ impl<'a> Census<'a> {
         shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
         let mut census = Self { highest, ..Self::default() };
         shards.into_iter().for_each(|shard| census.add(shard));
+        let absorbs = Vec::from_iter(census.shards.values().flat_map(|it| &it.best.absorbs));
         let lost = census.shards.iter().filter(|(_, shard)| !shard.has_majority);
-        let dropped = lost.flat_map(|(id, shard)| census.dropped_by_seizure(shard, &groups[id]));
-        census.keep_newest(dropped.collect());
+        let dropped = lost.flat_map(|(id, shard)| census.dropped_by_seizure(shard, &groups[id], &absorbs));
+        census.keep_newest(dropped.collect(), &absorbs);
         Ok(census)
     }
 
-    fn dropped_by_seizure(&self, shard: &Shard, replicas: &Replicas<'a>) -> Vec<Remnant<'a>> {
+    fn dropped_by_seizure(
+        &self,
+        shard: &Shard,
+        replicas: &Replicas<'a>,
+        absorbs: &[&'a PendingAbsorb],
+    ) -> Vec<Remnant<'a>> {
         let (.., best) = replicas.iter().find(|it| it.0 == shard.node).expect("the best is one of them");
         let all =
             replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
@@ -82,20 +88,20 @@ impl<'a> Census<'a> {
                 Remnant::all_of(*node, report, applied, through)
             });
         let is_dropped = |it: &Remnant| match it.node == shard.node {
-            true => it.is_split_off,
+            true => it.is_split_off || it.taker_of(&it.range.start, absorbs).is_some(),
             false => it.range_epoch < best.epoch.range,
         };
         all.filter(is_dropped).collect()
     }
 
     /// What overlaps a newer remnant waits for the census after that one's salvage.
-    fn keep_newest(&mut self, mut remnants: Vec<Remnant<'a>>) {
+    fn keep_newest(&mut self, mut remnants: Vec<Remnant<'a>>, absorbs: &[&'a PendingAbsorb]) {
         remnants.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
-        let absorbs = Vec::from_iter(self.shards.values().flat_map(|it| &it.best.absorbs));
+
         for remnant in remnants {
             let is_newer = |it: &Shard| it.is_serving() || it.descriptor.epoch.range > remnant.range_epoch;
             let ranges = self.gaps(&remnant.range, |shard| is_newer(&self.shards[&shard]));
-            for part in ranges.into_iter().filter_map(|range| remnant.within(range, &absorbs)) {
+            for part in ranges.into_iter().filter_map(|range| remnant.within(range, absorbs)) {
                 if !self.remnants.iter().any(|it| it.overlaps(&part)) {
                     self.remnants.push(part);
                 }

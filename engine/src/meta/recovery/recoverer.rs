@@ -242,6 +242,7 @@ impl<'a> Orders<'a> {
     /// Salvages what each replica has to give up first.
     fn salvage(&mut self) {
         let (mut remnants, mut first) = (Vec::from_iter(&self.census.remnants), BTreeMap::new());
+        remnants.retain(|it| !it.ends_one_of(&self.census.remnants));
         remnants.sort_by_key(|it| it.through);
         for &Remnant { node, shard, report, ref range, through, .. } in remnants {
             if *first.entry((node, shard)).or_insert(through) == through {

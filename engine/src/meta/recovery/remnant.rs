@@ -2,6 +2,7 @@
 //!
 //! A seizure removes all replicas but the best one. That one applies the splits in its log, but a child may not come
 //! of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it in.
+//! The best one goes, too, if the seizure of its left neighbour applies a merge that it has missed.
 //! A replica that has restarted knows none of its log to be committed, so the whole log is looked at.
 
 use bytes::Bytes;
@@ -9,9 +10,11 @@ use floe_raft::Index;
 use floe_shard::ownership::{PendingAbsorb, ReplicaReport};
 use floe_shard::{Descriptor, KeyRange};
 
+#[derive(Clone)]
 pub(super) struct Remnant<'a> {
     pub node: u64,
     pub shard: u64,
+    shard_start: Bytes,
     pub report: &'a ReplicaReport,
     pub range: KeyRange,
     /// The replica has these keys up to this entry, and under this range epoch then.
@@ -25,8 +28,19 @@ impl<'a> Remnant<'a> {
     /// What each split in a replica's log gives away, and what is left at `through`. O(splits + merges).
     pub fn all_of(node: u64, report: &'a ReplicaReport, applied: &Descriptor, through: Index) -> Vec<Self> {
         let (shard, range, range_epoch) = (applied.shard.0, applied.range.clone(), applied.epoch.range);
-        let (mut all, mut rest) =
-            (Vec::new(), Self { node, shard, report, range, through, range_epoch, is_split_off: false });
+        let (mut all, mut rest) = (
+            Vec::new(),
+            Self {
+                node,
+                shard,
+                shard_start: range.start.clone(),
+                report,
+                range,
+                through,
+                range_epoch,
+                is_split_off: false,
+            },
+        );
         let mut absorbs = report.absorbs.iter().filter(|it| it.index <= through).peekable();
         for split in report.splits.iter().filter(|it| it.index <= through) {
             while let Some(absorb) = absorbs.next_if(|it| it.index < split.index) {
@@ -40,7 +54,7 @@ impl<'a> Remnant<'a> {
                     through: split.index - 1,
                     range_epoch: split.range_epoch,
                     is_split_off: true,
-                    ..rest
+                    ..rest.clone()
                 });
                 rest.range_epoch = split.range_epoch + 1;
             }
@@ -57,20 +71,30 @@ impl<'a> Remnant<'a> {
     }
 
     /// Its part in `range`, without the keys of which later merges bring newer rows: these, or those in its own log.
-    pub fn within(&self, mut range: KeyRange, absorbs: &[&PendingAbsorb]) -> Option<Self> {
-        let taker = |key: &Bytes| {
-            let mut all = absorbs.iter().copied().chain(&self.report.absorbs);
-            all.find(|it| {
-                it.epochs.1 > self.range_epoch && it.boundary <= key && (it.end.is_empty() || *key < it.end)
-            })
-        };
-        while let Some(absorb) = taker(&range.start) {
+    pub fn within(&self, mut range: KeyRange, absorbs: &[&'a PendingAbsorb]) -> Option<Self> {
+        while let Some(absorb) = self.taker_of(&range.start, absorbs) {
             range.start = Some(absorb.end.clone()).filter(|end| range.is_parted_by(end))?;
         }
-        Some(Self { range, ..*self })
+        Some(Self { range, ..self.clone() })
+    }
+
+    /// A later merge that takes in this key: one of these, or of its own log.
+    pub fn taker_of(&self, key: &Bytes, absorbs: &[&'a PendingAbsorb]) -> Option<&'a PendingAbsorb> {
+        let mut all = absorbs.iter().copied().chain(&self.report.absorbs);
+        all.find(|it| it.epochs.1 > self.range_epoch && takes_in(it, key))
+    }
+
+    /// Whether its salvage applies a merge that ends the shard of another remnant.
+    pub fn ends_one_of(&self, others: &[Self]) -> bool {
+        let mut applied = self.report.absorbs.iter().filter(|it| it.index <= self.through);
+        applied.any(|absorb| others.iter().any(|it| takes_in(absorb, &it.shard_start)))
     }
 
     pub fn overlaps(&self, other: &Self) -> bool {
         self.range.contains(&other.range.start) || other.range.contains(&self.range.start)
     }
+}
+
+fn takes_in(absorb: &PendingAbsorb, key: &Bytes) -> bool {
+    absorb.boundary <= key && (absorb.end.is_empty() || *key < absorb.end)
 }

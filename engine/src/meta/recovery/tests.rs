@@ -203,3 +203,16 @@ fn a_parent_salvages_a_child_that_only_its_log_has_unless_its_log_takes_that_in_
     });
     assert_eq!(salvaged(&surveys), "");
 }
+
+/// The right shard has split at "m" before it was taken in. Its survivor has missed both.
+#[test]
+fn a_shard_salvages_a_lost_child_before_its_neighbour_applies_their_merge() {
+    let absorbs = vec![PendingAbsorb { index: 5, boundary: "g".into(), end: "m".into(), epochs: (2, 5) }];
+    let left = ReplicaReport { absorbs, ..outvoted(led(1, ["", "g"], 2, Service::Serving)) };
+    let mut surveys = [survey(vec![left, outvoted(led(2, ["g", ""], 2, Service::Serving))])];
+    assert_eq!(salvaged(&surveys), "m.. at 9");
+    surveys[0].replicas[0].splits.push(split(7, 5, "c"));
+    assert_eq!(salvaged(&surveys), "m.. at 9", "the left one's own salvage would apply the merge");
+    surveys[0].replicas.push(led(9, ["m", ""], 9, Service::Held));
+    assert_eq!(salvaged(&surveys), "c..m at 6");
+}
