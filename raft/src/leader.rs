@@ -246,6 +246,14 @@ impl Leader {
         }
     }
 
+    /// Whether a failed transfer has cost the lease that support would give.
+    pub(crate) fn needs_new_term(&self, config: &Config) -> bool {
+        self.has_told_successor
+            && self.transfer.is_none()
+            && config.leases
+            && self.peers.iter().any(Progress::is_confirmed)
+    }
+
     /// CheckQuorum (thesis §6.2) and the end of a transfer.
     fn tick(&mut self, view: &View<'_>) -> Tenure {
         if self.check_quorum_at <= view.now {
@@ -255,10 +263,10 @@ impl Leader {
         let gave_up = self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
         // A leader that is no voter any more was leading only to hand over.
         let is_out = gave_up && !view.membership.is_voter(view.id);
-        let misses_lease = gave_up && self.has_told_successor && view.config.leases;
+
         match () {
             () if is_out || self.check_quorum_at <= view.now => Tenure::Ends,
-            () if misses_lease && self.peers.iter().any(Progress::is_confirmed) => Tenure::BeginsAnew,
+            () if self.needs_new_term(view.config) => Tenure::BeginsAnew,
             () => Tenure::GoesOn,
         }
     }

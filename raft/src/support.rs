@@ -327,13 +327,14 @@ impl Raft {
     }
 
     /// Whether it leads and waits for its followers: for a commit, a read round, a transfer, the end of a change of
-    /// members, or a quorum after a call. Only then does it need [`Raft::beat`] and [`Raft::tick`].
+    /// members, a quorum after a call, or a new term. Only then does it need [`Raft::beat`] and [`Raft::tick`].
     #[doc(hidden)]
     pub fn is_waiting(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let membership = &self.members.current;
         self.commit < self.log.last_index()
             || !leader.is_idle()
+            || leader.needs_new_term(&self.config)
             || leader.doubted_at.is_some_and(|at| !leader.has_heard_quorum_since(at, &self.view()))
             || membership.auto_leave
             || !membership.is_voter(self.id)

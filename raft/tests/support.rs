@@ -104,6 +104,31 @@ fn a_pre_vote_that_is_won_after_support_has_resumed_starts_no_term() {
     assert_eq!((tied.raft.term(), tied.raft.leader()), (1, Some(id(LEADER))));
 }
 
+/// Else it would have no lease for the rest of its term.
+#[test]
+fn a_leader_whose_transfer_has_failed_begins_a_term_once_a_follower_is_confirmed() {
+    let (mut leader, timeout) = (Tied::new(LEADER), Config::default().election_timeout_max_ns);
+    leader.raft.campaign(0);
+    leader.step(0, 2, 1, Body::PreVoteReply { granted: true }, None);
+    leader.sent();
+    leader.step(0, 2, 1, Body::VoteReply { granted: true }, None);
+    leader.sent();
+    let answer = |echo_ns| Body::AppendAccepted {
+        matched: 1,
+        stamp: FollowerStamp { echo_ns, ..FollowerStamp::default() },
+    };
+    leader.step(0, 2, 1, answer(0), None);
+    leader.raft.transfer_leadership(0, id(2)).unwrap();
+    assert!(leader.sent().contains(&(2, Body::TimeoutNow)));
+    leader.step(timeout - 1, 2, 1, answer(0), None);
+    leader.raft.tick(timeout);
+    assert!(leader.raft.is_leader() && !leader.raft.is_waiting());
+    leader.step(timeout + 1, 2, 1, answer(timeout), Some(&Arc::new(Support::new(1))));
+    assert!(leader.raft.is_waiting());
+    leader.raft.tick(leader.raft.deadline());
+    assert_eq!((leader.raft.role(), leader.raft.term()), (RoleKind::Candidate, 2));
+}
+
 fn a_vote_begins_an_epoch() {
     let mut tied = Tied::following(2);
     tied.given.set_running(false);
