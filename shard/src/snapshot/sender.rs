@@ -235,8 +235,11 @@ pub(super) fn check(slot: usize, silent_since: Nanos, table: &mut Table, outbox:
     table[slot].work.outgoing.iter().for_each(|outgoing| table[slot].send_offer(outgoing, outbox));
     let (now, is_sending, replica) = (table.now(), table[slot].is_sending(), &mut table[slot]);
     replica.work.kept_export.iter_mut().filter(|_| is_sending).for_each(|kept| kept.used_at = now);
-    let is_useless =
-        |kept: &KeptExport| now >= kept.used_at + KEPT_NS || !replica.has_log_after(kept.manifest.mark);
+    let is_useless = |KeptExport { manifest, used_at }: &KeptExport| {
+        now >= used_at + KEPT_NS
+            || !replica.has_log_after(manifest.mark)
+            || !replica.has_follower_before(manifest.mark)
+    };
     if replica.work.kept_export.as_deref().is_some_and(is_useless) {
         replica.drop_export(outbox);
     }
@@ -294,6 +297,14 @@ impl Replica {
 
     fn has_log_after(&self, mark: Mark) -> bool {
         mark.index + 1 >= self.raft.first_index()
+    }
+
+    fn has_follower_before(&self, mark: Mark) -> bool {
+        self.raft
+            .membership()
+            .members()
+            .into_iter()
+            .any(|id| id != self.id && self.raft.matched(id) < mark.index)
     }
 
     fn drop_export(&mut self, outbox: &mut Outbox) {

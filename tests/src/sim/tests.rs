@@ -2,13 +2,14 @@
 
 use crate::checker::Violation;
 use crate::sim::clock::SEC;
-use crate::sim::cluster::Cluster;
+use crate::sim::cluster::{Cluster, Traffic};
 use crate::sim::disk::Crash;
 use crate::sim::elastic::OPERATOR;
 use crate::sim::machine::Machine;
 use crate::sim::plan::{Meta, Plan};
 use floe::Balance;
 use floe::meta::{Change, MetaRequest};
+use floe_raft::FeedState;
 use floe_shard::{MemberChange, NodeId, Seat, ShardId};
 
 const S1: ShardId = ShardId(1);
@@ -166,4 +167,34 @@ fn a_node_shows_its_address_to_connected_peers_until_the_registry_has_it() -> Re
     state.offer(registry);
     assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 3);
     Ok(())
+}
+
+/// The export would hold the shard's tables, and put off its compactions, for ten minutes.
+#[test]
+fn an_export_goes_with_the_learner_that_it_was_kept_for() -> Result<(), Violation> {
+    let mut plan = Plan { shards: 1, machine: Machine::Shelf, ..Plan::quiet(1, 4) };
+    plan.load.clients = 1;
+    let mut cluster = Cluster::new(plan);
+    cluster.wait_until_started()?;
+
+    cluster.start_clients();
+    // Just after a flush a learner needs a snapshot, and the leader keeps the log that follows.
+    let has_flushed = |cluster: &mut Cluster| {
+        cluster.multis().filter_map(|(_, it)| it.status(S1)).any(|it| it.is_leader && it.flushed.index > 10)
+    };
+    assert!(cluster.run_until(60 * SEC, has_flushed)?);
+    cluster.traffic = Traffic::None;
+    cluster.run_for(SEC)?;
+    let seat = |to| vec![MemberChange { node: NodeId(4), to }];
+    cluster.ask_for_members(0, S1, seat(Seat::Learner), false);
+    let is_sending = |cluster: &mut Cluster| {
+        let mut peers = cluster.multis().filter_map(|(_, it)| it.raft(S1)).flat_map(|it| it.status().peers);
+        peers.any(|it| it.state == FeedState::Snapshot)
+    };
+    assert!(cluster.run_until(SEC, is_sending)?);
+    cluster.isolate(3, false, false, 2 * SEC);
+    cluster.run_for(SEC / 10)?;
+    cluster.ask_for_members(0, S1, seat(Seat::Vacant), false);
+    cluster.run_for(4 * SEC)?;
+    cluster.demand_no_leaks()
 }
