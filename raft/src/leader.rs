@@ -263,7 +263,6 @@ impl Leader {
         let gave_up = self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
         // A leader that is no voter any more was leading only to hand over.
         let is_out = gave_up && !view.membership.is_voter(view.id);
-
         match () {
             () if is_out || self.check_quorum_at <= view.now => Tenure::Ends,
             () if self.needs_new_term(view.config) => Tenure::BeginsAnew,

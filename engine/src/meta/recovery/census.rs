@@ -97,7 +97,6 @@ impl<'a> Census<'a> {
     /// What overlaps a newer remnant waits for the census after that one's salvage.
     fn keep_newest(&mut self, mut remnants: Vec<Remnant<'a>>, absorbs: &[&'a PendingAbsorb]) {
         remnants.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
-
         for remnant in remnants {
             let is_newer = |it: &Shard| it.is_serving() || it.descriptor.epoch.range > remnant.range_epoch;
             let ranges = self.gaps(&remnant.range, |shard| is_newer(&self.shards[&shard]));

@@ -20,7 +20,6 @@ use floe_shard::ShardId;
 const GAIN_MIN: u64 = 4;
 /// Bases are spread over this many quarters of a lap. So a log in its first quarter writes nothing anew.
 const SPREAD_QUARTERS: u64 = 3;
-
 /// [`Wal::bases_due`] names no more shards at a time. Flushes for other reasons queue behind theirs.
 const DUE_MAX: usize = 512;
 
