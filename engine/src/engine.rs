@@ -19,6 +19,7 @@ use crate::clock::{self, random};
 use crate::codec::NodeStatus;
 use crate::config::{Config, Driver, DriverKind, Settings, Store};
 use crate::control::Notice;
+use crate::dir_lock::{DirLock, lock_dir};
 use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
 use crate::fit;
@@ -39,8 +40,7 @@ use floe_shard::{MemoryStore, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -514,56 +514,4 @@ fn listen(config: &Config, keyring: Option<&Keyring>) -> Result<Option<TcpListen
         tracing::warn!("anybody who reaches {address} may read, write and delete everything: {remedy} that");
     }
     Ok(Some(listener))
-}
-
-/// A directory's locked file. To close it isn't enough: a child process that another thread is starting has a copy of
-/// every descriptor for a moment, and the lock lasts as long as any copy.
-struct DirLock(File);
-
-impl Drop for DirLock {
-    fn drop(&mut self) {
-        // After a failure the lock still ends with the last copy.
-        let _ = self.0.unlock();
-    }
-}
-
-/// Takes the directory's lock, which the system drops with the process.
-fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
-    let fail = |source| OpenError::Dir { dir: dir.to_owned(), source };
-    fs::create_dir_all(dir).map_err(fail)?;
-    let path = dir.join("LOCK");
-    let mut file =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(fail)?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => {
-            let mut holder = String::new();
-            let named = file.read_to_string(&mut holder).is_ok() && !holder.is_empty();
-            let holder = if named { holder } else { "another process".into() };
-            return Err(OpenError::Locked { dir: dir.to_owned(), holder: holder.trim().to_owned() });
-        }
-        Err(TryLockError::Error(source)) => return Err(fail(source)),
-    }
-    file.set_len(0).map_err(fail)?;
-    file.seek(SeekFrom::Start(0)).map_err(fail)?;
-    match writeln!(file, "process {}", std::process::id()) {
-        // The number only tells others who holds the lock, so a full disk doesn't matter here.
-        Err(error) if error.kind() != ErrorKind::StorageFull => Err(fail(error)),
-        _ => Ok(DirLock(file)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_directory_is_free_again_although_a_child_process_has_a_copy_of_its_lock() {
-        let dir = tempfile::tempdir().unwrap();
-        let lock = lock_dir(dir.path()).unwrap();
-        let _of_child = lock.0.try_clone().unwrap();
-        assert!(lock_dir(dir.path()).is_err());
-        drop(lock);
-        assert!(lock_dir(dir.path()).is_ok());
-    }
 }

@@ -70,6 +70,7 @@ pub mod codec;
 pub mod config;
 #[doc(hidden)]
 pub mod control;
+mod dir_lock;
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]

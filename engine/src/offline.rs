@@ -1,10 +1,11 @@
 //! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
 
 use crate::boot_record::{BootRecord, StreamSet, stream_name};
+use crate::dir_lock::{LOCK, lock_or_holder};
 use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use crate::wal::{Finding, Survey, survey};
 use bytes::Bytes;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -94,20 +95,16 @@ pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
 
 /// Keeps a node from starting while the directory is read. Its lock file stays as it is.
 fn lock(dir: &Path) -> Result<Option<File>, OfflineError> {
-    let path = dir.join("LOCK");
+    let path = dir.join(LOCK);
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if is_missing(&error) => return Ok(None),
         Err(source) => return Err(OfflineError::Io { path, source }),
     };
-    match file.try_lock_shared() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => {
-            let holder = fs::read_to_string(&path).unwrap_or_default();
-            let holder = if holder.trim().is_empty() { "another process" } else { holder.trim() }.to_owned();
-            Err(OfflineError::InUse { dir: dir.to_owned(), holder })
-        }
-        Err(TryLockError::Error(source)) => Err(OfflineError::Io { path, source }),
+    match lock_or_holder(&path, || file.try_lock_shared()) {
+        Ok(None) => Ok(Some(file)),
+        Ok(Some(holder)) => Err(OfflineError::InUse { dir: dir.to_owned(), holder }),
+        Err(source) => Err(OfflineError::Io { path, source }),
     }
 }
 

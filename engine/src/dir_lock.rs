@@ -1,0 +1,82 @@
+//! The lock that keeps a second process out of a data directory.
+
+use crate::error::OpenError;
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+pub(crate) const LOCK: &str = "LOCK";
+/// A process that was killed keeps its locks until the system has ended its writes and freed its memory.
+const TRIES: u32 = 100;
+const PAUSE: Duration = Duration::from_millis(30);
+
+/// A directory's locked file. To close it isn't enough: a child process that another thread is starting has a copy of
+/// every descriptor for a moment, and the lock lasts as long as any copy.
+pub(crate) struct DirLock(File);
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // After a failure the lock still ends with the last copy.
+        let _ = self.0.unlock();
+    }
+}
+
+/// Takes the directory's lock, which the system drops with the process.
+pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
+    let fail = |source| OpenError::Dir { dir: dir.to_owned(), source };
+    fs::create_dir_all(dir).map_err(fail)?;
+    let path = dir.join(LOCK);
+    let mut file =
+        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(fail)?;
+    if let Some(holder) = lock_or_holder(&path, || file.try_lock()).map_err(fail)? {
+        return Err(OpenError::Locked { dir: dir.to_owned(), holder });
+    }
+    file.set_len(0).map_err(fail)?;
+    match writeln!(file, "process {}", std::process::id()) {
+        // The number only tells others who holds the lock, so a full disk doesn't matter here.
+        Err(error) if error.kind() != ErrorKind::StorageFull => Err(fail(error)),
+        _ => Ok(DirLock(file)),
+    }
+}
+
+/// Tries to lock the file at `path` for three seconds. Returns who holds it, if somebody else still does.
+pub(crate) fn lock_or_holder(
+    path: &Path,
+    mut try_lock: impl FnMut() -> Result<(), TryLockError>,
+) -> io::Result<Option<String>> {
+    for _ in 0..TRIES {
+        match try_lock() {
+            Ok(()) => return Ok(None),
+            Err(TryLockError::WouldBlock) => thread::sleep(PAUSE),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+    }
+    let holder = fs::read_to_string(path).unwrap_or_default();
+    Ok(Some(if holder.trim().is_empty() { "another process" } else { holder.trim() }.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_holder_that_is_ending_is_waited_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut ending, path) = (lock_dir(dir.path()).ok(), dir.path().join(LOCK));
+        let file = File::open(&path).unwrap();
+        let holder = lock_or_holder(&path, || file.try_lock().inspect_err(|_| ending = None));
+        assert_eq!((holder.unwrap(), ending.is_none()), (None, true));
+    }
+
+    #[test]
+    fn a_directory_is_free_again_although_a_child_process_has_a_copy_of_its_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = lock_dir(dir.path()).unwrap();
+        let _of_child = lock.0.try_clone().unwrap();
+        assert!(lock_dir(dir.path()).is_err());
+        drop(lock);
+        assert!(lock_dir(dir.path()).is_ok());
+    }
+}
