@@ -1,12 +1,12 @@
 //! The durable store: a state machine whose rows lie in tables on disk. Memtables above them hold what came since.
 //!
-//! - `lsm_store`: the state machine, on the core;
+//! - `lsm_store`, `state_hash`: the state machine, on the core;
 //! - `memtable`, `ranges`: rows and deleted ranges in memory, and the node's budget for them;
 //! - `view`: a state at one moment, for readers on any thread;
 //! - `gaps`: key ranges that are empty because their rows were deleted; scans jump over them;
 //! - `flush`, `staging`, `snapshot_format`: how a memtable or a leader's snapshot gets into the tables, and what
 //!   snapshots look like;
-//! - `manifest`, `export`, `download`: how tables travel to a follower as they are;
+//! - `manifest`, `export`, `unflushed`, `download`: how tables and memtables travel to a follower as they are;
 //! - `checkpoint`: how a small memtable is saved without a table;
 //! - `tree`, `changes`, `limiter`: the tables, and the users of lsm-tree;
 //! - `stores`: what the shards of a node share, and the threads that compact.
@@ -36,8 +36,10 @@ mod ranges;
 mod removal;
 mod snapshot_format;
 mod staging;
+mod state_hash;
 mod stores;
 mod tree;
+mod unflushed;
 mod view;
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const SMALL_BYTES: u64 = 128 << 10;
 /// A larger memtable is always flushed. A start reads a checkpoint in one piece.
 const MEMTABLE_BYTES_MAX: u64 = 4 << 20;
 /// No command has this index.
-const DELETED: u64 = 0;
+pub(super) const DELETED: u64 = 0;
 
 /// Whether a memtable of this size is better saved in a checkpoint than flushed. `applied_bytes` are those of the
 /// commands since the last of either. So checkpoints never write much more than half of what the log does.
@@ -72,13 +72,17 @@ impl Dump for Checkpoint {
         write_row(out, start, 0, end)?;
         let mut written = Ok(());
         self.memtable.visit(&self.range, &mut |key, entry| {
-            let (version, value) =
-                entry.as_ref().map_or((DELETED, &[][..]), |row| (row.version, &row.value[..]));
-            written = write_row(out, &key.to_bytes(), version, value);
+            written = write_entry(out, key, entry);
             written.is_ok()
         });
         written
     }
+}
+
+/// Writes a memtable's row.
+pub(super) fn write_entry(out: &mut dyn Write, key: &StoredKey, entry: &Entry) -> io::Result<()> {
+    let (version, value) = entry.as_ref().map_or((DELETED, &[][..]), |row| (row.version, &row.value[..]));
+    write_row(out, &key.to_bytes(), version, value)
 }
 
 /// A checkpoint that was read.

@@ -2,7 +2,7 @@
 //! outlasts the transfer and the process. So the next transfer pulls only what is missing there.
 //!
 //! ```text
-//! store/in<shard>/<checksum>        a table that is whole, synced and checked
+//! store/in<shard>/<checksum>        a file that is whole, synced and checked
 //! store/in<shard>/<checksum>.part   the first bytes of one; after a power cut they may be anything
 //! ```
 //!
@@ -21,7 +21,7 @@ use floe_shard::{FilePlace, ShardId};
 use parking_lot::Mutex;
 
 use super::limiter::Limiter;
-use super::manifest::{Manifest, SummedFile, TableFile};
+use super::manifest::{Content, Manifest, SummedFile};
 use crate::sys;
 
 const PREFIX: &str = "in";
@@ -72,7 +72,7 @@ pub(super) struct Download {
     shard: ShardId,
     pub(super) manifest: Manifest,
     lacking_bytes: u64,
-    /// The table that is being written.
+    /// The file that is being written.
     open: Option<SummedFile>,
 }
 
@@ -90,31 +90,34 @@ impl Download {
         self.folders.path(self.shard)
     }
 
-    /// Where a table lies once it is whole.
-    pub(super) fn path_of(&self, table: &TableFile) -> PathBuf {
-        self.dir().join(format!("{:032x}", table.checksum))
+    /// Where a file lies once it is whole.
+    pub(super) fn path_of(&self, file: Content) -> PathBuf {
+        self.dir().join(format!("{:032x}", file.checksum))
     }
 
-    fn part_of(&self, table: &TableFile) -> PathBuf {
-        self.path_of(table).with_extension("part")
+    fn part_of(&self, file: Content) -> PathBuf {
+        self.path_of(file).with_extension("part")
     }
 
-    /// Drops the files that the manifest doesn't have. Returns from where on each table is missing, and its length.
+    /// Drops the files that the manifest doesn't have. Returns from where on each file is missing, and its length.
     pub(super) fn lacking(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
-        let tables = &self.manifest.tables;
-        let wanted = BTreeSet::from_iter(tables.iter().flat_map(|it| [self.path_of(it), self.part_of(it)]));
+        let wanted =
+            BTreeSet::from_iter(self.manifest.files().flat_map(|it| [self.path_of(it), self.part_of(it)]));
         self.folders.reserve(self.shard, 0);
         fs::create_dir_all(self.dir())?;
         for entry in fs::read_dir(self.dir())? {
             Some(entry?.path()).filter(|path| !wanted.contains(path)).map_or(Ok(()), fs::remove_file)?;
         }
         let mut lacking = Vec::new();
-        for (file, table) in tables.iter().enumerate().filter(|(_, table)| !self.path_of(table).exists()) {
-            // A table is checked with its last byte, so that is always pulled.
-            let offset = fs::metadata(self.part_of(table)).map_or(0, |part| part.len()).min(table.len - 1);
-            lacking.push((FilePlace { file, offset }, table.len));
+        for (file, content) in self.manifest.files().enumerate().filter(|it| !self.path_of(it.1).exists()) {
+            // A file is checked with its last byte, so that is always pulled.
+            let offset =
+                fs::metadata(self.part_of(content)).map_or(0, |part| part.len()).min(content.len - 1);
+            lacking.push((FilePlace { file, offset }, content.len));
         }
-        self.lacking_bytes = lacking.iter().map(|(place, len)| len - place.offset).sum();
+        // The unflushed rows are written once more, as a table.
+        self.lacking_bytes =
+            lacking.iter().map(|(place, len)| len - place.offset).sum::<u64>() + self.manifest.unflushed.len;
         let needed = self.folders.reserve(self.shard, self.lacking_bytes);
         if !lacking.is_empty()
             && !self.limiter.has_room(&self.dir(), needed)?
@@ -129,8 +132,8 @@ impl Download {
 
     /// Writes the next chunk of what is [lacking](Self::lacking), at the pace of all other tables.
     pub(super) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
-        let table = self.manifest.tables[place.file];
-        let part = self.part_of(&table);
+        let content = self.manifest.files().nth(place.file).expect("only what is lacking is pulled");
+        let part = self.part_of(content);
         let mut open = self.open.take().map_or_else(|| resume(&part, place.offset), Ok)?;
         assert_eq!(open.len, place.offset, "chunks are staged in order");
         let step = self.limiter.transfer_step_bytes();
@@ -148,19 +151,19 @@ impl Download {
             .lock()
             .entry(self.shard)
             .and_modify(|it| *it = (Instant::now(), self.lacking_bytes));
-        if open.len < table.len {
+        if open.len < content.len {
             self.open = Some(open);
             return Ok(());
         }
-        if open.checksum() != table.checksum && !Bug::TableNotChecked.is_planted() {
+        if open.checksum() != content.checksum && !Bug::TableNotChecked.is_planted() {
             fs::remove_file(part)?;
             return Err(io::Error::other(format!(
-                "table {} has come damaged, and is pulled again",
-                table.number
+                "file {:032x} has come damaged, and is pulled again",
+                content.checksum
             )));
         }
         open.file.sync_all()?;
-        fs::rename(part, self.path_of(&table))
+        fs::rename(part, self.path_of(content))
     }
 }
 

@@ -1,5 +1,5 @@
-//! [`TreeExport`]: the leader's side of a transfer of tables. It holds them as a view does, so it takes no room until
-//! a compaction replaces some. Compactions wait meanwhile, unless tables pile up.
+//! [`TreeExport`]: the leader's side of a transfer of tables. It holds tables and memtables as a view does, and writes
+//! neither. So it takes no room until a compaction replaces some. Compactions wait meanwhile, unless tables pile up.
 //!
 //! Invariant: the last bytes of a table leave only if all of it still has the checksum that it was written with.
 
@@ -10,32 +10,45 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use floe_raft::Bug;
-use floe_shard::{Export, FilePlace};
+use floe_shard::{Export, FilePlace, KeyRange};
 use parking_lot::Mutex;
 
-use super::manifest::{SummedFile, TableFile};
-use super::stores::Home;
+use super::manifest::{Manifest, SummedFile, TableFile};
+use super::memtable::Sealed;
+use super::stores::{Home, Stores};
 use super::tree::Tables;
+use super::unflushed::Unflushed;
 
-/// A smaller tree travels as rows, which spares the leader a flush.
+/// A smaller tree travels as rows, which take the follower fewer syncs.
 const BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1 << 20 };
 /// Followers for which a table stays open.
 const OPEN_MAX: usize = 8;
 
+/// The part of a state that its tables lack.
+pub(super) struct InMemory {
+    /// From new to old.
+    pub(super) memtables: Vec<Arc<Sealed>>,
+    pub(super) range: KeyRange,
+    pub(super) hash: u64,
+}
+
 pub(super) struct TreeExport {
     home: Arc<Home>,
-    held: OnceLock<(Vec<TableFile>, Arc<Tables>)>,
+    stores: Arc<Stores>,
+    in_memory: InMemory,
+    held: OnceLock<(Manifest, Arc<Tables>, Unflushed)>,
     /// Tables that are partly read, by their positions in the manifest.
     open: Mutex<Vec<(usize, SummedFile)>>,
 }
 
 impl TreeExport {
     /// `None` = rows are better: the tree is small, mostly of a split's other half, or has failed to be read whole.
-    pub(super) fn of(home: &Arc<Home>) -> Option<Self> {
+    pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
         let is_worth_it = home.tables().is_some_and(|it| it.own_bytes() >= BYTES_MIN.max(it.bytes() / 3));
         (is_worth_it && !home.has_bad_table.load(Relaxed)).then(|| {
             home.exports.fetch_add(1, Relaxed);
-            Self { home: home.clone(), held: OnceLock::new(), open: Mutex::default() }
+            let (home, stores) = (home.clone(), stores.clone());
+            Self { home, stores, in_memory, held: OnceLock::new(), open: Mutex::default() }
         })
     }
 
@@ -48,11 +61,11 @@ impl TreeExport {
             None => SummedFile::new(File::open(tables.path_of(table.number))?, place.offset)?,
         };
         let bytes = file.read(len as usize)?;
-        if file.len < table.len {
+        if file.len < table.content.len {
             let mut open = self.open.lock();
             open.insert(0, (place.file, file));
             open.truncate(OPEN_MAX);
-        } else if file.checksum() != table.checksum && !Bug::RotSent.is_planted() {
+        } else if file.checksum() != table.content.checksum && !Bug::RotSent.is_planted() {
             self.home.has_bad_table.store(true, Relaxed);
             return Err(io::Error::other("the table is damaged, and isn't sent: let another replica lead"));
         }
@@ -63,27 +76,36 @@ impl TreeExport {
 impl Drop for TreeExport {
     fn drop(&mut self) {
         self.home.exports.fetch_sub(1, Relaxed);
+        self.stores.free((std::mem::take(&mut self.in_memory.memtables), self.held.take()));
     }
 }
 
 impl Export for TreeExport {
     fn write_manifest(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (manifest, tables) = self.home.tree().expect("it has tables").manifest()?;
+        let (tree, tables) = self.home.tree().expect("it has tables").version()?;
+        let InMemory { memtables, range, hash } = &self.in_memory;
+        let unflushed = Unflushed::new(*hash, Sealed::merged(memtables), range.clone());
+        let manifest = Manifest { tree, unflushed: unflushed.content };
         out.write_all(&manifest.encode())?;
-        self.held.get_or_init(|| (manifest.tables, tables));
+        self.held.get_or_init(|| (manifest, tables, unflushed));
         Ok(())
     }
 
     fn read(&self, place: FilePlace, len: u32) -> Result<Bytes, String> {
-        let (files, tables) = self.held.get().expect("the manifest comes first");
-        let table = files.get(place.file).filter(|table| place.offset + u64::from(len) <= table.len);
-        let table = *table.ok_or_else(|| format!("a follower asks for {place:?}, which no table has"))?;
+        let (manifest, tables, unflushed) = self.held.get().expect("the manifest comes first");
+        if manifest.files().nth(place.file).is_none_or(|file| place.offset + u64::from(len) > file.len) {
+            return Err(format!("a follower asks for {place:?}, which no file has"));
+        }
+        let Some(&table) = manifest.tree.tables.get(place.file) else {
+            return Ok(unflushed.read(place.offset, len as usize));
+        };
         self.read_table(tables, table, place, len)
             .map_err(|error| format!("{}: {error}", tables.path_of(table.number).display()))
     }
 
     fn percent_before(&self, place: FilePlace) -> u8 {
-        let lens = || self.held.get().into_iter().flat_map(|(files, _)| files).map(|table| table.len);
+        let lens =
+            || self.held.get().into_iter().flat_map(|(manifest, ..)| manifest.files()).map(|file| file.len);
         let before = lens().take(place.file).sum::<u64>() + place.offset;
         (before * 100 / lens().sum::<u64>().max(1)).min(100) as u8
     }

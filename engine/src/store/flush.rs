@@ -9,13 +9,14 @@
 //! lsm-tree has no tombstones for ranges. So a deleted range becomes a tombstone for each key that the tables hold in
 //! it. These keys are found one at a time while writing, so a range may cover any number of them; it only takes longer.
 
-use super::memtable::{Memtable, Sealed};
+use super::memtable::{Memtable, Range, Sealed};
 use super::snapshot_format;
 use super::stores::{Home, Stores};
 use super::tree::{Rows, Tables};
 use bytes::Bytes;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::io::{self, Write};
+use std::iter::Peekable;
 use std::sync::Arc;
 
 /// A flush, and the snapshot that comes of it.
@@ -66,41 +67,54 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
     Bytes::copy_from_slice(&snapshot_format::of_tree(hash, home.number()))
 }
 
-/// Writes a memtable's rows within `range`, and tombstones for what its ranges cover in the tables, in ascending order.
+/// Writes a memtable's rows within `range`.
 fn write(memtable: &Memtable, range: &KeyRange, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
-    let covered = memtable.ranges().to_vec().into_iter().flat_map(|(low, high)| {
-        let (low, high) = (low.to_bytes(), high.as_ref().map(StoredKey::to_bytes));
-        let keys = tables.rows(&low, high.as_deref(), false);
-        keys.filter_map(|row| match row {
-            Ok((key, value)) => value.map(|_| Ok(key.to_bytes())),
-            Err(error) => Some(Err(error)),
-        })
-    });
-    let mut covered = covered.peekable();
-    let mut delete_below = |key: Option<&[u8]>, rows: &mut Rows<'_>| {
-        while let Some(next) = covered.next_if(|next| {
-            let Ok(next) = next else { return true };
-            key.is_none_or(|key| &next[..] <= key)
-        }) {
-            let next = next?;
-            // The memtable has an entry for this key, which is written next.
-            if key != Some(&next) {
-                rows.delete(&next)?;
-            }
-        }
-        Ok::<_, String>(())
-    };
+    let mut overlay = Overlay::new(memtable.ranges().to_vec(), tables, rows);
     let (mut result, mut bytes) = (Ok(()), Vec::new());
     memtable.visit(range, &mut |key, entry| {
         bytes.clear();
         key.write_to(|part| bytes.extend_from_slice(part));
-        result = delete_below(Some(&bytes), rows).and_then(|()| match entry {
-            Some(versioned) => rows.put(&bytes, versioned.version, &versioned.value),
-            None if tables.is_empty() => Ok(()),
-            None => rows.delete(&bytes),
-        });
+        result = overlay.set(&bytes, entry.as_ref().map(|row| (row.version, &row.value[..])));
         result.is_ok()
     });
-    result?;
-    delete_below(None, rows)
+    result.and_then(|()| overlay.finish())
+}
+
+/// Writes rows in ascending order, and between them tombstones for what deleted ranges cover in the tables.
+pub(super) struct Overlay<'a, 'tree> {
+    covered: Peekable<Box<dyn Iterator<Item = Result<Bytes, String>> + 'a>>,
+    has_tables: bool,
+    rows: &'a mut Rows<'tree>,
+}
+
+impl<'a, 'tree> Overlay<'a, 'tree> {
+    pub(super) fn new(deleted: Vec<Range>, tables: &'a Tables, rows: &'a mut Rows<'tree>) -> Self {
+        let covered: Box<dyn Iterator<Item = _>> = Box::new(deleted.into_iter().flat_map(|(low, high)| {
+            let (low, high) = (low.to_bytes(), high.as_ref().map(StoredKey::to_bytes));
+            tables.rows(&low, high.as_deref(), false).filter_map(|row| match row {
+                Ok((key, value)) => value.map(|_| Ok(key.to_bytes())),
+                Err(error) => Some(Err(error)),
+            })
+        }));
+        Self { covered: covered.peekable(), has_tables: !tables.is_empty(), rows }
+    }
+
+    /// Sets a key to a version and a value; `None` deletes it.
+    pub(super) fn set(&mut self, key: &[u8], row: Option<(u64, &[u8])>) -> Result<(), String> {
+        let is_later = |next: &Result<Bytes, _>| next.as_ref().is_ok_and(|next| next > key);
+        while let Some(next) = self.covered.next_if(|next| !is_later(next)).transpose()? {
+            if next != key {
+                self.rows.delete(&next)?;
+            }
+        }
+        match row {
+            Some((version, value)) => self.rows.put(key, version, value),
+            None if self.has_tables => self.rows.delete(key),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Result<(), String> {
+        self.covered.try_for_each(|key| self.rows.delete(&key?))
+    }
 }

@@ -4,25 +4,21 @@
 //! Reads take a view (`view.rs`). A condition on a key that no memtable knows, and that no filter in memory rules out,
 //! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
 //! found ([`Fetched`]).
-//!
-//! State hash: a chain over every command that was applied and what came of it, kept in flushes and snapshots. So it is
-//! equal on replicas that applied the same commands with the same results; unlike the memory store's it doesn't look at
-//! the rows, which would take a read per write. The hash finds replicas that applied different things, and checksums
-//! find damaged rows.
 
 use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, Saved, suits_checkpoint};
-use super::export::TreeExport;
+use super::export::{InMemory, TreeExport};
 use super::flush::{TreeFlush, body};
 use super::gaps::Deletions;
 use super::memtable::{Active, Charge, Memtable, Sealed};
 use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
+use super::state_hash::chain;
 use super::stores::{Home, Stores};
 #[cfg(test)]
 use super::tree::Step;
 use super::view::{LsmView, clip};
+use crate::clock;
 use crate::config::LSM_KIND;
-use crate::{clock, sys};
 use bytes::Bytes;
 use floe_raft::{Mark, Planted, is_planted};
 use floe_shard::command::as_plain;
@@ -112,11 +108,30 @@ impl LsmStore {
         }
     }
 
+    /// Views of the memtables that the tables lack, from new to old. They take nothing of the budget.
+    fn share_unflushed(&self) -> Vec<Arc<Sealed>> {
+        let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
+        let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
+        let older = older.map(|sealed| {
+            if is_planted(Planted::HalvesShareFlush) { sealed.clone() } else { own(&sealed.memtable) }
+        });
+        [own(self.active.lock().settled())].into_iter().chain(older).collect()
+    }
+
     /// Lets go of memtables that the published tables hold.
     fn release_flushed(&mut self) {
         while let Some(oldest) = self.sealed.pop_if(|oldest| oldest.is_flushed()) {
             self.stores.free(oldest);
         }
+    }
+
+    /// Lets go of all memtables. It takes too long for the core to free their rows.
+    fn drop_memtables(&mut self) {
+        let (active, sealed) = (std::mem::take(self.active.get_mut()), std::mem::take(&mut self.sealed));
+        if active.bytes() > 0 || !sealed.is_empty() {
+            self.stores.free((active, sealed));
+        }
+        self.charge.set(0);
     }
 
     /// Applies one put or delete without conditions.
@@ -358,12 +373,12 @@ impl StateMachine for LsmStore {
         self.flush_with(head, Bytes::new())
     }
 
-    /// `None` while too many tables wait for compaction. Nothing is sealed then, so the next attempt also takes what
-    /// has come by then.
     fn takes_long_results(&self) -> bool {
         true
     }
 
+    /// `None` while too many tables wait for compaction. Nothing is sealed then, so the next attempt also takes what
+    /// has come by then.
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.release_flushed();
         if self.home.tables().is_some_and(|tables| tables.are_piled_up()) {
@@ -450,11 +465,9 @@ impl StateMachine for LsmStore {
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
         self.deletions = Deletions::default();
-        self.active = Mutex::default();
-        self.sealed.clear();
+        self.drop_memtables();
         self.retire_home();
         (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
-        self.charge.set(0);
         self.applied_bytes = 0;
         self.range = KeyRange::all();
         if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
@@ -482,6 +495,7 @@ impl StateMachine for LsmStore {
 
     fn destroy(&mut self) {
         self.unstage();
+        self.drop_memtables();
         self.retire_home();
         self.installed();
     }
@@ -502,13 +516,7 @@ impl StateMachine for LsmStore {
 
     /// The memtables are shared, and parent and child each note which ones they have flushed.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
-        let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
-        let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
-        let older = older.map(|sealed| {
-            if is_planted(Planted::HalvesShareFlush) { sealed.clone() } else { own(&sealed.memtable) }
-        });
-        let sealed = [own(self.active.lock().settled())].into_iter().chain(older).collect();
-        let (origin, range) = (Some(self.home.clone()), range.clone());
+        let (sealed, origin, range) = (self.share_unflushed(), Some(self.home.clone()), range.clone());
         Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
     }
 
@@ -564,25 +572,12 @@ impl StateMachine for LsmStore {
     }
 
     fn export(&self) -> Option<Arc<dyn Export>> {
-        Some(Arc::new(TreeExport::of(&self.home)?))
+        let state =
+            InMemory { memtables: self.share_unflushed(), range: self.range.clone(), hash: self.hash };
+        Some(Arc::new(TreeExport::of(&self.stores, &self.home, state)?))
     }
 
     fn reply(&self) -> Bytes {
         self.sums.reply()
     }
-}
-
-/// The hash after one more command.
-fn chain(hash: u64, at: Mark, payload: &[u8], result: CommandResult) -> u64 {
-    let outcome = match result {
-        CommandResult::Written => 1,
-        CommandResult::OutOfRange => 2,
-        CommandResult::Malformed => 3,
-        CommandResult::ConditionFailed(number) => 4 + u64::from(number),
-        CommandResult::Pending => unreachable!("it isn't applied"),
-    };
-    let mut z = hash.rotate_left(23) ^ sys::crc64(payload);
-    z = (z ^ at.index.rotate_left(32) ^ outcome).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 29)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 32)
 }

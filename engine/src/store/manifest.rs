@@ -20,9 +20,17 @@ pub(super) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
 pub(super) const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES: u64 = 256 << 10;
 
-/// One version of a tree.
+/// The files of a transfer.
 #[derive(Archive, Serialize, Deserialize)]
 pub(super) struct Manifest {
+    pub(super) tree: TreeVersion,
+    /// The rows that the tables lack (`unflushed.rs`).
+    pub(super) unflushed: Content,
+}
+
+/// One version of a tree.
+#[derive(Archive, Serialize, Deserialize)]
+pub(super) struct TreeVersion {
     /// The number and the content of lsm-tree's list of tables.
     pub(super) list: (u64, Vec<u8>),
     /// The oldest come first, since they are the likeliest to outlast a break.
@@ -32,12 +40,23 @@ pub(super) struct Manifest {
 #[derive(Archive, Serialize, Deserialize, Clone, Copy)]
 pub(super) struct TableFile {
     pub(super) number: u64,
+    pub(super) content: Content,
+}
+
+/// What tells a file from all others.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy)]
+pub(super) struct Content {
     pub(super) len: u64,
     /// XXH3 of the whole file, from when it was written.
     pub(super) checksum: u128,
 }
 
 impl Manifest {
+    /// The tables, and then the unflushed rows.
+    pub(super) fn files(&self) -> impl Iterator<Item = Content> {
+        self.tree.tables.iter().map(|table| table.content).chain([self.unflushed])
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         [&MANIFEST_MAGIC[..], &rkyv::to_bytes::<Panic>(self).always_ok()].concat()
     }
@@ -46,7 +65,8 @@ impl Manifest {
         let mut archive = AlignedVec::<16>::new();
         archive.extend_from_slice(bytes.strip_prefix(MANIFEST_MAGIC)?);
         let manifest = rkyv::from_bytes::<Self, Failure>(&archive).ok()?;
-        manifest.tables.iter().all(|table| (1..1 << 40).contains(&table.len)).then_some(manifest)
+        let is_sound = manifest.files().all(|file| (1..1 << 40).contains(&file.len));
+        is_sound.then_some(manifest)
     }
 }
 

@@ -136,7 +136,7 @@ impl Memtable {
     pub(super) fn visit(&self, range: &KeyRange, see: &mut dyn FnMut(&StoredKey, &Entry) -> bool) {
         let range =
             (StoredKey::new(&range.start), (!range.end.is_empty()).then(|| StoredKey::new(&range.end)));
-        let sorted = self.hashed().map(|hashed| (hashed, hashed.sort()));
+        let sorted = self.hashed().map(|hashed| (hashed, hashed.order()));
         let below = sorted.iter().flat_map(|(hashed, order)| hashed.in_order(order, &range));
         let mut below = below.filter(|(key, _)| self.ranges.covering(key).is_none()).peekable();
         let mut goes_on = true;
@@ -150,6 +150,11 @@ impl Memtable {
         while goes_on && let Some((key, entry)) = below.next() {
             goes_on = see(&key, &entry);
         }
+    }
+
+    /// A copy that no visit has to sort again.
+    pub(super) fn sorted(&self) -> Self {
+        Self { hashed: self.hashed().map(|hashed| Arc::new(hashed.sorted())), ..self.clone() }
     }
 
     /// Lays a newer memtable over this one.

@@ -12,7 +12,7 @@
 
 use super::view::LsmView;
 use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 
 /// The first bytes of a snapshot.
 pub(crate) const LSM_SNAPSHOT_MAGIC: &[u8; 8] = b"FLOELSM2";
@@ -139,17 +139,33 @@ pub(super) type RawRow<'a> = (&'a [u8], u64, &'a [u8]);
 /// Takes the first row off these bytes; `None` = they hold no whole row.
 pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, String> {
     let Some((head, after)) = rest.split_first_chunk::<ROW_HEAD_BYTES>() else { return Ok(None) };
-    let len_at = |at: usize| head[at..].first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
-    let (key_len, value_len) = (len_at(0), len_at(4));
+    let (key_len, value_len, version) = open_row_head(head);
     if key_len > KEY_BYTES_MAX || value_len > VALUE_BYTES_MAX {
         return Err(format!(
             "the snapshot is damaged: a row has a key of {key_len} bytes and a value of {value_len}"
         ));
     }
     let Some((row, after)) = after.split_at_checked(key_len + value_len) else { return Ok(None) };
-    let version = head[8..].first_chunk().map_or(0, |version| u64::from_le_bytes(*version));
     *rest = after;
     Ok(Some((&row[..key_len], version, &row[key_len..])))
+}
+
+/// Reads the next row into `buffer`, which grows only with what is there.
+pub(super) fn read_row<'a>(from: &mut impl Read, buffer: &'a mut Vec<u8>) -> io::Result<RawRow<'a>> {
+    let mut head = [0; ROW_HEAD_BYTES];
+    from.read_exact(&mut head)?;
+    let (key_len, value_len, version) = open_row_head(&head);
+    buffer.clear();
+    if from.take((key_len + value_len) as u64).read_to_end(buffer)? < key_len + value_len {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok((&buffer[..key_len], version, &buffer[key_len..]))
+}
+
+/// The lengths of key and value, and the version.
+fn open_row_head(head: &[u8; ROW_HEAD_BYTES]) -> (usize, usize, u64) {
+    let len = |at: usize| u32::from_le_bytes(head.as_chunks().0[at]) as usize;
+    (len(0), len(1), u64::from_le_bytes(head.as_chunks().0[1]))
 }
 
 /// All rows of a view within a range.

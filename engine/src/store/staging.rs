@@ -1,7 +1,8 @@
 //! A whole snapshot from a leader goes into a tree of its own before it is installed: on a background thread, part by
 //! part as it comes, without a memtable. So installing it takes the core no time, and no memory that writes need.
 //!
-//! A snapshot has rows, or a manifest of tables. Those come by a `Download`, and are then linked into the tree.
+//! A snapshot has rows, or a manifest of tables. Those come by a `Download`, and are then linked into the tree. The
+//! leader's unflushed rows come with them, and are flushed on top.
 //!
 //! Rows are collected up to [`BATCH_BYTES`] and then ingested together; the tables of all batches are disjoint, so they
 //! form one run. The last batch brings the head along: until then the tree can't be opened.
@@ -14,8 +15,8 @@ use super::download::Download;
 use super::flush::body;
 use super::manifest::{MANIFEST_BYTES_MAX, MANIFEST_MAGIC, Manifest};
 use super::snapshot_format::RowReader;
-use super::snapshot_format::tree_of;
 use super::stores::{Home, Stores};
+use super::unflushed::UnflushedFile;
 use bytes::Bytes;
 use floe_raft::Bug;
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump, open_dump};
@@ -56,19 +57,22 @@ impl StagedTree {
     /// Makes the tree of a download that lacks nothing. Returns the bytes that name it.
     fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, String> {
         let tree = self.home.assemble(&self.stores, download)?;
-        let flush = tree
-            .tables()
-            .meta()?
-            .and_then(|meta| open_dump(&meta).ok())
-            .filter(|(flushed, _)| flushed == head);
-        let (hash, _) = flush
-            .and_then(|(_, body)| tree_of(&body))
-            .ok_or("the leader's tables don't hold the state that it has offered")?;
+        let tables = tree.tables();
+        let flush = tables.meta()?.and_then(|meta| open_dump(&meta).ok());
+        if flush
+            .is_none_or(|(flushed, _)| flushed.shard != head.shard || flushed.mark.index > head.mark.index)
+        {
+            return Err("the leader's tables don't belong to the state that it has offered".into());
+        }
+        let path = download.path_of(download.manifest.unflushed);
+        let unflushed = UnflushedFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let body = body(unflushed.hash, &self.home);
+        tree.ingest(|rows| unflushed.flush(&tables, rows), Some(&encode_dump(head, &body)))?;
         if !Bug::ForeignRowsReceived.is_planted() {
             tree.keep_to(&head.descriptor);
             self.range.get_or_init(|| head.descriptor.range.clone());
         }
-        Ok(body(hash, &self.home))
+        Ok(body)
     }
 
     /// Ingests the rows that wait, with `meta` if these are the last ones.

@@ -438,8 +438,8 @@ impl Home {
     pub(super) fn assemble(&self, stores: &Stores, download: &Download) -> Result<&Tree, String> {
         let tree = Tree::assemble(
             &stores.path(self.number),
-            &download.manifest,
-            |it| download.path_of(it),
+            &download.manifest.tree,
+            |it| download.path_of(it.content),
             &stores.shared,
         )?;
         Ok(self.tree.get_or_init(|| Box::new(tree)))

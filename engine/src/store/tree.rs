@@ -431,7 +431,7 @@ impl Tables {
     }
 
     /// Whether level 0 is full only if its tiny tables count, and holds less than twice as many as make it full. Each
-    /// move flushes a tiny table, for which sender and receiver would write much of the tree anew.
+    /// move adds a tiny table, for which the receiver would write much of the tree anew.
     fn are_due_by_tiny_ones(&self, full: usize) -> bool {
         let sizes = || self.runs[..self.level0_runs].iter().flatten().map(|table| table.metadata.file_size);
         (full..(2 * full).min(LEVEL0_RUNS_MAX / 2)).contains(&sizes().count())

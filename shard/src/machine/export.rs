@@ -30,9 +30,9 @@ impl FilePlace {
     }
 }
 
-/// The files of one flush. They stay on the disk until this is dropped.
+/// A state as files. They can be read until this is dropped.
 pub trait Export: Send + Sync {
-    /// Takes hold of the files, and lists them. Called once, on a background thread, right after the flush.
+    /// Takes hold of the files, and lists them. Called once, on a background thread, before the next flush begins.
     ///
     /// # Errors
     /// That of `out`, or the files can't be listed.

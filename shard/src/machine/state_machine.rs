@@ -250,7 +250,7 @@ pub trait StateMachine: Send {
     #[doc(hidden)]
     fn freeze(&mut self) {}
 
-    /// The files of the flush that follows at once, for a follower. `None` = it gets [`StateMachine::dump`].
+    /// The state at this moment as files, for a follower. `None` = it gets [`StateMachine::dump`].
     #[doc(hidden)]
     fn export(&self) -> Option<Arc<dyn Export>> {
         None

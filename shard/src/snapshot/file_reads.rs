@@ -15,16 +15,11 @@ use crate::outbox::{Outbox, Waiter};
 const WAITING_MAX: usize = 8;
 
 /// The body of a snapshot that is a manifest.
-pub(super) struct Manifest {
-    pub(super) flush: Box<dyn Dump>,
-    pub(super) export: Arc<dyn Export>,
-}
+pub(super) struct Manifest(pub(super) Arc<dyn Export>);
 
 impl Dump for Manifest {
-    /// No record names the flush. A restart finds the files ahead of the log's snapshot, as after a crash.
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        self.flush.write(&mut io::sink())?;
-        self.export.write_manifest(out)
+        self.0.write_manifest(out)
     }
 }
 

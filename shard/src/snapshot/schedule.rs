@@ -400,10 +400,7 @@ impl Replica {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
             None if kind == SnapshotKind::FileNames => self.flush(&head, &sessions)?,
             None => match export.clone() {
-                Some(export) => {
-                    self.save.needs_flush = true;
-                    Box::new(Manifest { flush: self.flush(&head, &sessions)?, export })
-                }
+                Some(export) => Box::new(Manifest(export)),
                 None => self.machine.dump(),
             },
         };

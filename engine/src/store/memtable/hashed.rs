@@ -29,6 +29,7 @@ use super::packed::{Packed, ROW_WORDS_MAX, pack, rows_of, words_of};
 use super::{Entry, Range};
 use floe_raft::prefetch;
 use floe_shard::StoredKey;
+use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -334,8 +335,18 @@ impl HashedRows {
         new
     }
 
+    /// A copy that keeps the order of its keys.
+    pub(super) fn sorted(&self) -> Self {
+        Self { order: self.sort().into(), ..self.clone() }
+    }
+
+    /// The order of the keys. Sorts them, unless that was kept.
+    pub(super) fn order(&self) -> Cow<'_, Order> {
+        self.order.get().map_or_else(|| Cow::Owned(self.sort()), Cow::Borrowed)
+    }
+
     /// Sorts the keys. O(n log n).
-    pub(super) fn sort(&self) -> Order {
+    fn sort(&self) -> Order {
         let (mut order, mut buffer) = (Vec::with_capacity(self.counts.keys), Vec::new());
         let addresses = self.shared.slots.iter().filter_map(|slot| self.own(slot.load(Acquire) as u32));
         order.extend(addresses.map(|address| (self.shared.row(address).key(&mut buffer), address)));
@@ -343,7 +354,7 @@ impl HashedRows {
         order
     }
 
-    /// The rows of a range, in the order that [`HashedRows::sort`] gave.
+    /// The rows of a range, in the order that [`HashedRows::order`] gave.
     pub(super) fn in_order<'a>(
         &'a self,
         order: &'a Order,

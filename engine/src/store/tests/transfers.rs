@@ -58,7 +58,6 @@ impl Node {
 
     fn offer(&mut self, head: DumpHead) -> Offer {
         let (export, mut manifest) = (self.store.export().unwrap(), Vec::new());
-        saved(self.store.flush(&head).unwrap());
         export.write_manifest(&mut manifest).unwrap();
         Offer { head, manifest: manifest.into(), export }
     }
@@ -107,6 +106,7 @@ fn flip_a_bit(path: &Path) {
 #[test]
 fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
     let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    saved(leader.store.flush(&head(200)).unwrap());
     let (first, cuts) = (leader.offer(head(200)), [1, 30_001, 50_000, 7]);
     for mut budget in cuts {
         assert_eq!(follower.pull(&first, &mut budget), Ok(None));
@@ -116,7 +116,7 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
     }
     put(&mut leader.store, 201, "k001", "newer");
     let second = leader.offer(head(201));
-    let mut rest = second.decoded().tables.iter().map(|it| it.len).sum::<u64>() - cuts.iter().sum::<u64>();
+    let mut rest = second.decoded().files().map(|it| it.len).sum::<u64>() - cuts.iter().sum::<u64>();
     assert!(follower.pull(&second, &mut rest).unwrap().is_some());
     let name = follower.install(&second).unwrap();
 
@@ -128,12 +128,77 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
 }
 
 #[test]
+fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let (tables, offered) = (leader.store.table_numbers(), saved(leader.store.dump()));
+    let offer = leader.offer(head(200));
+    assert_eq!(leader.store.table_numbers(), tables);
+    put(&mut leader.store, 201, "k150", "later");
+    saved(leader.store.flush(&head(201)).unwrap());
+    leader.store.flush_ended();
+
+    let mut all = offer.decoded().files().map(|it| it.len).sum::<u64>() - 5000;
+    assert_eq!(follower.pull(&offer, &mut all), Ok(None));
+    let mut follower = follower.restart();
+    assert!(follower.pull(&offer, &mut 5000).unwrap().is_some(), "it goes on within the unflushed rows");
+    follower.install(&offer).unwrap();
+    assert!(saved(follower.store.dump()) == offered);
+}
+
+#[test]
+fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
+    let (mut node, mut random) = (Node::leader(), Asker(Random::new(1)));
+    for index in 201..3000 {
+        apply(&mut node.store, index, &payload(&random.batch(index)));
+        match random.below(300) {
+            0 => _ = node.store.flush(&head(index)).map(saved),
+            // A flush fails, and leaves its memtable sealed.
+            1..4 => _ = node.store.flush(&head(index)),
+            4 => {
+                _ = apply(&mut node.store, index, &payload(WriteBatch::new().delete_range(random.key(), "")))
+            }
+            5..9 => {
+                let (offer, mut next) = (node.offer(head(index)), Node::empty());
+                let Manifest { tree, unflushed } = offer.decoded();
+                let read = |offset, len| {
+                    offer.export.read(FilePlace { file: tree.tables.len(), offset }, len).unwrap()
+                };
+                let bytewise = Bytes::from_iter((0..unflushed.len.min(3000)).flat_map(|at| read(at, 1)));
+                assert!(bytewise == read(0, bytewise.len() as u32), "at {index}");
+                next.install(&offer).unwrap();
+                assert!(saved(next.store.dump()) == saved(node.store.dump()), "at {index}");
+                node = next;
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
+    let (mut leader, mut right, mut follower, mut head) =
+        (Node::leader(), Node::empty(), Node::empty(), head(200));
+    (head.descriptor.range.end, head.descriptor.epoch.range) = ("k090".into(), 2);
+    leader.store.shrink(&head.descriptor.range);
+    saved(leader.store.flush(&head).unwrap());
+    put(&mut right.store, 300, "k095", "right");
+    (head.mark.index, head.descriptor.range.end, head.descriptor.epoch.range) = (301, "".into(), 3);
+    let range = KeyRange { start: "k090".into(), end: "".into() };
+    leader.store.merge(head.mark, &range, &saved(right.store.dump())).unwrap();
+
+    follower.install(&leader.offer(head)).unwrap();
+    let versions =
+        Vec::from_iter(all_rows(&*follower.store.view().unwrap()).iter().map(|row| row.value.version));
+    assert_eq!(versions, Vec::from_iter((1..90).chain([300])));
+}
+
+#[test]
 fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
     let mut leader = Node::leader();
-    let offer = Offer { head: head(199), ..leader.offer(head(200)) };
+    let offer = Offer { head: head(99), ..leader.offer(head(200)) };
     assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
-    for (file, offset) in [(2, 0), (0, 1 << 30)] {
-        assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no table has"));
+    for (file, offset) in [(2, 0), (1, 1 << 30), (0, 1 << 30)] {
+        assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no file has"));
     }
 }
 
@@ -162,7 +227,7 @@ fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
         let mut damaged = sound.to_vec();
         damaged[at] ^= 0xFF;
         for manifest in [&damaged, &sound[..at]].into_iter().filter_map(Manifest::decode) {
-            assert!(manifest.tables.iter().all(|it| it.len > 0 && it.len < 1 << 40), "byte {at}");
+            assert!(manifest.files().all(|it| it.len > 0 && it.len < 1 << 40), "byte {at}");
         }
     }
 }
@@ -171,7 +236,7 @@ fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
 fn a_table_that_has_rotted_isnt_sent() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
-    flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tables[0].number)));
+    flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tree.tables[0].number)));
     assert!(Node::empty().install(&offer).unwrap_err().contains("isn't sent"));
     assert!(leader.store.export().is_none());
 }
@@ -191,8 +256,9 @@ fn a_staged_table_that_is_damaged_is_pulled_again() {
 fn nothing_is_pulled_without_room_for_all() {
     let mut offer = Node::leader().offer(head(200));
     let mut huge = offer.decoded();
-    huge.tables[0].len = 1 << 39;
-    offer.manifest = Manifest { tables: huge.tables.repeat(4096), ..huge }.encode().into();
+    huge.tree.tables[0].content.len = 1 << 39;
+    huge.tree.tables = huge.tree.tables.repeat(4096);
+    offer.manifest = huge.encode().into();
     assert!(Node::empty().pull(&offer, &mut 0).unwrap_err().contains("no room"));
 }
 

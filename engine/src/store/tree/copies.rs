@@ -9,7 +9,7 @@ use std::sync::Arc;
 use lsm_tree::AbstractTree;
 
 use super::{CURRENT, TABLES, Tables, Tree, TreeResources, current_for};
-use crate::store::manifest::{Manifest, TableFile};
+use crate::store::manifest::{Content, TableFile, TreeVersion};
 
 impl Tables {
     pub(in crate::store) fn path_of(&self, table: u64) -> PathBuf {
@@ -19,22 +19,25 @@ impl Tables {
 
 impl Tree {
     /// Lists the newest tables. Their files stay for as long as they are held.
-    pub(in crate::store) fn manifest(&self) -> io::Result<(Manifest, Arc<Tables>)> {
+    pub(in crate::store) fn version(&self) -> io::Result<(TreeVersion, Arc<Tables>)> {
         self.changes.take_turn().map_err(io::Error::other)?;
         let (number, held) = (self.tree.current_version().id(), self.tables());
         let list = fs::read(self.dir.join(format!("v{number}")));
         self.changes.give_turn_back();
         let tables = held.runs.iter().rev().flatten().map(|table| {
             let len = fs::metadata(held.path_of(table.id()))?.len();
-            Ok(TableFile { number: table.id(), len, checksum: table.checksum().into_u128() })
+            Ok(TableFile {
+                number: table.id(),
+                content: Content { len, checksum: table.checksum().into_u128() },
+            })
         });
-        Ok((Manifest { list: (number, list?), tables: tables.collect::<io::Result<_>>()? }, held))
+        Ok((TreeVersion { list: (number, list?), tables: tables.collect::<io::Result<_>>()? }, held))
     }
 
     /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
     pub(in crate::store) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, String> {
-        self.manifest()
-            .and_then(|(manifest, held)| lay_out(dir, &manifest, |table| held.path_of(table.number)))
+        self.version()
+            .and_then(|(version, held)| lay_out(dir, &version, |table| held.path_of(table.number)))
             .map_err(|error| format!("copying {} to {}: {error}", self.dir.display(), dir.display()))?;
         Self::load(dir, shared)
     }
@@ -42,20 +45,20 @@ impl Tree {
     /// Makes a durable tree of tables that are synced, in a directory that doesn't exist.
     pub(in crate::store) fn assemble(
         dir: &Path,
-        manifest: &Manifest,
+        version: &TreeVersion,
         source: impl Fn(&TableFile) -> PathBuf,
         shared: &TreeResources,
     ) -> Result<Self, String> {
-        lay_out(dir, manifest, source)
-            .and_then(|()| sync(dir, &[&format!("v{}", manifest.list.0), CURRENT, "."]))
+        lay_out(dir, version, source)
+            .and_then(|()| sync(dir, &[&format!("v{}", version.list.0), CURRENT, "."]))
             .map_err(|error| format!("{}: {error}", dir.display()))?;
         Self::load(dir, shared)
     }
 }
 
-fn lay_out(dir: &Path, manifest: &Manifest, source: impl Fn(&TableFile) -> PathBuf) -> io::Result<()> {
+fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> PathBuf) -> io::Result<()> {
     fs::create_dir_all(dir.join(TABLES))?;
-    for table in &manifest.tables {
+    for table in &version.tables {
         let (from, to) = (source(table), dir.join(format!("{TABLES}/{}", table.number)));
         // Not every file system has links.
         let copy = |_| {
@@ -64,7 +67,7 @@ fn lay_out(dir: &Path, manifest: &Manifest, source: impl Fn(&TableFile) -> PathB
         };
         fs::hard_link(&from, &to).or_else(copy)?;
     }
-    let (number, list) = &manifest.list;
+    let (number, list) = &version.list;
     fs::write(dir.join(format!("v{number}")), list)?;
     fs::write(dir.join(CURRENT), current_for(dir, *number).map_err(io::Error::other)?)?;
     sync(dir, &[TABLES, ".."])

@@ -1,0 +1,126 @@
+//! The last file of a transfer of tables: the rows that the leader has only in memory. It lies on no disk of the
+//! leader, which encodes each chunk from a view of its memtables. The follower flushes it into the tables that it got.
+//!
+//! ```text
+//!  0  state hash u64
+//!  8  number of deleted ranges u64
+//! 16  each range as a row: its start as the key, its end as the value
+//!     rows as in `checkpoint`, to the end
+//! ```
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+
+use bytes::Bytes;
+use floe_shard::{KeyRange, StoredKey};
+use lsm_tree::checksum::ChecksummedWriter;
+
+use super::checkpoint::{DELETED, write_entry};
+use super::flush::Overlay;
+use super::manifest::Content;
+use super::memtable::{Memtable, Range};
+use super::snapshot_format::{read_row, write_row};
+use super::tree::{Rows, Tables};
+
+/// A chunk is encoded from the last bookmark before it. These lie about so many bytes apart.
+const BOOKMARK_BYTES: usize = if cfg!(test) { 700 } else { 64 << 10 };
+const READ_BYTES: usize = 256 << 10;
+
+/// The leader's side.
+pub(super) struct Unflushed {
+    /// The bytes before the first row.
+    head: Vec<u8>,
+    memtable: Memtable,
+    range: KeyRange,
+    /// The offsets and keys of some rows.
+    bookmarks: Vec<(u64, Bytes)>,
+    pub(super) content: Content,
+}
+
+impl Unflushed {
+    /// Goes through all rows, so it isn't for the core.
+    pub(super) fn new(hash: u64, memtable: Memtable, range: KeyRange) -> Self {
+        let (deleted, memtable) = (memtable.ranges().to_vec(), memtable.sorted());
+        let mut head = [hash, deleted.len() as u64].map(u64::to_le_bytes).concat();
+        for (low, high) in deleted {
+            let high = high.map(|high| high.to_bytes()).unwrap_or_default();
+            in_memory(write_row(&mut head, &low.to_bytes(), DELETED, &high));
+        }
+        let (mut sum, mut len) = (ChecksummedWriter::new(io::sink()), 0);
+        let (mut piece, mut bookmarks) = (head.clone(), Vec::new());
+        memtable.visit(&range, &mut |key, entry| {
+            if bookmarks.is_empty() || piece.len() >= BOOKMARK_BYTES {
+                in_memory(sum.write_all(&piece));
+                len += piece.drain(..).len() as u64;
+                bookmarks.push((len, key.to_bytes()));
+            }
+            in_memory(write_entry(&mut piece, key, entry));
+            true
+        });
+        in_memory(sum.write_all(&piece));
+        let content = Content { len: len + piece.len() as u64, checksum: sum.checksum().into_u128() };
+        Self { head, memtable, range, bookmarks, content }
+    }
+
+    /// Encodes a part that lies within the file.
+    pub(super) fn read(&self, offset: u64, len: usize) -> Bytes {
+        let mut bytes = Vec::with_capacity(len + 2 * BOOKMARK_BYTES);
+        let (skipped, start) =
+            match self.bookmarks[..self.bookmarks.partition_point(|it| it.0 <= offset)].last() {
+                Some((at, key)) => ((offset - at) as usize, key),
+                None => {
+                    bytes.extend(self.head[offset as usize..].iter().take(len));
+                    (0, &self.range.start)
+                }
+            };
+        self.memtable.visit(
+            &KeyRange { start: start.clone(), end: self.range.end.clone() },
+            &mut |key, entry| {
+                in_memory(write_entry(&mut bytes, key, entry));
+                bytes.len() < skipped + len
+            },
+        );
+        Bytes::from(bytes).slice(skipped..skipped + len)
+    }
+}
+
+fn in_memory(written: io::Result<()>) {
+    written.expect("memory takes what it is given");
+}
+
+/// The follower's side. It holds one row at a time.
+pub(super) struct UnflushedFile {
+    pub(super) hash: u64,
+    deleted: Vec<Range>,
+    rest: BufReader<File>,
+}
+
+impl UnflushedFile {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        let (mut rest, mut numbers) = (BufReader::with_capacity(READ_BYTES, File::open(path)?), [[0; 8]; 2]);
+        rest.read_exact(numbers.as_flattened_mut())?;
+        let ([hash, ranges], mut buffer) = (numbers.map(u64::from_le_bytes), Vec::new());
+        let range = |_| {
+            let (low, _, high) = read_row(&mut rest, &mut buffer)?;
+            Ok((StoredKey::new(low), (!high.is_empty()).then(|| StoredKey::new(high))))
+        };
+        Ok(Self { hash, deleted: (0..ranges).map(range).collect::<io::Result<_>>()?, rest })
+    }
+
+    /// Writes what the leader's flush would.
+    pub(super) fn flush(mut self, tables: &Tables, rows: &mut Rows<'_>) -> Result<(), String> {
+        let fail = |error| format!("reading the leader's unflushed rows: {error}");
+        let (mut overlay, mut buffer) = (Overlay::new(self.deleted, tables, rows), Vec::new());
+        let mut last_key: Option<Vec<u8>> = None;
+        while !self.rest.fill_buf().map_err(fail)?.is_empty() {
+            let (key, version, value) = read_row(&mut self.rest, &mut buffer).map_err(fail)?;
+            if Some(key) <= last_key.as_deref() {
+                return Err("the leader's unflushed rows are not in order".into());
+            }
+            key.clone_into(last_key.get_or_insert_default());
+            overlay.set(key, (version != DELETED).then_some((version, value)))?;
+        }
+        overlay.finish()
+    }
+}
