@@ -13,7 +13,7 @@ fn open_below(dir: &Path) -> Vec<PathBuf> {
     targets.flatten().filter(|file| file.starts_with(dir)).collect()
 }
 
-fn has_tables(store: &Path) -> bool {
+pub fn has_tables(store: &Path) -> bool {
     let trees = read_dir(store).unwrap().flatten();
     trees.flat_map(|tree| read_dir(tree.path().join("tables"))).flatten().next().is_some()
 }

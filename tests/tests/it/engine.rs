@@ -1,6 +1,7 @@
 //! The real engine on real disks and sockets, given bad input on purpose. Nothing here depends on how
 //! fast the machine is; waiting is bounded by deadlines of the engine's own.
 
+use crate::disk_space::has_tables;
 use crate::elastic::address;
 use crate::processes::{start_cluster, temp_dir};
 use floe::boot::BootRecord;
@@ -223,6 +224,32 @@ fn shards_move(store: &str) {
     read_all(&cluster.client(4), b"after");
     write_all(&cluster.client(2), b"again");
     read_all(&cluster.client(3), b"again");
+}
+
+#[test]
+fn a_leader_sends_its_tables_without_a_flush() {
+    let cluster = start_cluster(4, |node| node.configure(|config| config.flush_log_bytes = 2 << 20));
+    let (client, begun) = (cluster.client(1), Instant::now());
+    let buffered = || [1, 2, 3].map(|node| cluster.engine(node).metrics().write_buffer_bytes);
+    let wait_for = |what: &str, is_done: &dyn Fn() -> bool| {
+        while !is_done() {
+            assert!(begun.elapsed() < Duration::from_secs(60), "{what}: {:?}", buffered());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    };
+    let rows = [("flushed", vec![7; 3 << 20]), ("in memory", vec![8; 100 << 10])];
+    client.put_blocking(rows[0].0, &rows[0].1).unwrap();
+    wait_for("flushes", &|| {
+        (1..=3).all(|node| has_tables(&cluster.dir(node).join("store"))) && buffered() == [0; 3]
+    });
+    client.put_blocking(rows[1].0, &rows[1].1).unwrap();
+    wait_for("memtables", &|| !buffered().contains(&0));
+
+    change_members(&client, ShardId(1), &[MemberChange { node: NodeId(4), to: Seat::Learner }]);
+    wait_for("the transfer", &|| cluster.engine(4).metrics().dumps_installed > 0);
+    let local = cluster.client(4).with_consistency(Consistency::LinearizableLocal);
+    rows.iter().for_each(|(key, value)| assert!(local.get_blocking(key).unwrap().unwrap() == value, "{key}"));
+    assert!(!buffered().contains(&0), "the leader has flushed");
 }
 
 #[test]
