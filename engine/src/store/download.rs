@@ -136,12 +136,14 @@ impl Download {
         let part = self.part_of(content);
         let mut open = self.open.take().map_or_else(|| resume(&part, place.offset), Ok)?;
         assert_eq!(open.len, place.offset, "chunks are staged in order");
+        // After a failed sync the page cache may hold bytes that no later sync writes.
+        let discard = |_: &io::Error| _ = fs::remove_file(&part);
         let step = self.limiter.transfer_step_bytes();
         for part in bytes.chunks(step as usize) {
             let steps_before = open.len / step;
             open.write(part)?;
             if open.len / step > steps_before {
-                sys::write_back(open.file.as_fd(), 0)?;
+                sys::write_back(open.file.as_fd(), 0).inspect_err(discard)?;
             }
             self.limiter.take(part.len() as u64);
         }
@@ -162,7 +164,7 @@ impl Download {
                 content.checksum
             )));
         }
-        open.file.sync_all()?;
+        open.file.sync_all().inspect_err(discard)?;
         fs::rename(part, self.path_of(content))
     }
 }

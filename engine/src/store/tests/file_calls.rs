@@ -68,6 +68,7 @@ pub(super) struct Call {
     /// Whether it can change what a kill leaves behind. A sync doesn't: the machine goes on.
     pub(super) is_change: bool,
     pub(super) is_rename: bool,
+    pub(super) is_sync: bool,
     /// Whether it makes a new file, or empties one.
     pub(super) creates: bool,
 }
@@ -79,7 +80,8 @@ impl Call {
         let is_open = OPENS.contains(&call);
         let creates = is_open && flags & (libc::O_CREAT | libc::O_TRUNC) != 0;
         let is_change = creates || !is_open && !LOOKS.contains(&call);
-        Self { number, is_change, is_rename: RENAMES.contains(&call), creates }
+        let is_sync = [libc::SYS_sync_file_range, libc::SYS_fdatasync, libc::SYS_fsync].contains(&call);
+        Self { number, is_change, is_sync, is_rename: RENAMES.contains(&call), creates }
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use floe_shard::{Export, FilePlace};
 use tempfile::TempDir;
 
+use super::file_calls::{Call, watch};
 use super::*;
 use crate::store::manifest::Manifest;
 use crate::store::tree::Step;
@@ -14,7 +15,7 @@ const CHUNK: u64 = 4096;
 
 struct Node {
     store: LsmStore,
-    janitor: Janitor,
+    janitor: Option<Janitor>,
     dir: TempDir,
 }
 
@@ -27,7 +28,7 @@ struct Offer {
 impl Node {
     fn open(dir: TempDir) -> Self {
         let (stores, janitor) = stores(dir.path());
-        Self { store: LsmStore::new(shard(), &stores), janitor, dir }
+        Self { store: LsmStore::new(shard(), &stores), janitor: Some(janitor), dir }
     }
 
     fn empty() -> Self {
@@ -112,7 +113,7 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
         assert_eq!(follower.pull(&first, &mut budget), Ok(None));
         follower.store.unstage();
         follower = follower.restart();
-        follower.janitor.keep_staged(|_| true);
+        follower.janitor.as_ref().unwrap().keep_staged(|_| true);
     }
     put(&mut leader.store, 201, "k001", "newer");
     let second = leader.offer(head(201));
@@ -253,6 +254,30 @@ fn a_staged_table_that_is_damaged_is_pulled_again() {
 }
 
 #[test]
+fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_has_failed() {
+    let mut leader = Node::leader();
+    for fails_at in 1.. {
+        let (offer, mut follower, mut was_sync) = (leader.offer(head(200)), Node::empty(), None);
+        // No other thread makes file calls.
+        follower.janitor = None;
+        let fail = |call: &Call| {
+            (call.number == fails_at).then(|| {
+                was_sync = Some(call.is_sync);
+                libc::EIO
+            })
+        };
+        let Some(pulled) = watch(|| follower.pull(&offer, &mut (1 << 30)), fail) else { return };
+        let Some(was_sync) = was_sync else { return assert!(pulled.is_ok() && fails_at > 100) };
+        if was_sync {
+            let mut staged = fs::read_dir(follower.folder()).unwrap().flatten();
+            assert!(pulled.is_err() && staged.all(|it| it.path().extension().is_none()), "call {fails_at}");
+        }
+        follower.install(&offer).unwrap();
+        assert!(saved(follower.store.dump()) == saved(leader.store.dump()), "call {fails_at}");
+    }
+}
+
+#[test]
 fn nothing_is_pulled_without_room_for_all() {
     let mut offer = Node::leader().offer(head(200));
     let mut huge = offer.decoded();
@@ -277,7 +302,7 @@ fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
     assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
     let follower = follower.restart();
     assert!(follower.folder().exists());
-    follower.janitor.keep_staged(|_| false);
+    follower.janitor.as_ref().unwrap().keep_staged(|_| false);
     assert!(!follower.restart().folder().exists());
 }
 
