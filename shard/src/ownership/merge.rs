@@ -142,7 +142,8 @@ impl Replica {
                     is_measured
                         .and_then(|_| self.propose(now, *asker, EntryKind::Admin, OWNERSHIP_VERSION, entry))
                         .unwrap_or_else(|refusal| outbox.answer(*asker, Answer::Refused(refusal)));
-                    return None;
+                    // An earlier `Freeze` may have ended this attempt, and an idle shard gets no further turn.
+                    return self.next_step(now, Merging::Sent { again_at: now }, outbox);
                 }
             }
             _ if !self.is_leading() || self.service() != Service::Frozen => return None,

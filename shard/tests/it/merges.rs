@@ -47,6 +47,25 @@ fn a_write_that_is_sent_again_after_a_merge_is_applied_once() {
 }
 
 #[test]
+fn a_shard_is_sent_although_its_freeze_ends_a_second_attempt() {
+    let mut cluster = Cluster::new(ShardConfig::default(), 2);
+    let (leader, route) = (cluster.await_leader(S2), (S2, descriptor(&cluster, S2).epoch.range));
+    cluster.run(100);
+    for id in (0..100).map(RequestId) {
+        if cluster.nodes[leader].multi.descriptor(S2).is_some_and(|it| it.epoch.range > route.1) {
+            break;
+        }
+        let freeze = LeaderRequest::Merge(MergeRequest::Freeze);
+        _ = cluster.nodes[leader].multi.submit_to_leader(cluster.now, id, route, freeze);
+        cluster.turn();
+    }
+    // No message gives the leader another turn.
+    cluster.isolated.extend([leader]);
+    cluster.run(20);
+    assert_eq!(cluster.nodes[leader].multi.take_frozen().len(), 1);
+}
+
+#[test]
 fn a_late_absorb_is_refused_after_a_split_at_the_same_key() {
     let (mut cluster, frozen) = merged();
     let (leader, range_epoch) = (cluster.await_leader(S1), descriptor(&cluster, S1).epoch.range);
