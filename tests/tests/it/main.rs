@@ -52,7 +52,6 @@ mod scale;
 mod scans;
 mod scenarios;
 mod sessions;
-mod sim_command;
 mod slow_network;
 mod splits;
 mod stalled_journal;

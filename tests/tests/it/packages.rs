@@ -52,6 +52,7 @@ fn write_program(dir: &Path) {
 }
 
 #[test]
+#[ignore = "builds the crates once more: cargo test --workspace packages -- --ignored"]
 fn a_program_is_built_from_the_packed_crates_alone() {
     let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());
     pack_into(dir.path());

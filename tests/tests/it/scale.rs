@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! cargo build --release -p floe
-//! FLOE_LAST=PATH cargo test --release -p floe-tests --test it scale:: -- --ignored --nocapture --test-threads 1
+//! FLOE_0_2=PATH cargo test --release -p floe-tests --test it scale:: -- --ignored --nocapture --test-threads 1
 //! ```
 
 mod nodes;
@@ -113,10 +113,10 @@ fn ten_thousand_leaderships_of_a_killed_node_are_taken_over() {
 
 #[test]
 #[ignore = "timed, and needs the last release"]
-fn ten_thousand_shards_of_the_last_release_are_taken_over_without_a_failed_request() {
+fn ten_thousand_shards_of_the_second_release_are_taken_over_without_a_failed_request() {
     const SHARDS: usize = 10_000;
     let last =
-        || Command::new(std::env::var_os("FLOE_LAST").expect("FLOE_LAST names the last release's `floe`"));
+        || Command::new(std::env::var_os("FLOE_0_2").expect("FLOE_0_2 names the `floe` of release 0.2.0"));
     let dir = temp_dir();
     let mut nodes = Nodes::below(dir.path(), SHARDS);
     nodes.start_with(last, &[0, 1, 2]);

@@ -97,10 +97,10 @@ fn results_of_short_lived_handles_outlast_a_restart_and_then_expire() {
 }
 
 #[test]
-#[ignore = "needs the last release: FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
+#[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
 fn sessions_expire_only_when_the_upgrade_is_complete() {
     let last =
-        || Command::new(std::env::var_os("FLOE_LAST").expect("FLOE_LAST names the last release's `floe`"));
+        || Command::new(std::env::var_os("FLOE_0_2").expect("FLOE_0_2 names the `floe` of release 0.2.0"));
     let (dir, addresses, metrics) = (temp_dir(), [address(), address(), address()], address());
     let new = |at, flags: &[&str]| {
         start(floe(), dir.path(), &addresses, at, &[flags, &["--set", "sessions.expire_after=1s"]].concat())
