@@ -18,7 +18,8 @@
 //!
 //! Flag bit 0 means *settled once*: every bootstrap shard is in the log. From then on a missing stream is a lost disk,
 //! never a new node. Bits 1 and 2 are the [`Stage`]. Older builds write 0 there, and found the cluster at their first
-//! start; so 0 is `Founded`. Bit 3 says that a release with splits made the directory; older builds ignore it.
+//! start; so 0 is `Founded`. Bit 3 says that a release with splits made the directory; older builds ignore it. Bit 4
+//! says that no release before 0.4 has run on it; those clear the bit.
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -32,6 +33,7 @@ const VERSION_WITH_BOUNDARIES: u32 = 3;
 const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
+const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
 
 /// Advice for an operator who can't get lost data back. An empty directory under the same number would forget its
 /// votes.
@@ -157,6 +159,8 @@ pub struct BootRecord {
     pub settled: bool,
     /// Whether the directory is known to have been made by a release with splits.
     pub knew_splits: bool,
+    /// Only releases with a cluster version have run on the directory.
+    pub knew_versions: bool,
     /// Oldest first; the last one is in use, the others await their removal.
     pub sets: Vec<StreamSet>,
 }
@@ -177,8 +181,9 @@ impl BootRecord {
         let mut out = BytesMut::with_capacity(128);
         out.put_slice(MAGIC);
         out.put_u32_le(if self.founding.boundaries.is_empty() { VERSION } else { VERSION_WITH_BOUNDARIES });
-        let flags =
-            if self.settled { FLAG_SETTLED } else { 0 } | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 };
+        let flags = if self.settled { FLAG_SETTLED } else { 0 }
+            | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
+            | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 };
         out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
@@ -246,7 +251,19 @@ impl BootRecord {
         }
         let founding = Founding { members, shards, replication, boundaries };
         let knew_splits = flags & FLAG_KNEW_SPLITS != 0;
-        Ok(Self { cluster, node, founding, stage, store_uuid, boot_epoch, settled, knew_splits, sets })
+        let knew_versions = flags & FLAG_KNEW_VERSIONS != 0;
+        Ok(Self {
+            cluster,
+            node,
+            founding,
+            stage,
+            store_uuid,
+            boot_epoch,
+            settled,
+            knew_splits,
+            knew_versions,
+            sets,
+        })
     }
 }
 
@@ -278,6 +295,7 @@ pub(crate) mod tests {
             boot_epoch: 4,
             settled: true,
             knew_splits: true,
+            knew_versions: true,
             sets: vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 4 }],
         }
     }

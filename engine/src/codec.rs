@@ -69,8 +69,11 @@ pub const COPY_BYTES_MAX: usize = 4096;
 /// The newest protocol version that this build speaks. From version 2 on, long frames between cores are cut into
 /// pieces. From version 3 on, nodes have a meta shard. From version 4 on, shards split, and commands may have version
 /// 2. Version 5 has the refusals that come with TLS. Version 6 has control frames, support between cores, queries
-/// of own state machines, and hellos that name the cluster's identity.
-pub const PROTOCOL_VERSION: u16 = 6;
+/// of own state machines, and hellos that name the cluster's identity. Version 7 has the cluster version, and further
+/// control requests.
+pub const PROTOCOL_VERSION: u16 = PROTOCOL_0_4;
+/// The protocol version of release 0.4.
+pub const PROTOCOL_0_4: u16 = 7;
 /// Oldest version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 

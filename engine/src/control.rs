@@ -51,6 +51,16 @@ pub enum ControlRequest {
     Absent,
 }
 
+impl ControlRequest {
+    /// Whether a node of this protocol may be sent the request: see [`MetaRequest::fits`].
+    pub(crate) fn fits(&self, protocol: u16) -> bool {
+        match self {
+            Self::Meta(request) => request.fits(protocol),
+            _ => true,
+        }
+    }
+}
+
 /// The reply to the [`ControlRequest`] of the same name.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "control replies are rare")]

@@ -128,8 +128,8 @@ pub use error::{
 };
 pub use meta::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
 pub use meta::{
-    Balance, ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, Policy, RangePin,
-    StuckOrder,
+    Balance, ClusterNode, ClusterStatus, ClusterVersion, Explanation, MoveStatus, NodeState, Order, Policy,
+    RangePin, StuckOrder,
 };
 pub use metrics::Metrics;
 pub use seam::StartReport;

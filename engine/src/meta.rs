@@ -18,6 +18,7 @@
 //! - `splits`, `range_pin`: which shards split next, and rules for ranges.
 //! - `merges`, `kept`: which shards merge next, and the boundaries that stay.
 //! - `recovery`: the way back from a lost majority, also of the meta shard.
+//! - `version`: which release's formats the cluster may write.
 //! - `stalls`: which orders make no progress.
 //! - `status`: what operators see.
 //! - `cluster_state`: what the threads of one node share of all this.
@@ -55,6 +56,7 @@ mod status;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod version;
 
 pub(crate) use cluster_state::Missed;
 pub use cluster_state::{ClusterState, ClusterStateSetup};
@@ -67,3 +69,4 @@ pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
 pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry, Transactions};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};
+pub use version::ClusterVersion;

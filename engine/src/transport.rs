@@ -73,6 +73,7 @@ pub use peer_stores::PeerStores;
 
 use crate::access::mailbox::PeerSocket;
 use crate::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};
+use crate::meta::ClusterVersion;
 use floe_raft::Bug;
 use floe_shard::{CoreAddr, NodeId};
 use std::io;
@@ -283,9 +284,9 @@ impl Hello {
         self.protocol_max >= crate::control::CONTROL_VERSION
     }
 
-    /// Whether the sender applies the entries that end sessions, and reads the snapshots that follow them.
-    pub(crate) fn knows_expiry(&self) -> bool {
-        self.protocol_max >= 6
+    /// The sender's release.
+    pub(crate) fn release(&self) -> ClusterVersion {
+        ClusterVersion::of_protocol(self.protocol_max)
     }
 
     /// The code under which the sender can read a refusal that is about TLS.

@@ -9,7 +9,7 @@ use super::{Backend, Call, Client};
 use crate::access::mailbox::{Slot, Wait};
 use crate::control::{SettingStatus, Tune};
 use crate::error::{ClusterError, NODE_STOPPED, TransferError, WriteError};
-use crate::meta::{ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin, StuckOrder};
+use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin, StuckOrder};
 use crate::tls::Keyring;
 use crate::tuning::Tuner;
 use floe_shard::request::{Answer, MemberChange};
@@ -80,7 +80,14 @@ impl Admin {
         self.client.set_policy(policy)
     }
 
-    /// Ends an upgrade: see [`Client::enable_transactions`].
+    /// Ends an upgrade: raises the [cluster's version](ClusterStatus::version) to the nodes' release. Until then a node
+    /// can go back to its former release, and afterwards none can. It is refused while a node is down, or runs an older
+    /// release. A cluster that has the version already is no error.
+    pub fn finish_upgrade(&self) -> Call<(), ClusterError> {
+        self.client.change(Change::FinishUpgrade)
+    }
+
+    /// Raises the cluster's version to 0.3 only: see [`Client::enable_transactions`].
     pub fn enable_transactions(&self) -> Call<(), ClusterError> {
         self.client.enable_transactions()
     }

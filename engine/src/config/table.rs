@@ -62,6 +62,9 @@ table! {
     "boundaries": [boundaries], Text, 0..=ANY, Never;
     /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes.
     "replication": [config.replication], Count, 1..=7, Never;
+    /// Whether a lone node without an address finishes an upgrade when it starts. If not, its former release can open
+    /// the directory until the program calls `Admin::finish_upgrade`.
+    "finish_upgrade_alone": [finish_upgrade_alone], Switch, 0..=ANY, AtStart;
     /// Pins each core's thread to one of the processors that the process may use, in their order.
     "pin_cores": [config.pin_cores], Switch, 0..=ANY, AtStart;
     /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25 to 55, but keeps a

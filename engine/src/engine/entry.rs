@@ -13,7 +13,8 @@ use crate::clock;
 use crate::config::{Config, Settings};
 use crate::error::{ClusterError, OpenError};
 use crate::meta::{
-    Balance, Change, ClusterState, ClusterStateSetup, MetaRequest, NodeInfo, Policy, Registry, Reply,
+    Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaRequest, NodeInfo, Policy,
+    Registry, Reply,
 };
 use crate::seam::Failure;
 use crate::tls::Keyring;
@@ -89,6 +90,8 @@ pub(super) fn enter(
         can_split: empty.split(ShardId(1), &KeyRange::all()).is_some(),
         can_merge: empty.can_merge(),
         has_files: empty.has_files(),
+        release: ClusterVersion::NEWEST,
+        finishes_alone: settings.finish_upgrade_alone,
         policy,
         interval_ns: REPORT_EVERY_NS,
     };

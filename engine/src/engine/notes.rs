@@ -1,7 +1,7 @@
 //! Small files in which a node notes what it knows of its cluster. Each is replaced atomically.
 //!
 //! ```text
-//! | "floemet2" or "floemet3" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
+//! | "floemet2" to "floemet4" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
 //! ```
 
 use crate::codec::checksum;

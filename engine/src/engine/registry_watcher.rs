@@ -12,7 +12,7 @@ use crate::access::dispatch::RequestSink;
 use crate::client::remote::Connector;
 use crate::clock;
 use crate::config::Config;
-use crate::meta::{ClusterState, MetaRequest, NodeRecord, Reply, Transactions};
+use crate::meta::{ClusterState, ClusterVersion, MetaRequest, NodeRecord, Reply};
 use crate::transport::gateway::Gateway;
 use std::io;
 use std::net::SocketAddr;
@@ -75,7 +75,7 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
 
 fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
     let (mut told, mut learned, mut told_at) = (None, 0, 0);
-    let mut saved = Saved { nodes: Vec::new(), transactions: Transactions::Off, has_failed: false };
+    let mut saved = Saved { nodes: Vec::new(), version: ClusterVersion::UNKNOWN, has_failed: false };
     loop {
         let members = cluster_state.members();
         let has_split =
@@ -105,7 +105,7 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
 /// What the copy on the disk says. It tells which nodes may connect; moves come with the first report after a start.
 struct Saved {
     nodes: Vec<NodeRecord>,
-    transactions: Transactions,
+    version: ClusterVersion,
     has_failed: bool,
 }
 
@@ -113,7 +113,7 @@ impl Saved {
     fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
         let Some(registry) = cluster_state
             .registry()
-            .filter(|it| (&it.nodes, it.transactions) != (&self.nodes, self.transactions))
+            .filter(|it| (&it.nodes, it.cluster_version()) != (&self.nodes, self.version))
         else {
             return;
         };
@@ -121,7 +121,7 @@ impl Saved {
             Ok(()) => {
                 *self = Self {
                     nodes: registry.nodes.clone(),
-                    transactions: registry.transactions,
+                    version: registry.cluster_version(),
                     has_failed: false,
                 }
             }

@@ -10,8 +10,8 @@ use super::meta_request::{NodeInfo, ShardReport};
 use super::recovery::NodeRecovery;
 use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
 use super::status::ClusterStatus;
+use super::version::{self, ClusterVersion, Releases};
 use crate::boot_record::{BootRecord, Founding, Stage};
-use crate::config::is_built_in;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos, ReplicaId};
 use floe_shard::{Descriptor, NodeId, ShardId};
@@ -38,6 +38,10 @@ pub struct ClusterStateSetup {
     pub can_merge: bool,
     /// Whether it has files.
     pub has_files: bool,
+    /// The node's release. Only the simulator has another one than the newest.
+    pub release: ClusterVersion,
+    /// The setting `finish_upgrade_alone`.
+    pub finishes_alone: bool,
     /// The settings of the cluster, if this node becomes its first placement driver.
     pub policy: Policy,
     /// Time between two reports. While something moves it is a tenth of this.
@@ -74,12 +78,10 @@ pub(crate) struct Pins {
     pub connected: BTreeSet<NodeId>,
     /// Since when each other member has been without such a connection.
     pub absent: BTreeMap<NodeId, Nanos>,
-    /// The nodes that run a release without splits.
-    pub older: BTreeSet<NodeId>,
-    /// The nodes that have connected with a release that has them.
-    current: BTreeSet<NodeId>,
-    /// The nodes whose last connection was with a release in which sessions expire.
-    know_expiry: BTreeSet<NodeId>,
+    /// The release with which each node has connected last.
+    releases: BTreeMap<NodeId, ClusterVersion>,
+    /// No release before 0.4 has run on the node's directory.
+    knew_versions: bool,
     /// The node's shards may have been founded by a release without splits.
     may_be_taken_over: bool,
     /// Shards whose voters here don't exist.
@@ -92,10 +94,23 @@ pub(crate) struct Pins {
     starts: BTreeMap<u64, u64>,
     /// This node runs on an older copy of its directory, so it doesn't show its node info.
     pub is_older_copy: bool,
-    /// The nodes whose last connection was with a protocol before version 6.
-    pub outdated: BTreeSet<NodeId>,
     /// The plan of the last recovery, and the survey that the cores are asked for.
     pub recovery: NodeRecovery,
+}
+
+impl Pins {
+    /// The nodes that run a release without splits and without a meta shard.
+    pub fn older(&self) -> impl Iterator<Item = NodeId> {
+        self.releases.keys().copied().filter(|node| self.is_older(*node))
+    }
+
+    pub fn is_older(&self, node: NodeId) -> bool {
+        self.release_of(node) == ClusterVersion::V0_1
+    }
+
+    fn release_of(&self, node: NodeId) -> ClusterVersion {
+        self.releases.get(&node).copied().unwrap_or(ClusterVersion::UNKNOWN)
+    }
 }
 
 /// A shard whose voter on this node doesn't exist.
@@ -126,77 +141,58 @@ impl ClusterState {
     pub(crate) fn on_boot(&self, record: &BootRecord) {
         self.pins().may_be_taken_over =
             record.settled && !record.knew_splits || record.stage == Stage::Joined;
+        self.pins().knew_versions = record.knew_versions;
         let node_info = &mut self.pins().node_info;
         (node_info.store, node_info.boot_epoch) = (record.store_uuid, record.boot_epoch);
     }
 
     /// A peer has connected.
-    pub fn on_hello(&self, node: NodeId, is_current: bool) {
-        let Pins { older, current, .. } = &mut *self.pins();
-        let (is, is_not) = if is_current { (current, older) } else { (older, current) };
-        is.insert(node);
-        is_not.remove(&node);
+    pub fn on_hello(&self, node: NodeId, release: ClusterVersion) {
+        self.pins().releases.insert(node, release);
     }
 
-    /// Notes whether a peer that has connected applies [`Expiry`](floe_shard::Expiry) entries.
-    pub fn note_expiry(&self, node: NodeId, knows_it: bool) {
-        let nodes = &mut self.pins().know_expiry;
-        _ = if knows_it { nodes.insert(node) } else { nodes.remove(&node) };
+    /// The cluster's version, or a lower one while the node's copy of the registry is old or missing.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.registry().map_or(ClusterVersion::V0_1, |registry| registry.cluster_version())
     }
 
-    /// Whether every other node that may get a replica has told this process that it applies these entries.
+    /// Whether every node that may get a replica applies [`Expiry`](floe_shard::Expiry) entries.
     pub(crate) fn all_know_expiry(&self) -> bool {
-        self.unconfirmed_node().is_none()
+        self.cluster_version() >= ClusterVersion::V0_3
+            || self.releases().maybe_before(ClusterVersion::V0_3).is_none()
     }
 
     /// Says why the shards' state machine takes no transactions.
     pub(crate) fn check_machine(&self) -> Result<(), String> {
-        match is_built_in(&self.setup.machine) {
-            true => Ok(()),
-            false => Err(
-                "only the built-in stores take transactions, and this cluster has a state machine of its own"
-                    .into(),
-            ),
-        }
-    }
-
-    /// Says why transactions can't be enabled. They came with the same protocol as the expiry of sessions.
-    pub(crate) fn check_all_know_transactions(&self) -> Result<(), String> {
-        self.check_machine()?;
-        self.unconfirmed_node().map_or(Ok(()), |NodeId(node)| {
-            Err(format!("transactions need node {node} to run this release and to be up, or to be drained"))
-        })
+        version::check_machine(&self.setup.machine)
     }
 
     /// Names a connected node that runs a release without transactions.
     pub(crate) fn check_none_is_outdated(&self) -> Result<(), String> {
         let pins = self.pins();
-        let Some(NodeId(node)) = pins.outdated.intersection(&pins.connected).next() else { return Ok(()) };
+        let connected = Releases(pins.connected.iter().map(|&node| (node, pins.release_of(node))).collect());
+        let Some(node) = connected.surely_before(ClusterVersion::V0_3) else { return Ok(()) };
         Err(format!("node {node} runs an older release: upgrade it, then run `floe enable transactions`"))
     }
 
-    /// Says why a node of such a release can't take part.
-    pub(crate) fn check_takes_older_nodes(&self) -> Result<(), String> {
-        match self.registry().map(|registry| registry.transactions) {
-            Some(Transactions::On) => {
-                Err("the cluster has enabled transactions or merges: upgrade the node to a release with protocol 6"
-                    .into())
-            }
-            _ => Ok(()),
-        }
+    /// Says why a node of this release can't take part.
+    pub(crate) fn check_takes(&self, release: ClusterVersion) -> Result<(), String> {
+        self.registry().map_or(Ok(()), |registry| registry.check_takes(release))
     }
 
-    /// A node that may get a replica, and hasn't told this process that it speaks protocol 6.
-    pub(crate) fn unconfirmed_node(&self) -> Option<NodeId> {
+    /// What the other nodes that may get a replica have told this process.
+    pub(crate) fn releases(&self) -> Releases {
         let pins = self.pins();
-        let records = pins.registry.as_ref().map_or(&[][..], |registry| &registry.nodes);
-        let is_out = |node: NodeId| {
-            let record = pins.registry.as_ref().and_then(|registry| registry.node(node.0));
-            record.is_some_and(|record| matches!(record.standing, MemberState::Evicted | MemberState::Gone))
-        };
-        let registered = records.iter().map(|record| NodeId(record.node_info.node));
-        let mut nodes = self.setup.listed.keys().chain(&pins.connected).copied().chain(registered);
-        nodes.find(|node| node.0 != pins.node_info.node && !pins.know_expiry.contains(node) && !is_out(*node))
+        let mut nodes = BTreeSet::from_iter(self.setup.listed.keys().chain(&pins.connected).copied());
+        for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
+            let node = NodeId(node_info.node);
+            // An evicted node can be admitted over the connection that it has, without another hello.
+            let is_out = *standing == MemberState::Gone
+                || *standing == MemberState::Evicted && !pins.connected.contains(&node);
+            _ = if is_out { nodes.remove(&node) } else { nodes.insert(node) };
+        }
+        nodes.remove(&NodeId(pins.node_info.node));
+        Releases(nodes.into_iter().map(|node| (node, pins.release_of(node))).collect())
     }
 
     /// A peer has passed all checks with this boot epoch. A node info of another start may be that of a copy.
@@ -204,12 +200,6 @@ impl ClusterState {
         let mut pins = self.pins();
         pins.starts.insert(node.0, boot_epoch);
         pins.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
-    }
-
-    /// Notes whether a peer that has connected speaks protocol version 6.
-    pub(crate) fn note_protocol(&self, node: NodeId, is_current: bool) {
-        let nodes = &mut self.pins().outdated;
-        _ = if is_current { nodes.remove(&node) } else { nodes.insert(node) };
     }
 
     /// The random identity of the cluster: the directory id of its first placement driver. A lone founder knows it at
@@ -230,11 +220,12 @@ impl ClusterState {
         let is_out = |node: &NodeId| {
             noted(&|it| it.node(node.0).is_some_and(|record| record.standing == MemberState::Evicted))
         };
-        let is_current =
-            |node: &NodeId| pins.current.contains(node) || noted(&|it| it.can_split.contains_key(&node.0));
+        let is_current = |node: &NodeId| {
+            pins.release_of(*node) >= ClusterVersion::V0_2 || noted(&|it| it.can_split.contains_key(&node.0))
+        };
         let others = members.into_keys().filter(|node| node.0 != pins.node_info.node && !is_out(node));
         others
-            .map(|node| (node, pins.older.contains(&node)))
+            .map(|node| (node, pins.is_older(node)))
             .filter(|(node, is_older)| *is_older || !is_current(node))
             .collect()
     }
@@ -410,7 +401,12 @@ impl ClusterState {
         };
         let is_taken_over = self.pins().may_be_taken_over;
         let policy = if is_taken_over { policy.taken_over() } else { policy };
-        Registry {
+        let is_new =
+            !is_taken_over && self.pins().knew_versions && self.setup.release == ClusterVersion::NEWEST;
+        let mut with_splits = self.pins().releases.clone();
+        with_splits.retain(|_, release| *release >= ClusterVersion::V0_2);
+        let mut registry = Registry {
+            is_new,
             transactions: if is_taken_over { Transactions::Off } else { Transactions::Wanted },
             origin: own.store,
             cluster,
@@ -424,8 +420,10 @@ impl ClusterState {
             nodes: founding.members.iter().map(record).collect(),
             boundaries: founding.boundaries,
             // A founder may be lost before its first report.
-            can_split: self.pins().current.iter().map(|node| (node.0, self.setup.can_split)).collect(),
+            can_split: with_splits.keys().map(|node| (node.0, self.setup.can_split)).collect(),
             ..Registry::empty(policy)
-        }
+        };
+        registry.maybe_raise(&self.releases(), self.setup.finishes_alone);
+        registry
     }
 }

@@ -7,6 +7,7 @@
 use super::range_pin::RangePin;
 use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
+use crate::codec::PROTOCOL_0_4;
 use bytes::Bytes;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -99,6 +100,19 @@ pub enum MetaRequest {
     Merge(Option<u64>, Vec<u8>),
 }
 
+impl MetaRequest {
+    /// Whether a node of this protocol may be sent the request. One of protocol 6 closes the connection at a request
+    /// that it doesn't know. Earlier ones refuse it.
+    pub(crate) fn fits(&self, protocol: u16) -> bool {
+        match self {
+            Self::Change(Change::FinishUpgrade) | Self::ChangeAt(_, Change::FinishUpgrade) => {
+                protocol >= PROTOCOL_0_4
+            }
+            _ => true,
+        }
+    }
+}
+
 /// A change of the registry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -133,6 +147,8 @@ pub enum Change {
     /// The cluster is to take transactions, and no older nodes. `true` = an operator asks. Else only a new cluster
     /// does, or a lone node without an address.
     EnableTransactions(bool),
+    /// The cluster is to have the newest version that the placement driver knows, and no older nodes.
+    FinishUpgrade,
 }
 
 /// The reply to a [`MetaRequest`] that isn't refused.

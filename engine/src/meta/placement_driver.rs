@@ -8,13 +8,13 @@ use super::directory::{Directory, Listing};
 use super::merges::{MergeOrder, Merges, Setting};
 use super::meta_request::{Change, MetaRequest, NodeInfo, Reply, Report};
 use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
-use super::registry::Transactions;
 use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Registry};
 use super::stalls::{Stalls, Waiting};
 use super::status::{ClusterStatus, NodeState, Order};
 use super::sweep::Sweep;
+use super::version::{ClusterVersion, Releases};
 use floe_raft::{Nanos, Planted, is_planted};
-use floe_shard::{Descriptor, NodeId, WriteBatch};
+use floe_shard::{Descriptor, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -59,12 +59,10 @@ pub(crate) struct PlacementDriver {
     merges: Merges,
     /// Whether the shards' machine has files.
     pub(crate) has_files: bool,
-    /// A node that isn't known to run a release with merges.
-    pub(crate) unconfirmed: Option<NodeId>,
-    /// The nodes that are known to run a release which can't cancel a split.
-    pub(crate) outdated: BTreeSet<NodeId>,
-    /// Why the nodes can't take transactions, if they can't.
-    pub(crate) transactions_obstacle: Option<String>,
+    /// The releases of the other nodes.
+    pub(crate) releases: Releases,
+    /// The setting `finish_upgrade_alone`.
+    pub(crate) finishes_alone: bool,
     /// Why a write to the meta shard has failed since the last survey.
     write_error: Option<String>,
     /// The last survey, and its time.
@@ -96,9 +94,8 @@ impl PlacementDriver {
             sweep: Sweep::default(),
             merges: Merges::default(),
             has_files: true,
-            unconfirmed: None,
-            outdated: BTreeSet::new(),
-            transactions_obstacle: None,
+            releases: Releases::default(),
+            finishes_alone: false,
             write_error: None,
             surveyed,
         }
@@ -186,15 +183,11 @@ impl PlacementDriver {
         call: impl FnOnce(&mut Merges, &mut Registry, &mut Directory, &Setting) -> T,
     ) -> T {
         let heard = BTreeSet::from_iter(self.notes.keys().copied().filter(|&node| self.is_heard(now, node)));
-        let obstacle = match self.unconfirmed.filter(|_| draft.transactions != Transactions::On) {
-            Some(NodeId(node)) => {
-                Some(format!("merges need node {node} to run this release and to be up, or to be drained"))
-            }
-            None => heard
-                .iter()
-                .find(|&&node| self.notes(node).lacks_merge)
-                .map(|node| format!("the state machine of node {node} lacks `merge`")),
-        };
+        let obstacle =
+            draft.check_releases(ClusterVersion::V0_3, &self.releases, "merges need").err().or_else(|| {
+                let node = heard.iter().find(|&&node| self.notes(node).lacks_merge)?;
+                Some(format!("the state machine of node {node} lacks `merge`"))
+            });
         let is_led = &|shard: &Listing| shard.leader.is_some_and(|node| heard.contains(&node));
         call(
             &mut self.merges,
@@ -290,9 +283,7 @@ impl PlacementDriver {
         }
         record.node_info = checked(&report.node_info)?;
         draft.can_split.insert(node, report.can_split);
-        if draft.transactions == Transactions::Wanted && self.transactions_obstacle.is_none() {
-            draft.transactions = Transactions::On;
-        }
+        draft.maybe_raise(&self.releases, self.finishes_alone);
         let mut newer = Vec::new();
         for shard in &report.shards {
             let heard = self.directory.hear(node, shard);
@@ -459,8 +450,9 @@ impl PlacementDriver {
                 Ok(())
             }
             Change::EnableTransactions(is_by_operator) => {
-                draft.enable_transactions(is_by_operator, self.transactions_obstacle.as_ref())
+                draft.enable_transactions(is_by_operator, &self.releases)
             }
+            Change::FinishUpgrade => draft.finish_upgrade(&self.releases, |node| self.is_heard(now, node)),
             Change::Cancel(shard) => self.cancel(shard, draft),
             Change::Move { shard, epoch, from, to } => {
                 let listing = self.listing(shard)?;
@@ -491,11 +483,7 @@ impl PlacementDriver {
     }
 
     fn cancel(&self, shard: u64, draft: &mut Registry) -> Result<(), String> {
-        let is_outdated = |record: &&NodeRecord| {
-            record.standing != MemberState::Evicted && self.outdated.contains(&NodeId(record.node_info.node))
-        };
-        let outdated = draft.members().find(is_outdated).map(|record| record.node_info.node);
-        draft.cancel_splits(self.listing(shard)?, outdated)?;
+        draft.cancel_splits(self.listing(shard)?, self.releases.surely_before(ClusterVersion::V0_3))?;
         // A removal is withdrawn. Any other move has to be undone by the shard's leader.
         draft.moves.retain(|record| record.shard != shard || record.to.is_some());
         for record in draft.moves.iter_mut().filter(|record| record.shard == shard && !record.is_given_up) {

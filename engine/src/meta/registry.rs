@@ -4,6 +4,7 @@ mod first;
 
 use super::meta_request::{NodeInfo, pack, pack_behind, unpack, unpack_behind};
 use super::range_pin::RangePin;
+use super::version::ClusterVersion;
 use crate::boot_record::{FIRST_SHARDS_MAX, Founding};
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -200,9 +201,10 @@ pub enum Transactions {
     On,
 }
 
-const NOT_ENABLED: &str = "transactions are off: upgrade all nodes, then run `floe enable transactions`";
 /// A registry with transactions is stored behind this, so that no earlier release runs its cluster.
 const MAGIC_WITH_TRANSACTIONS: &[u8] = b"floemet3";
+/// The same from version 0.4 on.
+const MAGIC_WITH_VERSION: &[u8] = b"floemet4";
 const _: () = assert!(std::mem::offset_of!(ArchivedRegistry, origin) == 16, "`transactions` moves no field");
 const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` moves no field");
 
@@ -211,10 +213,14 @@ const _: () = assert!(size_of::<ArchivedPolicy>() == 56, "`merge_after_seconds` 
 pub struct Registry {
     /// Rises with each change.
     pub version: u64,
-    /// This and the next two lie in what was padding in `floemet2`. So older nodes ignore them, and write zeros.
+    /// This and the next four lie in what was padding in `floemet2`. So older nodes ignore them, and write zeros.
     pub(crate) transactions: Transactions,
     /// Shards may have merged, or were recovered. So a range may be wider than a map says, or have another shard.
     pub(crate) has_merges: bool,
+    /// The cluster's version, if that is 0.4 or later. Read it through [`Self::cluster_version`].
+    pub(super) finished: ClusterVersion,
+    /// This release has founded the cluster, which gets the newest version once all founders are known to run it.
+    pub(super) is_new: bool,
     /// Node numbers that a lost majority may have given. The next node that joins skips them.
     pub(super) numbers_to_skip: u32,
     /// The directory id of the first placement driver. It tells apart clusters that have the same number.
@@ -251,6 +257,8 @@ impl Registry {
             version: 0,
             transactions: Transactions::Off,
             has_merges: false,
+            finished: ClusterVersion::UNKNOWN,
+            is_new: false,
             numbers_to_skip: 0,
             origin: 0,
             cluster: 0,
@@ -272,38 +280,26 @@ impl Registry {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         unpack(bytes)
             .or_else(|| unpack_behind(MAGIC_WITH_TRANSACTIONS, bytes))
+            .or_else(|| {
+                unpack_behind(MAGIC_WITH_VERSION, bytes)
+                    .filter(|it: &Self| it.finished <= ClusterVersion::NEWEST)
+            })
             .or_else(|| unpack_behind::<first::FirstRegistry>(b"floemet1", bytes).map(Self::from))
     }
 
     /// The registry as it is stored.
     pub(crate) fn encode(&self) -> Bytes {
-        if self.transactions == Transactions::On {
-            pack_behind(MAGIC_WITH_TRANSACTIONS, self)
-        } else {
-            pack(self)
+        match self.cluster_version() {
+            ClusterVersion::V0_2 => pack(self),
+            ClusterVersion::V0_3 => pack_behind(MAGIC_WITH_TRANSACTIONS, self),
+            _ => pack_behind(MAGIC_WITH_VERSION, self),
         }
     }
 
-    /// See [`Change::EnableTransactions`](super::Change). `obstacle` says why the nodes can't take them yet.
-    pub(super) fn enable_transactions(
-        &mut self,
-        is_by_operator: bool,
-        obstacle: Option<&String>,
-    ) -> Result<(), String> {
-        let is_alone = matches!(&self.nodes[..], [only] if only.node_info.address.is_empty());
-        match (self.transactions, obstacle) {
-            (Transactions::On, _) => {}
-            (Transactions::Off, _) if !is_by_operator && !is_alone => return Err(NOT_ENABLED.into()),
-            (_, Some(obstacle)) => return Err(obstacle.clone()),
-            (_, None) => self.transactions = Transactions::On,
-        }
-        Ok(())
-    }
-
-    /// Whether the registry allows merges. If not, this draft of it does. That ends an upgrade, as transactions do.
+    /// Whether the registry allows merges. If not, this draft of it does. That takes version 0.3.
     pub(super) fn allow_merges(&mut self, obstacle: Option<&String>) -> Result<bool, String> {
         obstacle.cloned().map_or(Ok(()), Err)?;
-        self.transactions = Transactions::On;
+        self.raise_to(ClusterVersion::V0_3);
         Ok(std::mem::replace(&mut self.has_merges, true))
     }
 

@@ -2,6 +2,7 @@
 
 use super::range_pin::RangePin;
 use super::registry::Policy;
+use super::version::ClusterVersion;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -35,6 +36,9 @@ pub struct ClusterStatus {
     pub hindrance: String,
     /// Whether every shard has a leader, no move or split is under way, and none waits for its turn.
     pub is_settled: bool,
+    /// The release whose formats the cluster writes.
+    // It lies in what was padding.
+    pub version: ClusterVersion,
 }
 
 impl ClusterStatus {

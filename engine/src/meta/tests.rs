@@ -2,6 +2,7 @@
 
 mod cancels;
 mod scale;
+mod versions;
 
 use super::*;
 use crate::boot_record::{self, BootRecord, Founding, Stage};
@@ -47,6 +48,8 @@ fn setup(shards: u32) -> ClusterStateSetup {
         can_split: true,
         can_merge: true,
         has_files: true,
+        release: ClusterVersion::NEWEST,
+        finishes_alone: false,
         policy,
         interval_ns: SECOND,
     }
@@ -228,10 +231,10 @@ fn sessions_may_expire_only_when_each_node_that_can_get_a_replica_has_said_so() 
     let mut registry = Play::new(1, &["", "", ""]).registry;
     registry.node_mut(4).unwrap().standing = super::registry::MemberState::Gone;
     let cluster_state = ClusterState::new(setup(1), Some(registry));
-    cluster_state.note_expiry(NodeId(2), true);
+    cluster_state.on_hello(NodeId(2), ClusterVersion::V0_3);
     assert!(!cluster_state.all_know_expiry(), "node 3 is unheard");
     for knows_it in [false, true, false] {
-        cluster_state.note_expiry(NodeId(3), knows_it);
+        cluster_state.on_hello(NodeId(3), if knows_it { ClusterVersion::V0_3 } else { ClusterVersion::V0_2 });
         assert_eq!(cluster_state.all_know_expiry(), knows_it);
     }
 }
@@ -327,6 +330,7 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
     assert!(play.registry.moves().count() > 0);
     // An older node has padding where transactions and merges have their fields.
     (play.registry.policy.merge_after_seconds, status.policy.merge_after_seconds) = (0, 0);
+    status.version = ClusterVersion::UNKNOWN;
     let heard = Reply::Heard {
         term: 1,
 

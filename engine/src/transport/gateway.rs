@@ -29,6 +29,7 @@ use crate::clock;
 use crate::codec::{Info, ReplicaStatus, encode_info};
 use crate::config::Config;
 use crate::config::is_built_in;
+use crate::meta::ClusterVersion;
 use crate::metrics::CoreMetrics;
 use crate::open_files;
 use crate::pool::{Pool, Priority};
@@ -102,6 +103,7 @@ struct Visit {
     session: Arc<Session>,
     is_spare: bool,
     follows: Follows,
+    release: ClusterVersion,
     /// `None` = the client has come without TLS, and may do anything.
     permit: Option<Permit>,
 }
@@ -225,6 +227,7 @@ impl Gateway {
             session: Arc::clone(&session),
             is_spare,
             follows: Follows::of(hello),
+            release: hello.release(),
             permit,
         };
         poller_handle.enter(session, Box::new(move |frame, began| visit.on_frame(frame, began))).map_err(io)

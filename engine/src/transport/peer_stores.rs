@@ -174,8 +174,8 @@ impl PeerStores {
     /// # Errors
     /// Why not.
     pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
-        if let Some(cluster_state) = self.cluster_state.as_ref().filter(|_| !peer.has_control_frames()) {
-            cluster_state.check_takes_older_nodes().map_err(|why| (RefusalCode::Version, why))?;
+        if let Some(cluster_state) = &self.cluster_state {
+            cluster_state.check_takes(peer.release()).map_err(|why| (RefusalCode::Version, why))?;
         }
         let verdict = self.incarnations.lock().judge(own, peer);
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
@@ -194,10 +194,8 @@ impl PeerStores {
         self.refusals.lock().remove(&peer.node);
         self.met.lock().insert(peer.node);
         if let Some(cluster_state) = &self.cluster_state {
-            cluster_state.on_hello(peer.node, peer.knows_splits());
-            cluster_state.note_expiry(peer.node, peer.knows_expiry());
+            cluster_state.on_hello(peer.node, peer.release());
             cluster_state.on_start_of(peer.node, peer.boot_epoch);
-            cluster_state.note_protocol(peer.node, peer.has_control_frames());
         }
         let mut incarnations = self.incarnations.lock();
         let mut next = incarnations.clone();

@@ -93,7 +93,7 @@ impl Core {
         pins.founders = pins.founders.take().or_else(|| self.multi.meta_founders());
         let newer: Vec<_> = pins.newer.extract_if(.., |shard, _| self.owns(*shard)).collect();
         let (registry, has_older) =
-            (pins.registry.clone(), pins.older.iter().any(|&node| self.connections.reaches(node)));
+            (pins.registry.clone(), pins.older().any(|node| self.connections.reaches(node)));
         drop(pins);
         newer.iter().for_each(|(_, descriptor)| self.multi.maybe_leave(descriptor));
         match registry {

@@ -175,6 +175,7 @@ impl Boot {
             boot_epoch: 1,
             settled: false,
             knew_splits: true,
+            knew_versions: true,
             sets,
         }
     }

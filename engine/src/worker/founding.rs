@@ -275,6 +275,7 @@ mod tests {
             boot_epoch: 1,
             settled: false,
             knew_splits: true,
+            knew_versions: true,
             sets: vec![StreamSet { first: 1, cores: 1 }],
         };
         Founders::new(0, Arc::new(record))

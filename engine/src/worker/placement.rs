@@ -89,11 +89,10 @@ impl Core {
             ));
             kept.iter().for_each(|row| new.load_kept(&row.key));
             new.has_files = cluster_state.setup.has_files;
+            new.finishes_alone = cluster_state.setup.finishes_alone;
         }
         let placement_driver = self.placement_driver.as_mut()?;
-        placement_driver.outdated.clone_from(&cluster_state.pins().outdated);
-        placement_driver.transactions_obstacle = cluster_state.check_all_know_transactions().err();
-        placement_driver.unconfirmed = cluster_state.unconfirmed_node();
+        placement_driver.releases = cluster_state.releases();
         let needs_reports = matches!(
             meta_request,
             MetaRequest::Status
@@ -104,6 +103,7 @@ impl Core {
                 | MetaRequest::Merge(..)
                 | MetaRequest::Change(Change::Move { .. } | Change::Pin(_))
                 | MetaRequest::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
+                | MetaRequest::ChangeAt(_, Change::FinishUpgrade)
         );
         if needs_reports && !placement_driver.is_informed(now, &registry) {
             return None;

@@ -249,6 +249,10 @@ impl Core {
         {
             return self.finish(now, id, Answer::Refused(refusal), effects);
         }
+        if matches!(&pending.task, Task::Meta(request) if !request.fits(self.connections.version(peer))) {
+            let why = format!("node {} runs an older release: upgrade it", peer.node.0);
+            return self.finish_meta(id, Err(ControlError::Refused(why)), effects);
+        }
         pending.place = Place::Forwarded(peer);
         let (id, remaining_ns) = (id.0, pending.deadline.saturating_sub(now));
         match pending.task.clone() {
@@ -284,9 +288,8 @@ impl Core {
         effects: &mut Effects,
     ) {
         let cluster_state = self.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
-        let is_too_old = |node: &NodeId| {
-            cluster_state.is_some_and(|cluster_state| cluster_state.pins().older.contains(node))
-        };
+        let is_too_old =
+            |node: &NodeId| cluster_state.is_some_and(|cluster_state| cluster_state.pins().is_older(*node));
         // A node that refuses this one is connected for a moment, too. A request that was sent there would have an
         // unknown outcome.
         let in_reach = |node: &NodeId| self.connections.hears_of(*node, shard) && !is_too_old(node);

@@ -122,6 +122,7 @@ mod tests {
             boot_epoch: 4,
             settled: true,
             knew_splits: true,
+            knew_versions: true,
             sets: old.into_iter().chain([StreamSet { first: 3, cores: 1 }]).collect(),
         };
         let mut settling = Settling::new(Arc::new(record));

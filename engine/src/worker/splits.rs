@@ -123,7 +123,7 @@ impl Core {
         }
         self.agent.ask_for_ranges_at = now + ASK_AFTER * cluster_state.setup.interval_ns;
         for node in
-            Vec::from_iter(self.connections.nodes().filter(|node| !cluster_state.pins().older.contains(node)))
+            Vec::from_iter(self.connections.nodes().filter(|node| !cluster_state.pins().is_older(*node)))
         {
             let Some(core) = self.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;

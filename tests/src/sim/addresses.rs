@@ -78,6 +78,8 @@ fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
         can_split: true,
         can_merge: true,
         has_files: true,
+        release: floe::ClusterVersion::NEWEST,
+        finishes_alone: false,
         policy,
         interval_ns: REPORT_EVERY_NS,
     };

@@ -163,6 +163,8 @@ impl Node {
             can_split: true,
             can_merge: true,
             has_files: true,
+            release: plan.release_at(0),
+            finishes_alone: false,
             policy,
             interval_ns: REPORT_EVERY_NS,
         };

@@ -272,6 +272,15 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The release that the nodes say they run.
+    pub(crate) fn release_at(&self, now: Nanos) -> floe::ClusterVersion {
+        match self.older {
+            _ if now < self.upgraded_at => floe::ClusterVersion::V0_2,
+            Older::None => floe::ClusterVersion::NEWEST,
+            _ => floe::ClusterVersion::V0_3,
+        }
+    }
+
     /// The swarm's plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed);

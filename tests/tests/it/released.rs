@@ -7,9 +7,12 @@
 //! `64bff7d.tar.gz` was written by the command of the second release, and all its nodes were killed. `cluster` grew
 //! from one node to three; it has a split, a counter, and a pin whose splits are pending. `stuck` is a node whose split
 //! at a key of 16,384 bytes blocks a later one.
+//!
+//! `b15f867.tar.gz` is of the third release. `cluster` has the same rows, a merge and a pin, and its nodes were killed.
+//! `backup` is of that cluster. `embedded` is a node without an address, after a transaction.
 
 use crate::processes::{Process, floe, temp_dir};
-use floe::{Config, Engine, Member, NodeId, ScanOptions, Store};
+use floe::{Client, ClusterVersion, Config, Engine, Member, NodeId, ScanOptions, Store};
 use floe_tests::ports::free_ports;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -107,13 +110,57 @@ fn a_cluster_of_the_second_release_opens_whole_at_other_addresses() {
     let client = others[1].client().with_timeout(crate::processes::GUARD);
     let cluster = crate::elastic::await_rest(&client, 3);
     assert_eq!((cluster.shards, cluster.policy.dead_after.as_secs()), (7, 77));
-    assert_eq!(cluster.pins, [floe::RangePin::prefix("z/").no_split()]);
+    assert_has_rows_and_pin(&client);
+}
+
+fn assert_has_rows_and_pin(client: &Client) {
+    assert_eq!(client.cluster().wait().unwrap().pins, [floe::RangePin::prefix("z/").no_split()]);
     for row in 0..600 {
         let key = format!("{}/row {row:04}", ["A", "a", "m", "z"][row % 4]);
         let value = format!("row {row}. ").repeat(row % 30) + ".";
         assert_eq!(client.get_blocking(&key).unwrap().unwrap(), value, "{key}");
     }
     assert_eq!(client.exactly_once().add_blocking("count", 1).unwrap(), 43);
+}
+
+#[test]
+fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_told() {
+    let temp = unpacked("b15f867.tar.gz");
+    let dir = temp.path().join("cluster");
+    let first = crate::elastic::join_at(&dir, "1", &crate::elastic::address());
+    let others = ["2", "3"].map(|name| crate::elastic::join(&dir, name, &first));
+    let client = others[1].client();
+    let cluster = crate::elastic::await_rest(&client, 3);
+    assert_eq!((cluster.shards, cluster.version), (6, ClusterVersion::V0_3));
+    client.admin().finish_upgrade().wait().unwrap();
+    assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    assert_has_rows_and_pin(&client);
+}
+
+#[test]
+fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_newest_version() {
+    let (temp, cluster) = (unpacked("b15f867.tar.gz"), crate::processes::start_cluster(3, |node| node));
+    let client = cluster.client(2).with_timeout(crate::processes::GUARD);
+    assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
+    assert_has_rows_and_pin(&client);
+    assert_eq!(client.get_blocking(b"bytes\x00\xff").unwrap().unwrap(), r"\x00\x01\xfe\n");
+}
+
+#[test]
+fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
+    let (temp, newest) = (unpacked("b15f867.tar.gz"), ClusterVersion::NEWEST);
+    for (finishes, version) in [(false, ClusterVersion::V0_3), (true, newest), (false, newest)] {
+        let engine = Engine::builder(temp.path().join("embedded"))
+            .set("finish_upgrade_alone", finishes)
+            .open()
+            .unwrap();
+        let client = engine.client().with_timeout(crate::processes::GUARD);
+        // A split takes several reports, each of which could raise the version.
+        client.split_blocking([version.to_string().as_bytes(), &[finishes.into()]].concat()).unwrap();
+        assert_eq!(client.cluster().wait().unwrap().version, version);
+        assert_eq!(client.get_blocking("sea").unwrap().unwrap(), "water");
+    }
 }
 
 #[test]

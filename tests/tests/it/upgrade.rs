@@ -1,7 +1,8 @@
-//! Clusters of both releases are upgraded node by node.
+//! Clusters of each release are upgraded node by node.
 //!
-//! `FLOE_BEFORE` names the command `floe` of the first release, and `FLOE_LAST` that of the last one. `.ci/run` builds
-//! both.
+//! `FLOE_0_1`, `FLOE_0_2` and `FLOE_0_3` name the command `floe` of each release. `.ci/release` builds them.
+
+mod rollback;
 
 use crate::elastic::{address, await_rest, join_at, next_round};
 use crate::elastic_commands::said;
@@ -14,10 +15,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 #[test]
-#[ignore = "needs an earlier build: FLOE_BEFORE=PATH cargo test --workspace upgrade -- --ignored"]
+#[ignore = "needs an earlier build: FLOE_0_1=PATH cargo test --workspace upgrade -- --ignored"]
 fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
-    let before =
-        || Command::new(std::env::var_os("FLOE_BEFORE").expect("FLOE_BEFORE names an earlier `floe`"));
+    let before = || Command::new(std::env::var_os("FLOE_0_1").expect("FLOE_0_1 names an earlier `floe`"));
     let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
     let member = |(node, address)| format!("[[members]]\nnode = {node}\naddress = \"{address}\"\n");
     let members: String = (1..).zip(&addresses).map(member).collect();
@@ -61,10 +61,10 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
 }
 
 #[test]
-#[ignore = "needs the last release: FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
-fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_commands() {
+#[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
+fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both_commands() {
     let last =
-        || Command::new(std::env::var_os("FLOE_LAST").expect("FLOE_LAST names the last release's `floe`"));
+        || Command::new(std::env::var_os("FLOE_0_2").expect("FLOE_0_2 names the `floe` of release 0.2.0"));
     let (dir, addresses) = (temp_dir(), [address(), address(), address()]);
     let start = |mut command: Command, at: usize| {
         let entry = match at {
@@ -117,7 +117,7 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
     said(&addresses[0], "enable transactions");
     across(&client).unwrap().committed().unwrap();
     let read = last().args(["get", "z", "--endpoints", &addresses[1]]).output().unwrap();
-    assert_eq!(read.stdout.trim_ascii(), b"1", "a client of the last release: {read:?}");
+    assert_eq!(read.stdout.trim_ascii(), b"1", "a client of the second release: {read:?}");
     eventually(|| {
         holds("an old copy", |_| {
             std::fs::read(dir.path().join("0/cluster.floe")).unwrap().starts_with(b"floemet3")
@@ -129,10 +129,10 @@ fn a_grown_cluster_of_the_last_release_is_upgraded_node_by_node_and_obeys_both_c
 }
 
 #[test]
-#[ignore = "needs both releases: FLOE_BEFORE=PATH FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
+#[ignore = "needs two releases: FLOE_0_1=PATH FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
 fn an_older_node_is_sent_no_request_that_it_does_not_know() {
     let is_named = |why: &str| why.starts_with("node 1 runs an older release");
-    for release in ["FLOE_BEFORE", "FLOE_LAST"] {
+    for release in ["FLOE_0_1", "FLOE_0_2"] {
         let (dir, at) = (temp_dir(), address());
         let members = format!("[[members]]\nnode = 1\naddress = \"{at}\"\n");
         std::fs::write(dir.path().join("1.toml"), format!("node = 1\nshards = 1\ndir = \"1\"\n{members}"))
@@ -145,7 +145,7 @@ fn an_older_node_is_sent_no_request_that_it_does_not_know() {
         let hasty = remote.with_timeout(Duration::from_secs(1));
         let read = hasty.query_blocking("a", "b");
         assert!(matches!(&read, Err(ReadError::Unavailable(why)) if is_named(why)), "{read:?}");
-        if release == "FLOE_BEFORE" {
+        if release == "FLOE_0_1" {
             let written = hasty.execute_blocking("a", "b");
             assert!(matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why)), "{written:?}");
         } else {
@@ -156,9 +156,9 @@ fn an_older_node_is_sent_no_request_that_it_does_not_know() {
 }
 
 #[test]
-#[ignore = "needs both releases: FLOE_BEFORE=PATH FLOE_LAST=PATH cargo test --workspace upgrade -- --ignored"]
+#[ignore = "needs two releases: FLOE_0_1=PATH FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
 fn an_older_client_that_scans_across_a_merge_gets_all_rows_or_is_told_what_it_needs() {
-    for release in ["FLOE_BEFORE", "FLOE_LAST"] {
+    for release in ["FLOE_0_1", "FLOE_0_2"] {
         let cluster = Cluster::start_with(1, |_, node| node.set("shards", "1")).unwrap();
         let client = cluster.client(1).with_timeout(GUARD);
         client.split_all_blocking(&["m", "t"]).unwrap();

@@ -18,6 +18,7 @@ mod scrape;
 mod signals;
 mod status;
 mod tune;
+mod upgrade;
 mod wal;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -79,7 +80,10 @@ enum Command {
     Export(export::ExportArgs),
     Backup(backup::BackupArgs),
     Restore(backup::RestoreArgs),
-    /// Ends an upgrade by allowing what older releases lack.
+    /// Ends an upgrade.
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
+    /// Ends an upgrade to release 0.3. `floe upgrade finish` includes that.
     #[command(subcommand)]
     Enable(backup::EnableCommand),
     Split(ranges::SplitArgs),
@@ -134,6 +138,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Export(args) => export::run(args)?,
         Command::Backup(args) => backup::backup(&args)?,
         Command::Restore(args) => backup::restore(&args)?,
+        Command::Upgrade(command) => upgrade::run(&command)?,
         Command::Enable(command) => backup::enable(&command)?,
         Command::Split(args) => ranges::split(args)?,
         Command::Merge(args) => ranges::merge(args)?,

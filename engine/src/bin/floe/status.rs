@@ -8,8 +8,8 @@ use crate::cluster::Cluster;
 use clap::Args;
 use floe::rows::escape;
 use floe::{
-    Balance, ClusterStatus, DriverKind, LockedKey, MapInfo, NodeStatus, Notice, ReplicaStatus, StuckOrder,
-    TlsStatus,
+    Balance, ClusterStatus, ClusterVersion, DriverKind, LockedKey, MapInfo, NodeStatus, Notice,
+    ReplicaStatus, StuckOrder, TlsStatus,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -76,6 +76,7 @@ pub struct Node {
     tls: Option<TlsStatus>,
     /// A node of an older release doesn't say.
     driver: Option<DriverKind>,
+    release: Option<ClusterVersion>,
     /// Keys that stay locked in the shards that it leads.
     locked: Vec<LockedKey>,
 }
@@ -106,7 +107,8 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let tls = if status.is_ok() { connector.ask_tls(&address, limit).ok().flatten() } else { None };
             let driver = status.as_ref().ok().and_then(|_| connector.ask_driver(&address, limit).ok()?);
             let locked = status.as_ref().ok().and_then(|_| connector.ask_locked_keys(&address, limit).ok());
-            Node { id, address, status, notice, tls, driver, locked: locked.unwrap_or_default() }
+            let release = status.as_ref().ok().and_then(|_| connector.ask_release(&address, limit).ok());
+            Node { id, address, status, notice, tls, driver, release, locked: locked.unwrap_or_default() }
         })
     };
     let asked: Vec<_> = map.nodes.iter().copied().zip(map.addresses.iter().cloned()).map(ask).collect();
@@ -260,7 +262,7 @@ impl Picture {
 
     fn text(&self, all: bool) -> String {
         let mut out = format!(
-            "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7}\n",
+            "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7} {:>7}\n",
             "node",
             "address",
             "start",
@@ -271,7 +273,8 @@ impl Picture {
             "log on disk",
             "waiting",
             "busy",
-            "driver"
+            "driver",
+            "release"
         );
         for node in &self.nodes {
             // Writing to a String can't fail.
@@ -318,6 +321,14 @@ impl Picture {
         let text = |cluster| overview::text(cluster, &self.stuck);
         let mut out =
             self.cluster.as_ref().map_or_else(|reason| format!("meta shard: {reason}"), text) + "\n";
+        if let (Ok(cluster), Some(Some(oldest))) =
+            (&self.cluster, self.nodes.iter().map(|it| it.release).min())
+            && cluster.version.max(ClusterVersion::V0_3) < oldest
+        {
+            out += &format!(
+                "all nodes run release {oldest}: `floe upgrade finish` ends the upgrade, for good\n"
+            );
+        }
         let should = self.replication;
         let few = self.shards.iter().filter(|shard| shard.leader > 0 && shard.voters.len() < should).count();
         if few > 0 && !self.cluster.as_ref().is_ok_and(|cluster| cluster.policy.balance > Balance::Off) {
@@ -339,6 +350,7 @@ impl Picture {
                 "notice": node.notice.as_ref().map(|notice| &notice.text),
                 "tls": node.tls.as_ref().map(tls::json),
                 "driver": node.driver.map(|driver| driver.to_string()),
+                "release": node.release.map(|release| release.to_string()),
                 "start": status.boot_epoch, "uptime_ms": status.uptime_ms,
                 "cores": status.cores.iter().map(|core| json!({ "runs": core.runs,
                     "log_disk_bytes": core.log_disk_bytes, "log_queued_bytes": core.log_queued_bytes,
@@ -425,7 +437,7 @@ fn node_line(node: &Node, status: &NodeStatus) -> String {
         ended += &format!("  FAULTY: {fault}");
     }
     format!(
-        "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7}{ended}\n",
+        "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7} {:>7}{ended}\n",
         node.id,
         node.address,
         status.boot_epoch,
@@ -437,6 +449,7 @@ fn node_line(node: &Node, status: &NodeStatus) -> String {
         sum(|core| core.requests_pending),
         sum(|core| core.busy),
         node.driver.map_or_else(|| "?".into(), |driver| driver.to_string()),
+        node.release.map_or_else(|| "?".into(), |release| release.to_string()),
     )
 }
 
@@ -462,6 +475,7 @@ mod tests {
             notice: None,
             tls: None,
             driver: None,
+            release: None,
             locked: Vec::new(),
         };
         let down = || Err("connecting: refused".into());

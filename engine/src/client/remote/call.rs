@@ -63,6 +63,9 @@ impl Call {
             Self::Transaction(..) if protocol < CONTROL_VERSION => Err(Refusal::Unavailable {
                 reason: format!("node {} runs a release without transactions: upgrade it", node.0),
             }),
+            Self::Meta(request, _) if !request.fits(protocol) => Err(Refusal::Unavailable {
+                reason: format!("node {} runs an older release: upgrade it", node.0),
+            }),
             _ => Ok(()),
         }
     }

@@ -10,7 +10,7 @@ use crate::config::DriverKind;
 use crate::control::transaction::LockedKey;
 use crate::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
-use crate::meta::{ClusterStatus, MetaRequest, Reply, StuckOrder};
+use crate::meta::{ClusterStatus, ClusterVersion, MetaRequest, Reply, StuckOrder};
 use crate::tls::{Keyring, Tls, TlsStatus};
 use floe_shard::NodeId;
 use std::sync::Arc;
@@ -123,6 +123,14 @@ impl Connector {
             Err(ControlError::Unsupported) => Ok(Vec::new()),
             _ => Err(no_answer(endpoint)),
         }
+    }
+
+    /// Asks one node which release it runs, which is the newest cluster version that it knows.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_release(&self, endpoint: &str, limit: Duration) -> Result<ClusterVersion, ConnectError> {
+        Ok(self.converse(endpoint, limit)?.hello.release())
     }
 
     /// Asks one node which driver it runs on. A node of an older build doesn't say.

@@ -119,6 +119,9 @@ impl Connector {
     ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
         let (mut node, remaining_ns) =
             (self.converse(endpoint, limit)?, limit.as_nanos().try_into().unwrap_or(u64::MAX));
+        if !request.fits(node.hello.protocol_max) {
+            return Ok(Err(ControlError::Unsupported));
+        }
         let message = ControlMessage::Request { id: 1, remaining_ns, request: request.clone() };
         if node.hello.has_control_frames() {
             node.send(message.encode())?;

@@ -41,6 +41,7 @@ impl Planner<'_> {
             next_shard: registry.next_shard,
             under_replicated: sweep.under_replicated(),
             hindrance: hindrance.unwrap_or_default(),
+            version: registry.cluster_version(),
         };
         (status, plan.moves)
     }

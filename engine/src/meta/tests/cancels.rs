@@ -105,7 +105,7 @@ fn a_split_that_is_committed_although_it_was_cancelled_reaches_the_directory() {
 fn no_split_is_cancelled_while_a_node_runs_an_earlier_release() {
     let mut play = with_idle_leader();
     play.split(&[b"m"]);
-    play.placement_driver.outdated = [NodeId(3)].into();
+    play.placement_driver.releases.0 = [(NodeId(3), ClusterVersion::V0_2)].into();
     let before = play.registry.clone();
     assert!(change_at(&mut play, Change::Cancel(1)).unwrap_err().contains("node 3 runs an earlier release"));
     assert_eq!(play.registry, before);

@@ -63,7 +63,8 @@ impl Gateway {
             MetaRequest::Report(_) => Some(Err(ControlError::Refused("only nodes report".into()))),
             _ => {
                 let pins = cluster_state.pins();
-                let is_unborn = pins.registry.is_none() && !pins.older.is_disjoint(&pins.connected);
+                let is_unborn =
+                    pins.registry.is_none() && pins.older().any(|node| pins.connected.contains(&node));
                 is_unborn.then_some(Err(ControlError::NoMetaShard))
             }
         }

@@ -74,20 +74,6 @@ impl Visit {
         Ok(self.check_rows()?)
     }
 
-    /// Passes a control request of an older release, unless a node asks to join that can't apply transactions.
-    pub(super) fn refuse_older_node(&self, request: ControlRequest) -> Result<ControlRequest, ControlError> {
-        if let ControlRequest::Meta(MetaRequest::Change(Change::Join(..))) = request
-            && let Some(state) = &self.gateway.shared.cluster_state
-        {
-            self.permit
-                .iter()
-                .try_for_each(|permit| check(permit, &request))
-                .map_err(ControlError::Denied)?;
-            state.check_takes_older_nodes().map_err(ControlError::Refused)?;
-        }
-        Ok(request)
-    }
-
     /// Replies at once, or passes the request on to the placement driver.
     pub(super) fn serve(
         &self,
@@ -98,6 +84,12 @@ impl Visit {
         let (gateway, permit) = (&self.gateway, self.permit.as_ref());
         if let Some(Err(reason)) = permit.map(|permit| check(permit, &request)) {
             return done(Err(ControlError::Denied(reason)));
+        }
+        if let ControlRequest::Meta(MetaRequest::Change(Change::Join(..))) = request
+            && let Some(Err(why)) =
+                gateway.shared.cluster_state.as_ref().map(|it| it.check_takes(self.release))
+        {
+            return done(Err(ControlError::Refused(why)));
         }
         let reply = match request {
             ControlRequest::Notice => Ok(ControlReply::Notice(gateway.notice())),

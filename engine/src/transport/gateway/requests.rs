@@ -162,7 +162,7 @@ impl Visit {
             };
         };
         let session = Arc::clone(&self.session);
-        match (session.begin_control(id, request.size()), control.and_then(|it| self.refuse_older_node(it))) {
+        match (session.begin_control(id, request.size()), control) {
             (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
             (Ok(ticket), Err(error)) => session.finish(ticket, legacy::encode_reply(Err(error))),
             (Ok(ticket), Ok(control)) => self

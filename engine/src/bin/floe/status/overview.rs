@@ -67,6 +67,7 @@ pub fn text(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> String {
         format!(
             "meta shard: on nodes {voters}, led by {meta_leader}; it lists {shards} shards, the next id is {next_shard}"
         ),
+        format!("cluster version: {}", cluster.version),
         policy_text(&cluster.policy),
     ];
     for &state in NodeState::ALL {
@@ -131,6 +132,6 @@ pub fn json(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> Value {
         "splits_pending": cluster.splits_pending,
         "shards": cluster.shards, "next_shard": cluster.next_shard, "under_replicated": cluster.under_replicated,
         "stuck": Vec::from_iter(stuck.iter().map(stuck_json)),
-        "hindrance": cluster.hindrance, "settled": cluster.is_settled,
+        "hindrance": cluster.hindrance, "settled": cluster.is_settled, "version": cluster.version.to_string(),
     })
 }

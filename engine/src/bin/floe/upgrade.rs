@@ -1,0 +1,22 @@
+//! `floe upgrade`: raises the cluster's version.
+
+use crate::Failure;
+use crate::cluster::Cluster;
+use clap::Subcommand;
+
+#[derive(Subcommand)]
+pub enum UpgradeCommand {
+    /// Lets the cluster write the formats of the release that all its nodes run.
+    ///
+    /// Until then a node can go back to its former release. Afterwards older nodes are refused, for good. All nodes
+    /// must be up. `floe status` shows the cluster's version, and each node's release.
+    #[command(after_help = "Example:\n  floe upgrade finish --endpoints 127.0.0.1:7401")]
+    Finish(Cluster),
+}
+
+pub fn run(UpgradeCommand::Finish(cluster): &UpgradeCommand) -> Result<(), Failure> {
+    let admin = cluster.administer()?.admin();
+    let status = admin.finish_upgrade().wait().and_then(|()| admin.status().wait());
+    let version = status.map_err(|error| error.to_string())?.version;
+    Ok(crate::print(&format!("the cluster's version is {version}\n"))?)
+}

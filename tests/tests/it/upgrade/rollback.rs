@@ -1,0 +1,99 @@
+//! Until an upgrade is finished, nodes can go back to release 0.3.0.
+
+use crate::elastic::{address, await_rest};
+use crate::elastic_commands::said;
+use crate::processes::{GUARD, Process, floe, temp_dir};
+use crate::tls::{eventually, holds};
+use floe::{Client, ClusterVersion, WriteBatch};
+use std::process::Command;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+fn former() -> Command {
+    Command::new(std::env::var_os("FLOE_0_3").expect("FLOE_0_3 names the `floe` of release 0.3.0"))
+}
+
+fn value(row: i64) -> String {
+    format!("{row} ").repeat(100)
+}
+
+/// Puts rows into two shards and counts them in a third, until `stop` is closed. Returns their number.
+fn load(client: &Client, stop: &Receiver<()>) -> i64 {
+    let mut rows = 0;
+    while stop.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+        client.put_blocking(format!("a{rows:06}"), value(rows)).unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(format!("z{rows:06}"), value(rows)).add("count", 1);
+        client.write_across_blocking(&batch).unwrap().committed().unwrap();
+        rows += 1;
+    }
+    rows
+}
+
+#[test]
+#[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace rollback -- --ignored"]
+fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+    let (dir, addresses) = (temp_dir(), [address(), address(), address(), address()]);
+    let node = |mut command: Command, at: usize| {
+        let entry = match at {
+            0 if !dir.path().join("0").exists() => "--new --set boundaries=b,m".into(),
+            _ => format!("--join {}", addresses[usize::from(at == 0)]),
+        };
+        let line = format!("node --dir {at} --listen {} {entry} --set flush_log_bytes=32KiB", addresses[at]);
+        command.current_dir(dir.path()).args(line.split(' '));
+        command
+    };
+    let start = |command, at| {
+        let mut process = Process::start(&mut node(command, at));
+        process.await_line("serves on");
+        process
+    };
+    let mut nodes = Vec::from([0, 1, 2].map(|at| start(former(), at)));
+    let client = Client::connect(&addresses[..3]).unwrap().with_timeout(GUARD).exactly_once();
+    await_rest(&client, 3);
+    let ((running, stop), writer) = (channel(), client.clone());
+    let writer = std::thread::spawn(move || load(&writer, &stop));
+    for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
+        for at in 0..3 {
+            let old = nodes.remove(0);
+            old.signal(if at == round { "KILL" } else { "TERM" });
+            old.rest();
+            nodes.push(start(release(), at));
+            assert!(await_rest(&client, 3).version < ClusterVersion::V0_4);
+            if at == 1 {
+                let refused = client.with_timeout(GUARD / 6).admin().finish_upgrade().wait().unwrap_err();
+                assert!(refused.to_string().contains(" release"), "{refused}");
+            }
+        }
+        // The release of the next round has to read what all of this leaves.
+        client.admin().split_all_blocking(&["a000050", "z000050"]).unwrap();
+        client.admin().merge_blocking("z000050").unwrap();
+        let backup = dir.path().join(format!("backup{round}"));
+        said(&addresses[0], &format!("backup {}", backup.display()));
+        assert!(former().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
+    }
+    let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
+    let says = |part| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
+    says("cluster version: 0.3\n");
+    says("all nodes run release 0.4: `floe upgrade finish`");
+    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.4\n");
+    eventually(|| {
+        holds(std::fs::read(dir.path().join("0/cluster.floe")).unwrap(), |it| it.starts_with(b"floemet4"))
+    });
+    let joined = node(former(), 3).output().unwrap();
+    assert!(String::from_utf8_lossy(&joined.stderr).contains("runs release 0.3: upgrade it"), "{joined:?}");
+    drop(running);
+    let rows = writer.join().unwrap();
+    assert!(rows > 50 && client.add_blocking("count", 0).unwrap() == rows, "{rows} rows");
+    for prefix in ["a", "z"] {
+        assert!(
+            client
+                .scan_prefix(prefix)
+                .into_iter()
+                .map(|row| row.unwrap().value.value)
+                .eq((0..rows).map(value))
+        );
+    }
+    let older_client = || former().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
+    eventually(|| holds(older_client(), |it| it.status.success()));
+}
