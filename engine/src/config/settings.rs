@@ -8,6 +8,7 @@ use super::{Config, LsmSettings, Store, Unit, WalSettings};
 use crate::config::core_tuning::CoreTuning;
 use floe_raft::ConfigError;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 /// All settings of a node: a [`Config`], and the settings of batching, compaction and TLS, which can be set by name
 /// only. Names and values are those of the file that `floe config` prints, without quotes.
@@ -31,6 +32,7 @@ pub struct Settings {
     pub(crate) compaction: Compaction,
     pub(crate) advertise: Option<String>,
     pub(crate) finish_upgrade_alone: bool,
+    pub(crate) scrub_period: Duration,
     pub(super) labels: Option<String>,
     pub(super) boundaries: Option<String>,
     pub(super) tls: TlsSettings,
@@ -85,6 +87,7 @@ impl From<Config> for Settings {
             driver: NamedDriver::default(),
             compaction: Compaction::default(),
             advertise: None,
+            scrub_period: Duration::from_hours(7 * 24),
             finish_upgrade_alone: true,
             labels: None,
             boundaries: None,

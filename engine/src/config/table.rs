@@ -65,6 +65,9 @@ table! {
     /// Whether a lone node without an address finishes an upgrade when it starts. If not, its former release can open
     /// the directory until the program calls `Admin::finish_upgrade`.
     "finish_upgrade_alone": [finish_upgrade_alone], Switch, 0..=ANY, AtStart;
+    /// Within this time the scrub reads all of the node's tables, and compares the replicas of each shard that the node
+    /// leads. A shorter one finds damage sooner, but reads more. "never" is possible.
+    "scrub_period": [scrub_period], Time, 1000 * MS..=ANY, Live;
     /// Pins each core's thread to one of the processors that the process may use, in their order.
     "pin_cores": [config.pin_cores], Switch, 0..=ANY, AtStart;
     /// How long a core spins before it sleeps. Spinning wakes it within 5 us instead of 25 to 55, but keeps a
