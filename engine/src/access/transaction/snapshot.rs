@@ -11,20 +11,22 @@ use crate::control::transaction::{
 };
 use floe_raft::Nanos;
 use floe_shard::transaction::{LeaderReply, LeaderRequest, Span};
-use floe_shard::{KEY_BYTES_MAX, KeyRange};
-use std::collections::BTreeMap;
+use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange};
+use std::collections::{BTreeMap, VecDeque};
 
 /// Most ranges of one snapshot.
 const RANGES_MAX: usize = 256;
 /// The list of a snapshot's views must fit a frame.
 const VIEWS_BYTES_MAX: usize = 16 << 20;
 /// A pause breaks by itself after the first of these, plus the second for each shard. That doubles with each attempt
-/// that fails, up to the third.
+/// that fails, up to the third. With very many shards it doubles twice.
 const PAUSE_NS: Nanos = 50 * MS;
 const PAUSE_PER_SHARD_NS: Nanos = 50_000;
 const PAUSE_NS_MAX: Nanos = 2_000 * MS;
 /// After an attempt that has failed, writers get this many times as long as it has paused them.
 const WRITERS_SHARE: u64 = 10;
+/// Requests under way at a time. They leave room for other callers under the default `requests_max`.
+const WINDOW_MAX: usize = 8192;
 
 /// Ranges in order, none of which is empty or touches another.
 ///
@@ -57,13 +59,14 @@ pub(super) async fn take(
 ) -> TransactionResult {
     let ranges = normalized(spans.iter().map(Span::to_range).collect()).map_err(Failure::Refused)?;
     let (mut backoff, mut stretch) = (Backoff::default(), 1_u64);
+    let mut leaders = Leaders { port, window: WINDOW_MAX };
     loop {
         let shards = shards_of(port, &ranges)?;
-        if ping(port, &shards, deadline).await? {
+        if ping(&mut leaders, &shards, deadline).await? {
             let (began, id) = (port.now(), backup.unwrap_or_else(|| port.random_id()));
-            let limit_ns = PAUSE_NS_MAX
-                .min((PAUSE_NS + PAUSE_PER_SHARD_NS * shards.len() as u64).saturating_mul(stretch));
-            match attempt(port, shards, id, backup.is_some(), limit_ns).await {
+            let first_ns = PAUSE_NS + PAUSE_PER_SHARD_NS * shards.len() as u64;
+            let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(4 * first_ns));
+            match attempt(&mut leaders, shards, id, backup.is_some(), limit_ns).await {
                 Err(failure) if failure.is_of_routing() => {}
                 Err(Failure::Locked | Failure::DeadlinePassed) => stretch = stretch.saturating_mul(2),
                 views => return Ok(TransactionReply::Snapshot(id, views?)),
@@ -95,48 +98,91 @@ fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Result<Vec<(Route, Vec<Spa
     Ok(shards)
 }
 
+/// Asks more leaders than a core takes requests.
+struct Leaders<'a> {
+    port: &'a dyn Port,
+    /// Requests that are sent together. It shrinks when a core is busy.
+    window: usize,
+}
+
+impl Leaders<'_> {
+    /// Hands each result to `take`, in any order, until that fails. A request that finds a core busy is sent again, as
+    /// long as others get through.
+    async fn ask(
+        &mut self,
+        mut requests: VecDeque<(Route, LeaderRequest)>,
+        deadline: Nanos,
+        mut take: impl FnMut(Route, TransactionResult) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let busy = Err(Failure::busy(BusyReason::Requests));
+        while let count @ 1.. = self.window.min(requests.len()) {
+            let sent = Vec::from_iter(requests.drain(..count).map(|(route, request)| {
+                (route, self.port.ask_leader(route, request.clone(), deadline), request)
+            }));
+            let mut refused = Vec::new();
+            for (route, result, request) in sent {
+                match result.await {
+                    result if result == busy => refused.push((route, request)),
+                    result => take(route, result)?,
+                }
+            }
+            if refused.len() == count {
+                refused.into_iter().try_for_each(|(route, _)| take(route, busy.clone()))?;
+            } else if !refused.is_empty() {
+                self.window = (count - refused.len()).div_ceil(2);
+                requests.extend(refused);
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Whether the map is right. It waits for the shards' leaders.
-async fn ping(port: &dyn Port, shards: &[(Route, Vec<Span>)], deadline: Nanos) -> Result<bool, Failure> {
-    let mut is_right = true;
-    for result in
-        Vec::from_iter(shards.iter().map(|(route, _)| port.ask_leader(*route, LeaderRequest::Ping, deadline)))
-    {
-        match result.await {
+async fn ping(
+    leaders: &mut Leaders<'_>,
+    shards: &[(Route, Vec<Span>)],
+    deadline: Nanos,
+) -> Result<bool, Failure> {
+    let (pings, mut is_right) =
+        (shards.iter().map(|(route, _)| (*route, LeaderRequest::Ping)).collect(), true);
+    let take = |_, result: TransactionResult| {
+        match result {
             Err(Failure::WrongEpoch(_) | Failure::NoSuchShard(_)) => is_right = false,
             result => drop(result?),
         }
-    }
-    Ok(is_right)
+        Ok(())
+    };
+    leaders.ask(pings, deadline, take).await.map(|()| is_right)
 }
 
 async fn attempt(
-    port: &dyn Port,
+    leaders: &mut Leaders<'_>,
     shards: Vec<(Route, Vec<Span>)>,
     snapshot: u128,
     is_for_backup: bool,
     limit_ns: Nanos,
 ) -> Result<Vec<HeldView>, Failure> {
-    let (until, mut paused, mut failure) = (port.now() + limit_ns, Vec::new(), None);
-    let sent = Vec::from_iter(shards.into_iter().map(|(route, spans)| {
-        (
-            route,
-            port.ask_leader(route, LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup }, until),
-        )
-    }));
-    for (route, result) in sent {
-        match result.await {
+    let (port, mut paused, mut failure) = (leaders.port, Vec::new(), None);
+    let pause = |(route, spans)| (route, LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup });
+    let take = |route, result: TransactionResult| {
+        match result {
             Ok(TransactionReply::Leader(LeaderReply::Paused(pause))) => paused.push((route, pause)),
             result => failure = result.err().or(Some(Failure::MISFIT)),
         }
-    }
-    let (keeps_view, until, mut views) = (failure.is_none(), port.now() + 2 * limit_ns, Vec::new());
-    let resume = |(route, pause)| port.ask_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
-    for result in Vec::from_iter(paused.into_iter().map(resume)) {
-        match result.await {
+        Ok(())
+    };
+    leaders.ask(shards.into_iter().map(pause).collect(), port.now() + limit_ns, take).await?;
+    let (keeps_view, mut views) = (failure.is_none(), Vec::new());
+    let resume = |(route, pause)| (route, LeaderRequest::Resume { pause, keeps_view });
+    let take = |_, result: TransactionResult| {
+        match result {
             Ok(TransactionReply::View(view)) => views.push(view),
-            result => failure = failure.or(result.err()).or(Some(Failure::Locked)),
+            result => failure = failure.take().or(result.err()).or(Some(Failure::Locked)),
         }
-    }
+        Ok(())
+    };
+    leaders.ask(paused.into_iter().map(resume).collect(), port.now() + 2 * limit_ns, take).await?;
+    views.sort_by(|one, other| one.span.start().cmp(other.span.start()));
     let Some(failure) = failure else { return Ok(views) };
     release_views(port, snapshot, &views, is_for_backup);
     Err(failure)
