@@ -6,7 +6,7 @@ use crate::bytes::Form;
 use clap::Args;
 use floe::remote::Connector;
 use floe::rows::{Format, escape, line};
-use floe::{Client, KEY_BYTES_MAX, ReadError, Row, ScanOptions, Tls, VALUE_BYTES_MAX, WriteError};
+use floe::{Client, KEY_BYTES_MAX, KeyRange, ReadError, Row, ScanOptions, Tls, VALUE_BYTES_MAX, WriteError};
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
@@ -198,21 +198,56 @@ pub fn get(args: GetArgs) -> Result<(), Failure> {
     crate::show(&out)
 }
 
-/// Removes a key. A key that doesn't exist is no error.
+/// Removes a key, or a range of keys. A key that doesn't exist is no error.
+///
+/// A range is removed shard by shard, so that isn't atomic. After a failure, run the command again.
 #[derive(Args)]
+#[command(
+    group(clap::ArgGroup::new("keys").required(true).multiple(true)),
+    after_help = "Examples:\n  floe delete --endpoints 127.0.0.1:7401 greeting\n  floe delete --endpoints 127.0.0.1:7401 --prefix cache/"
+)]
 pub struct DeleteArgs {
     #[command(flatten)]
     cluster: Cluster,
     #[command(flatten)]
     form: Form,
     /// The key.
-    #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    #[arg(group = "keys", conflicts_with_all = ["prefix", "start", "end", "all"], allow_negative_numbers = true)]
+    key: Option<OsString>,
+    /// Remove all keys that begin with this.
+    #[arg(long, group = "keys", conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
+    prefix: Option<OsString>,
+    /// Start of the range: the first key to remove.
+    #[arg(long, group = "keys", allow_negative_numbers = true)]
+    start: Option<OsString>,
+    /// End of the range: this key and later ones stay.
+    #[arg(long, group = "keys", allow_negative_numbers = true)]
+    end: Option<OsString>,
+    /// Remove every key of the cluster.
+    #[arg(long, group = "keys", conflicts_with_all = ["prefix", "start", "end"])]
+    all: bool,
 }
 
 pub fn delete(args: DeleteArgs) -> Result<(), Failure> {
-    let key = args.form.key(args.key)?;
-    Ok(args.cluster.client()?.delete_blocking(key).map(drop).map_err(write_failed)?)
+    if let Some(key) = args.key {
+        let key = args.form.key(key)?;
+        return Ok(args.cluster.client()?.delete_blocking(key).map(drop).map_err(write_failed)?);
+    }
+    // A script's variable that isn't set must not stand for all keys.
+    let bound = |name: &str, text: Option<OsString>| match text.map(|it| args.form.key(it)).transpose()? {
+        Some(key) if key.is_empty() => Err(format!("--{name} is empty; to remove every key, say --all")),
+        key => Ok(floe::Bytes::from(key.unwrap_or_default())),
+    };
+    let range = match args.prefix {
+        _ if args.all => KeyRange::all(),
+        Some(_) => KeyRange::prefix(bound("prefix", args.prefix)?),
+        None => KeyRange { start: bound("start", args.start)?, end: bound("end", args.end)? },
+    };
+    if !range.contains(&range.start) {
+        return Err("--end must lie above --start".into());
+    }
+    let deleted = args.cluster.client()?.delete_range_blocking(range);
+    Ok(deleted.map_err(|error| said(&error, error.cause == WriteError::TimedOut))?)
 }
 
 /// Adds to a counter, exactly once, and prints its new value. A key that doesn't exist counts as 0.
