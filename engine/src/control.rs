@@ -11,7 +11,7 @@ pub(crate) mod listing;
 pub mod transaction;
 
 use self::listing::{Listing, Lookup};
-use self::transaction::{LockedKey, TransactionMessage};
+use self::transaction::{HeldCheckpoints, LockedKey, TransactionMessage};
 use crate::boot_record::Stage;
 use crate::codec::{self, CodecError, FrameKind};
 use crate::config::DriverKind;
@@ -49,6 +49,8 @@ pub enum ControlRequest {
     Recover(RecoveryRequest),
     /// Which members isn't the node connected to?
     Absent,
+    /// Which checkpoints of a backup does the node hold? From protocol 7.
+    Checkpoints,
 }
 
 impl ControlRequest {
@@ -56,6 +58,7 @@ impl ControlRequest {
     pub(crate) fn fits(&self, protocol: u16) -> bool {
         match self {
             Self::Meta(request) => request.fits(protocol),
+            Self::Checkpoints => protocol >= codec::PROTOCOL_0_4,
             _ => true,
         }
     }
@@ -85,6 +88,8 @@ pub enum ControlReply {
     Recover(RecoveryReply),
     /// Each with the time for which it has been away.
     Absent(Vec<(u64, std::time::Duration)>),
+    /// `None` = it holds none.
+    Checkpoints(Option<HeldCheckpoints>),
 }
 
 /// Why a [`ControlRequest`] has no reply.

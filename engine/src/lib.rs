@@ -119,7 +119,7 @@ pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use config::{
     Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,
 };
-pub use control::transaction::LockedKey;
+pub use control::transaction::{HeldCheckpoints, LockedKey};
 pub use control::{Notice, SettingSource, SettingStatus};
 pub use engine::{Engine, EngineBuilder};
 pub use error::{

@@ -4,10 +4,12 @@
 //! A node holds those of one backup. A backup that runs asks for the list every few seconds, so one that hasn't for a
 //! while has ended, and gives way to the next.
 
+use crate::control::transaction::HeldCheckpoints;
 use floe_raft::Nanos;
 use floe_shard::StateView;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const MINUTE: Nanos = 60_000_000_000;
 /// Checkpoints that weren't used for this long give way to another backup's.
@@ -74,6 +76,16 @@ impl Checkpoints {
         }
         list.used_at = now;
         list.states.iter().map(|(number, state)| (*number, state.is_some())).collect()
+    }
+
+    /// What operators see. That doesn't count as a use.
+    pub(crate) fn held(&self, now: Nanos) -> Option<HeldCheckpoints> {
+        let list = self.0.lock();
+        (!list.states.is_empty()).then(|| HeldCheckpoints {
+            count: list.states.len() as u64,
+            unused_for: Duration::from_nanos(now.saturating_sub(list.used_at)),
+            dropped_in: Duration::from_nanos((list.used_at + UNUSED_NS_MAX).saturating_sub(now)),
+        })
     }
 
     /// Drops some of a backup's checkpoints; `None` = all.

@@ -69,6 +69,19 @@ impl Client {
         })
     }
 
+    /// Those of the keys at which shards may merge by themselves.
+    pub(crate) fn automatic_among(&self, keys: &[Vec<u8>]) -> Call<Vec<Vec<u8>>, ClusterError> {
+        self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |reply| match reply? {
+            Reply::Automatic(keys) => Ok(keys),
+            _ => Err(misfit()),
+        })
+    }
+
+    /// Lets shards merge by themselves at these keys.
+    pub(crate) fn make_automatic(&self, keys: &[Vec<u8>]) -> Call<(), ClusterError> {
+        self.ask(MetaRequest::MakeAutomatic(keys.to_vec()), |reply| Ok(reply.map(drop)?))
+    }
+
     /// The error for a batch across a boundary. A remote client looks whether that is still there, for the next call.
     pub(super) fn spans_shards(&self, boundary: bytes::Bytes) -> WriteError {
         self.caller().port.look_up(Position::At(boundary.clone()), self.deadline());

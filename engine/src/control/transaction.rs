@@ -133,6 +133,18 @@ pub struct LockedKey {
     pub age: std::time::Duration,
 }
 
+/// What a node keeps on its disk for a backup that isn't finished.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HeldCheckpoints {
+    /// How many checkpoints there are. Each is the state of one shard.
+    pub count: u64,
+    /// The time since the backup asked for them, or since the node started. A backup that runs asks every few seconds.
+    pub unused_for: std::time::Duration,
+    /// When the node drops them, unless the backup goes on.
+    pub dropped_in: std::time::Duration,
+}
+
 impl TransactionRequest {
     /// The shard whose core deals with it.
     pub fn shard(&self) -> ShardId {

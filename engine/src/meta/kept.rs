@@ -41,6 +41,11 @@ impl KeptBoundaries {
         }
     }
 
+    /// Whether all rows have entered the log.
+    pub fn is_stored(&self) -> bool {
+        self.unstored.is_empty()
+    }
+
     /// Hands rows that are out of date to `write`, which says whether they have entered the log.
     pub fn store(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
         let mut batch = WriteBatch::new();

@@ -98,6 +98,10 @@ pub enum MetaRequest {
     SplitAt(Option<u64>, Vec<Vec<u8>>),
     /// The boundary at this key is to go, if this shard still begins there. The reply comes when it is gone.
     Merge(Option<u64>, Vec<u8>),
+    /// At which of these keys may shards merge by themselves? Needs cluster version 0.4.
+    AutomaticAmong(Vec<Vec<u8>>),
+    /// The boundaries at these keys count as if the cluster had made them. Needs cluster version 0.4.
+    MakeAutomatic(Vec<Vec<u8>>),
 }
 
 impl MetaRequest {
@@ -105,9 +109,10 @@ impl MetaRequest {
     /// that it doesn't know. Earlier ones refuse it.
     pub(crate) fn fits(&self, protocol: u16) -> bool {
         match self {
-            Self::Change(Change::FinishUpgrade) | Self::ChangeAt(_, Change::FinishUpgrade) => {
-                protocol >= PROTOCOL_0_4
-            }
+            Self::AutomaticAmong(_)
+            | Self::MakeAutomatic(_)
+            | Self::Change(Change::FinishUpgrade)
+            | Self::ChangeAt(_, Change::FinishUpgrade) => protocol >= PROTOCOL_0_4,
             _ => true,
         }
     }
@@ -187,6 +192,8 @@ pub enum Reply {
     Stuck(Vec<StuckOrder>),
     /// To [`MetaRequest::Merge`]: nothing was changed, since this shard begins at the key.
     Shard(u64),
+    /// To [`MetaRequest::AutomaticAmong`] and [`MetaRequest::MakeAutomatic`]: shards may merge at these of the keys.
+    Automatic(Vec<Vec<u8>>),
 }
 
 pub(crate) fn pack(

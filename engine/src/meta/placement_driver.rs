@@ -143,6 +143,8 @@ impl PlacementDriver {
                     merges.by_hand(*seen, key, draft, directory, setting)
                 })?
             }
+            MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
+            MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
             MetaRequest::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
             MetaRequest::Swap(..) | MetaRequest::Ranges(_) => {
                 return Err("nodes ask that among themselves".into());

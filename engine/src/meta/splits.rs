@@ -62,6 +62,23 @@ impl Registry {
         directory.kept.lost = lost;
     }
 
+    /// Those of the keys that are neither kept nor among the cluster's first boundaries.
+    pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> Reply {
+        let is_first = |key: &[u8]| {
+            directory.is_boundary(key)
+                && directory.owner_of(key).is_some_and(|it| it.shard() <= u64::from(self.founding.1))
+        };
+        Reply::Automatic(
+            keys.iter().filter(|key| !directory.kept.has(key) && !is_first(key)).cloned().collect(),
+        )
+    }
+
+    /// Keeps these boundaries no longer, unless somebody has just asked for them.
+    pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> Reply {
+        keys.iter().filter(|key| !self.cuts.contains(*key)).for_each(|key| directory.kept.set(key, false));
+        if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { Reply::NotYet }
+    }
+
     fn pin_against(&self, key: &[u8]) -> Option<&RangePin> {
         self.pins.iter().find(|pin| !pin.may_split && pin.contains(key) && pin.start != key)
     }

@@ -34,6 +34,7 @@ impl Core {
                     ControlRequest::Notice
                     | ControlRequest::Tls
                     | ControlRequest::Driver
+                    | ControlRequest::Checkpoints
                     | ControlRequest::LockedKeys
                     | ControlRequest::Absent
                     | ControlRequest::Recover(_)
@@ -53,6 +54,7 @@ impl Core {
                     ControlReply::Notice(_)
                     | ControlReply::Tls(_)
                     | ControlReply::Driver(_)
+                    | ControlReply::Checkpoints(_)
                     | ControlReply::LockedKeys(_)
                     | ControlReply::Absent(_)
                     | ControlReply::Recover(_)

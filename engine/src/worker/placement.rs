@@ -101,11 +101,13 @@ impl Core {
                 | MetaRequest::Split(_)
                 | MetaRequest::SplitAt(..)
                 | MetaRequest::Merge(..)
+                | MetaRequest::AutomaticAmong(_)
                 | MetaRequest::Change(Change::Move { .. } | Change::Pin(_))
                 | MetaRequest::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
                 | MetaRequest::ChangeAt(_, Change::FinishUpgrade)
         );
-        if needs_reports && !placement_driver.is_informed(now, &registry) {
+        let awaits_commit = matches!(meta_request, MetaRequest::MakeAutomatic(_)) && !may_write;
+        if needs_reports && !placement_driver.is_informed(now, &registry) || awaits_commit {
             return None;
         }
         let mut draft = registry.clone();

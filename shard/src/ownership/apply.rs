@@ -52,6 +52,9 @@ impl Replica {
             OwnershipEntry::Release(release) if self.service() != Service::Serving => {
                 self.release(at, &release, splits)
             }
+            OwnershipEntry::RaiseVersions(floor) if self.service() == Service::Serving => {
+                self.sessions.ownership.raise_versions(at.index, floor);
+            }
             _ => {}
         }
         splits.on_descriptor(&self.descriptor);

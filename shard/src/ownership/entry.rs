@@ -12,7 +12,7 @@ use crate::transaction::unarchive;
 
 pub(crate) const OWNERSHIP_VERSION: u8 = 4;
 
-/// A step of a merge or of a recovery.
+/// A step of a merge, of a recovery or of a restore.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum OwnershipEntry {
     /// The shard serves no more, under the next range epoch. Its state was measured at this index, so the entry has an
@@ -24,6 +24,8 @@ pub enum OwnershipEntry {
     Hold(u64),
     /// The shard serves again.
     Release(Release),
+    /// Versions go on above this one, for a restore. It needs cluster version 0.4: release 0.3.0 would skip it.
+    RaiseVersions(u64),
 }
 
 const _: () = assert!(size_of::<ArchivedOwnershipEntry>() == 40, "the archived layout is the log's format");

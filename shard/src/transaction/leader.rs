@@ -13,13 +13,15 @@ use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::machine::{JobDone, QueryResult, StateView};
 use crate::outbox::{Outbox, Waiter};
-use crate::ownership::MergeRequest;
+use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry};
 use crate::query::{Query, Row};
 use crate::request::{Answer, Refusal, RequestId};
 use floe_raft::{Bug, EntryKind, Nanos};
 
 /// It is odd, so a page may end early among deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
+/// Versions are raised no further, so that they never overflow.
+const VERSION_FLOOR_MAX: u64 = 1 << 62;
 
 /// A transaction's read that has its lock, and lacks its rows.
 pub(crate) struct PageUnderWay {
@@ -36,7 +38,11 @@ impl LeaderRequest {
             Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
             Self::Read { .. } | Self::Ping | Self::Merge(MergeRequest::MayAbsorb(..)) => true,
             Self::Resume { keeps_view, .. } => *keeps_view,
-            Self::Release { .. } | Self::Pause { .. } | Self::Cleanup(_) | Self::Merge(_) => false,
+            Self::Release { .. }
+            | Self::Pause { .. }
+            | Self::Cleanup(_)
+            | Self::RaiseVersions(_)
+            | Self::Merge(_) => false,
         }
     }
 }
@@ -85,7 +91,14 @@ impl Replica {
                 outbox.reply(id, LeaderReply::Done);
             }
             LeaderRequest::Merge(request) => self.serve_merge(now, id, request, outbox)?,
-            LeaderRequest::Ping => outbox.reply(id, LeaderReply::Done),
+            LeaderRequest::RaiseVersions(floor) if floor > VERSION_FLOOR_MAX => {
+                return Err(Refusal::BadCommand { reason: format!("versions can't be raised to {floor}") });
+            }
+            LeaderRequest::RaiseVersions(floor) if floor > self.versioned(self.applied).index => {
+                let entry = OwnershipEntry::RaiseVersions(floor).encode();
+                self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
+            }
+            LeaderRequest::Ping | LeaderRequest::RaiseVersions(_) => outbox.reply(id, LeaderReply::Done),
             LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup } => {
                 let stage =
                     Stage::Settling { id, index: self.raft.last_mark().index, snapshot, is_for_backup };

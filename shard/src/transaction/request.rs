@@ -37,6 +37,9 @@ pub enum LeaderRequest {
     Cleanup(Cleanup),
     /// A step of a merge.
     Merge(MergeRequest),
+    /// Versions are to go on above this one. Only [`LeaderReply::Done`] says that they do. Otherwise an entry is
+    /// proposed, and the asker asks again: a split may have come before that entry.
+    RaiseVersions(u64),
 }
 
 impl LeaderRequest {

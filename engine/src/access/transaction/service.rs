@@ -14,10 +14,11 @@ use crate::access::task::spawn;
 use crate::clock;
 use crate::control::transaction::{Failure, TransactionReply, TransactionRequest, TransactionResult};
 use crate::control::{ControlError, MetaResult};
-use crate::meta::{Change, ClusterState, MetaRequest, Transactions};
+use crate::meta::{Change, ClusterState, ClusterVersion, MetaRequest, Transactions};
 use crate::metrics::CoreMetrics;
 use crate::seam::StartReport;
 use floe_raft::Nanos;
+use floe_shard::transaction::LeaderRequest;
 use floe_shard::{Refusal, Request, ShardId};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -92,6 +93,12 @@ impl Service {
         deadline: Nanos,
         slot: Arc<Slot<TransactionResult>>,
     ) {
+        if matches!(request, TransactionRequest::Leader(_, LeaderRequest::RaiseVersions(_)))
+            && self.cluster_state.cluster_version() < ClusterVersion::V0_4
+        {
+            return slot
+                .answer(Err(Failure::Disabled("this node hasn't heard of `floe upgrade finish`".into())));
+        }
         let is_enabled = self.is_enabled.load(Relaxed);
         if is_enabled && matches!(request, TransactionRequest::Leader(..)) {
             return self.cores.0.transact(request, deadline, slot);

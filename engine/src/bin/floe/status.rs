@@ -1,5 +1,6 @@
 //! `floe status`: the state of a cluster's nodes and shards.
 
+mod checkpoints;
 pub mod overview;
 mod tls;
 
@@ -8,8 +9,8 @@ use crate::cluster::Cluster;
 use clap::Args;
 use floe::rows::escape;
 use floe::{
-    Balance, ClusterStatus, ClusterVersion, DriverKind, LockedKey, MapInfo, NodeStatus, Notice,
-    ReplicaStatus, StuckOrder, TlsStatus,
+    Balance, ClusterStatus, ClusterVersion, DriverKind, HeldCheckpoints, LockedKey, MapInfo, NodeStatus,
+    Notice, ReplicaStatus, StuckOrder, TlsStatus,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -79,6 +80,7 @@ pub struct Node {
     release: Option<ClusterVersion>,
     /// Keys that stay locked in the shards that it leads.
     locked: Vec<LockedKey>,
+    checkpoints: Option<HeldCheckpoints>,
 }
 
 impl Node {
@@ -106,9 +108,21 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let notice = if has_none { connector.ask_notice(&address, limit).ok().flatten() } else { None };
             let tls = if status.is_ok() { connector.ask_tls(&address, limit).ok().flatten() } else { None };
             let driver = status.as_ref().ok().and_then(|_| connector.ask_driver(&address, limit).ok()?);
+            let checkpoints =
+                status.as_ref().ok().and_then(|_| connector.ask_checkpoints(&address, limit).ok()?);
             let locked = status.as_ref().ok().and_then(|_| connector.ask_locked_keys(&address, limit).ok());
             let release = status.as_ref().ok().and_then(|_| connector.ask_release(&address, limit).ok());
-            Node { id, address, status, notice, tls, driver, release, locked: locked.unwrap_or_default() }
+            Node {
+                id,
+                address,
+                status,
+                notice,
+                tls,
+                driver,
+                release,
+                checkpoints,
+                locked: locked.unwrap_or_default(),
+            }
         })
     };
     let asked: Vec<_> = map.nodes.iter().copied().zip(map.addresses.iter().cloned()).map(ask).collect();
@@ -290,6 +304,7 @@ impl Picture {
         let led = self.shards.iter().filter(|shard| shard.leader > 0).count();
         let _ = writeln!(out, "\n{led} of {} shards have a leader", self.shards.len());
         out += &self.overview();
+        out.extend(self.nodes.iter().filter_map(|node| Some(checkpoints::text(node.id, node.checkpoints?))));
         let spare = self.nodes.iter().filter(|node| !self.is_missed(node));
         for notice in spare.filter_map(|node| node.notice.as_ref()) {
             let _ = writeln!(out, "{}", notice.text);
@@ -348,6 +363,7 @@ impl Picture {
             Ok(status) => json!({
                 "node": node.id, "address": node.address, "up": true,
                 "notice": node.notice.as_ref().map(|notice| &notice.text),
+                "checkpoints": node.checkpoints.map(checkpoints::json),
                 "tls": node.tls.as_ref().map(tls::json),
                 "driver": node.driver.map(|driver| driver.to_string()),
                 "release": node.release.map(|release| release.to_string()),
@@ -477,6 +493,7 @@ mod tests {
             driver: None,
             release: None,
             locked: Vec::new(),
+            checkpoints: None,
         };
         let down = || Err("connecting: refused".into());
         let shard = |leader| Shard {

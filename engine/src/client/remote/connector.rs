@@ -7,7 +7,7 @@ use crate::client::cluster::misfit;
 use crate::client::{Backend, Client};
 use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::config::DriverKind;
-use crate::control::transaction::LockedKey;
+use crate::control::transaction::{HeldCheckpoints, LockedKey};
 use crate::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
 use crate::meta::{ClusterStatus, ClusterVersion, MetaRequest, Reply, StuckOrder};
@@ -105,6 +105,22 @@ impl Connector {
         match self.ask_node(endpoint, ControlRequest::LockedKeys, limit)? {
             Ok(ControlReply::LockedKeys(keys)) => Ok(keys),
             Err(ControlError::Unsupported) => Ok(Vec::new()),
+            _ => Err(no_answer(endpoint)),
+        }
+    }
+
+    /// Asks one node what it keeps for a backup that isn't finished. A node of an older build doesn't say.
+    ///
+    /// # Errors
+    /// As [`Connector::ask_status`].
+    pub fn ask_checkpoints(
+        &self,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<Option<HeldCheckpoints>, ConnectError> {
+        match self.ask_node(endpoint, ControlRequest::Checkpoints, limit)? {
+            Ok(ControlReply::Checkpoints(held)) => Ok(held),
+            Err(ControlError::Unsupported) => Ok(None),
             _ => Err(no_answer(endpoint)),
         }
     }

@@ -62,7 +62,10 @@ impl Visit {
         if let TransactionRequest::Leader(_, request) = request
             && !matches!(
                 request,
-                LeaderRequest::Read { .. } | LeaderRequest::Validate { .. } | LeaderRequest::Release { .. }
+                LeaderRequest::Read { .. }
+                    | LeaderRequest::Validate { .. }
+                    | LeaderRequest::Release { .. }
+                    | LeaderRequest::RaiseVersions(_)
             )
         {
             return Err(Failure::Refused(FOR_NODES.into()));
@@ -97,6 +100,9 @@ impl Visit {
                 Ok(ControlReply::Tls(gateway.tls_status().map(|it| (it.clone(), it.trust))))
             }
             ControlRequest::Driver => Ok(ControlReply::Driver(gateway.shared.driver)),
+            ControlRequest::Checkpoints => {
+                Ok(ControlReply::Checkpoints(gateway.shared.cells.views.checkpoints.held(clock::now())))
+            }
             ControlRequest::LockedKeys => {
                 let mut keys =
                     Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.locked_keys.lock().clone()));
@@ -147,6 +153,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         ControlRequest::Notice
         | ControlRequest::Tls
         | ControlRequest::Driver
+        | ControlRequest::Checkpoints
         | ControlRequest::Absent
         | ControlRequest::LockedKeys => Ok(()),
         ControlRequest::Recover(_) | ControlRequest::Tune(_) => permit.check_admin(),

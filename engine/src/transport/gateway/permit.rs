@@ -152,6 +152,7 @@ impl Permit {
             TransactionRequest::Leader(_, LeaderRequest::Read { span, .. }) => {
                 self.check_span(Right::Read, span)
             }
+            TransactionRequest::Leader(_, LeaderRequest::RaiseVersions(_)) => self.check_admin(),
             // These name a random id, which only its owner knows.
             TransactionRequest::Leader(..) | TransactionRequest::Holder(_, HolderRequest::Release(_)) => {
                 Ok(())
@@ -192,7 +193,11 @@ impl Permit {
             | MetaRequest::ChangeAt(_, Change::Join(..)) => {
                 Err(format!("{} can't speak for a node: that takes the node's own certificate", self.holder))
             }
-            MetaRequest::Change(_) | MetaRequest::ChangeAt(..) | MetaRequest::Merge(..) => self.check_admin(),
+            MetaRequest::Change(_)
+            | MetaRequest::ChangeAt(..)
+            | MetaRequest::Merge(..)
+            | MetaRequest::AutomaticAmong(_)
+            | MetaRequest::MakeAutomatic(_) => self.check_admin(),
         }
     }
 

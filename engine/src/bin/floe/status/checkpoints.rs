@@ -1,0 +1,18 @@
+//! What `floe status` says of the checkpoints that a node holds for a backup.
+
+use super::uptime;
+use floe::HeldCheckpoints;
+use serde_json::{Value, json};
+
+pub fn text(node: u64, HeldCheckpoints { count, unused_for, dropped_in, .. }: HeldCheckpoints) -> String {
+    let [unused_for, dropped_in] = [unused_for, dropped_in].map(|it| uptime(it.as_secs()));
+    format!(
+        "node {node} holds {count} checkpoints of an unfinished backup, last used {unused_for} ago; they go when that \
+         backup ends, or in {dropped_in}\n"
+    )
+}
+
+pub fn json(held: HeldCheckpoints) -> Value {
+    json!({ "count": held.count, "unused_ms": held.unused_for.as_millis() as u64,
+        "dropped_in_ms": held.dropped_in.as_millis() as u64 })
+}
