@@ -11,12 +11,19 @@
 //! These calls wait on their thread, for minutes or hours. With TLS they need the role `admin` on all keys.
 
 mod copy;
+mod files;
+mod holders;
+mod layout;
 mod load;
 mod manifest;
 mod rows_file;
+mod take;
+mod versions;
 
 pub use copy::create;
 pub use load::{restore, verify};
+#[doc(hidden)]
+pub use manifest::Manifest;
 
 use crate::error::{ClusterError, ReadError, WriteError};
 use crate::key_text::escape;
@@ -27,8 +34,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The pause before a call is made again.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The pause before a call is made again. It grows with the time for which the call has failed.
+const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
 /// What is copied, and how.
 #[derive(Clone, Debug)]
@@ -63,8 +71,15 @@ pub struct Progress {
     pub rows: u64,
     /// Why nothing moves at the moment.
     pub waits_for: Option<String>,
-    /// The pins that the cluster has refused after a restore, each with the reason.
+    /// The pins that the cluster has refused in a restore, each with the reason.
     pub refused_pins: Vec<String>,
+    /// The moment whose state the backup holds, in seconds since 1970, by the clock of the machine that made it.
+    /// `None` before the snapshot is taken, and for a backup of release 0.3.0.
+    pub taken_at: Option<u64>,
+    /// Whether [`create`] goes on with an earlier call's backup. That lacks what was written since `taken_at`.
+    pub is_resumed: bool,
+    /// What an operator should know although the call goes on. New ones are added at the end.
+    pub warnings: Vec<String>,
 }
 
 impl fmt::Display for Progress {
@@ -102,8 +117,9 @@ pub enum BackupError {
         /// What it holds, and what to do.
         why: &'static str,
     },
-    /// This node no longer has its part of the backup's state, so the backup can't be completed.
-    #[error("node {} has dropped its part of the backup, and its log says why: begin anew in an empty directory", .0.0)]
+    /// This node no longer serves its part of the backup's state. A backup begins anew then, and fails only when that
+    /// has happened five times.
+    #[error("node {} is away, or has lost its part of the snapshot; `floe status` and its log say why", .0.0)]
     CheckpointLost(NodeId),
     /// The cluster has this row where the restore would write. Nothing was changed.
     #[error("the cluster already has the row \"{}\": restore into an empty range, or resume", escape(.0))]
@@ -111,6 +127,9 @@ pub enum BackupError {
     /// A restore was to go on, but this row in the cluster isn't the backup's. Nothing was changed.
     #[error("the cluster's row \"{}\" isn't from this backup: restore into an empty range", escape(.0))]
     ForeignRow(Bytes),
+    /// A restore was asked for these keys only, and the backup has none of them. Nothing was changed.
+    #[error("the backup has no row in {}, so nothing is restored: check the prefix", keys_of(.0))]
+    NoRows(KeyRange),
     /// The cluster can't be read.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -135,12 +154,20 @@ impl BackupError {
             | Self::Directory { .. }
             | Self::CheckpointLost(_)
             | Self::NotEmpty(_)
+            | Self::NoRows(_)
             | Self::ForeignRow(_) => false,
         }
     }
 
     fn file(path: &Path) -> impl Fn(io::Error) -> Self {
         move |source| Self::File { path: path.into(), source }
+    }
+}
+
+fn keys_of(range: &KeyRange) -> String {
+    match *range == KeyRange::all() {
+        true => "any shard".into(),
+        false => format!("\"{}\"..\"{}\"", escape(&range.start), escape(&range.end)),
     }
 }
 
@@ -157,7 +184,8 @@ impl<'a> Reporter<'a> {
     }
 
     fn begin(&mut self, stage: &'static str, files_total: usize) {
-        self.progress = Progress { stage, files_total, ..Progress::default() };
+        self.progress =
+            Progress { stage, files_total, files: 0, rows: 0, ..std::mem::take(&mut self.progress) };
         self.add(0, 0);
     }
 
@@ -168,6 +196,16 @@ impl<'a> Reporter<'a> {
         self.progress.waits_for = None;
     }
 
+    fn warn(&mut self, warning: String) {
+        self.progress.warnings.push(warning);
+        self.add(0, 0);
+    }
+
+    fn wait_for(&mut self, error: &BackupError) {
+        self.progress.waits_for = Some(error.to_string());
+        self.add(0, 0);
+    }
+
     /// Makes a call until it succeeds, can't succeed, or has used up the patience.
     fn retry<T, E: Into<BackupError>>(
         &mut self,
@@ -175,14 +213,12 @@ impl<'a> Reporter<'a> {
     ) -> Result<T, BackupError> {
         let began = crate::clock::now();
         loop {
-            match call().map_err(Into::into) {
-                Err(error)
-                    if error.is_retryable()
-                        && Duration::from_nanos(crate::clock::now() - began) < self.patience =>
-                {
-                    self.progress.waits_for = Some(error.to_string());
-                    self.add(0, 0);
-                    std::thread::sleep(RETRY_AFTER);
+            let (result, waited) =
+                (call().map_err(Into::into), Duration::from_nanos(crate::clock::now() - began));
+            match result {
+                Err(error) if error.is_retryable() && waited < self.patience => {
+                    self.wait_for(&error);
+                    std::thread::sleep((waited / 4).clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX));
                 }
                 result => return result,
             }

@@ -1,34 +1,29 @@
-//! Makes a backup: takes a snapshot whose views are durable checkpoints, and copies each into a file.
+//! Makes a backup: has checkpoints taken, and copies each into a file.
 //!
-//! Invariant: all files are of one snapshot. If a checkpoint is lost before it is copied, the whole backup fails.
+//! Invariant: all files are of one snapshot. If a checkpoint is lost before it is copied, all files are removed, and
+//! the backup begins anew. It keeps its id then, so that the nodes don't take it for a second one.
 
+use super::holders::{Holders, waits_for};
 use super::manifest::{DRAFT, MANIFEST, Manifest};
 use super::rows_file::Writer;
-use super::{BackupError, Options, Progress, RETRY_AFTER, Reporter};
-use crate::access::task::block_on;
-use crate::client::across::Caller;
-use crate::client::{Client, read_failure};
-use crate::clock;
-use crate::control::transaction::{Failure, HeldView, HolderRequest, TransactionReply, TransactionRequest};
-use crate::error::ReadError;
-use floe_raft::Nanos;
-use floe_shard::{KeyRange, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use super::take::take_checkpoints;
+use super::{BackupError, Options, Progress, Reporter, files};
+use crate::client::Client;
+use crate::client::scan::Pages;
+use crate::control::transaction::HeldView;
+use floe_shard::{Consistency, KeyRange, Row};
 use std::fs::{self, File};
 use std::path::Path;
-use std::time::Duration;
 
-/// Snapshots that are taken before a backup gives up. A node that restarts loses the checkpoints that it hadn't saved.
+/// Snapshots whose checkpoints may get lost before a call gives up.
 const ATTEMPTS_MAX: usize = 5;
-/// How often each node is told that the backup still runs.
-const KEEP_ALIVE_NS: Nanos = 5_000_000_000;
 
 /// Writes one state of a running cluster into `dir`, which must be new or empty. The backup has every write that was
-/// acknowledged before the call, and all or nothing of each transaction. Shards may split and move meanwhile, and
-/// nodes may restart.
+/// acknowledged before [`Progress::taken_at`], and all or nothing of each transaction. Shards may split and move
+/// meanwhile, and nodes may restart. If a node loses its part of that state, or stays away, the backup begins anew.
 ///
-/// If `dir` has an unfinished backup, that goes on, with its own state. The nodes keep that state for an hour, and it
-/// may double the disk space that their shards take. One backup runs at a time.
+/// If `dir` has an unfinished backup, that goes on, with its own state: see [`Progress::is_resumed`]. The nodes keep
+/// that state for an hour, and it may double the disk space that their shards take. One backup runs at a time.
 ///
 /// # Errors
 /// See [`BackupError`]. `dir` has no `manifest` then, so no restore takes it for whole.
@@ -38,171 +33,117 @@ pub fn create(
     options: &Options,
     mut progress: impl FnMut(&Progress),
 ) -> Result<Progress, BackupError> {
-    let (caller, mut reporter) = (client.caller(), Reporter::new(options, &mut progress));
-    let (_lock, mut manifest) = open(dir.as_ref(), caller.port.random_id(), &options.range)?;
-    let mut holders = Holders { caller, backup: manifest.id, nodes: BTreeSet::new(), told_at: 0 };
+    let client = &client.with_consistency(Consistency::Linearizable);
+    let mut reporter = Reporter::new(options, &mut progress);
+    let (_lock, mut manifest) =
+        open(dir.as_ref(), client.caller().port.random_id(), &options.range, &mut reporter)?;
+    let mut holders = Holders::new(client, manifest.id, options.patience);
     for attempts_left in (0..ATTEMPTS_MAX).rev() {
-        if !manifest.shards.is_empty() {
-            break;
-        }
-        match take_checkpoints(client, &mut manifest, &mut holders, &mut reporter) {
-            Err(BackupError::CheckpointLost(_) | BackupError::Read(ReadError::TimedOut))
-                if attempts_left > 0 => {}
-            taken => taken.inspect_err(|_| holders.drop_all())?,
+        match attempt(client, &mut manifest, &mut holders, &mut reporter) {
+            Err(lost @ BackupError::CheckpointLost(_)) => {
+                holders.drop_all();
+                manifest.begin_anew()?;
+                if attempts_left == 0 {
+                    return Err(lost);
+                }
+                reporter.begin("beginning anew", 0);
+                reporter.warn(format!("the backup begins anew: {lost}"));
+            }
+            Err(error) => return Err(error),
+            Ok(()) => break,
         }
     }
-    holders.nodes = manifest.shards.iter().map(|shard| shard.node).collect();
-    let copied = copy_all(client, &mut manifest, &mut holders, &mut reporter);
-    if matches!(copied, Ok(()) | Err(BackupError::CheckpointLost(_))) {
-        holders.drop_all();
+    holders.drop_all();
+    if reporter.progress.rows == 0 {
+        reporter.warn(format!("the cluster has no row in {}", super::keys_of(&options.range)));
     }
-    copied.map(|()| reporter.progress)
+    Ok(reporter.progress)
 }
 
 /// Locks the directory, and finds its unfinished backup or begins one.
-fn open(dir: &Path, id: u128, range: &KeyRange) -> Result<(File, Manifest), BackupError> {
+fn open(
+    dir: &Path,
+    id: u128,
+    range: &KeyRange,
+    reporter: &mut Reporter<'_>,
+) -> Result<(File, Manifest), BackupError> {
     let refuse = |why| Err(BackupError::Directory { dir: dir.into(), why });
-    let lock = fs::create_dir_all(dir).and_then(|()| File::open(dir)).map_err(BackupError::file(dir))?;
+    let lock = files::create_dir(dir).and_then(|()| File::open(dir)).map_err(BackupError::file(dir))?;
     // Not every file system has locks.
     if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
         return refuse("is being written by another backup");
+    } else if dir.join(MANIFEST).exists() {
+        return refuse("has a whole backup already: name a new directory");
     }
-    let mut names =
-        fs::read_dir(dir).map_err(BackupError::file(dir))?.flatten().map(|entry| entry.file_name());
-    let manifest = match Manifest::read_unfinished(dir)? {
-        _ if dir.join(MANIFEST).exists() => {
-            return refuse("has a whole backup already: name a new directory");
-        }
-        Some(it) if it.range != *range => {
+    let (mut manifest, damaged) = match Manifest::read_unfinished(dir)? {
+        Some((it, _)) if it.range != *range => {
             return refuse("has an unfinished backup of other keys: name a new directory");
         }
         Some(unfinished) => unfinished,
-        None if names.any(|name| name != DRAFT && name != "lost+found") => {
+        None if files::names_in(dir)?.iter().any(|name| name != DRAFT && name != "lost+found") => {
             return refuse("isn't empty: name a new directory");
         }
-        None => Manifest::new(dir, id, range.clone()),
+        None => (Manifest::new(dir, id, range.clone()), None),
     };
-    manifest.save_unfinished().map(|()| (lock, manifest))
-}
-
-/// Takes a snapshot, and notes its checkpoints once all are durable.
-fn take_checkpoints(
-    client: &Client,
-    manifest: &mut Manifest,
-    holders: &mut Holders,
-    reporter: &mut Reporter<'_>,
-) -> Result<(), BackupError> {
-    reporter.begin("taking a snapshot", 0);
-    holders.drop_all();
-    let (pins, range) = (client.cluster().wait()?.pins, manifest.range.clone());
-    let taken =
-        block_on(client.take_views(std::slice::from_ref(&range), Some(manifest.id)), client.deadline());
-    let (_, mut shards) = taken.unwrap_or(Err(ReadError::TimedOut))?;
-    holders.nodes = shards.iter().map(|shard| shard.node).collect();
-    reporter.begin("saving the snapshot on the nodes", shards.len());
-    let (mut listed, mut moved_at) = (BTreeMap::new(), clock::now());
-    for shard in &mut shards {
-        while listed.get(&shard.node).and_then(|all: &BTreeMap<_, _>| all.get(&shard.number)) != Some(&true) {
-            if Duration::from_nanos(clock::now() - moved_at) > reporter.patience {
-                return Err(ReadError::Unavailable(format!(
-                    "node {} doesn't save its checkpoints",
-                    shard.node
-                ))
-                .into());
-            }
-            std::thread::sleep(RETRY_AFTER / 5);
-            listed.insert(shard.node, reporter.retry(|| holders.list_with(shard))?);
-        }
-        shard.span = shard.span.clip(&range).ok_or(read_failure(Failure::MISFIT.into_answer()))?.into();
-        moved_at = clock::now();
-        reporter.add(1, 0);
+    if let Some(path) = &damaged {
+        reporter.warn(format!("the backup begins anew: {} isn't what was written", path.display()));
     }
-    (manifest.pins, manifest.shards) = (pins, shards);
-    manifest.save_unfinished()
+    match damaged.is_some() || manifest.shards.is_empty() {
+        true => manifest.begin_anew()?,
+        false => manifest.save_unfinished()?,
+    }
+    Ok((lock, manifest))
 }
 
-fn copy_all(
+fn attempt(
     client: &Client,
     manifest: &mut Manifest,
     holders: &mut Holders,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
+    (reporter.progress.is_resumed, reporter.progress.taken_at) = (!manifest.shards.is_empty(), None);
+    if manifest.shards.is_empty() {
+        take_checkpoints(client, manifest, holders, reporter).inspect_err(|_| holders.drop_all())?;
+    }
+    reporter.progress.taken_at = manifest.taken_at;
+    holders.begin(&manifest.shards[manifest.files.len()..]);
     reporter.begin("copying", manifest.shards.len());
     reporter.add(manifest.files.len(), manifest.files.iter().map(|file| file.rows).sum());
     while let Some(shard) = manifest.shards.get(manifest.files.len()).cloned() {
-        let (mut pages, mut file) =
-            (client.pages_of(shard.clone()), Writer::create(manifest.path_of(manifest.files.len()))?);
-        let mut next_page = || {
-            holders.keep_alive();
-            pages
-                .next_blocking()
-                .transpose()
-                .or_else(|error| holders.list_with(&shard).and(Err(error.into())))
-        };
-        while let Some(rows) = reporter.retry(&mut next_page)? {
+        let (mut pages, mut file) = (client.pages_of(shard.clone()), Writer::create(manifest)?);
+        let mut reached = shard.span.to_range().start;
+        while let Some(mut rows) = next_page(&mut pages, &shard, &reached, holders, reporter)? {
             file.write(&rows)?;
             reporter.add(0, rows.len() as u64);
+            holders.on_progress();
+            reached = rows.pop().map_or(reached, |row| row.key);
         }
         manifest.add_file(file.finish()?)?;
-        holders.tell(shard.node, HolderRequest::DropCheckpoints(manifest.id, Some(vec![shard.number])));
+        holders.drop_one(&shard);
         reporter.add(1, 0);
+        holders.on_progress();
     }
     manifest.finish()
 }
 
-/// The nodes that hold a backup's checkpoints.
-struct Holders {
-    caller: Caller,
-    backup: u128,
-    nodes: BTreeSet<u64>,
-    told_at: Nanos,
-}
-
-impl Holders {
-    fn tell(&self, node: u64, request: HolderRequest) {
-        self.caller.port.ask(TransactionRequest::Holder(node, request), self.caller.deadline());
+/// The rows of a checkpoint that follow the key `reached`.
+fn next_page(
+    pages: &mut Pages,
+    checkpoint: &HeldView,
+    reached: &[u8],
+    holders: &mut Holders,
+    reporter: &mut Reporter<'_>,
+) -> Result<Option<Vec<Row>>, BackupError> {
+    match pages.next_blocking().transpose() {
+        // To find out more may take seconds.
+        Err(error) if error.is_retryable() => reporter.wait_for(&waits_for(checkpoint, "it isn't served")),
+        page => return Ok(page?),
     }
-
-    fn ask(&self, node: u64, request: HolderRequest) -> Result<TransactionReply, Failure> {
-        self.caller
-            .port
-            .ask(
-                TransactionRequest::Holder(node, request),
-                self.caller.deadline().min(clock::now() + KEEP_ALIVE_NS),
-            )
-            .wait()
-    }
-
-    fn keep_alive(&mut self) {
-        if clock::now() >= self.told_at + KEEP_ALIVE_NS {
-            self.told_at = clock::now();
-            self.nodes.iter().for_each(|node| self.tell(*node, HolderRequest::ListCheckpoints(self.backup)));
-        }
-    }
-
-    /// The checkpoints of a node that must have this one, and whether each is durable.
-    fn list_with(
-        &mut self,
-        &HeldView { node, number, .. }: &HeldView,
-    ) -> Result<BTreeMap<u64, bool>, BackupError> {
-        self.keep_alive();
-        match self.ask(node, HolderRequest::ListCheckpoints(self.backup)) {
-            Ok(TransactionReply::Checkpoints(all)) if all.iter().any(|it| it.0 == number) => {
-                Ok(BTreeMap::from_iter(all))
-            }
-            Ok(_) => Err(BackupError::CheckpointLost(NodeId(node))),
-            Err(Failure::NotLeader(_) | Failure::DeadlinePassed) => Err(ReadError::Unavailable(format!(
-                "node {node} has a part of the backup, and doesn't answer"
-            ))
-            .into()),
-            Err(failure) => Err(read_failure(failure.into_answer()).into()),
-        }
-    }
-
-    /// A node that doesn't hear it drops them after an hour.
-    fn drop_all(&mut self) {
-        for node in std::mem::take(&mut self.nodes) {
-            drop(self.ask(node, HolderRequest::DropCheckpoints(self.backup, None)));
-        }
-    }
+    reporter.retry(|| {
+        holders.list_with(checkpoint)?;
+        pages.next_blocking().transpose().map_err(|error| match error.is_retryable() {
+            true => holders.wait_or_give_up(checkpoint, reached, &error.to_string()),
+            false => error.into(),
+        })
+    })
 }

@@ -2,10 +2,11 @@
 
 use super::manifest::Manifest;
 use super::rows_file::{Chunk, Reader};
-use super::{BackupError, Options, Progress, Reporter};
+use super::{BackupError, Options, Progress, Reporter, layout, versions};
 use crate::client::scan::ScanOptions;
 use crate::client::{Call, Client};
-use crate::error::{ClusterError, WriteError, WriteOutcome};
+use crate::error::{ReadError, WriteError, WriteOutcome};
+use crate::meta::ClusterVersion;
 use floe_shard::transaction::Span;
 use floe_shard::{Consistency, KeyRange, WriteBatch};
 use std::collections::VecDeque;
@@ -13,8 +14,8 @@ use std::path::Path;
 
 /// Batches under way at a time.
 const BATCHES_MAX: usize = 16;
-/// Boundaries that are asked for at a time.
-const SPLITS_MAX: usize = 256;
+const OLD_CLUSTER: &str = "the cluster's upgrade isn't finished, so rows may get versions that they had before, and no \
+                           restored boundary goes by itself; `floe upgrade finish` before a restore avoids both";
 
 /// A file, by its number, with those of its keys that are wanted.
 type Piece = (usize, KeyRange);
@@ -25,13 +26,14 @@ type Piece = (usize, KeyRange);
 /// [`BackupError::Damaged`] names the first file that isn't what was written.
 pub fn verify(dir: impl AsRef<Path>, mut progress: impl FnMut(&Progress)) -> Result<Progress, BackupError> {
     let mut reporter = Reporter::new(&Options::default(), &mut progress);
-    check_files(&Manifest::read(dir.as_ref())?, &mut reporter).map(|()| reporter.progress)
+    check_files(&Manifest::read(dir.as_ref())?, &KeyRange::all(), &mut reporter).map(|_| reporter.progress)
 }
 
 /// Writes a backup's rows into a cluster of any size, which must have no rows in the backup's range. It checks all
-/// files first. It also splits the cluster where the backup's shards began, and sets the pins within the range.
+/// files first. Then it splits the cluster where the backup's shards began, and sets the pins within the range.
 ///
-/// A restore isn't atomic, so keep programs away until it ends. The rows get new versions.
+/// A restore isn't atomic, so keep programs away until it ends. The rows get new versions, above those that
+/// the source has given out. [`Progress::warnings`] says in what else the cluster differs from the source.
 ///
 /// # Errors
 /// See [`BackupError`]. After a break, call it again with [`Options::resume`].
@@ -52,7 +54,9 @@ pub fn restore(
     {
         rows.pop().map_or(Ok(()), |row| Err(BackupError::NotEmpty(row.key)))?;
     }
-    check_files(&manifest, &mut reporter)?;
+    if check_files(&manifest, &range, &mut reporter)? == 0 && options.range != KeyRange::all() {
+        return Err(BackupError::NoRows(range));
+    }
     let pieces =
         Vec::from_iter((0..).zip(&manifest.shards).filter_map(|(at, it)| Some((at, it.span.clip(&range)?))));
     let mut present = vec![None; pieces.len()];
@@ -63,17 +67,21 @@ pub fn restore(
             .map(|it| compare(client, &manifest, it, &mut reporter))
             .collect::<Result<_, _>>()?;
     }
-    reporter.begin("splitting", pieces.len());
-    for some in pieces.get(1..).unwrap_or_default().chunks(SPLITS_MAX) {
-        reporter.retry(|| {
-            client.split_all_blocking(&Vec::from_iter(some.iter().map(|(_, range)| &range.start)))
-        })?;
-        reporter.add(some.len(), 0);
+    let cluster = reporter.retry(|| client.cluster().wait())?;
+    let is_upgraded = cluster.version >= ClusterVersion::V0_4;
+    match is_upgraded.then(|| versions::raise(client, &manifest, &range, &mut reporter)) {
+        None => reporter.warn(OLD_CLUSTER.into()),
+        // A program's own state machine may take batches, and no such request. So may a role with a prefix.
+        Some(Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why)))) => {
+            reporter.warn(format!("rows may get versions that they had before: {why}"));
+        }
+        Some(raised) => raised?,
     }
+    layout::lay_out(client, &manifest, &range, &cluster, &mut reporter)?;
     reporter.begin("writing", pieces.len());
     let mut under_way = VecDeque::new();
     for ((file, range), present) in pieces.iter().zip(present) {
-        let mut reader = Reader::open(manifest.path_of(*file), manifest.files[*file])?;
+        let mut reader = Reader::open(&manifest, *file)?;
         while present.is_none()
             && let Some(mut rows) = reader.next()?
         {
@@ -84,27 +92,30 @@ pub fn restore(
         reporter.add(1, present.unwrap_or(0));
     }
     settle(client, &mut under_way, 0, &mut reporter)?;
-    for pin in manifest.pins.iter().filter(|pin| Span::Range(&pin.start, &pin.end).lies_in(&range)) {
-        match reporter.retry(|| client.pin(pin.clone()).wait()) {
-            Err(BackupError::Cluster(ClusterError::Refused(why))) => {
-                reporter.progress.refused_pins.push(format!("{pin}: {why}"))
-            }
-            pinned => pinned?,
-        }
+    if is_upgraded {
+        layout::release_automatic(client, &manifest, &range, &mut reporter)?;
     }
     Ok(reporter.progress)
 }
 
-fn check_files(manifest: &Manifest, reporter: &mut Reporter<'_>) -> Result<(), BackupError> {
+/// Reads all files. Returns how many of their rows lie in `range`.
+fn check_files(
+    manifest: &Manifest,
+    range: &KeyRange,
+    reporter: &mut Reporter<'_>,
+) -> Result<usize, BackupError> {
+    reporter.progress.taken_at = manifest.taken_at;
     reporter.begin("checking", manifest.files.len());
-    for (file, contents) in manifest.files.iter().enumerate() {
-        let mut reader = Reader::open(manifest.path_of(file), *contents)?;
+    let mut within = 0;
+    for file in 0..manifest.files.len() {
+        let mut reader = Reader::open(manifest, file)?;
         while let Some(rows) = reader.next()? {
+            within += rows.iter().filter(|(key, _)| range.contains(key)).count();
             reporter.add(0, rows.len() as u64);
         }
         reporter.add(1, 0);
     }
-    Ok(())
+    Ok(within)
 }
 
 /// Checks that the cluster has only the file's rows in a range. Returns their number if it has all of them.
@@ -114,7 +125,7 @@ fn compare(
     (file, range): &Piece,
     reporter: &mut Reporter<'_>,
 ) -> Result<Option<u64>, BackupError> {
-    let mut reader = Reader::open(manifest.path_of(*file), manifest.files[*file])?;
+    let mut reader = Reader::open(manifest, *file)?;
     let mut pages = client.pages(ScanOptions::range(range.start.clone(), range.end.clone()));
     let (mut chunk, mut found, mut is_whole) = (Chunk::new().into_iter(), 0, true);
     let mut next_saved = || loop {

@@ -2,32 +2,78 @@
 //! export.
 //!
 //! ```text
-//! floe backup 1
-//! backup  id  start  end
-//! pin     start  end  may split  replication  labels...
-//! shard   shard  start  end  log index  node  checkpoint     the n-th of these is in the file <n>.tsv
-//! file    rows  bytes  CRC-64/NVME                           one for each shard, in their order
-//! end     CRC-64/NVME of all before this line
+//! floe backup 2
+//! backup     id  start  end
+//! moment     seconds since 1970                                 *
+//! splitting  split size  split load  merge after                *
+//! pin        start  end  may split  replication  labels...
+//! automatic  key                                                * a boundary that the cluster had made by itself
+//! shard      shard  start  end  log index  node  checkpoint     the n-th of these is in the n-th file
+//! file       rows  bytes  CRC-64/NVME  highest version *        one for each shard, in their order
+//! end        CRC-64/NVME of all before this line
 //! ```
+//!
+//! Format 1 lacks what has a star. Its moment is in a file of that name, which release 0.3.0 neither writes nor reads.
 //!
 //! While the backup runs the file is called `unfinished`. It lacks the last line, and gets a line for each file that is
 //! durable. So a directory with a `manifest` has a whole backup.
 
 use super::BackupError;
+use super::files::{self, read_if_there};
 use crate::control::transaction::HeldView;
 use crate::key_text::{escape, unescape};
-use crate::meta::RangePin;
+use crate::meta::{Policy, RangePin};
 use crate::sys::crc64;
 use floe_shard::KeyRange;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::collections::BTreeSet;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
-const HEAD: &str = "floe backup 1\n";
+const HEAD: &str = "floe backup ";
 pub(super) const MANIFEST: &str = "manifest";
 const UNFINISHED: &str = "unfinished";
-/// A file that is about to be one of the two.
+const MOMENT: &str = "moment";
+/// A file that is about to be one of the three.
 pub(super) const DRAFT: &str = "manifest.new";
+
+/// The formats of a backup, by their numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    /// Release 0.3.0 restores it.
+    Plain = 1,
+    Compressed = 2,
+}
+
+impl Format {
+    const ALL: [Self; 2] = [Self::Plain, Self::Compressed];
+
+    fn of(text: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|it| text.starts_with(it.head().as_bytes()))
+    }
+
+    fn head(self) -> String {
+        format!("{HEAD}{}\n", self as u8)
+    }
+
+    fn name_of(self, number: usize) -> String {
+        format!("{number:06}.{}", if self == Self::Plain { "tsv" } else { "rows.zst" })
+    }
+}
+
+/// The settings by which a cluster moves its boundaries: see [`Policy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Splitting {
+    pub(super) split_bytes: u64,
+    pub(super) split_load: u32,
+    pub(super) merge_after_seconds: u32,
+}
+
+impl Splitting {
+    pub(super) fn of(&Policy { split_bytes, split_load, merge_after_seconds, .. }: &Policy) -> Self {
+        Self { split_bytes, split_load, merge_after_seconds }
+    }
+}
 
 /// What a file of rows holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,13 +81,22 @@ pub(super) struct Contents {
     pub(super) rows: u64,
     pub(super) bytes: u64,
     pub(super) checksum: u64,
+    /// The highest version that one of the rows had; 0 in format 1.
+    pub(super) version_max: u64,
 }
 
-pub(super) struct Manifest {
+/// What a backup consists of.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Manifest {
+    pub(super) format: Format,
     pub(super) dir: PathBuf,
     pub(super) id: u128,
     pub(super) range: KeyRange,
+    /// Seconds since 1970, just before the snapshot was asked for.
+    pub(super) taken_at: Option<u64>,
+    pub(super) splitting: Option<Splitting>,
     pub(super) pins: Vec<RangePin>,
+    pub(super) automatic: BTreeSet<Vec<u8>>,
     /// The checkpoints, each with its keys within `range`.
     pub(super) shards: Vec<HeldView>,
     pub(super) files: Vec<Contents>,
@@ -49,11 +104,23 @@ pub(super) struct Manifest {
 
 impl Manifest {
     pub(super) fn new(dir: &Path, id: u128, range: KeyRange) -> Self {
-        Self { dir: dir.into(), id, range, pins: Vec::new(), shards: Vec::new(), files: Vec::new() }
+        let (taken_at, splitting, pins, automatic, shards, files) = Default::default();
+        Self {
+            format: Format::Plain,
+            dir: dir.into(),
+            id,
+            range,
+            taken_at,
+            splitting,
+            pins,
+            automatic,
+            shards,
+            files,
+        }
     }
 
     pub(super) fn path_of(&self, file: usize) -> PathBuf {
-        self.dir.join(format!("{:06}.tsv", file + 1))
+        self.dir.join(self.format.name_of(file + 1))
     }
 
     /// That of a whole backup.
@@ -68,35 +135,70 @@ impl Manifest {
         };
         let (body, last) = text.split_at(text.len().saturating_sub(last_line(b"").len()));
         if last != last_line(body).as_bytes() {
-            return Err(BackupError::Damaged { path, why: "its checksum is wrong".into() });
+            let why = match text.ends_with(b"\r\n") {
+                true => "its line ends were changed to CR LF, as by a copy in text mode",
+                false => "its checksum is wrong",
+            };
+            return Err(BackupError::Damaged { path, why: why.into() });
         }
-        if !body.starts_with(HEAD.as_bytes()) {
-            return Err(BackupError::Directory {
-                dir: dir.into(),
-                why: "has a backup of a later release: use that release",
-            });
-        }
-        Self::parse(dir, body).filter(|it| it.files.len() == it.shards.len()).ok_or_else(|| senseless(path))
+        check_format(dir, body)?;
+        let whole = Self::parse(dir, body).filter(|it| it.files.len() == it.shards.len());
+        whole.ok_or(BackupError::Damaged { path, why: "its lines make no sense".into() })?.with_moment()
     }
 
-    /// That of a backup which was cut off, if there is one. A crash may have torn its last line.
-    pub(super) fn read_unfinished(dir: &Path) -> Result<Option<Self>, BackupError> {
+    /// That of a backup which was cut off, if there is one, and a file of it that isn't what was written. A crash may
+    /// have torn its last line.
+    pub(super) fn read_unfinished(dir: &Path) -> Result<Option<(Self, Option<PathBuf>)>, BackupError> {
         let path = dir.join(UNFINISHED);
         let Some(text) = read_if_there(&path)? else { return Ok(None) };
-        let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        Self::parse(dir, &text[..whole]).map(Some).ok_or_else(|| senseless(path))
+        check_format(dir, &text)?;
+        let lines =
+            Vec::from_iter(text.split_inclusive(|byte| *byte == b'\n').filter(|it| it.ends_with(b"\n")));
+        let Some(it) = Self::parse(dir, &lines.concat()) else {
+            // Without its first lines, nothing shows that the directory's files are a backup's.
+            return Ok(lines
+                .get(..2)
+                .and_then(|first| Self::parse(dir, &first.concat()))
+                .map(|it| (it, Some(path))));
+        };
+        for (path, contents) in (0..).map(|file| it.path_of(file)).zip(&it.files) {
+            let found = files::if_there(path.metadata()).map_err(BackupError::file(&path))?;
+            if found.is_none_or(|found| found.len() != contents.bytes) {
+                return Ok(Some((it, Some(path))));
+            }
+        }
+        Ok(Some((it.with_moment()?, None)))
     }
 
-    fn parse(dir: &Path, text: &[u8]) -> Option<Self> {
+    fn with_moment(mut self) -> Result<Self, BackupError> {
+        if self.format == Format::Plain {
+            let text = read_if_there(&self.dir.join(MOMENT))?;
+            self.taken_at = text.and_then(|text| str::from_utf8(&text).ok()?.trim().parse().ok());
+        }
+        Ok(self)
+    }
+
+    /// Reads all lines but the last one, with the checksum.
+    pub fn parse(dir: &Path, text: &[u8]) -> Option<Self> {
         let key = |text: &str| unescape(text.as_bytes()).ok();
         let range = |start, end| Some(KeyRange { start: key(start)?.into(), end: key(end)?.into() });
         let number = |text: &str| text.parse::<u64>().ok();
-        let mut lines =
-            str::from_utf8(text).ok()?.strip_prefix(HEAD)?.lines().map(|it| Vec::from_iter(it.split('\t')));
+        let mut lines = str::from_utf8(text).ok()?.lines().skip(1).map(|it| Vec::from_iter(it.split('\t')));
         let ["backup", id, start, end] = lines.next()?[..] else { return None };
         let mut it = Self::new(dir, u128::from_str_radix(id, 16).ok()?, range(start, end)?);
+        it.format = Format::of(text)?;
         for line in lines {
             match line[..] {
+                ["moment" | "splitting" | "automatic", ..] if it.format == Format::Plain => return None,
+                ["moment", seconds] => it.taken_at = Some(number(seconds)?),
+                ["splitting", bytes, load, seconds] => {
+                    it.splitting = Some(Splitting {
+                        split_bytes: number(bytes)?,
+                        split_load: load.parse().ok()?,
+                        merge_after_seconds: seconds.parse().ok()?,
+                    });
+                }
+                ["automatic", boundary] => _ = it.automatic.insert(key(boundary)?),
                 ["pin", start, end, may_split, replication, ref labels @ ..] => it.pins.push(RangePin {
                     may_split: may_split.parse().ok()?,
                     replication: Some(replication.parse().ok()?).filter(|voters| *voters > 0),
@@ -113,47 +215,99 @@ impl Manifest {
                     node: number(node)?,
                     number: number(view)?,
                 }),
-                ["file", rows, bytes, checksum] if it.files.len() < it.shards.len() => {
+                ["file", rows, bytes, checksum, ref rest @ ..] if it.files.len() < it.shards.len() => {
                     it.files.push(Contents {
                         rows: number(rows)?,
                         bytes: number(bytes)?,
                         checksum: u64::from_str_radix(checksum, 16).ok()?,
+                        version_max: match (it.format, rest) {
+                            (Format::Plain, []) => 0,
+                            (Format::Compressed, [version]) => number(version)?,
+                            _ => return None,
+                        },
                     });
                 }
                 _ => return None,
             }
         }
-        Some(it)
+        (it.shards.is_empty() || it.has_each_key_once()).then_some(it)
     }
 
-    fn text(&self) -> String {
+    fn has_each_key_once(&self) -> bool {
+        let mut ranges = self.shards.iter().map(|it| it.span.to_range());
+        // `None` = no key is left.
+        let rest = ranges.try_fold(Some(self.range.start.clone()), |next, range| {
+            (next? == range.start && range.contains(&range.start))
+                .then(|| Some(range.end).filter(|it| !it.is_empty()))
+        });
+        rest.is_some_and(|rest| rest.unwrap_or_default() == self.range.end)
+    }
+
+    /// The inverse of [`Manifest::parse`].
+    pub fn text(&self) -> String {
         let range = |start: &[u8], end: &[u8]| format!("{}\t{}", escape(start), escape(end));
-        let mut text =
-            format!("{HEAD}backup\t{:x}\t{}\n", self.id, range(&self.range.start, &self.range.end));
+        let mut text = format!(
+            "{}backup\t{:x}\t{}\n",
+            self.format.head(),
+            self.id,
+            range(&self.range.start, &self.range.end)
+        );
+        if let Some(seconds) = self.taken_at.filter(|_| self.format != Format::Plain) {
+            text += &format!("moment\t{seconds}\n");
+        }
+        if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) = self.splitting {
+            text += &format!("splitting\t{split_bytes}\t{split_load}\t{merge_after_seconds}\n");
+        }
         for RangePin { start, end, may_split, replication, labels } in &self.pins {
             let labels =
                 String::from_iter(labels.iter().map(|label| format!("\t{}", escape(label.as_bytes()))));
             text +=
                 &format!("pin\t{}\t{may_split}\t{}{labels}\n", range(start, end), replication.unwrap_or(0));
         }
+        text.extend(self.automatic.iter().map(|key| format!("automatic\t{}\n", escape(key))));
         for HeldView { shard, span, index, node, number } in &self.shards {
             let KeyRange { start, end } = span.to_range();
             text += &format!("shard\t{shard}\t{}\t{index}\t{node}\t{number}\n", range(&start, &end));
         }
-        text.extend(self.files.iter().map(file_line));
+        text.extend(self.files.iter().map(|it| self.file_line(it)));
         text
     }
 
+    fn file_line(&self, Contents { rows, bytes, checksum, version_max }: &Contents) -> String {
+        match self.format {
+            Format::Plain => format!("file\t{rows}\t{bytes}\t{checksum:016x}\n"),
+            Format::Compressed => format!("file\t{rows}\t{bytes}\t{checksum:016x}\t{version_max}\n"),
+        }
+    }
+
     pub(super) fn save_unfinished(&self) -> Result<(), BackupError> {
+        if let Some(seconds) = self.taken_at.filter(|_| self.format == Format::Plain) {
+            self.replace(MOMENT, &format!("{seconds}\n"))?;
+        }
         self.replace(UNFINISHED, &self.text())
+    }
+
+    /// Forgets the snapshot, and then removes its files.
+    pub(super) fn begin_anew(&mut self) -> Result<(), BackupError> {
+        *self = Self::new(&self.dir, self.id, self.range.clone());
+        self.save_unfinished()?;
+        let has_rows = |name: &str| {
+            let number = name.split_once('.').and_then(|(number, _)| number.parse().ok());
+            number.is_some_and(|number| Format::ALL.iter().any(|it| it.name_of(number) == name))
+        };
+        for name in files::names_in(&self.dir)?.into_iter().filter(|name| name == MOMENT || has_rows(name)) {
+            let path = self.dir.join(name);
+            fs::remove_file(&path).map_err(BackupError::file(&path))?;
+        }
+        Ok(())
     }
 
     /// Notes that the next file is durable.
     pub(super) fn add_file(&mut self, contents: Contents) -> Result<(), BackupError> {
         let path = self.dir.join(UNFINISHED);
-        let appended = File::open(&self.dir).and_then(|dir| dir.sync_all()).and_then(|()| {
+        let appended = files::sync_dir(&self.dir).and_then(|()| {
             let mut file = OpenOptions::new().append(true).open(&path)?;
-            file.write_all(file_line(&contents).as_bytes())?;
+            file.write_all(self.file_line(&contents).as_bytes())?;
             file.sync_all()
         });
         appended.map(|()| self.files.push(contents)).map_err(BackupError::file(&path))
@@ -167,31 +321,26 @@ impl Manifest {
 
     fn replace(&self, name: &str, text: &str) -> Result<(), BackupError> {
         let (draft, path) = (self.dir.join(DRAFT), self.dir.join(name));
-        let replaced = File::create(&draft).and_then(|mut file| {
+        let replaced = files::create(&draft).and_then(|mut file| {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&draft, &path)?;
-            File::open(&self.dir)?.sync_all()
+            files::sync_dir(&self.dir)
         });
         replaced.map_err(BackupError::file(&path))
     }
-}
-
-fn file_line(Contents { rows, bytes, checksum }: &Contents) -> String {
-    format!("file\t{rows}\t{bytes}\t{checksum:016x}\n")
 }
 
 fn last_line(body: &[u8]) -> String {
     format!("end\t{:016x}\n", crc64(body))
 }
 
-fn senseless(path: PathBuf) -> BackupError {
-    BackupError::Damaged { path, why: "its lines make no sense".into() }
-}
-
-fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).map_err(BackupError::file(path)),
+fn check_format(dir: &Path, text: &[u8]) -> Result<(), BackupError> {
+    match text.starts_with(HEAD.as_bytes()) && Format::of(text).is_none() {
+        true => Err(BackupError::Directory {
+            dir: dir.into(),
+            why: "has a backup of a later release: use that release",
+        }),
+        false => Ok(()),
     }
 }

@@ -1,13 +1,21 @@
-//! A backup's file of rows: what `floe export --format tsv` writes. Its checksum is in the manifest.
+//! A backup's file of rows. Each row is a line: the key, a tab, and the value.
+//!
+//! ```text
+//! format 1   <n>.tsv        what `floe export --format tsv` writes
+//! format 2   <n>.rows.zst   one zstd frame of such lines, in which only \t, \n and \\ are escaped
+//! ```
+//!
+//! Escapes for all bytes that aren't text would take room that compression doesn't give back. The manifest has the
+//! length and the checksum of the file as it is stored.
 
-use super::BackupError;
-use super::manifest::Contents;
+use super::manifest::{Contents, Format, Manifest};
+use super::{BackupError, files};
 use crate::key_text::{tsv_line, unescape};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_shard::{KEY_BYTES_MAX, Row, VALUE_BYTES_MAX};
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 
 /// An escape takes four bytes.
@@ -15,86 +23,175 @@ const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) as u64 + 2;
 /// How much of a file is read at a time, and becomes one batch. A row counts for some bytes more.
 const CHUNK_BYTES: usize = 256 << 10;
 const ROW_BYTES: usize = 32;
+/// One thread compresses all rows.
+const ZSTD_LEVEL: i32 = 1;
 
 /// Keys and values.
 pub(super) type Chunk = Vec<(Bytes, Bytes)>;
 
-/// What has gone into a file, or come out of it.
-struct Tally(Contents, Digest);
+/// A file, with the checksum of what has gone into it or come out of it.
+struct Summed(File, Box<Digest>);
 
-impl Tally {
-    fn new() -> Self {
-        Self(Contents::default(), Digest::new(CrcAlgorithm::Crc64Nvme))
+impl Summed {
+    fn new(file: File) -> Self {
+        Self(file, Box::new(Digest::new(CrcAlgorithm::Crc64Nvme)))
+    }
+}
+
+impl Read for Summed {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        self.0.read(bytes).inspect(|len| self.1.update(&bytes[..*len]))
+    }
+}
+
+impl Write for Summed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|len| self.1.update(&bytes[..*len]))
     }
 
-    fn add(&mut self, rows: usize, text: &[u8]) {
-        self.1.update(text);
-        self.0 = Contents {
-            rows: self.0.rows + rows as u64,
-            bytes: self.0.bytes + text.len() as u64,
-            checksum: self.1.finalize(),
-        };
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
     }
+}
+
+enum Sink {
+    Plain(Summed),
+    Compressed(zstd::Encoder<'static, Summed>),
 }
 
 pub(super) struct Writer {
     path: PathBuf,
-    file: File,
-    tally: Tally,
+    sink: Sink,
+    contents: Contents,
 }
 
 impl Writer {
-    pub(super) fn create(path: PathBuf) -> Result<Self, BackupError> {
-        let file = File::create(&path).map_err(BackupError::file(&path))?;
-        Ok(Self { path, file, tally: Tally::new() })
+    /// Begins the manifest's next file.
+    pub(super) fn create(manifest: &Manifest) -> Result<Self, BackupError> {
+        let path = manifest.path_of(manifest.files.len());
+        let sink = files::create(&path).map(Summed::new).and_then(|file| match manifest.format {
+            Format::Plain => Ok(Sink::Plain(file)),
+            Format::Compressed => zstd::Encoder::new(file, ZSTD_LEVEL).map(Sink::Compressed),
+        });
+        let sink = sink.map_err(BackupError::file(&path))?;
+        Ok(Self { path, sink, contents: Contents::default() })
     }
 
     pub(super) fn write(&mut self, rows: &[Row]) -> Result<(), BackupError> {
-        let text = String::from_iter(rows.iter().map(|row| tsv_line(&row.key, &row.value.value)));
-        self.tally.add(rows.len(), text.as_bytes());
-        self.file.write_all(text.as_bytes()).map_err(BackupError::file(&self.path))
+        self.contents.rows += rows.len() as u64;
+        let written = match &mut self.sink {
+            Sink::Plain(file) => {
+                let text = String::from_iter(rows.iter().map(|row| tsv_line(&row.key, &row.value.value)));
+                file.write_all(text.as_bytes())
+            }
+            Sink::Compressed(encoder) => {
+                let mut lines = Vec::new();
+                for Row { key, value } in rows {
+                    push_field(&mut lines, key, b'\t');
+                    push_field(&mut lines, &value.value, b'\n');
+                    self.contents.version_max = self.contents.version_max.max(value.version);
+                }
+                encoder.write_all(&lines)
+            }
+        };
+        written.map_err(BackupError::file(&self.path))
     }
 
     pub(super) fn finish(self) -> Result<Contents, BackupError> {
-        self.file.sync_all().map(|()| self.tally.0).map_err(BackupError::file(&self.path))
+        let file = match self.sink {
+            Sink::Plain(file) => Ok(file),
+            Sink::Compressed(encoder) => encoder.finish(),
+        };
+        let contents = file.and_then(|Summed(file, digest)| {
+            file.sync_all()?;
+            Ok(Contents { bytes: file.metadata()?.len(), checksum: digest.finalize(), ..self.contents })
+        });
+        contents.map_err(BackupError::file(&self.path))
+    }
+}
+
+fn push_field(lines: &mut Vec<u8>, field: &[u8], end: u8) {
+    for byte in field {
+        match byte {
+            b'\t' => lines.extend(b"\\t"),
+            b'\n' => lines.extend(b"\\n"),
+            b'\\' => lines.extend(b"\\\\"),
+            _ => lines.push(*byte),
+        }
+    }
+    lines.push(end);
+}
+
+enum Source {
+    Plain(Summed),
+    Compressed(zstd::Decoder<'static, BufReader<Summed>>),
+}
+
+impl Source {
+    fn checksum(&self) -> u64 {
+        match self {
+            Self::Plain(file) => file.1.finalize(),
+            Self::Compressed(decoder) => decoder.get_ref().get_ref().1.finalize(),
+        }
+    }
+}
+
+impl Read for Source {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(file) => file.read(bytes),
+            Self::Compressed(decoder) => decoder.read(bytes),
+        }
     }
 }
 
 pub(super) struct Reader {
     path: PathBuf,
-    file: BufReader<File>,
-    tally: Tally,
+    source: BufReader<Source>,
+    rows: u64,
     expected: Contents,
 }
 
 impl Reader {
-    pub(super) fn open(path: PathBuf, expected: Contents) -> Result<Self, BackupError> {
-        let file = File::open(&path).map_err(BackupError::file(&path))?;
-        Ok(Self { path, file: BufReader::with_capacity(CHUNK_BYTES, file), tally: Tally::new(), expected })
+    /// Opens the manifest's file with this number.
+    pub(super) fn open(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
+        let (path, expected) = (manifest.path_of(file), manifest.files[file]);
+        let opened = File::open(&path).and_then(|file| match (file.metadata()?.len(), manifest.format) {
+            (bytes, Format::Plain) => Ok((bytes, Source::Plain(Summed::new(file)))),
+            (bytes, Format::Compressed) => {
+                Ok((bytes, Source::Compressed(zstd::Decoder::new(Summed::new(file))?)))
+            }
+        });
+        let (bytes, source) = opened.map_err(BackupError::file(&path))?;
+        if bytes != expected.bytes {
+            return Err(BackupError::Damaged {
+                path,
+                why: format!("it has {bytes} bytes instead of {}", expected.bytes),
+            });
+        }
+        Ok(Self { path, source: BufReader::with_capacity(CHUNK_BYTES, source), rows: 0, expected })
     }
 
     /// The next rows; `None` = the file has ended, and was what the manifest says.
     pub(super) fn next(&mut self) -> Result<Option<Chunk>, BackupError> {
         let (mut text, mut rows) = (Vec::new(), Vec::new());
         let damaged = |why| BackupError::Damaged { path: self.path.clone(), why };
+        let unread = |error: io::Error| match error.raw_os_error() {
+            Some(_) => BackupError::file(&self.path)(error),
+            None => damaged(format!("it can't be decompressed ({error})")),
+        };
         while let begins @ ..CHUNK_BYTES = text.len()
             && rows.len() < CHUNK_BYTES / ROW_BYTES
-            && (&mut self.file)
-                .take(LINE_BYTES_MAX)
-                .read_until(b'\n', &mut text)
-                .map_err(BackupError::file(&self.path))?
-                > 0
+            && (&mut self.source).take(LINE_BYTES_MAX).read_until(b'\n', &mut text).map_err(unread)? > 0
         {
-            let line = self.tally.0.rows + rows.len() as u64 + 1;
-            rows.push(parse(&text[begins..]).ok_or_else(|| damaged(format!("line {line} is no row")))?);
+            self.rows += 1;
+            rows.push(
+                parse(&text[begins..]).ok_or_else(|| damaged(format!("line {} is no row", self.rows)))?,
+            );
         }
-        self.tally.add(rows.len(), &text);
-        match (self.tally.0, self.expected) {
+        match (self.rows, self.source.get_ref().checksum()) {
             _ if !rows.is_empty() => Ok(Some(rows)),
-            (is, should) if is == should => Ok(None),
-            (is, should) if is.bytes != should.bytes => {
-                Err(damaged(format!("it has {} bytes instead of {}", is.bytes, should.bytes)))
-            }
+            found if found == (self.expected.rows, self.expected.checksum) => Ok(None),
             _ => Err(damaged("its checksum is wrong".into())),
         }
     }

@@ -55,7 +55,7 @@ impl Client {
     /// See [`ReadError`]. It times out if one of the shards has no leader, or a key stays locked.
     pub async fn snapshot(&self, ranges: &[KeyRange]) -> Result<Snapshot, ReadError> {
         let ranges = normalized(ranges.to_vec()).map_err(ReadError::Refused)?;
-        let (id, held) = self.take_views(&ranges, None).await?;
+        let (id, held) = self.take_views(&ranges).await?;
         Ok(Snapshot {
             client: self.clone(),
             views: Arc::new(Views { ranges, held, release: Some((id, self.caller().port)) }),
@@ -70,13 +70,11 @@ impl Client {
         block_on(self.snapshot(ranges), self.deadline()).unwrap_or(Err(ReadError::TimedOut))
     }
 
-    pub(crate) async fn take_views(
-        &self,
-        ranges: &[KeyRange],
-        backup: Option<u128>,
-    ) -> Result<(u128, Vec<HeldView>), ReadError> {
-        let request =
-            TransactionRequest::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup };
+    async fn take_views(&self, ranges: &[KeyRange]) -> Result<(u128, Vec<HeldView>), ReadError> {
+        let request = TransactionRequest::Snapshot {
+            spans: ranges.iter().cloned().map(Span::from).collect(),
+            backup: None,
+        };
         match self.caller().ask(&request, self.deadline()).await {
             Ok(TransactionReply::Snapshot(id, held)) => Ok((id, held)),
             other => Err(read_failure(other.err().unwrap_or(Failure::MISFIT).into_answer())),

@@ -56,7 +56,7 @@ fn rows(engine: &Engine) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-fn unpacked(name: &str) -> tempfile::TempDir {
+pub fn unpacked(name: &str) -> tempfile::TempDir {
     let dir = temp_dir();
     let archive = released(name);
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().unwrap();

@@ -2,6 +2,8 @@
 
 mod backups;
 mod kills;
+mod restores;
+mod unattended_backups;
 
 use crate::api::{block_on, clients};
 use crate::processes::{GUARD, start_cluster, temp_dir};

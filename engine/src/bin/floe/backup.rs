@@ -6,10 +6,11 @@ use crate::cluster::Cluster;
 use clap::{Args, Subcommand};
 use floe::KeyRange;
 use floe::backup::{self, BackupError, Options, Progress};
-use indicatif::ProgressBar;
+use indicatif::{HumanDuration, ProgressBar};
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How often progress is printed where there is no terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
@@ -30,8 +31,8 @@ struct Common {
 
 /// Writes one state of the running cluster into a new directory.
 ///
-/// The backup has every write that was acknowledged before the command began, and all or nothing of each transaction.
-/// After a break, the same command goes on, if it comes within an hour.
+/// The backup has every write that was acknowledged before the moment that it names, and all or nothing of each
+/// transaction. After a break, the same command goes on with the same moment. If it can't, it begins anew.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe backup --endpoints 127.0.0.1:7401 monday")]
 pub struct BackupArgs {
@@ -45,6 +46,7 @@ pub struct BackupArgs {
 /// Writes a backup into a cluster that has no rows in its range.
 ///
 /// It checks all files first. The cluster may have any number of nodes. Keep programs away until it ends.
+/// `floe delete` empties a range.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  floe restore --verify monday\n  floe restore --endpoints 127.0.0.1:7401 monday"
@@ -77,16 +79,20 @@ pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure>
     let done =
         with_progress("the same command", |tell| backup::create(&client, dir, &common.options(false), tell))?;
     crate::print(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()))?;
-    if *verify { common.verify() } else { Ok(()) }
+    crate::print(&moment_of(&done))?;
+    if done.is_resumed {
+        crate::print("this run has resumed the backup of an earlier run, so later writes aren't in it\n")?;
+    }
+    if *verify { common.verify().map(drop) } else { Ok(()) }
 }
 
 pub fn restore(RestoreArgs { common, verify, resume }: &RestoreArgs) -> Result<(), Failure> {
     if *verify {
-        return common.verify();
+        return Ok(crate::print(&moment_of(&common.verify()?))?);
     }
     let (client, options) = (common.cluster.client()?, common.options(*resume));
     let done = with_progress("--resume", |tell| backup::restore(&client, &common.dir, &options, tell))?;
-    crate::print(&format!("{} rows are restored\n", done.rows))?;
+    crate::print(&format!("{} rows are restored\n{}", done.rows, moment_of(&done)))?;
     match done.refused_pins.join("\n      ") {
         none if none.is_empty() => Ok(()),
         pins => Err(Failure::No(format!("these pins aren't set; `floe pin` sets others:\n      {pins}"))),
@@ -101,15 +107,27 @@ impl Common {
         options
     }
 
-    fn verify(&self) -> Result<(), Failure> {
+    fn verify(&self) -> Result<Progress, Failure> {
         let done = with_progress("", |tell| backup::verify(&self.dir, tell))?;
-        Ok(crate::print(&format!(
+        crate::print(&format!(
             "{} is whole: {} rows in {} files\n",
             self.dir.display(),
             done.rows,
             done.files
-        ))?)
+        ))?;
+        Ok(done)
     }
+}
+
+/// A line that says which moment a backup holds.
+fn moment_of(done: &Progress) -> String {
+    let known = done.taken_at.and_then(|seconds| {
+        let at = time::OffsetDateTime::from_unix_timestamp(seconds.try_into().ok()?).ok()?;
+        Some((at, SystemTime::from(at).elapsed().unwrap_or_default()))
+    });
+    let Some((at, age)) = known else { return "the backup has no note of its moment\n".into() };
+    let (date, (hour, minute, second), age) = (at.date(), at.to_hms(), HumanDuration(age));
+    format!("the backup holds the state of {date} {hour:02}:{minute:02}:{second:02} UTC, and is {age} old\n")
 }
 
 /// Shows the progress of some work. After a passing failure, the operator is to go on with `again`.
@@ -118,18 +136,26 @@ fn with_progress(
     work: impl FnOnce(&mut dyn FnMut(&Progress)) -> Result<Progress, BackupError>,
 ) -> Result<Progress, Failure> {
     let (bar, mut printed_at) = (ProgressBar::new_spinner(), Instant::now());
+    // A full log file is no reason to end a backup.
+    let (say, mut warned) = (|line: String| bar.suspend(|| _ = writeln!(std::io::stderr(), "{line}")), 0);
     let done = work(&mut |progress| {
+        progress.warnings[warned..].iter().for_each(|warning| say(format!("warning: {warning}")));
+        warned = progress.warnings.len();
         bar.set_message(progress.to_string());
         bar.tick();
         if bar.is_hidden() && printed_at.elapsed() >= LINE_EVERY {
-            eprintln!("{progress}");
+            say(progress.to_string());
             printed_at = Instant::now();
         }
     });
     bar.finish_and_clear();
     done.map_err(|error| match error {
-        BackupError::NotEmpty(_) => Failure::No(format!("{error} ({again})")),
-        BackupError::Damaged { .. } | BackupError::ForeignRow(_) => Failure::No(error.to_string()),
+        BackupError::NotEmpty(_) => {
+            Failure::No(format!("{error} ({again})\n      `floe delete` empties a range"))
+        }
+        BackupError::Damaged { .. } | BackupError::ForeignRow(_) | BackupError::NoRows(_) => {
+            Failure::No(error.to_string())
+        }
         _ if error.is_retryable() => Failure::Trouble(format!("{error}\n      go on with {again}")),
         _ => Failure::Trouble(error.to_string()),
     })

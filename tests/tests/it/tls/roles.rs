@@ -181,6 +181,11 @@ fn transactions_keep_to_a_role_and_no_client_sends_their_steps() {
         floe::backup::create(&client, ca.dir().join("backup"), &Default::default(), |_| {}),
         "`admin` on all keys",
     );
+    let (dir, mut options) = (ca.dir().join("shop"), floe::backup::Options::default());
+    (options.range, options.resume) = (floe::KeyRange::prefix("b/".into()), true);
+    floe::backup::create(&engine.client(), &dir, &options, |_| {}).unwrap();
+    let warnings = floe::backup::restore(&client, &dir, &options, |_| {}).unwrap().warnings.concat();
+    assert!(warnings.contains("versions") && warnings.contains("`admin` on all keys"), "{warnings}");
 
     let (admin, remaining_ns) = (ca.client("admin", Some("admin")), GUARD.as_nanos() as u64);
     // A short command and a long one take different ways.

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Breaks a call off, as a kill would, when it has done so many files of a stage.
-fn cut_off<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
+pub(super) fn cut_off<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
     let cut = |progress: &Progress| {
         if (progress.stage, progress.files) == (stage, files) {
             resume_unwind(Box::new(()));
@@ -36,7 +36,7 @@ fn transfer_until(is_over: &AtomicBool, client: &Client, step: usize) {
     }
 }
 
-fn checkpoints_in(dir: &Path) -> usize {
+pub(super) fn checkpoints_in(dir: &Path) -> usize {
     fs::read_dir(dir.join("checkpoints")).map_or(0, Iterator::count)
 }
 
@@ -89,13 +89,18 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
 }
 
 #[test]
-fn a_backup_whose_checkpoint_is_lost_fails_and_has_no_manifest() {
+fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest() {
     let (mut cluster, dir) = (cluster(1, "lsm"), temp_dir());
-    cut_off("copying", 2, |cut| backup::create(&cluster.client(1), &dir, &Options::default(), cut));
-    cluster.stop(1);
-    fs::remove_dir_all(cluster.dir(1).join("checkpoints")).unwrap();
-    cluster.restart(1).unwrap();
-    let failed = backup::create(&cluster.client(1), &dir, &Options::default(), |_| {});
+    let (client, mut losses) = (cluster.connect().unwrap(), 0);
+    let failed = backup::create(&client, &dir, &Options::default(), |progress| {
+        if (progress.stage, progress.files, progress.warnings.len()) == ("copying", 0, losses) && losses < 9 {
+            cluster.stop(1);
+            fs::remove_dir_all(cluster.dir(1).join("checkpoints")).unwrap();
+            cluster.restart(1).unwrap();
+            losses += 1;
+        }
+    });
+    assert_eq!(losses, 5);
     assert!(matches!(failed, Err(BackupError::CheckpointLost(NodeId(1)))), "{failed:?}");
     assert!(!dir.path().join("manifest").exists());
 }

@@ -1,0 +1,135 @@
+//! [`Holders`]: the nodes that hold a backup's checkpoints, and for how long the backup waits for one of them.
+//!
+//! A node that restarts still has its checkpoints, so waiting may save all that was copied. It pays for as long as the
+//! copying has taken. After that the backup does without the node, if the cluster serves the keys without it, too.
+
+use super::BackupError;
+use crate::access::mailbox::Wait;
+use crate::client::across::Caller;
+use crate::client::scan::ScanOptions;
+use crate::client::{Client, read_failure};
+use crate::clock;
+use crate::control::transaction::{
+    Failure, HeldView, HolderRequest, TransactionReply, TransactionRequest, TransactionResult,
+};
+use crate::error::ReadError;
+use crate::meta::{ClusterStatus, NodeState};
+use floe_raft::Nanos;
+use floe_shard::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How often each node is told that the backup still runs.
+const KEEP_ALIVE_NS: Nanos = 5_000_000_000;
+/// A node gets this long for a restart, however little is copied.
+const RESTART_NS: Nanos = 30_000_000_000;
+/// So many pages show that the cluster serves what a checkpoint doesn't. A scan's first pages may be short.
+const TRIAL_PAGES: usize = 8;
+
+pub(super) struct Holders {
+    client: Client,
+    caller: Caller,
+    backup: u128,
+    patience: Duration,
+    nodes: BTreeSet<u64>,
+    told_at: Nanos,
+    /// When this call began to work on the present snapshot, and when it last got on.
+    began_at: Nanos,
+    moved_at: Nanos,
+}
+
+impl Holders {
+    pub(super) fn new(client: &Client, backup: u128, patience: Duration) -> Self {
+        let (client, caller, nodes) = (client.clone(), client.caller(), BTreeSet::new());
+        Self { client, caller, backup, patience, nodes, told_at: 0, began_at: 0, moved_at: 0 }
+    }
+
+    /// A snapshot is about to be taken. It may leave checkpoints on any node that runs, even if it fails.
+    pub(super) fn expect_any_of(&mut self, cluster: &ClusterStatus) {
+        let running =
+            cluster.nodes.iter().filter(|it| matches!(it.state, NodeState::Up | NodeState::Draining));
+        self.nodes.extend(running.map(|it| it.node));
+    }
+
+    /// The work on these checkpoints begins.
+    pub(super) fn begin(&mut self, checkpoints: &[HeldView]) {
+        self.nodes.extend(checkpoints.iter().map(|it| it.node));
+        (self.began_at, self.moved_at) = (clock::now(), clock::now());
+    }
+
+    pub(super) fn on_progress(&mut self) {
+        self.moved_at = clock::now();
+        self.keep_alive();
+    }
+
+    fn ask(&self, node: u64, request: HolderRequest) -> Wait<TransactionResult> {
+        let deadline = self.caller.deadline().min(clock::now() + KEEP_ALIVE_NS);
+        self.caller.port.ask(TransactionRequest::Holder(node, request), deadline)
+    }
+
+    fn keep_alive(&mut self) {
+        if clock::now() >= self.told_at + KEEP_ALIVE_NS {
+            self.told_at = clock::now();
+            self.nodes
+                .iter()
+                .for_each(|node| drop(self.ask(*node, HolderRequest::ListCheckpoints(self.backup))));
+        }
+    }
+
+    /// The checkpoints of a node that must have this one, and whether each is durable.
+    pub(super) fn list_with(&mut self, checkpoint: &HeldView) -> Result<BTreeMap<u64, bool>, BackupError> {
+        self.keep_alive();
+        let HeldView { node, number, .. } = *checkpoint;
+        let why = match self.ask(node, HolderRequest::ListCheckpoints(self.backup)).wait() {
+            Ok(TransactionReply::Checkpoints(all)) if all.iter().any(|it| it.0 == number) => {
+                return Ok(BTreeMap::from_iter(all));
+            }
+            Ok(_) => return Err(BackupError::CheckpointLost(NodeId(node))),
+            Err(Failure::NotLeader(_) | Failure::DeadlinePassed) => "the node doesn't answer".into(),
+            Err(failure) => match read_failure(failure.into_answer()) {
+                error if error.is_retryable() => error.to_string(),
+                error => return Err(error.into()),
+            },
+        };
+        let error = match self.has_left(node) {
+            true => BackupError::CheckpointLost(NodeId(node)),
+            false => self.wait_or_give_up(checkpoint, checkpoint.span.start(), &why),
+        };
+        self.nodes.retain(|other| *other != node || error.is_retryable());
+        Err(error)
+    }
+
+    /// What follows from a checkpoint that isn't served from the key `next` on.
+    pub(super) fn wait_or_give_up(&self, checkpoint: &HeldView, next: &[u8], why: &str) -> BackupError {
+        let pays = Duration::from_nanos(RESTART_NS.max(self.moved_at - self.began_at)).min(self.patience / 2);
+        let is_served = || {
+            let mut pages =
+                self.client.pages(ScanOptions::range(next.to_vec(), checkpoint.span.to_range().end));
+            std::iter::from_fn(|| pages.next_blocking()).take(TRIAL_PAGES).all(|page| page.is_ok())
+        };
+        match Duration::from_nanos(clock::now() - self.moved_at) >= pays && is_served() {
+            true => BackupError::CheckpointLost(NodeId(checkpoint.node)),
+            false => waits_for(checkpoint, why),
+        }
+    }
+
+    fn has_left(&self, node: u64) -> bool {
+        self.client.cluster().wait().is_ok_and(|cluster| {
+            cluster.node(node).is_none_or(|it| matches!(it.state, NodeState::Gone | NodeState::Evicted))
+        })
+    }
+
+    pub(super) fn drop_one(&self, checkpoint: &HeldView) {
+        self.ask(checkpoint.node, HolderRequest::DropCheckpoints(self.backup, Some(vec![checkpoint.number])));
+    }
+
+    /// A node that doesn't hear it drops them after an hour.
+    pub(super) fn drop_all(&self) {
+        let ask = |node: &u64| self.ask(*node, HolderRequest::DropCheckpoints(self.backup, None));
+        Vec::from_iter(self.nodes.iter().map(ask)).into_iter().for_each(|asked| drop(asked.wait()));
+    }
+}
+
+pub(super) fn waits_for(HeldView { shard, node, .. }: &HeldView, why: &str) -> BackupError {
+    ReadError::Unavailable(format!("the checkpoint of shard {shard} on node {node}: {why}")).into()
+}

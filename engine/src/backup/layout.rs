@@ -1,0 +1,143 @@
+//! Carries the boundaries and the pins of a backup's source into the cluster that is restored.
+//!
+//! All of them are in place before the first row, so no pinned range splits while it fills. A boundary that the source
+//! had made by itself is *automatic*. It is kept until the last row is written: empty shards would merge meanwhile.
+
+use super::manifest::{Manifest, Splitting};
+use super::{BackupError, Reporter};
+use crate::client::Client;
+use crate::control::transaction::HeldView;
+use crate::error::ClusterError;
+use crate::key_text::escape;
+use crate::meta::{ClusterStatus, ClusterVersion, RangePin};
+use floe_shard::KeyRange;
+use floe_shard::transaction::Span;
+use std::collections::BTreeSet;
+
+/// Boundaries in one request, and their bytes. That is half of what may wait in the registry.
+const KEYS_MAX: usize = 256;
+const KEYS_BYTES_MAX: usize = 128 << 10;
+
+/// Those of the boundaries between these shards that the cluster has made by itself.
+pub(super) fn automatic_boundaries(
+    client: &Client,
+    shards: &[HeldView],
+    reporter: &mut Reporter<'_>,
+) -> Result<BTreeSet<Vec<u8>>, BackupError> {
+    let mut automatic = BTreeSet::new();
+    for keys in in_requests(shards.iter().skip(1).map(|it| it.span.start())) {
+        automatic.extend(reporter.retry(|| client.automatic_among(&keys).wait())?);
+    }
+    Ok(automatic)
+}
+
+/// Splits and pins `range` as the source was. The cluster's own pins and settings stay.
+pub(super) fn lay_out(
+    client: &Client,
+    manifest: &Manifest,
+    range: &KeyRange,
+    cluster: &ClusterStatus,
+    reporter: &mut Reporter<'_>,
+) -> Result<(), BackupError> {
+    if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) =
+        manifest.splitting.filter(|it| *it != Splitting::of(&cluster.policy))
+    {
+        reporter.warn(format!(
+            "this cluster splits and merges by other settings than the backup's source; `floe balance --split-size {} \
+             --split-load {split_load} --merge-after {merge_after_seconds}` sets the source's",
+            split_bytes >> 20
+        ));
+    }
+    let starts = manifest.shards.iter().map(|it| it.span.start());
+    let wanted = BTreeSet::from_iter(starts.filter(|key| lies_within(key, range)));
+    reporter.begin("splitting", wanted.len() + 1);
+    let is_allowed = |key: &&[u8]| !cluster.pins.iter().any(|pin| forbids(pin, key));
+    for keys in in_requests(wanted.iter().copied().filter(is_allowed)) {
+        reporter.retry(|| client.split_all_blocking(&keys))?;
+        reporter.add(keys.len(), 0);
+    }
+    let pins = set_pins(client, manifest, range, reporter)?;
+    let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.shards() };
+    for key in present.iter().map(|(_, range)| &range.start[..]).filter(|key| !wanted.contains(key)) {
+        let Some(pin) = pins.iter().find(|pin| forbids(pin, key)) else { continue };
+        // A merge would shut older releases out, which is for the operator to decide.
+        let refusal = match cluster.version >= ClusterVersion::V0_4 {
+            true => refusal_of(reporter.retry(|| client.admin().merge_blocking(key)))?,
+            false => Some("`floe merge` removes it".into()),
+        };
+        if let Some(why) = refusal {
+            reporter
+                .warn(format!("the cluster's own boundary \"{}\" divides the pin {pin}: {why}", escape(key)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the pins that are set.
+fn set_pins<'a>(
+    client: &Client,
+    manifest: &'a Manifest,
+    range: &KeyRange,
+    reporter: &mut Reporter<'_>,
+) -> Result<Vec<&'a RangePin>, BackupError> {
+    let mut set = Vec::new();
+    for pin in &manifest.pins {
+        let span = Span::from(KeyRange { start: pin.start.clone().into(), end: pin.end.clone().into() });
+        if span.lies_in(range) {
+            match refusal_of(reporter.retry(|| client.pin(pin.clone()).wait()))? {
+                Some(why) => reporter.progress.refused_pins.push(format!("{pin}: {why}")),
+                None => set.push(pin),
+            }
+        } else if span.clip(range).is_some() {
+            reporter.warn(format!(
+                "the pin {pin} reaches beyond these keys, and isn't restored; `floe pin` sets it"
+            ));
+        }
+    }
+    Ok(set)
+}
+
+/// Lets the source's automatic boundaries within `range` go by themselves again.
+pub(super) fn release_automatic(
+    client: &Client,
+    manifest: &Manifest,
+    range: &KeyRange,
+    reporter: &mut Reporter<'_>,
+) -> Result<(), BackupError> {
+    let keys = manifest.automatic.iter().map(|key| &key[..]).filter(|key| lies_within(key, range));
+    let released =
+        in_requests(keys).try_for_each(|keys| reporter.retry(|| client.make_automatic(&keys).wait()));
+    if let Some(why) = refusal_of(released)? {
+        reporter.warn(format!("no restored boundary goes by itself: {why}"));
+    }
+    Ok(())
+}
+
+fn refusal_of(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
+    match result {
+        Err(BackupError::Cluster(ClusterError::Refused(why) | ClusterError::Denied(why))) => Ok(Some(why)),
+        result => result.map(|()| None),
+    }
+}
+
+fn lies_within(key: &[u8], range: &KeyRange) -> bool {
+    range.contains(key) && range.start != key
+}
+
+fn forbids(pin: &RangePin, key: &[u8]) -> bool {
+    !pin.may_split && *pin.start < *key && (pin.end.is_empty() || *key < *pin.end)
+}
+
+fn in_requests<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = Vec<Vec<u8>>> {
+    std::iter::from_fn(move || {
+        let (mut some, mut bytes) = (Vec::new(), 0);
+        while some.len() < KEYS_MAX
+            && bytes < KEYS_BYTES_MAX
+            && let Some(key) = keys.next()
+        {
+            bytes += key.len();
+            some.push(key.to_vec());
+        }
+        (!some.is_empty()).then_some(some)
+    })
+}

@@ -1,0 +1,123 @@
+//! The first half of a backup: takes a snapshot whose views are durable checkpoints, and notes what a restore needs
+//! besides the rows.
+
+use super::holders::{Holders, waits_for};
+use super::manifest::{Format, Manifest, Splitting};
+use super::{BackupError, Reporter, layout};
+use crate::access::task::block_on;
+use crate::client::{Client, read_failure};
+use crate::clock;
+use crate::control::transaction::{Failure, HeldView, TransactionReply, TransactionRequest};
+use crate::error::ReadError;
+use crate::meta::ClusterVersion;
+use floe_raft::Nanos;
+use floe_shard::transaction::Span;
+use floe_shard::{BusyReason, KeyRange};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// What each shard adds to the client's timeout, for the snapshot.
+const TIMEOUT_PER_SHARD_NS: Nanos = 1_000_000;
+/// A leader whose disk is full gets this long to hand over. Each attempt takes space on the other nodes.
+const FULL_DISK_NS: Nanos = 15_000_000_000;
+/// Shards that are asked at a time whether they serve.
+const TRIALS_MAX: usize = 256;
+
+/// Takes a snapshot, and notes its checkpoints once all are durable.
+pub(super) fn take_checkpoints(
+    client: &Client,
+    manifest: &mut Manifest,
+    holders: &mut Holders,
+    reporter: &mut Reporter<'_>,
+) -> Result<(), BackupError> {
+    reporter.begin("taking a snapshot", 0);
+    let began = clock::now();
+    let mut shards = reporter.retry(|| {
+        let cluster = client.cluster().wait()?;
+        holders.expect_any_of(&cluster);
+        holders.drop_all();
+        manifest.taken_at = Some(Duration::from_nanos(clock::wall()).as_secs());
+        // The inner error isn't tried again.
+        match snapshot(client, manifest, cluster.shards) {
+            Ok(shards) => Ok(Ok(shards)),
+            Err(Failure::Disabled(why)) => Ok(Err(ReadError::Unavailable(why))),
+            Err(failure) => match read_failure(failure.into_answer()) {
+                error @ ReadError::Busy(BusyReason::DiskFull) if clock::now() > began + FULL_DISK_NS => {
+                    Ok(Err(error))
+                }
+                ReadError::TimedOut => Err(BackupError::Read(obstacle(client, &manifest.range))),
+                error => Err(error.into()),
+            },
+        }
+    })??;
+    for shard in &mut shards {
+        let span = shard.span.clip(&manifest.range);
+        shard.span = span.ok_or_else(|| read_failure(Failure::MISFIT.into_answer()))?.into();
+    }
+    let cluster = reporter.retry(|| client.cluster().wait())?;
+    (manifest.format, manifest.pins) = (Format::Plain, cluster.pins);
+    if cluster.version >= ClusterVersion::V0_4 {
+        (manifest.format, manifest.splitting) = (Format::Compressed, Some(Splitting::of(&cluster.policy)));
+        manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
+    }
+    await_durable(&shards, holders, reporter)?;
+    manifest.shards = shards;
+    manifest.save_unfinished()
+}
+
+fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Result<Vec<HeldView>, Failure> {
+    let (caller, spans) = (client.caller(), vec![manifest.range.clone().into()]);
+    let request = TransactionRequest::Snapshot { spans, backup: Some(manifest.id) };
+    let deadline = caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS);
+    match block_on(caller.ask(&request, deadline), deadline).unwrap_or(Err(Failure::DeadlinePassed))? {
+        TransactionReply::Snapshot(_, views) => Ok(views),
+        _ => Err(Failure::MISFIT),
+    }
+}
+
+/// Finds out why a snapshot has timed out, by reading a key of each shard.
+fn obstacle(client: &Client, range: &KeyRange) -> ReadError {
+    for some in client.shards().chunks(TRIALS_MAX) {
+        let reads = Vec::from_iter(some.iter().filter_map(|(shard, keys)| {
+            let first = Span::from(keys.clone()).clip(range)?.start.max("\0".into());
+            Some((shard.0, client.get(first)))
+        }));
+        for (shard, read) in reads {
+            if let Err(error @ (ReadError::TimedOut | ReadError::Unavailable(_))) = read.wait() {
+                return ReadError::Unavailable(format!(
+                    "shard {shard} has no leader that serves ({error}); `floe status` shows its replicas"
+                ));
+            }
+        }
+    }
+    ReadError::Unavailable(
+        "the shards don't pause their writers in time; `floe status` names keys that stay locked".into(),
+    )
+}
+
+fn await_durable(
+    shards: &[HeldView],
+    holders: &mut Holders,
+    reporter: &mut Reporter<'_>,
+) -> Result<(), BackupError> {
+    reporter.begin("saving the snapshot on the nodes", shards.len());
+    holders.begin(shards);
+    let mut listed = BTreeMap::<u64, BTreeMap<u64, bool>>::new();
+    // A core makes the list, so a long one is asked for less often.
+    let pause = Duration::from_micros(20_000 + 10 * shards.len() as u64);
+    for shard in shards {
+        let began = clock::now();
+        while listed.get(&shard.node).and_then(|all| all.get(&shard.number)) != Some(&true) {
+            match (Duration::from_nanos(clock::now() - began), waits_for(shard, "it isn't saved yet")) {
+                (waited, _) if waited < Duration::from_secs(1) => {}
+                (waited, error) if waited > reporter.patience => return Err(error),
+                (_, error) => reporter.wait_for(&error),
+            }
+            std::thread::sleep(pause);
+            listed.insert(shard.node, reporter.retry(|| holders.list_with(shard))?);
+        }
+        holders.on_progress();
+        reporter.add(1, 0);
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! A restored cluster behaves as its source did.
+
+use super::backups::cut_off;
+use super::{all_rows, cluster};
+use crate::elastic_commands::said;
+use crate::processes::{floe, start_cluster, temp_dir};
+use crate::tls::{eventually, holds};
+use floe::backup::{self, Options, Progress};
+use floe::testing::Cluster;
+use floe::{Bytes, Client, RangePin, WriteBatch};
+use floe_checker::random::Random;
+use std::path::Path;
+use tempfile::TempDir;
+
+fn backup_of(client: &Client) -> TempDir {
+    let dir = temp_dir();
+    backup::create(client, &dir, &Options::default(), |_| {}).unwrap();
+    dir
+}
+
+pub(super) fn restored(dir: impl AsRef<Path>) -> Cluster {
+    let target = start_cluster(1, |builder| builder.set("shards", "1"));
+    backup::restore(&target.connect().unwrap(), dir, &Options::default(), |_| {}).unwrap();
+    target
+}
+
+/// A command's exit status, and all that it has printed.
+pub(super) fn outcome(cluster: &Cluster, line: &str) -> (i32, String) {
+    let output = floe().args(line.split(' ')).env("FLOE_ENDPOINTS", cluster.address(1)).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+pub(super) fn noise(random: &mut Random, len: usize) -> Vec<u8> {
+    (0..len).map(|_| random.below(256) as u8).collect()
+}
+
+fn boundaries(cluster: &Cluster) -> Vec<Bytes> {
+    cluster.client(1).shards().into_iter().skip(1).map(|(_, range)| range.start).collect()
+}
+
+#[test]
+fn no_version_comes_again_after_a_restore() {
+    for store in ["lsm", "memory"] {
+        let source = cluster(1, store);
+        let edit =
+            |it: &Cluster| (0..20).map(|_| it.client(1).put_blocking("page", "").unwrap()).max().unwrap();
+        edit(&source);
+        let first = backup_of(&source.client(1));
+        let (mut highest, mut latest) = (edit(&source), None);
+        // The same backup twice, and then one of a restored cluster.
+        for round in 0..3 {
+            let mut target = start_cluster(1, |it| it.boundaries(["c", "x"]).set("store.kind", store));
+            let dir = latest.as_ref().filter(|_| round == 2).unwrap_or(&first);
+            backup::restore(&target.connect().unwrap(), dir, &Options::default(), |_| {}).unwrap();
+            target.restart(1).unwrap();
+            let client = target.client(1);
+            let version = client.get_versioned_blocking("page").unwrap().unwrap().version;
+            assert!(version > highest && version < 1 << 53, "{version} after {highest}");
+            for key in ["a", "d", "h", "u", "z"] {
+                assert!(client.put_blocking(key, "").unwrap() > highest, "a shard without rows, at {key}");
+            }
+            latest = Some(backup_of(&client));
+            highest = edit(&target);
+        }
+    }
+}
+
+#[test]
+fn a_range_that_must_not_split_is_one_pinned_shard_before_its_first_row() {
+    let (source, pin) = (cluster(1, "lsm"), RangePin::range("g", "n").no_split());
+    source.client(1).pin(pin.clone()).wait().unwrap();
+    let (dir, target) = (backup_of(&source.client(1)), start_cluster(1, |it| it.boundaries(["c", "k"])));
+    let client = target.client(1);
+    cut_off("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
+    assert_eq!(client.cluster().wait().unwrap().pins, [pin]);
+    client.write_blocking(WriteBatch::new().put("h", "").put("m", "")).unwrap();
+    assert_eq!(boundaries(&target), ["c", "g", "n", "t"]);
+}
+
+#[test]
+fn a_restore_keeps_the_clusters_own_pins_and_settings_and_says_what_differs() {
+    let (source, target) = (cluster(1, "lsm"), start_cluster(1, |it| it.boundaries(["f", "h"])));
+    for line in ["put user/1 x", "pin user/ --no-split", "balance --split-size 0"] {
+        said(source.address(1), line);
+    }
+    target.client(1).pin(RangePin::range("f", "h").no_split()).wait().unwrap();
+    let dir = backup_of(&source.client(1));
+    let (status, text) = outcome(&target, &format!("restore --prefix user/1 {}", dir.path().display()));
+    assert!(status == 0 && text.contains("--split-size 0") && text.contains("the pin \"user/\""), "{text}");
+    said(target.address(1), &format!("restore --resume {}", dir.path().display()));
+    assert!(!boundaries(&target).contains(&"g".into()));
+}
+
+#[test]
+fn long_boundaries_are_restored() {
+    let source = cluster(1, "memory");
+    let keys = Vec::from_iter((0..20).map(|at| format!("{at:016000}")));
+    keys.chunks(10).for_each(|keys| source.client(1).split_all_blocking(keys).unwrap());
+    let target = restored(backup_of(&source.client(1)));
+    eventually(|| holds("other boundaries", |_| boundaries(&target) == boundaries(&source)));
+}
+
+#[test]
+fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
+    let (source, mut random) =
+        (start_cluster(1, |it| it.boundaries(["b"]).set("store.kind", "memory")), Random::new(1));
+    said(source.address(1), "split c");
+    said(source.address(1), "balance --split-size 1");
+    (0..200).for_each(|at| {
+        _ = source.client(1).put_blocking(format!("d{at}"), noise(&mut random, 1000)).unwrap()
+    });
+    eventually(|| holds(boundaries(&source), |all| all.len() > 2));
+    let mut target = restored(backup_of(&source.client(1)));
+    eventually(|| holds(boundaries(&target), |all| all.len() > 2));
+    target.restart(1).unwrap();
+    said(target.address(1), "balance --merge-after 1");
+    eventually(|| holds(boundaries(&target), |all| *all == ["b", "c"]));
+    let Progress { rows, files, .. } = backup::verify(backup_of(&target.client(1)), |_| {}).unwrap();
+    assert_eq!((rows, files), (200, 3));
+}
+
+#[test]
+fn a_prefix_without_rows_is_no_success() {
+    let (source, dir) = (cluster(1, "lsm"), temp_dir());
+    let dir = dir.path().display();
+    said(source.address(1), "put users/1 ann");
+    said(source.address(1), &format!("backup {dir}/all"));
+    let (status, text) = outcome(&source, &format!("restore --prefix user/ {dir}/all"));
+    assert!(status == 1 && text.contains("has no row"), "{status}: {text}");
+    let (status, text) = outcome(&source, &format!("backup --prefix user/ {dir}/none"));
+    assert!(status == 0 && text.contains("has no row"), "{status}: {text}");
+}
+
+#[test]
+fn a_command_empties_the_range_that_a_restore_asks_for() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    ["a", "b1", "b2", "c", "h", "o", "u", "z"]
+        .iter()
+        .for_each(|key| _ = client.put_blocking(*key, "").unwrap());
+    let (rows, dir) = (all_rows(&client), backup_of(&client));
+    let restore = format!("restore {}", dir.path().display());
+    assert!(outcome(&cluster, &restore).1.contains("floe delete"));
+    for slip in [
+        "",
+        " --prefix=",
+        " --start=",
+        " --start a --end=",
+        " --start o --end c",
+        " a --all",
+        " --all --end c",
+    ] {
+        assert_eq!(
+            (outcome(&cluster, &format!("delete{slip}")).0, all_rows(&client).len()),
+            (2, 8),
+            "{slip}"
+        );
+    }
+    for (keys, left) in [
+        ("--prefix b", "achouz"),
+        ("--start c --end u", "auz"),
+        ("--start v", "au"),
+        ("--hex --end 62", "u"),
+        ("--all", ""),
+    ] {
+        said(cluster.address(1), &format!("delete {keys}"));
+        assert_eq!(Vec::from_iter(all_rows(&client).into_iter().flat_map(|row| row.0)), left.as_bytes());
+    }
+    said(cluster.address(1), &restore);
+    assert_eq!(all_rows(&client), rows);
+}
+
+#[test]
+fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_release_does() {
+    let (temp, options) = (crate::released::unpacked("b15f867.tar.gz"), Options::default());
+    let (theirs, ours) = (temp.path().join("backup"), temp.path().join("ours"));
+    let builder = floe::Engine::builder(temp.path().join("embedded"));
+    let engine = builder.set("finish_upgrade_alone", false).open().unwrap();
+    let client = engine.client().with_timeout(crate::processes::GUARD);
+    client.delete_range_blocking(..).unwrap();
+    let done = backup::restore(&client, &theirs, &options, |_| {}).unwrap();
+    assert!(done.taken_at.is_none() && done.warnings.concat().contains("floe upgrade finish"), "{done:?}");
+    assert!(client.get_versioned_blocking("count").unwrap().unwrap().version < 1_000_000);
+
+    cut_off("copying", 1, |cut| backup::create(&client, &ours, &options, cut));
+    let taken_at = backup::create(&client, &ours, &options, |_| {}).unwrap().taken_at.unwrap();
+    assert_eq!(backup::verify(&ours, |_| {}).unwrap().taken_at, Some(taken_at));
+    let shape_and_rows = |dir: &Path| {
+        let manifest = std::fs::read_to_string(dir.join("manifest")).unwrap();
+        let shape = |line: &str| (line.split('\t').next().unwrap().to_owned(), line.split('\t').count());
+        let files = (1..).map_while(|at| std::fs::read_to_string(dir.join(format!("{at:06}.tsv"))).ok());
+        (std::collections::BTreeSet::from_iter(manifest.lines().map(shape)), String::from_iter(files))
+    };
+    assert_eq!(shape_and_rows(&ours), shape_and_rows(&theirs));
+}

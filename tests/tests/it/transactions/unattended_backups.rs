@@ -1,0 +1,187 @@
+//! Backups that a timer starts: nobody is there to help, and somebody reads the output later.
+
+use super::backups::{checkpoints_in, cut_off};
+use super::restores::{noise, outcome, restored};
+use super::{all_rows, cluster};
+use crate::elastic_commands::said;
+use crate::processes::{GUARD, start_cluster, temp_dir};
+use crate::tls::{eventually, holds};
+use floe::backup::{self, Options};
+use floe::testing::Cluster;
+use floe::{KeyRange, NodeId, NodeState};
+use floe_checker::random::Random;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// A backup that has copied two of four shards. Its first and its last shard were written afterwards.
+fn broken_backup(cluster: &Cluster) -> TempDir {
+    let (client, dir) = (cluster.client(1).exactly_once(), temp_dir());
+    let write = |value| ["a", "z"].map(|key| client.put_blocking(key, value).unwrap());
+    write("old");
+    cut_off("copying", 2, |cut| backup::create(&client, &dir, &Options::default(), cut));
+    write("new");
+    dir
+}
+
+fn values_in(dir: &TempDir) -> Vec<floe::Bytes> {
+    all_rows(&restored(dir).client(1)).into_iter().map(|(_, value)| value).collect()
+}
+
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn with_patience(patience: Duration) -> Options {
+    let mut options = Options::default();
+    options.patience = patience;
+    options
+}
+
+#[test]
+fn a_second_run_says_that_it_goes_on_and_all_commands_name_the_moment() {
+    let (source, target) = (cluster(1, "lsm"), cluster(1, "lsm"));
+    let dir = broken_backup(&source);
+    let run = |cluster: &Cluster, line| said(cluster.address(1), &format!("{line} {}", dir.path().display()));
+    let moment =
+        |text: &str| text.split_once("the state of ").expect(text).1.split_once(" UTC").unwrap().0.to_owned();
+    let text = run(&source, "backup");
+    assert!(text.contains("an earlier run"), "{text}");
+    for line in ["restore --verify", "restore"] {
+        assert_eq!(moment(&run(&target, line)), moment(&text));
+    }
+    assert_eq!(values_in(&dir), ["old", "old"]);
+}
+
+#[test]
+fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
+    let harms: [fn(&Path, &Path); 3] = [
+        |node, _| fs::remove_dir_all(node.join("checkpoints")).unwrap(),
+        |_, backup| fs::remove_file(files_in(backup).iter().min().unwrap()).unwrap(),
+        |_, backup| {
+            let path = backup.join("unfinished");
+            fs::write(&path, fs::read_to_string(&path).unwrap().replace("file", "f\0\0e")).unwrap();
+        },
+    ];
+    for harm in harms {
+        let mut cluster = cluster(1, "lsm");
+        let dir = broken_backup(&cluster);
+        cluster.stop(1);
+        harm(&cluster.dir(1), dir.path());
+        cluster.restart(1).unwrap();
+        ["t", "n", "g"].iter().for_each(|key| cluster.client(1).admin().merge_blocking(key).unwrap());
+        let (status, text) = outcome(&cluster, &format!("backup {}", dir.path().display()));
+        assert!(status == 0 && text.contains("begins anew") && !text.contains("an earlier run"), "{text}");
+        assert_eq!(values_in(&dir), ["new", "new"]);
+        assert_eq!(files_in(dir.path()).len(), 2);
+        eventually(|| holds(checkpoints_in(&cluster.dir(1)), |count| *count == 0));
+    }
+}
+
+#[test]
+fn a_backup_does_without_a_node_that_is_drained_or_dead() {
+    for (is_drained, patience) in [(false, Duration::from_secs(10)), (true, GUARD)] {
+        let mut cluster = cluster(4, "lsm");
+        let (dir, client) = (broken_backup(&cluster), cluster.connect().unwrap());
+        let notes = fs::read_to_string(dir.path().join("unfinished")).unwrap();
+        let last = notes.lines().rfind(|line| line.starts_with("shard")).unwrap();
+        let (shard, node) = (client.shard_of("z").0, last.rsplit('\t').nth(1).unwrap().parse().unwrap());
+        if is_drained {
+            client.drain(NodeId(node)).wait().unwrap();
+            let state = || client.cluster().wait().map(|it| it.node(node).unwrap().state);
+            eventually(|| holds(state(), |state| *state == Ok(NodeState::Gone))).unwrap();
+        }
+        cluster.stop(node);
+        let mut waits = Vec::new();
+        backup::create(&client, &dir, &with_patience(patience), |it| waits.extend(it.waits_for.clone()))
+            .unwrap();
+        let names = |why: &String| {
+            [shard - 1, shard].iter().any(|it| why.contains(&format!("shard {it} on node {node}")))
+        };
+        assert!(is_drained || waits.iter().any(names), "{waits:?}");
+        assert_eq!(values_in(&dir), ["new", "new"]);
+    }
+}
+
+#[test]
+fn a_backup_names_the_shard_without_a_leader_and_waits_for_it() {
+    let (mut cluster, dir) =
+        (start_cluster(3, |it| it.boundaries(["g", "n"]).set("replication", "1")), temp_dir());
+    let client = cluster.connect().unwrap();
+    drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
+    let (meta, client) =
+        (client.cluster().wait().unwrap().meta_leader, client.with_timeout(Duration::from_secs(4)));
+    let node = meta % 3 + 1;
+    let shard = cluster.engine(node).leaders().into_keys().max().unwrap().0;
+    cluster.stop(node);
+    let named = format!("shard {shard} has no leader");
+    let error = backup::create(&client, &dir, &with_patience(Duration::from_secs(2)), |_| {}).unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains(&named), "{error}");
+    let mut stopped = Some(node);
+    let done = backup::create(&client, &dir, &with_patience(GUARD), |progress| {
+        if let Some(node) = stopped.take_if(|_| progress.to_string().contains(&named)) {
+            cluster.restart(node).unwrap();
+        }
+    });
+    assert_eq!(done.unwrap().files, 3);
+}
+
+#[test]
+fn more_shards_than_a_core_takes_requests_are_backed_up() {
+    let cluster =
+        start_cluster(1, |it| it.set("shards", "150").set("requests_max", "16").set("store.kind", "memory"));
+    let client = cluster.connect().unwrap();
+    drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
+    assert_eq!(backup::create(&client, temp_dir(), &with_patience(GUARD), |_| {}).unwrap().files, 150);
+}
+
+#[test]
+fn the_status_shows_the_checkpoints_that_a_backup_has_left() {
+    let cluster = cluster(1, "lsm");
+    let (dir, status) = (broken_backup(&cluster), |line| outcome(&cluster, line).1);
+    eventually(|| holds(status("status"), |text| text.contains("node 1 holds 2 checkpoints")));
+    assert!(status("status --json").contains("\"unused_ms\""));
+    backup::create(&cluster.client(1), &dir, &Options::default(), |_| {}).unwrap();
+    assert!(!status("status").contains("checkpoints"));
+}
+
+#[test]
+fn the_files_are_private_and_hardly_larger_than_values_that_do_not_compress() {
+    let (source, home, mut random) = (cluster(1, "lsm"), temp_dir(), Random::new(1));
+    let (client, dir) = (source.client(1), home.path().join("backups/monday"));
+    for at in 0..50 {
+        client.put_blocking(noise(&mut random, 20), noise(&mut random, 10_000)).unwrap();
+        client.put_blocking(format!("text {at}"), "again and ".repeat(1000)).unwrap();
+    }
+    backup::create(&client, &dir, &Options::default(), |_| {}).unwrap();
+    let bytes: u64 = files_in(&dir).iter().map(|path| path.metadata().unwrap().len()).sum();
+    let is_open = |path: &PathBuf| path.metadata().unwrap().permissions().mode() & 0o077 != 0;
+    let open = Vec::from_iter(files_in(&dir).into_iter().chain([dir.clone()]).filter(is_open));
+    assert!(bytes < 525_000 && open.is_empty(), "{bytes} bytes; others may read {open:?}");
+    assert_eq!(all_rows(&restored(&dir).client(1)), all_rows(&client));
+}
+
+#[test]
+fn a_backup_begins_anew_if_a_checkpoint_cannot_be_read() {
+    fn large_files(path: &Path) -> Vec<PathBuf> {
+        match path.is_dir() {
+            true => files_in(path).iter().flat_map(|path| large_files(path)).collect(),
+            false => Vec::from_iter(path.metadata().is_ok_and(|it| it.len() > 100_000).then(|| path.into())),
+        }
+    }
+    let (cluster, dir, mut random) = (cluster(1, "lsm"), temp_dir(), Random::new(1));
+    let client = cluster.client(1);
+    (0..20).for_each(|at| _ = client.put_blocking(format!("z{at}"), noise(&mut random, 10_000)).unwrap());
+    cut_off("copying", 0, |cut| backup::create(&client, &dir, &Options::default(), cut));
+    // The shard itself has these rows in memory.
+    let [table] = &large_files(&cluster.dir(1).join("store"))[..] else {
+        panic!("the checkpoint has one table")
+    };
+    let table = fs::File::options().write(true).open(table).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&table, b"damage", 90_000).unwrap();
+    let done = backup::create(&client, &dir, &with_patience(Duration::from_secs(6)), |_| {}).unwrap();
+    assert!(!done.is_resumed && done.warnings.concat().contains("begins anew"), "{done:?}");
+    assert_eq!(all_rows(&restored(&dir).client(1)), all_rows(&client));
+}
