@@ -5,6 +5,8 @@
 //! and reading that again must give the same. Checksums are made right first: they are no defence against a writer
 //! with a bug, and would keep a fuzzer from getting any further.
 
+pub mod backup_manifest;
+
 use bytes::Bytes;
 use floe::boot::{BootRecord, Founding, Stage, StreamSet};
 use floe::codec::{
@@ -53,6 +55,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "command", run: command, examples: commands },
     Target { name: "settings", run: settings, examples: all_settings },
     Target { name: "rows", run: rows, examples: all_rows },
+    Target { name: "backup_manifest", run: backup_manifest::run, examples: backup_manifest::examples },
     Target { name: "history", run: history, examples: histories },
 ];
 
