@@ -15,7 +15,7 @@ use self::transaction::{HeldCheckpoints, LockedKey, TransactionMessage};
 use crate::boot_record::Stage;
 use crate::codec::{self, CodecError, FrameKind};
 use crate::config::DriverKind;
-use crate::meta::recovery::{RecoveryReply, RecoveryRequest};
+use crate::meta::recovery::{Losses, RecoveryReply, RecoveryRequest};
 use crate::meta::{MetaRequest, Reply};
 use crate::tls::{TlsStatus, TrustStatus};
 use floe_raft::Nanos;
@@ -51,6 +51,8 @@ pub enum ControlRequest {
     Absent,
     /// Which checkpoints of a backup does the node hold? From protocol 7.
     Checkpoints,
+    /// The asker knows of these lost nodes. Which does the node know of? Since protocol 7.
+    Losses(Box<Losses>),
 }
 
 impl ControlRequest {
@@ -59,6 +61,7 @@ impl ControlRequest {
         match self {
             Self::Meta(request) => request.fits(protocol),
             Self::Checkpoints => protocol >= codec::PROTOCOL_0_4,
+            Self::Losses(_) => protocol >= codec::PROTOCOL_0_4,
             _ => true,
         }
     }
@@ -90,6 +93,8 @@ pub enum ControlReply {
     Absent(Vec<(u64, std::time::Duration)>),
     /// `None` = it holds none.
     Checkpoints(Option<HeldCheckpoints>),
+    /// The later one of both lists. A node that doesn't trust the asker with that tells its own.
+    Losses(Box<Losses>),
 }
 
 /// Why a [`ControlRequest`] has no reply.

@@ -5,6 +5,7 @@ mod checkpoint_files;
 mod entry;
 mod notes;
 mod parts;
+mod recoveries;
 mod registry_watcher;
 
 pub use self::builder::EngineBuilder;

@@ -13,8 +13,8 @@
 //! 16  target core          2            12  the sender's hello           80
 //! 18  kind                 1            92  text, padded with 0         160
 //! 19  for rows, postscript 1                or, if accepted: origin      16
-//! 20  start                4           252  CRC-32C of 0..252             4
-//! 24  node                 8
+//! 20  start                4                and the last recovery         8
+//! 24  node                 8           252  CRC-32C of 0..252             4
 //! 32  cluster             16           postscript, 36 bytes
 //! 48  directory id        16             0  magic "FLOEPOST"              8
 //! 64  boot epoch           8             8  origin                       16
@@ -146,6 +146,8 @@ pub struct Hello {
     pub origin: u128,
     /// The node that the sender means; 0 = it tells none. It travels in the postscript.
     pub target: NodeId,
+    /// When the last recovery began that the sender knows of; 0 = it tells none. It travels in the reply.
+    pub recovered_at: u64,
 }
 
 /// Why a hello was turned down. The number is part of the protocol.
@@ -166,7 +168,7 @@ pub enum RefusalCode {
     DuplicateStore = 6,
     /// The sender has the higher node id: it should be the one that accepts.
     WrongDirection = 7,
-    /// The acceptor is stopping, or can't note the sender's directory id.
+    /// The acceptor is stopping, is lost, or can't note the sender's directory id.
     NotReady = 8,
     /// The acceptor serves as many clients as it may.
     ManyClients = 9,
@@ -269,6 +271,7 @@ impl HelloIdentity {
             has_postscript: false,
             origin: 0,
             target: NodeId(0),
+            recovered_at: 0,
         }
     }
 }
@@ -313,6 +316,7 @@ impl Hello {
             has_postscript: false,
             origin: 0,
             target: NodeId(0),
+            recovered_at: 0,
         }
     }
 
@@ -435,6 +439,7 @@ impl Hello {
             has_postscript: bytes[19] != 0 && bytes[18] == HelloKind::Core as u8,
             origin: 0,
             target: NodeId(0),
+            recovered_at: 0,
         };
         if hello.protocol_min > hello.protocol_max {
             return Err(HelloError::Field("protocol version range"));
@@ -465,6 +470,7 @@ impl HelloReply {
             Self::Accepted(hello) => {
                 out[REPLY_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
                 out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
+                out[TEXT_AT + 16..TEXT_AT + 24].copy_from_slice(&hello.recovered_at.to_le_bytes());
             }
             Self::GoOn => out[8..10].copy_from_slice(&CODE_GO_ON.to_le_bytes()),
             Self::Refused { code, text } => {
@@ -493,7 +499,9 @@ impl HelloReply {
         let code = u16::from_le_bytes(field(bytes, 8));
         if code == 0 {
             let origin = u128::from_le_bytes(field(bytes, TEXT_AT));
-            return Ok(Self::Accepted(Hello { origin, ..Hello::parse(&field(bytes, REPLY_HELLO_AT))? }));
+            let recovered_at = u64::from_le_bytes(field(bytes, TEXT_AT + 16));
+            let hello = Hello::parse(&field(bytes, REPLY_HELLO_AT))?;
+            return Ok(Self::Accepted(Hello { origin, recovered_at, ..hello }));
         }
         if code == CODE_GO_ON {
             return Ok(Self::GoOn);

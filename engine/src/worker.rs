@@ -112,7 +112,7 @@ enum Phase {
     /// Reading the log and the snapshots.
     Starting(Box<Start>, Arc<BootRecord>),
     Running(Box<Core>),
-    /// The core has failed or was shut down, for this reason.
+    /// The core has failed, was shut down or is lost, for this reason.
     Ended(String),
 }
 
@@ -180,6 +180,7 @@ impl Worker {
                     effects.events.push(Event::Stopped);
                     self.phase = Phase::Ended("the node has shut down".into());
                 }
+                Ok(Progress::Lost(why)) => self.phase = Phase::Ended(why),
                 Err(failure) => self.fail(failure, effects),
             }
         }

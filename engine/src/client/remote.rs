@@ -32,6 +32,7 @@ mod io_thread;
 mod leaders;
 mod link;
 mod lookups;
+mod losses;
 mod plain;
 mod pool;
 mod recover;

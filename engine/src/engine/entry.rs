@@ -95,8 +95,8 @@ pub(super) fn enter(
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
-    let (cluster_state, plan) = (ClusterState::new(setup, copy), notes::read(&config.dir, notes::RECOVERY));
-    plan.map_err(Failure::Boot)?.into_iter().for_each(|plan| cluster_state.on_plan_saved(plan.into()));
+    let cluster_state = ClusterState::new(setup, copy);
+    super::recoveries::load(&cluster_state, &config.dir).map_err(Failure::Boot)?;
     Ok(Entry { founding, new_store, cluster_state, keyring })
 }
 

@@ -87,7 +87,7 @@ pub(crate) struct Pins {
     /// Shards whose voters here don't exist.
     pub missed: BTreeMap<ShardId, Missed>,
     /// Node infos that nodes have shown this one themselves. They count until the registry knows of the same start.
-    shown: BTreeMap<u64, NodeInfo>,
+    pub(super) shown: BTreeMap<u64, NodeInfo>,
     /// Where others say that nodes are. Such a node is asked there for its node info.
     pub hearsay: BTreeSet<(NodeId, String)>,
     /// The boot epoch with which each peer has connected last.
@@ -241,10 +241,12 @@ impl ClusterState {
         (now < at + 5 * self.setup.interval_ns).then_some(status)
     }
 
-    /// Why this node is cut off from its cluster: it was drained, or it hears neither a peer nor the meta shard.
+    /// Why this node is cut off from its cluster: it is gone, or it hears neither a peer nor the meta shard.
     pub(crate) fn isolation(&self, now: Nanos) -> Option<String> {
         let NodeInfo { node, address, .. } = self.pins().node_info.clone();
-        if self.record_of(NodeId(node)).is_some_and(|record| record.standing == MemberState::Gone) {
+        if let Some(why) = self.why_lost() {
+            return Some(why);
+        } else if self.is_gone(NodeId(node)) {
             return Some(format!("node {node} was drained and is no member any more: stop it for good"));
         }
         let has_peer = self.pins().connected.iter().any(|other| other.0 != node);
@@ -280,6 +282,7 @@ impl ClusterState {
             Some(known) => {
                 (offered.origin == known.origin || Bug::ForeignRegistryTaken.is_planted())
                     && offered.version > known.version
+                    && pins.recovery.admits(known, &offered)
             }
             None => {
                 let has_room = |record: &NodeRecord| !record.has_other_store(pins.node_info.store);
@@ -291,6 +294,9 @@ impl ClusterState {
             }
         };
         if is_wanted {
+            if let Some(known) = pins.registry.take() {
+                pins.recovery.on_registry(self.setup.node_info.node, &known, &offered);
+            }
             pins.registry = Some(Arc::new(offered));
         }
     }

@@ -38,6 +38,7 @@ impl Core {
                     | ControlRequest::LockedKeys
                     | ControlRequest::Absent
                     | ControlRequest::Recover(_)
+                    | ControlRequest::Losses(_)
                     | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
                 };
                 self.outbox.send_control(from, ControlMessage::Reply(id, reply));
@@ -58,6 +59,7 @@ impl Core {
                     | ControlReply::LockedKeys(_)
                     | ControlReply::Absent(_)
                     | ControlReply::Recover(_)
+                    | ControlReply::Losses(_)
                     | ControlReply::Tune(_),
                 ) => {}
             },

@@ -43,6 +43,8 @@ pub enum Progress {
     Running,
     /// Everything is answered and durable after a clean shutdown.
     Stopped,
+    /// A recovery has given the node up, as this text says.
+    Lost(String),
 }
 
 /// What waits until the stream is durable up to the frame `until`.
@@ -229,6 +231,9 @@ impl Core {
         self.multi.tick(now);
         self.expire(now, effects);
         if now >= self.housekeeping_at {
+            if let Some(why) = self.maybe_leave_as_lost(effects) {
+                return Ok(Progress::Lost(why));
+            }
             self.housekeep(now, effects);
         }
         self.promise.turn(now, &mut self.wal, &mut self.multi);

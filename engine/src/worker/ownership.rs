@@ -42,6 +42,17 @@ impl Core {
         is_barred
     }
 
+    /// Ends all service if the node has learned that it is lost, and says why. A core that stops anyway goes on with
+    /// that, since somebody waits for it.
+    pub(crate) fn maybe_leave_as_lost(&mut self, effects: &mut Effects) -> Option<String> {
+        let why = self.config.cluster_state.as_ref()?.why_lost().filter(|_| self.stopping.is_none())?;
+        self.config.cells.close(self.multi.shards());
+        self.config.metrics.change_leaders().clear();
+        self.answer_all(effects);
+        effects.disconnects.extend(self.connections.peers().map(|peer| (peer, DisconnectReason::Barred)));
+        Some(why)
+    }
+
     /// Carries out this core's orders and reports its replicas, if a survey waits for that.
     pub(crate) fn maybe_survey(&mut self, now: Nanos, cluster_state: &ClusterState, effects: &mut Effects) {
         let CoreAddr { node: me, core } = self.config.me;

@@ -30,6 +30,7 @@ mod identity;
 mod late_changes;
 mod log_space;
 mod loop_disk;
+mod lost_nodes;
 mod lost_store;
 mod machines;
 mod many_clients;

@@ -17,6 +17,7 @@ use crate::access::frames::{BUFFER_BYTES, Frame, FrameReader, FrameWriter};
 use crate::clock;
 use crate::codec::Info;
 use crate::control::ControlMessage;
+use crate::control::listing::{Listing, Members};
 use crate::sys;
 use crate::sys::poll::{self, Interest};
 use crate::tls::Cipher;
@@ -45,6 +46,8 @@ const REFRESH_EVERY_NS: Nanos = 500 * MS;
 
 /// How long the first endpoint that answers waits for the others, which may be of another cluster.
 const CHOOSE_LIMIT_NS: Nanos = 1_000 * MS;
+/// How long it waits even if most endpoints agree. They may be lost nodes, which only a survivor can tell.
+const HEAR_ALL_LIMIT_NS: Nanos = 200 * MS;
 /// How often a node is asked for its cluster's identity, while none has known that.
 const IDENTIFY_EVERY_NS: Nanos = 1_000 * MS;
 
@@ -81,6 +84,10 @@ pub(super) struct IoThread {
     candidates: Option<Vec<(usize, Channel, Hello)>>,
     /// When the cluster is chosen at the latest, or when its identity is asked for next; `Nanos::MAX` = never.
     identify_at: Nanos,
+    /// Until when all endpoints are waited for; `Nanos::MAX` before the first has answered, and afterwards.
+    hear_all_until: Nanos,
+    /// The members that were listed last.
+    members: Vec<u64>,
     /// No requests leave before this time.
     send_at: Nanos,
     refresh_at: Nanos,
@@ -93,8 +100,18 @@ impl IoThread {
         let buffer = vec![0; BUFFER_BYTES];
         let (candidates, identify_at) = (inner.connector.origin().is_none().then(Vec::new), Nanos::MAX);
         let (lines, dialed) = (Vec::new(), channel());
-        let mut io_thread =
-            Self { inner, lines, dialed, candidates, identify_at, send_at: 0, refresh_at: 0, buffer };
+        let mut io_thread = Self {
+            inner,
+            lines,
+            dialed,
+            candidates,
+            identify_at,
+            hear_all_until: Nanos::MAX,
+            members: Vec::new(),
+            send_at: 0,
+            refresh_at: 0,
+            buffer,
+        };
         while !io_thread.inner.table.lock().closed {
             let now = clock::now();
             io_thread.watch_clock(now);
@@ -173,6 +190,9 @@ impl IoThread {
     fn on_dialed(&mut self, at: usize, dialed: Result<(Channel, Hello), String>, now: Nanos) {
         match (dialed, &mut self.candidates) {
             (Ok((channel, hello)), Some(candidates)) => {
+                if candidates.is_empty() {
+                    self.hear_all_until = now + HEAR_ALL_LIMIT_NS;
+                }
                 candidates.push((at, channel, hello));
                 // An earlier failure of this endpoint is over.
                 self.inner.table.lock().links[at].failure = None;
@@ -181,8 +201,36 @@ impl IoThread {
             (dialed, _) => {
                 let up = dialed.and_then(|(channel, hello)| self.on_up(at, channel, &hello, now));
                 up.unwrap_or_else(|reason| self.on_down(at, reason));
+                self.leave_lost_nodes();
             }
         }
+    }
+
+    /// Closes the connections to nodes that have turned out to be lost.
+    fn leave_lost_nodes(&mut self) {
+        let connector = &self.inner.connector;
+        let lost =
+            self.wires().filter_map(|(at, wire)| Some((at, connector.check_not_lost(&wire.hello).err()?)));
+        for (at, why) in Vec::from_iter(lost) {
+            self.on_down(at, why);
+            self.compare_losses_with(at);
+        }
+    }
+
+    /// Members that have left may be lost, and must then be no last resort.
+    fn on_members(&mut self, at: usize, members: &Members) {
+        let before =
+            std::mem::replace(&mut self.members, members.nodes.iter().map(|(node, _)| *node).collect());
+        if before.iter().any(|node| !self.members.contains(node)) {
+            self.compare_losses_with(at);
+        }
+    }
+
+    /// Says another hello in the background, which compares the lists of lost nodes. If it fails, a later one does.
+    fn compare_losses_with(&self, at: usize) {
+        let (connector, address) =
+            (self.inner.connector.clone(), self.inner.table.lock().links[at].address.clone());
+        let _ = thread::Builder::new().name("floe-dial".into()).spawn(move || connector.identify(&address));
     }
 
     /// Chooses the cluster that most endpoints belong to.
@@ -190,6 +238,10 @@ impl IoThread {
         let Some(candidates) = self.candidates.as_ref().filter(|all| !all.is_empty()) else { return };
         let table = self.inner.table.lock();
         let untried = table.links.iter().filter(|link| link.failure.is_none()).count() - candidates.len();
+        if untried > 0 && (now + 1..Nanos::MAX).contains(&self.hear_all_until) {
+            return;
+        }
+        self.hear_all_until = Nanos::MAX;
         let origins: Vec<_> = candidates.iter().map(|(.., hello)| hello.origin).collect();
         let origin = match choose(&origins, if now < self.identify_at { untried } else { 0 }) {
             Choice::Open => return,
@@ -208,6 +260,9 @@ impl IoThread {
         // The first node that is recognised stands for the cluster.
         candidates.sort_by_key(|(.., hello)| hello.origin != origin);
         for (at, channel, hello) in candidates {
+            if self.inner.connector.check_not_lost(&hello).is_err() {
+                self.compare_losses_with(at);
+            }
             self.on_dialed(at, Ok((channel, hello)), now);
         }
         self.identify_at = now + IDENTIFY_EVERY_NS;
@@ -298,7 +353,9 @@ impl IoThread {
         table.links.settle();
         let wanted =
             self.lines.iter().zip(table.links.iter()).filter(|(_, link)| link.state == State::Wanted);
-        wanted.map(|(line, _)| line.dial_at).fold(table.tick_at().min(self.identify_at), Nanos::min)
+        wanted
+            .map(|(line, _)| line.dial_at)
+            .fold(table.tick_at().min(self.identify_at).min(self.hear_all_until), Nanos::min)
     }
 
     /// Waits for something to do. Returns the links from which something has come.
@@ -334,7 +391,12 @@ impl IoThread {
                 }
                 Frame::Info(Info::Map(info)) => self.inner.on_map(at, info)?,
                 Frame::Control(message, _) => match *message {
-                    ControlMessage::Listing(listing) => self.inner.on_listing(at, listing)?,
+                    ControlMessage::Listing(listing) => {
+                        if let Listing::Members(members) = &listing {
+                            self.on_members(at, members);
+                        }
+                        self.inner.on_listing(at, listing)?;
+                    }
                     ControlMessage::Transactions(messages) => {
                         let mut table = self.inner.table.lock();
                         let done = Vec::from_iter(

@@ -5,6 +5,7 @@ use crate::access::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::codec::{self, Info, MapInfo, NodeStatus};
 use crate::control::listing::{Listing, Lookup, span_of};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
+use crate::meta::recovery::GIVEN_UP;
 use crate::tls::{Cipher, TlsError};
 use crate::transport::{self, Channel, DialError, Hello, HelloKind, RefusalCode};
 use bytes::Bytes;
@@ -70,6 +71,7 @@ fn advice(failures: &[(String, String)]) -> &'static str {
     let any = |is_so: fn(&str) -> bool| failures.iter().any(|(_, reason)| is_so(reason));
     match () {
         () if any(is_full) => "end other clients, or raise `clients_max` in the nodes' configurations",
+        () if any(|reason| reason.contains(GIVEN_UP)) => "name a node that has survived",
         () if any(is_about_tls) => "the node's log has its side of it",
         () => "check that `floe node` runs there and serves on this address",
     }
@@ -107,6 +109,7 @@ impl Connector {
         if hello.kind != HelloKind::Core || (cluster != 0 && hello.cluster != cluster) {
             return Err(format!("{} belongs to another cluster, {:032x}", hello.node, hello.cluster));
         }
+        self.maybe_compare_losses(address, &hello);
         Ok((channel, hello))
     }
 
@@ -117,32 +120,7 @@ impl Connector {
         request: ControlRequest,
         limit: Duration,
     ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
-        let (mut node, remaining_ns) =
-            (self.converse(endpoint, limit)?, limit.as_nanos().try_into().unwrap_or(u64::MAX));
-        if !request.fits(node.hello.protocol_max) {
-            return Ok(Err(ControlError::Unsupported));
-        }
-        let message = ControlMessage::Request { id: 1, remaining_ns, request: request.clone() };
-        if node.hello.has_control_frames() {
-            node.send(message.encode())?;
-            let ControlMessage::Reply(_, reply) = node.receive_control()? else {
-                return Err(no_answer(endpoint));
-            };
-            return Ok(reply);
-        }
-        let Some(message) = legacy::encode(message, NodeId(0)) else {
-            return Ok(Err(ControlError::Unsupported));
-        };
-        node.send(Some(
-            codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat(),
-        ))?;
-        if let Frame::Batch(batch) = node.receive()?
-            && let Some(first) = batch.messages.into_iter().next()
-            && let Some(PeerMessage::Answer { answer, .. }) = first.into_message()
-        {
-            return Ok(legacy::decode_reply(&request, &answer));
-        }
-        Err(no_answer(endpoint))
+        self.converse(endpoint, limit)?.request(request)
     }
 
     /// Opens a connection for questions to one node. Each answer may keep the caller waiting for `limit`.
@@ -152,14 +130,9 @@ impl Connector {
         limit: Duration,
     ) -> Result<Conversation<'a>, ConnectError> {
         let fail = |reason: String| failure(endpoint, reason);
-        let io = |error: io::Error| fail(error.to_string());
         let (channel, hello) = self.dial(endpoint, 0, false).map_err(fail)?;
         self.recognise(&hello, false).map_err(fail)?;
-        let (socket, cipher) = channel.hand_over().map_err(io)?;
-        socket.set_read_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
-        socket.set_write_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
-        let (reader, buffer, frames) = (FrameReader::new(cipher.clone()), vec![0; BUFFER_BYTES], Vec::new());
-        Ok(Conversation { endpoint, limit, hello, socket, cipher, reader, buffer, frames })
+        Conversation::over(channel, hello, endpoint, limit)
     }
 }
 
@@ -176,7 +149,52 @@ pub(super) struct Conversation<'a> {
     frames: Vec<Frame>,
 }
 
-impl Conversation<'_> {
+impl<'a> Conversation<'a> {
+    pub(super) fn over(
+        channel: Channel,
+        hello: Hello,
+        endpoint: &'a str,
+        limit: Duration,
+    ) -> Result<Self, ConnectError> {
+        let io = |error: io::Error| failure(endpoint, error);
+        let (socket, cipher) = channel.hand_over().map_err(io)?;
+        socket.set_read_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
+        socket.set_write_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
+        let (reader, buffer, frames) = (FrameReader::new(cipher.clone()), vec![0; BUFFER_BYTES], Vec::new());
+        Ok(Self { endpoint, limit, hello, socket, cipher, reader, buffer, frames })
+    }
+
+    pub(super) fn request(
+        mut self,
+        request: ControlRequest,
+    ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
+        let remaining_ns = self.limit.as_nanos().try_into().unwrap_or(u64::MAX);
+        if !request.fits(self.hello.protocol_max) {
+            return Ok(Err(ControlError::Unsupported));
+        }
+        let message = ControlMessage::Request { id: 1, remaining_ns, request: request.clone() };
+        if self.hello.has_control_frames() {
+            self.send(message.encode())?;
+            let ControlMessage::Reply(_, reply) = self.receive_control()? else {
+                return Err(no_answer(self.endpoint));
+            };
+            return Ok(reply);
+        }
+        let Some(message) = legacy::encode(message, NodeId(0)) else {
+            return Ok(Err(ControlError::Unsupported));
+        };
+        self.send(Some(
+            codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() }).parts.concat(),
+        ))?;
+        if let Frame::Batch(batch) = self.receive()?
+            && let Some(first) = batch.messages.into_iter().next()
+            && let Some(PeerMessage::Answer { answer, .. }) = first.into_message()
+        {
+            return Ok(legacy::decode_reply(&request, &answer));
+        }
+        Err(no_answer(self.endpoint))
+    }
+
     fn send(&self, frame: Option<Vec<u8>>) -> Result<(), ConnectError> {
         let frame = frame.ok_or_else(|| failure(self.endpoint, "the request is too long"))?;
         let (mut left, mut socket) = (&frame[..], &self.socket);

@@ -1,11 +1,12 @@
 //! What a node says about its cluster by itself, and what it asks the placement driver on a client's behalf.
 
-use super::{Gateway, Sessions};
+use super::{Gateway, Permit, Sessions};
 use crate::access::change;
 use crate::access::mailbox::{Control, Slot, Wait};
 use crate::clock;
 use crate::control::listing::Listing;
 use crate::control::{ControlError, MetaResult, Notice};
+use crate::meta::recovery::Losses;
 use crate::meta::{Balance, Change, MemberState, MetaRequest, Reply};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
@@ -51,10 +52,7 @@ impl Gateway {
         match meta_request {
             MetaRequest::Swap(node_infos, copy) => {
                 // A node that was drained may hear so, but isn't believed any more.
-                if sender
-                    .and_then(|node| cluster_state.record_of(node))
-                    .is_none_or(|it| it.standing != MemberState::Gone)
-                {
+                if sender.is_none_or(|node| !cluster_state.is_gone(node)) {
                     cluster_state.see(node_infos.clone(), copy.clone());
                 }
                 let (node_infos, copy) = cluster_state.show();
@@ -68,6 +66,21 @@ impl Gateway {
                 is_unborn.then_some(Err(ControlError::NoMetaShard))
             }
         }
+    }
+
+    /// Takes the list of a member or an administrator, and tells anybody this node's.
+    pub(super) fn compare_losses(&self, losses: Losses, permit: Option<&Permit>) -> Losses {
+        let Some(cluster_state) = &self.shared.cluster_state else { return Losses::default() };
+        let is_member = |node| !cluster_state.is_gone(node);
+        if permit.is_none_or(|permit| permit.node().is_some_and(is_member) || permit.check_admin().is_ok()) {
+            cluster_state.hear_losses(losses);
+        }
+        cluster_state.losses()
+    }
+
+    /// Ends the sessions of a node that is lost.
+    pub(crate) fn dismiss_clients(&self) {
+        self.all_sessions().iter().for_each(|session| session.close());
     }
 
     /// Frees a node's number in the registry, if there is one. Waits until the node has left the meta shard, too.

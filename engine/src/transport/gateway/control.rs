@@ -116,6 +116,9 @@ impl Visit {
                     .map_err(ControlError::Refused),
                 None => Err(ControlError::NoMetaShard),
             },
+            ControlRequest::Losses(losses) => {
+                Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
+            }
             ControlRequest::Absent => {
                 let absent =
                     gateway.shared.cluster_state.iter().flat_map(|state| state.pins().absent.clone());
@@ -155,6 +158,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         | ControlRequest::Driver
         | ControlRequest::Checkpoints
         | ControlRequest::Absent
+        | ControlRequest::Losses(_)
         | ControlRequest::LockedKeys => Ok(()),
         ControlRequest::Recover(_) | ControlRequest::Tune(_) => permit.check_admin(),
         ControlRequest::Meta(request) => permit.check_meta(request),

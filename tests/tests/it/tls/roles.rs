@@ -229,7 +229,7 @@ fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlRe
 }
 
 #[test]
-fn only_members_tell_a_node_where_its_peers_are() {
+fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
     let ca = Ca::new();
     let founder = Config { listen: Some(address()), ..Config::embedded(ca.dir().join("1")) };
     let (files, admin) = ([1, 2, 3].map(|node| ca.node(node)), ca.client("admin", Some("admin")));
@@ -260,5 +260,15 @@ fn only_members_tell_a_node_where_its_peers_are() {
     }
     assert!(!node_infos(&files[2], vec![moved.clone()]).0.contains(&moved), "a drained node was believed");
     assert!(node_infos(&files[1], vec![moved.clone()]).0.contains(&moved));
+    let reader = ca.client("reader", Some("read:a/"));
+    let senders = [(&reader, false), (&files[2], false), (&files[1], true), (&admin, true)];
+    for (recovered_at, (files, is_believed)) in (1..).zip(senders) {
+        let losses = Box::new(floe::meta::recovery::Losses { recovered_at, nodes: [9].into() });
+        let request = ControlRequest::Losses(losses.clone());
+        let frame = ControlMessage::Request { id: 1, remaining_ns: 0, request }.encode().unwrap();
+        let known = ControlReply::Losses(if is_believed { losses } else { Box::default() });
+        let reply = ControlMessage::decode(&exchange(&first, files, &frame)).unwrap();
+        assert_eq!(reply, ControlMessage::Reply(1, Ok(known)));
+    }
     drop(second);
 }
