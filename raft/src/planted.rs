@@ -412,6 +412,8 @@ pub enum Bug {
     VersionsReused,
     /// A node carries out a plan before all survivors have stored it.
     PlanNotAwaited,
+    /// A lost node that comes back serves on, although it is told that it is out.
+    LostNodeServesOn,
     /// A survivor that lags behind a split keeps its whole range.
     ParentKeepsRange,
 }

@@ -8,6 +8,7 @@
 
 use super::entry::addresses_of;
 use super::notes::{self, COPY};
+use super::recoveries::{Gossip, RecoveryNotes};
 use crate::access::dispatch::RequestSink;
 use crate::client::remote::Connector;
 use crate::clock;
@@ -46,9 +47,12 @@ impl RegistryWatcher {
         let ((swaps, swapping), (follows, following)) = (channel(), channel());
         let (shared, seeds) = (cluster_state.clone(), Vec::from_iter(config.seeds().map(str::to_owned)));
         thread("swap").spawn(move || {
-            let mut unchecked = seeds.clone();
+            let (mut unchecked, mut gossip) = (seeds.clone(), Gossip::default());
             for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
-                swap(&connector, &shared, &seeds, bound, round);
+                gossip.round(&connector, &shared, || resolve(&seeds, bound));
+                if shared.why_lost().is_none() {
+                    swap(&connector, &shared, &seeds, bound, round);
+                }
                 if (round + 1).is_power_of_two() {
                     unchecked.retain(|seed| !check_seed(&connector, &shared, seed, bound));
                 }
@@ -76,6 +80,7 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
 fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
     let (mut told, mut learned, mut told_at) = (None, 0, 0);
     let mut saved = Saved { nodes: Vec::new(), version: ClusterVersion::UNKNOWN, has_failed: false };
+    let mut recovery_notes = RecoveryNotes::default();
     loop {
         let members = cluster_state.members();
         let has_split =
@@ -88,13 +93,10 @@ fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dro
             gateway.announce_map();
         }
         let goes_on = goes_on(until_dropped, LOOK_EVERY);
-        saved.maybe_save(cluster_state, dir);
-        if let Some(plan) = cluster_state.unsaved_plan() {
-            match notes::write(dir, notes::RECOVERY, &crate::meta::pack(&*plan)) {
-                Ok(()) => cluster_state.on_plan_saved(plan),
-                Err(_) if std::mem::replace(&mut saved.has_failed, true) => {}
-                Err(error) => tracing::error!(%error, "can't write {}; it is tried again", notes::RECOVERY.0),
-            }
+        recovery_notes.maybe_save(cluster_state, dir);
+        match cluster_state.why_lost() {
+            Some(_) => gateway.dismiss_clients(),
+            None => saved.maybe_save(cluster_state, dir),
         }
         if !goes_on {
             return;
@@ -148,6 +150,10 @@ fn check_seed(connector: &Connector, cluster_state: &ClusterState, seed: &str, b
     is_another || are_known
 }
 
+fn resolve(seeds: &[String], bound: SocketAddr) -> Vec<String> {
+    seeds.iter().flat_map(|seed| addresses_of(seed, bound)).collect()
+}
+
 fn swap(
     connector: &Connector,
     cluster_state: &ClusterState,
@@ -155,8 +161,7 @@ fn swap(
     bound: SocketAddr,
     round: usize,
 ) {
-    let resolve = || seeds.iter().flat_map(|seed| addresses_of(seed, bound)).collect();
-    for address in cluster_state.whom_to_ask(round, (!seeds.is_empty()).then_some(resolve)) {
+    for address in cluster_state.whom_to_ask(round, (!seeds.is_empty()).then_some(|| resolve(seeds, bound))) {
         let (node_infos, copy) = cluster_state.show();
         if let Ok(Reply::Swap(node_infos, copy)) =
             connector.ask_meta(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)

@@ -10,6 +10,7 @@
 //! shard has (`shard/src/ownership/recovery.rs`).
 //!
 //! - `node`: what a survivor keeps and answers;
+//! - `losses`: how lost nodes that come back learn that they are out;
 //! - `census`: what all surveys together say of each shard, and whose each key is;
 //! - `remnant`: rows of a lost child that are left only in a replica of its parent;
 //! - `recoverer`: which step comes next;
@@ -22,6 +23,7 @@
 
 mod assessment;
 mod census;
+mod losses;
 mod node;
 mod recoverer;
 mod remnant;
@@ -34,6 +36,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::registry::{Balance, MemberState, Registry, Transactions};
 
 pub use assessment::{LostShard, RecoveryPlan};
+pub use losses::Losses;
+pub(crate) use losses::{GIVEN_UP, given_up};
 pub(crate) use node::NodeRecovery;
 pub use recoverer::{Recoverer, RecoveryOptions, Step};
 

@@ -261,12 +261,13 @@ impl AcceptorState {
                 format!("{} speaks protocol versions {min} to {max}", own.node),
             );
         }
+        self.stores.check_not_lost()?;
         if is_client {
             let admitted = match &self.gateway {
                 Some(gateway) => gateway.admit(hello),
                 None => Err((RefusalCode::ManyClients, format!("{} serves no clients", own.node))),
             };
-            return admitted.map(|()| own);
+            return admitted.map(|()| Hello { recovered_at: self.stores.recovered_at(), ..own });
         }
         hello.check_meant_for(&own)?;
         if hello.node == own.node {

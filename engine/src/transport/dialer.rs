@@ -252,6 +252,7 @@ impl DialLoop {
     /// Exchanges hellos, checks that the right peer has answered, and tells it the verdict.
     fn connect(&self, core: u16) -> Result<PeerSocket, DialError> {
         let DialSetup { peer, ref address, ref stores, .. } = self.setup;
+        stores.check_not_lost().map_err(|(_, why)| DialError::Wrong(why))?;
         let own = stores.introduce(self.setup.own.hello(self.setup.core, core), peer);
         let connected = connect(address, &own, self.setup.keyring.as_deref());
         if let Err(DialError::Refused(code, text)) = &connected {

@@ -119,6 +119,17 @@ impl PeerStores {
         self.cluster_state.as_ref().map_or(0, |cluster_state| cluster_state.origin())
     }
 
+    /// When the last recovery began that this node knows of; 0 = there was none.
+    pub(super) fn recovered_at(&self) -> u64 {
+        self.cluster_state.as_ref().map_or(0, |cluster_state| cluster_state.losses().recovered_at)
+    }
+
+    /// A node that knows that it is lost has neither peers nor clients.
+    pub(super) fn check_not_lost(&self) -> Result<(), Objection> {
+        let why = self.cluster_state.as_ref().and_then(|cluster_state| cluster_state.why_lost());
+        why.map_or(Ok(()), |why| Err((RefusalCode::NotReady, why)))
+    }
+
     /// Whether the registry has a node.
     pub(super) fn is_registered(&self, node: NodeId) -> bool {
         self.record_of(node, |record| record.is_some()).is_some()
@@ -233,6 +244,9 @@ impl PeerStores {
 
     /// Why `own`, which is this node, is kept out, and what to do; `None` if it isn't.
     pub fn exclusion(&self, own: NodeId) -> Option<String> {
+        if let Err((_, why)) = self.check_not_lost() {
+            return Some(why);
+        }
         if self.is_older_copy() {
             return Some(self.barred.as_ref().unwrap_or(&PeerIncarnations::default()).verdict(own).1);
         }

@@ -245,7 +245,7 @@ impl Cluster {
                 let Some(state) = self.nodes[node].cluster_state().cloned() else { continue };
                 if let Some(plan) = state.unsaved_plan() {
                     self.nodes[node].papers.recovery = Some(plan.clone());
-                    state.on_plan_saved(plan);
+                    state.on_plan_saved(plan, self.now());
                 }
                 match state
                     .serve_recovery(request.clone(), cores)

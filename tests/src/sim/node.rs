@@ -169,7 +169,7 @@ impl Node {
             interval_ns: REPORT_EVERY_NS,
         };
         let state = ClusterState::new(setup, self.papers.copy.as_deref().cloned());
-        self.papers.recovery.clone().into_iter().for_each(|plan| state.on_plan_saved(plan));
+        self.papers.recovery.clone().into_iter().for_each(|plan| state.on_plan_saved(plan, 0));
         Some(state)
     }
 

@@ -4,6 +4,7 @@
 //! most of its endpoints name, and talks to no node that names another one. Nodes of builds before protocol version 6
 //! name none, and are believed.
 
+use super::losses::KnownLosses;
 use super::{ConnectError, Connector, Remote};
 use crate::tls::Keyring;
 use crate::transport::Hello;
@@ -18,6 +19,7 @@ pub(super) struct Expected {
     /// The origin, once a node has named one.
     origin: Option<Arc<OnceLock<u128>>>,
     node: Option<NodeId>,
+    pub losses: KnownLosses,
 }
 
 impl Connector {
@@ -91,7 +93,7 @@ impl Connector {
         if self.expected.node.is_some_and(|expected| expected != hello.node) {
             return Err(format!("node {node} answers at its address"));
         }
-        Ok(())
+        self.check_not_lost(hello)
     }
 }
 

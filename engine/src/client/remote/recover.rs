@@ -36,8 +36,8 @@ impl Connector {
     }
 
     /// Brings back the shards whose majorities lay on the lost nodes, and the meta shard. **Writes that only these
-    /// nodes had are lost**, even acknowledged ones. The nodes are barred for good, and must stay off: two of them that
-    /// reach only each other would serve on.
+    /// nodes had are lost**, even acknowledged ones. The nodes are barred for good. Keep them off: if they come
+    /// back, they serve on until they hear of the recovery.
     ///
     /// Each shard goes on with its best survivor as the only voter, and repair adds others. `on_progress` gets what is
     /// left to do, and so does the caller in the end: the [missing](RecoveryPlan::missing) ranges. If no majority is

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use floe_raft::Bug;
+use floe_raft::{Bug, Nanos};
 use floe_shard::NodeId;
 
-use super::{Plan, RecoveryReply, RecoveryRequest, Survey, SurveyPage};
+use super::{Losses, Plan, RecoveryReply, RecoveryRequest, Survey, SurveyPage};
 use crate::meta::ClusterState;
 
 /// A page ends with the replica that brings it to about so many bytes.
@@ -22,12 +22,14 @@ pub(crate) struct NodeRecovery {
     unsaved: Option<Arc<Plan>>,
     /// The survey under way, and the cores that have added to it.
     survey: Option<(SurveyPage, Survey, BTreeSet<u16>)>,
+    pub(super) losses: Losses,
+    /// This node knows that it is lost.
+    pub(super) is_lost: bool,
 }
 
 impl NodeRecovery {
     pub fn bars(&self, node: NodeId) -> bool {
-        self.stored.as_ref().is_some_and(|plan| plan.lost.contains(&node.0))
-            && !Bug::LostNodesNotBarred.is_planted()
+        self.losses.nodes.contains(&node.0) && !Bug::LostNodesNotBarred.is_planted()
     }
 
     /// The survey that waits for this core, with the plan that it is to carry out first.
@@ -113,8 +115,10 @@ impl ClusterState {
         self.pins().recovery.unsaved.clone()
     }
 
-    /// A plan is durable: it was just saved, or a start has found it.
-    pub fn on_plan_saved(&self, plan: Arc<Plan>) {
-        self.pins().recovery = NodeRecovery { stored: Some(plan), unsaved: None, survey: None };
+    /// A plan is durable: it was just saved, at this time of the wall clock; or a start has found it, and `wall` is 0.
+    pub fn on_plan_saved(&self, plan: Arc<Plan>, wall: Nanos) {
+        let recovery = &mut self.pins().recovery;
+        recovery.losses.add(&plan, wall);
+        (recovery.stored, recovery.unsaved, recovery.survey) = (Some(plan), None, None);
     }
 }

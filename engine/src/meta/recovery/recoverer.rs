@@ -14,7 +14,8 @@ use super::{Plan, Survey};
 use crate::meta::registry::{MemberState, Registry};
 
 /// How far a recovery jumps ahead, at least: in shard ids, in versions, and in terms, epochs and replica ids.
-const AHEAD: [u64; 3] = [50_000, 1_000_000_000_000, 1_000_000];
+const AHEAD: [u64; 3] = [50_000, VERSIONS_AHEAD, 1_000_000];
+pub(super) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
 /// A plan takes no further order once it has about so many bytes.
 const PLAN_BYTES: usize = 2 << 20;
 
@@ -188,8 +189,8 @@ impl<'a> Orders<'a> {
     fn make(mut self, options: &RecoveryOptions, emptiest: u64) -> Option<String> {
         let (census, meta) = (self.census, self.census.shards.get(&0));
         if meta.is_none_or(|meta| !meta.has_majority) {
-            let version =
-                self.plan.registry.as_ref().map_or(0, |(_, it)| *it).max(self.registry.version) + AHEAD[1];
+            let version = self.plan.registry.as_ref().map_or(0, |(_, it)| *it).max(self.registry.version)
+                + VERSIONS_AHEAD;
             (self.plan.registry, self.plan.next_shard) =
                 (Some((self.registry.clone(), version)), self.next_shard);
         }

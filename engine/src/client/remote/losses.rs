@@ -1,0 +1,64 @@
+//! How a client keeps away from lost nodes that serve on (`meta/recovery/losses.rs`).
+//!
+//! A node's reply to a hello says when its last recovery was. If that is news, the client asks for the list of lost
+//! nodes before it uses the connection. A connector, its clones and their clients share the later list.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use floe_shard::NodeId;
+use parking_lot::Mutex;
+
+use super::Connector;
+use super::link::Conversation;
+use crate::control::{ControlReply, ControlRequest};
+use crate::meta::recovery::{Losses, given_up};
+use crate::transport::{self, Hello};
+
+const ASK_LIMIT: Duration = Duration::from_secs(2);
+
+/// The list of each cluster that has had a recovery, by its origin.
+pub(super) type KnownLosses = Arc<Mutex<BTreeMap<u128, Losses>>>;
+
+impl Connector {
+    /// Shows a list to the node at an address, if that is of this `origin`. Returns the node and its list.
+    pub(crate) fn compare_losses(
+        &self,
+        address: &str,
+        origin: u128,
+        own: Losses,
+    ) -> Option<(NodeId, Losses)> {
+        let (channel, hello) =
+            transport::connect(address, &Hello::of_client(0), self.keyring.as_deref()).ok()?;
+        if hello.origin != origin {
+            return None;
+        } else if hello.recovered_at == own.recovered_at {
+            return Some((hello.node, own));
+        }
+        let node = Conversation::over(channel, hello, address, ASK_LIMIT).ok()?;
+        match node.request(ControlRequest::Losses(own.into())) {
+            Ok(Ok(ControlReply::Losses(losses))) => Some((hello.node, *losses)),
+            _ => None,
+        }
+    }
+
+    /// Compares lists with a node whose hello names another recovery than the known one.
+    pub(super) fn maybe_compare_losses(&self, address: &str, hello: &Hello) {
+        let known = self.expected.losses.lock().get(&hello.origin).cloned().unwrap_or_default();
+        if hello.origin != 0
+            && hello.recovered_at != known.recovered_at
+            && let Some((_, losses)) = self.compare_losses(address, hello.origin, known)
+        {
+            self.expected.losses.lock().entry(hello.origin).or_default().keep_later(losses);
+        }
+    }
+
+    /// Refuses a node that is known to be lost.
+    pub(super) fn check_not_lost(&self, hello: &Hello) -> Result<(), String> {
+        match self.expected.losses.lock().get(&hello.origin) {
+            Some(losses) if losses.nodes.contains(&hello.node.0) => Err(given_up(hello.node)),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! A node's part in recoveries, outside its cores: it keeps what it knows of them on its disk, and compares its list of
+//! lost nodes with those of others (`meta/recovery/losses.rs`). The registry watcher's threads do both.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::thread;
+
+use floe_shard::NodeId;
+
+use super::notes::{self, LOSSES, RECOVERY};
+use crate::client::remote::Connector;
+use crate::clock;
+use crate::meta::recovery::{Losses, given_up};
+use crate::meta::{ClusterState, pack};
+
+/// An empty file, which says that this node is lost.
+const BARRED: &str = "barred.floe";
+/// Addresses that are asked side by side, so that a dead one delays no other.
+const ASKED_AT_ONCE: usize = 16;
+/// Lost nodes mostly stay away. They are called in so many first rounds, and then once in so many.
+const CALL_LOST_EVERY: usize = 30;
+
+/// Reads the notes at a start.
+///
+/// # Errors
+/// This node is lost, or a note can't be read.
+pub(super) fn load(cluster_state: &ClusterState, dir: &Path) -> Result<(), String> {
+    cluster_state.hear_losses(notes::read(dir, LOSSES)?.unwrap_or_default());
+    if let Some(plan) = notes::read(dir, RECOVERY)? {
+        cluster_state.on_plan_saved(plan.into(), 0);
+    }
+    if dir.join(BARRED).exists() {
+        return Err(format!("{}: {}", BARRED, given_up(NodeId(cluster_state.setup.node_info.node))));
+    }
+    cluster_state.why_lost().map_or(Ok(()), |why| Err(format!("{}: {why}", LOSSES.0)))
+}
+
+/// What this process has noted.
+#[derive(Default)]
+pub(super) struct RecoveryNotes {
+    losses: Losses,
+    is_barred: bool,
+    has_failed: bool,
+}
+
+impl RecoveryNotes {
+    pub fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
+        match self.save_news(cluster_state, dir) {
+            Ok(()) => self.has_failed = false,
+            Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
+            Err(error) => {
+                tracing::error!(%error, "can't note a recovery in {}; it is tried again", dir.display())
+            }
+        }
+    }
+
+    fn save_news(&mut self, cluster_state: &ClusterState, dir: &Path) -> io::Result<()> {
+        if let Some(why) = cluster_state.why_lost().filter(|_| !self.is_barred) {
+            // An empty file needs no block of a full disk.
+            std::fs::File::create(dir.join(BARRED))?.sync_all()?;
+            std::fs::File::open(dir)?.sync_all()?;
+            self.is_barred = true;
+            tracing::error!("{why}");
+        }
+        if let Some(plan) = cluster_state.unsaved_plan() {
+            notes::write(dir, RECOVERY, &pack(&*plan))?;
+            cluster_state.on_plan_saved(plan, clock::wall());
+        }
+        let losses = cluster_state.losses();
+        if losses != self.losses {
+            notes::write(dir, LOSSES, &pack(&losses))?;
+            self.losses = losses;
+        }
+        Ok(())
+    }
+}
+
+/// How far this node is with spreading its list.
+#[derive(Default)]
+pub(super) struct Gossip {
+    losses: Losses,
+    /// The nodes that have been shown that list.
+    agree: BTreeSet<NodeId>,
+    rounds: usize,
+}
+
+impl Gossip {
+    /// Compares lists once. `seeds` finds the addresses to join at, where a survivor may be by now.
+    pub fn round(
+        &mut self,
+        connector: &Connector,
+        cluster_state: &ClusterState,
+        seeds: impl FnOnce() -> Vec<String>,
+    ) {
+        let losses = cluster_state.losses();
+        if losses != self.losses {
+            *self = Self { losses, ..Self::default() };
+        }
+        self.rounds += 1;
+        let calls_lost = self.rounds < CALL_LOST_EVERY || self.rounds.is_multiple_of(CALL_LOST_EVERY);
+        let mut nodes = cluster_state.whom_to_compare_with(&self.agree);
+        nodes.retain(|node, _| calls_lost || !self.losses.nodes.contains(&node.0));
+        if nodes.is_empty() {
+            return;
+        }
+        let addresses = Vec::from_iter(BTreeSet::from_iter(nodes.into_values().chain(seeds())));
+        for some in addresses.chunks(ASKED_AT_ONCE) {
+            thread::scope(|scope| {
+                // Whatever fails here is tried again in a later round.
+                let asked = Vec::from_iter(some.iter().flat_map(|address| {
+                    let thread = thread::Builder::new().name("floe-gossip".into());
+                    thread.spawn_scoped(scope, || compare(connector, cluster_state, address))
+                }));
+                self.agree.extend(asked.into_iter().filter_map(|thread| thread.join().ok()?));
+            });
+        }
+    }
+}
+
+/// Returns the node that has answered.
+fn compare(connector: &Connector, cluster_state: &ClusterState, address: &str) -> Option<NodeId> {
+    let (node, losses) = connector.compare_losses(address, cluster_state.origin(), cluster_state.losses())?;
+    // The certificate of a node that is gone may be in any hands.
+    if connector.keyring.is_none() || !cluster_state.is_gone(node) {
+        cluster_state.hear_losses(losses);
+    }
+    Some(node)
+}

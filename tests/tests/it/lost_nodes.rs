@@ -1,0 +1,188 @@
+//! Nodes that a recovery has given up come back. A node that starts at a new address is out of reach for all that
+//! aren't told that address.
+
+use std::time::{Duration, Instant};
+
+use floe::remote::Connector;
+use floe::{Client, Config, Engine, RecoveryOptions};
+
+use crate::elastic::{address, await_cluster, await_rest, join, join_at, small};
+use crate::processes::{GUARD, floe, temp_dir};
+
+const BRIEFLY: Duration = Duration::from_millis(500);
+
+#[track_caller]
+pub fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
+    let until = Instant::now() + GUARD;
+    while !is_so() {
+        assert!(Instant::now() < until, "waited in vain until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn at(node: &Engine) -> &str {
+    node.address().unwrap()
+}
+
+fn put(node: &Engine, value: &str) {
+    node.client().exactly_once().put_blocking("k", value).unwrap();
+}
+
+fn recover(survivor: &Engine, lost: [u64; 2]) {
+    Connector::default().recover(&[at(survivor)], &RecoveryOptions::lost(lost), |_| {}).unwrap();
+}
+
+#[track_caller]
+fn await_barred(node: &Engine) {
+    await_that("the node's cores have ended", || node.status().cores.iter().all(|core| !core.runs));
+    let client = node.client().with_timeout(BRIEFLY);
+    for said in [
+        node.notice().unwrap().text,
+        client.get_blocking("k").unwrap_err().to_string(),
+        client.put_blocking("k", "late").unwrap_err().to_string(),
+        Client::connect(&[at(node)]).unwrap_err().to_string(),
+    ] {
+        assert!(said.contains("given up as lost"), "{said}");
+    }
+}
+
+struct Site {
+    dir: tempfile::TempDir,
+    first_addresses: [String; 3],
+}
+
+impl Site {
+    /// Three nodes, of which only the first still runs.
+    fn after_loss() -> (Self, Engine) {
+        let dir = temp_dir();
+        let founder = Config { listen: Some(address()), shards: 1, ..Config::embedded(dir.path().join("1")) };
+        let first = Engine::open(small(founder)).unwrap();
+        let [second, third] = ["2", "3"].map(|name| join(dir.path(), name, &first));
+        await_rest(&first.client(), 3);
+        for node in [&first, &second, &third] {
+            await_that("all know all", || {
+                node.cluster().is_some_and(|it| it.is_settled && it.nodes.len() == 3)
+            });
+        }
+        put(&first, "before");
+        (Self { dir, first_addresses: [&first, &second, &third].map(|it| at(it).into()) }, first)
+    }
+
+    fn after_recovery() -> (Self, Engine) {
+        let (site, survivor) = Self::after_loss();
+        recover(&survivor, [2, 3]);
+        put(&survivor, "recovered");
+        (site, survivor)
+    }
+
+    fn config(&self, node: usize, listen: &str) -> Config {
+        small(Config::joining(self.dir.path().join(node.to_string()), listen, &[listen]))
+    }
+
+    fn open_in_place(&self, node: usize) -> Engine {
+        Engine::open(self.config(node, &self.first_addresses[node - 1])).unwrap()
+    }
+
+    fn open_elsewhere(&self, node: usize) -> Engine {
+        Engine::open(self.config(node, &address())).unwrap()
+    }
+
+    /// The lost nodes at new addresses, where they serve each other.
+    fn open_lost_side(&self) -> [Engine; 2] {
+        let second = self.open_elsewhere(2);
+        let third = join(self.dir.path(), "3", &second);
+        put(&second, "stale");
+        [second, third]
+    }
+}
+
+#[test]
+fn lost_nodes_that_reach_a_survivor_serve_nothing_and_never_start_again() {
+    let (site, survivor) = Site::after_recovery();
+    drop(survivor);
+    let lost = site.open_lost_side();
+    let connected = Client::connect(&[at(&lost[0])]).unwrap();
+    let survivor = site.open_in_place(1);
+    lost.iter().for_each(await_barred);
+    assert_eq!(connected.with_timeout(GUARD).get_blocking("k").unwrap().unwrap(), "recovered");
+    let status = floe().args(["status", "--endpoints", at(&lost[1])]).output().unwrap();
+    assert!(!status.status.success() && String::from_utf8_lossy(&status.stderr).contains("given up as lost"));
+    assert_eq!(survivor.client().get_blocking("k").unwrap().unwrap(), "recovered");
+    drop((survivor, lost));
+    std::fs::remove_file(site.dir.path().join("2/lost.floe")).unwrap();
+    std::fs::remove_file(site.dir.path().join("3/barred.floe")).unwrap();
+    for node in [2, 3] {
+        let refusal = Engine::open(site.config(node, &address())).unwrap_err().to_string();
+        assert!(refusal.contains("given up as lost"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_survivor_at_a_new_address_tells_one_lost_node_and_that_tells_the_other() {
+    let (site, survivor) = Site::after_recovery();
+    drop(survivor);
+    let second = site.open_in_place(2);
+    let third = join(site.dir.path(), "3", &second);
+    put(&third, "stale");
+    let _survivor = site.open_elsewhere(1);
+    [second, third].iter().for_each(await_barred);
+}
+
+#[test]
+fn a_node_that_has_joined_after_the_recovery_tells_lost_nodes_too() {
+    let (site, survivor) = Site::after_recovery();
+    let newcomer = join(site.dir.path(), "4", &survivor);
+    await_that("the newcomer has noted the recovery", || site.dir.path().join("4/lost.floe").exists());
+    drop((survivor, newcomer));
+    let newcomer = site.open_elsewhere(4);
+    await_barred(&join_at(site.dir.path(), "2", at(&newcomer)));
+}
+
+#[test]
+fn a_node_that_has_joined_the_lost_nodes_is_lost_with_them() {
+    let (site, survivor) = Site::after_recovery();
+    drop(survivor);
+    let lost = site.open_lost_side();
+    let newcomer = join(site.dir.path(), "4", &lost[0]);
+    let _survivor = site.open_in_place(1);
+    await_barred(&newcomer);
+}
+
+#[test]
+fn a_client_that_hears_both_sides_believes_the_recovery_and_tells_the_lost_nodes() {
+    let (site, survivor) = Site::after_recovery();
+    drop(survivor);
+    let (lost, survivor) = (site.open_lost_side(), site.open_elsewhere(1));
+    let client = Client::connect(&[at(&lost[0]), at(&lost[1]), at(&survivor)]).unwrap().with_timeout(GUARD);
+    lost.iter().for_each(await_barred);
+    assert_eq!(client.get_blocking("k").unwrap().unwrap(), "recovered");
+}
+
+#[test]
+fn a_client_that_has_seen_the_recovery_never_falls_back_on_lost_nodes() {
+    let (site, survivor) = Site::after_loss();
+    let client = Client::connect(&site.first_addresses).unwrap().with_timeout(GUARD);
+    recover(&survivor, [2, 3]);
+    client.exactly_once().put_blocking("k", "recovered").unwrap();
+    drop(survivor);
+    let lost = [2, 3].map(|node| site.open_in_place(node));
+    await_that("the client has met them", || {
+        client.with_timeout(BRIEFLY).get_blocking("k").unwrap_err();
+        lost.iter().all(|node| node.notice().is_some())
+    });
+}
+
+#[test]
+fn of_two_recoveries_that_give_each_other_up_the_later_one_counts() {
+    let (site, first) = Site::after_recovery();
+    drop(first);
+    let second = site.open_in_place(2);
+    recover(&second, [1, 3]);
+    put(&second, "later");
+    let first = join(site.dir.path(), "1", &second);
+    await_barred(&first);
+    let client = Client::connect(&[at(&first), at(&second)]).unwrap().with_timeout(GUARD);
+    assert_eq!(client.get_blocking("k").unwrap().unwrap(), "later");
+    await_cluster(&client, |it| it.is_settled);
+    assert_eq!(second.notice(), None);
+}
