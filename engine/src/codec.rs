@@ -219,6 +219,12 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
+/// Whether a small file begins with this magic, and ends with the checksum of all before.
+pub(crate) fn is_sealed(magic: &[u8], file: &[u8]) -> bool {
+    file.split_last_chunk()
+        .is_some_and(|(body, crc)| body.starts_with(magic) && checksum(body).to_le_bytes() == *crc)
+}
+
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut raw = [0; 4];
     raw.copy_from_slice(&bytes[at..at + 4]);

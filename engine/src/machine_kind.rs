@@ -13,7 +13,7 @@
 //! A directory of an older build has no such file. It gets one once a start has restored a snapshot, which shows the
 //! kind. Until then, a snapshot that can't be restored shows which kind wrote it ([`unreadable`]).
 
-use crate::codec::checksum;
+use crate::codec::{checksum, is_sealed};
 use crate::config::{LSM_KIND, is_built_in};
 use crate::store::{CHECKPOINT_MAGIC, LSM_SNAPSHOT_MAGIC};
 use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
@@ -47,13 +47,20 @@ pub(crate) fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
         return note(dir, kind).map(|()| Noted::Yes);
     }
     let bytes = match fs::read(dir.join(FILE)) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+        Ok(bytes) if is_sealed(MAGIC, &bytes) => bytes,
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(format!("{FILE} can't be read: {error}"));
+        }
+        unusable => {
+            if unusable.is_ok() {
+                tracing::warn!(
+                    "{FILE} is damaged, so only snapshots show whether the store is the right one"
+                );
+            }
             let has_snapshots =
                 fs::read_dir(dir.join("dump")).is_ok_and(|mut snapshots| snapshots.next().is_some());
             return Ok(if has_snapshots { Noted::AfterStart } else { Noted::Unknown });
         }
-        Err(error) => return Err(format!("{FILE} can't be read: {error}")),
     };
     let noted = decode(&bytes).map_err(|why| {
         format!("{FILE} can't be used: {why}. Restore it, or remove it: it only guards against a start with another store")

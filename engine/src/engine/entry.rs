@@ -166,6 +166,7 @@ fn join(
     bound: Option<SocketAddr>,
 ) -> Result<Registry, OpenError> {
     let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
+    let fresh = node_info.clone();
     match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
         Some(noted) => node_info.store = noted,
         None => notes::write(&config.dir, JOIN, &crate::meta::pack(&node_info.store)).map_err(unwritable)?,
@@ -186,6 +187,16 @@ fn join(
         for (seed, address) in addresses {
             match connector.ask_meta(&address, &meta_request, ASK_LIMIT) {
                 Ok(Reply::Changed(registry)) => {
+                    let owner = registry.owner_of(node_info.store).filter(|_| node_info.store != fresh.store);
+                    if owner.is_some_and(|owner| owner.node_info.boot_epoch > 0) {
+                        tracing::warn!(
+                            "{} is that of a node that has run before, so it is made anew",
+                            JOIN.0
+                        );
+                        std::fs::remove_file(config.dir.join(JOIN.0)).map_err(unwritable)?;
+                        *node_info = fresh;
+                        return join(config, node_info, machine, connector, bound);
+                    }
                     notes::write(&config.dir, COPY, &registry.encode()).map_err(unwritable)?;
                     return Ok(registry);
                 }

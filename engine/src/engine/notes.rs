@@ -23,7 +23,10 @@ pub(super) const LOSSES: Note<Losses> = Note("lost.floe", unpack);
 /// The store id with which the node asks to join.
 pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
 
-/// `None` if there is no such file.
+/// Magics from this one on may stand before what only a later release reads.
+const MAGIC_NEWEST: &[u8] = b"floemet4";
+
+/// `None` if there is no such file, or if it is damaged: the cluster can tell the node all of it again.
 pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<T>, String> {
     let bytes = match fs::read(dir.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -31,9 +34,15 @@ pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<
     };
     let sound = bytes.split_last_chunk().filter(|(body, crc)| checksum(body).to_le_bytes() == **crc);
     let noted = sound.and_then(|(body, _)| decode(body));
-    noted
-        .map(Some)
-        .ok_or_else(|| format!("{name} is damaged, or a later release wrote it. Remove it: it is made anew"))
+    if noted.is_none() {
+        if name == COPY.0
+            && sound.is_some_and(|(body, _)| body.starts_with(b"floemet") && body >= MAGIC_NEWEST)
+        {
+            return Err(format!("a later release wrote {name}: start the node with that release"));
+        }
+        tracing::warn!("{name} is damaged, so the node goes on without it");
+    }
+    Ok(noted)
 }
 
 pub(super) fn write<T>(dir: &Path, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
