@@ -40,7 +40,7 @@ use floe_raft::{Planted, is_planted};
 use floe_shard::NodeId;
 use std::collections::BTreeMap;
 
-const MAGIC: &[u8; 8] = b"FLOEPEER";
+pub(super) const MAGIC: &[u8; 8] = b"FLOEPEER";
 const VERSION: u32 = 2;
 const FLAG_OLDER_COPY: u32 = 1;
 const FLAG_CERTAIN: u32 = 2;

@@ -16,8 +16,9 @@
 //! Invariant: a peer is connected only once its directory id and its start are noted durably. If the disk is full, the
 //! directory id is enough: nodes must still connect then, or nothing could ever be deleted.
 
-use super::incarnations::{Objection, PeerIncarnations, judge_by_registry};
+use super::incarnations::{MAGIC, Objection, PeerIncarnations, judge_by_registry};
 use super::{Hello, RefusalCode};
+use crate::codec::is_sealed;
 use crate::meta::{ClusterState, NodeRecord};
 use floe_shard::NodeId;
 use parking_lot::Mutex;
@@ -58,12 +59,17 @@ pub struct PeerStores {
 }
 
 impl PeerStores {
-    /// Opens the list in the data directory `dir`.
+    /// Opens the list in the data directory `dir`. A damaged one is made anew: the registry has each node's directory
+    /// id and boot epoch, too, and the peers have their own lists.
     ///
     /// # Errors
-    /// The file is there but can't be used: a sentence that says why and what to do.
+    /// The file can't be read, or a later release wrote it: a sentence that says why and what to do.
     pub fn open(dir: &Path) -> Result<Self, String> {
         let incarnations = match fs::read(dir.join(FILE)) {
+            Ok(bytes) if !is_sealed(MAGIC, &bytes) => {
+                tracing::warn!("{FILE} is damaged, so it is made anew");
+                Ok(PeerIncarnations::default())
+            }
             Ok(bytes) => PeerIncarnations::decode(&bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(PeerIncarnations::default()),
             Err(error) => Err(error.to_string()),
@@ -94,7 +100,15 @@ impl PeerStores {
     }
 
     /// Lets the registry decide who may connect, too.
-    pub(crate) fn with_cluster_state(self, cluster_state: Option<Arc<ClusterState>>) -> Self {
+    ///
+    /// A list that has this node among its peers is another node's, and is made anew. By its starts this node would
+    /// take itself for an older copy.
+    pub(crate) fn with_cluster_state(mut self, cluster_state: Option<Arc<ClusterState>>) -> Self {
+        let own = cluster_state.as_ref().map(|cluster_state| NodeId(cluster_state.setup.node_info.node));
+        if own.is_some_and(|own| self.incarnations.get_mut().knows_store_of(own)) {
+            tracing::warn!("{FILE} is another node's, so it is made anew");
+            (self.incarnations, self.is_older_copy, self.barred) = Default::default();
+        }
         cluster_state
             .iter()
             .for_each(|cluster_state| cluster_state.pins().is_older_copy = self.is_older_copy());
@@ -429,9 +443,16 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_list_is_refused_by_name() {
+    fn a_damaged_list_is_made_anew_and_that_of_a_later_release_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), &PeerIncarnations::default().encode()[1..]).unwrap();
+        assert_eq!(take(&PeerStores::open(dir.path()).unwrap(), 1, 100), None);
+        let later = [&MAGIC[..], &[9; 8]].concat();
+        fs::write(
+            dir.path().join(FILE),
+            [&later[..], &crate::codec::checksum(&later).to_le_bytes()].concat(),
+        )
+        .unwrap();
         assert!(PeerStores::open(dir.path()).unwrap_err().contains(FILE));
     }
 }

@@ -1,0 +1,69 @@
+//! The small files beside the boot record hold nothing that a node can't do without, or learn again.
+
+use std::fs;
+use std::path::Path;
+
+use floe::remote::Connector;
+use floe::{Config, Engine, NodeId, RecoveryOptions};
+
+use crate::elastic::{address, await_rest, join, small};
+use crate::lost_nodes::await_that;
+use crate::processes::temp_dir;
+
+fn found(dir: &Path) -> Engine {
+    Engine::open(small(Config { listen: Some(address()), shards: 1, ..Config::embedded(dir.join("1")) }))
+        .unwrap()
+}
+
+#[test]
+fn a_node_serves_on_whatever_has_become_of_its_notes() {
+    let temp = temp_dir();
+    let (dir, first) = (temp.path(), found(temp.path()));
+    let lost = join(dir, "2", &first);
+    await_rest(&first.client(), 2);
+    drop(lost);
+    Connector::default().recover(&[first.address().unwrap()], &RecoveryOptions::lost([2]), |_| {}).unwrap();
+    let [peer, _other] = ["3", "4"].map(|name| join(dir, name, &first));
+    await_rest(&first.client(), 3);
+    drop(first);
+    let names = ["peers.floe", "cluster.floe", "recovery.floe", "lost.floe", "machine.floe"];
+    let sound = names.map(|name| fs::read(dir.join("1").join(name)).unwrap_or_default());
+    for harm in ["a peer's", "flipped", "cut", "empty", "another note", "missing"] {
+        for (at, name) in names.into_iter().enumerate() {
+            let (file, mut bytes) = (dir.join("1").join(name), sound[at].clone());
+            match harm {
+                "a peer's" => bytes = fs::read(dir.join("3").join(name)).unwrap_or(bytes),
+                "flipped" => bytes[9] ^= 4,
+                "cut" => bytes.truncate(bytes.len() / 2),
+                "another note" => bytes.clone_from(&sound[(at + 1) % names.len()]),
+                _ => bytes.clear(),
+            }
+            if harm == "missing" { fs::remove_file(file) } else { fs::write(file, bytes) }.unwrap();
+        }
+        let first = join(dir, "1", &peer);
+        await_that("it knows both peers again", || {
+            assert_eq!(first.notice(), None, "{harm}");
+            let absent =
+                Connector::default().ask_absent_nodes(first.address().unwrap(), crate::processes::GUARD);
+            first.cluster().is_some() && absent.is_ok_and(|absent| absent.is_empty())
+        });
+        first.client().exactly_once().put_blocking("k", harm).expect(harm);
+    }
+}
+
+#[test]
+fn a_node_joins_under_a_number_of_its_own_whatever_its_request_says() {
+    let temp = temp_dir();
+    let (dir, first) = (temp.path(), found(temp.path()));
+    let in_vain = Config::joining(dir.join("2"), address(), &[address()]);
+    Engine::open(Config { timeout: std::time::Duration::from_millis(1), ..in_vain }).unwrap_err();
+    let request = fs::read(dir.join("2/join.floe")).unwrap();
+    let mut nodes = vec![join(dir, "2", &first)];
+    await_rest(&first.client(), 2);
+    for (name, bytes) in [("3", &request[1..]), ("4", &request[..])] {
+        fs::create_dir(dir.join(name)).unwrap();
+        fs::write(dir.join(name).join("join.floe"), bytes).unwrap();
+        nodes.push(join(dir, name, &first));
+    }
+    assert_eq!(Vec::from_iter(nodes.iter().map(Engine::node)), [2, 3, 4].map(NodeId));
+}
