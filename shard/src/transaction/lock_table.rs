@@ -90,6 +90,15 @@ impl LockTable {
         &self.parts
     }
 
+    /// The transactions that have a part or a record here.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = TransactionId> {
+        self.parts.keys().chain(self.records.keys()).copied()
+    }
+
+    pub(crate) fn has(&self, id: TransactionId) -> bool {
+        self.parts.contains_key(&id) || self.records.contains_key(&id)
+    }
+
     pub(super) fn records(&self) -> &BTreeMap<TransactionId, Record> {
         &self.records
     }
