@@ -11,6 +11,9 @@
 //!                          is superseded, and destroys itself
 //! ```
 //!
+//! A shard with locks can't freeze. Its writers are held only once the locks that it had at the request are gone, since
+//! only locks that come and go can be waited out. After a hold that came to nothing, they get [`REST_NS`] to work.
+//!
 //! Invariant: a frozen shard is read in no way, and doesn't go back to work. Nobody there can tell that no `Absorb` is
 //! committed. So its keys wait while the left shard has no leader.
 
@@ -29,12 +32,14 @@ use crate::machine::{Dump, DumpHead, JobDone};
 use crate::outbox::{Outbox, Waiter};
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use crate::snapshot::{SnapshotFile, open_dump};
-use crate::transaction::LeaderReply;
+use crate::transaction::{LeaderReply, LockTable, TransactionId};
 
 /// The largest snapshot of a shard that merges into its left neighbour.
 pub const MERGE_BYTES_MAX: usize = 8 << 20;
 /// For how long writers wait for a freeze at the most, and the time between two `Absorb`s.
 const PATIENCE_NS: Nanos = 1_000_000_000;
+/// For how long an attempt waits for locks while writers go on, and the pause after one that has held them in vain.
+const REST_NS: Nanos = 4 * PATIENCE_NS;
 const NOT_NOW: Refusal = Refusal::Busy(BusyReason::MemberChange);
 
 /// What a leader is asked for a merge. Each may be repeated.
@@ -62,6 +67,13 @@ pub(crate) type Awaited = Arc<OnceLock<io::Result<Bytes>>>;
 
 /// What the right shard's leader has under way.
 pub(crate) enum Merging {
+    /// These transactions had a part or a record here when the request came.
+    AwaitingLocks {
+        asker: RequestId,
+        range_epoch: u64,
+        holders: Vec<TransactionId>,
+        until: Nanos,
+    },
     /// The state is measured while writers go on. If it fits but has changed, they wait while it is measured again.
     Measuring {
         asker: RequestId,
@@ -69,6 +81,8 @@ pub(crate) enum Merging {
         holds_until: Option<Nanos>,
         job: Option<(Index, Awaited)>,
     },
+    /// No attempt begins before this time.
+    Resting(Nanos),
     Sending(Awaited),
     Sent {
         again_at: Nanos,
@@ -95,12 +109,10 @@ impl Replica {
             MergeRequest::Freeze
                 if self.work.merging.is_none() && !self.descriptor.range.start.is_empty() =>
             {
-                self.work.merging = Some(Box::new(Merging::Measuring {
-                    asker: id,
-                    range_epoch,
-                    holds_until: None,
-                    job: None,
-                }));
+                let holders = self.sessions.locks().into_iter().flat_map(LockTable::holders).collect();
+                let merging =
+                    Merging::AwaitingLocks { asker: id, range_epoch, holders, until: now + REST_NS };
+                self.work.merging = Some(Box::new(merging));
             }
             MergeRequest::Absorb(snapshot) if !self.has_unapplied(OWNERSHIP_VERSION) => {
                 let right = open_dump(&snapshot).map_err(|error| never(error.to_string()))?.0.descriptor;
@@ -131,6 +143,18 @@ impl Replica {
 
     fn next_step(&mut self, now: Nanos, mut merging: Merging, outbox: &mut Outbox) -> Option<Merging> {
         match &mut merging {
+            &mut Merging::AwaitingLocks { asker, range_epoch, ref mut holders, until } => {
+                while holders.pop_if(|id| self.sessions.locks().is_none_or(|locks| !locks.has(*id))).is_some()
+                {
+                }
+                if holders.is_empty() || self.may_freeze() {
+                    let next = Merging::Measuring { asker, range_epoch, holds_until: None, job: None };
+                    return self.next_step(now, next, outbox);
+                } else if now >= until || !self.is_leading() {
+                    outbox.answer(asker, Answer::Refused(NOT_NOW));
+                    return None;
+                }
+            }
             Merging::Measuring { asker, range_epoch, holds_until, job } => {
                 let is_late = holds_until.is_some_and(|until| now >= until);
                 let is_measured = match self.is_leading() && self.serves(*range_epoch) && !is_late {
@@ -143,9 +167,15 @@ impl Replica {
                         .and_then(|_| self.propose(now, *asker, EntryKind::Admin, OWNERSHIP_VERSION, entry))
                         .unwrap_or_else(|refusal| outbox.answer(*asker, Answer::Refused(refusal)));
                     // An earlier `Freeze` may have ended this attempt, and an idle shard gets no further turn.
-                    return self.next_step(now, Merging::Sent { again_at: now }, outbox);
+                    return self.next_step(
+                        now,
+                        Merging::Resting(if is_late { now + REST_NS } else { now }),
+                        outbox,
+                    );
                 }
             }
+            Merging::Resting(until) if now < *until && self.service() == Service::Serving => {}
+            Merging::Resting(_) => return self.next_step(now, Merging::Sent { again_at: now }, outbox),
             _ if !self.is_leading() || self.service() != Service::Frozen => return None,
             // Another replica's snapshot may be a little longer than the one that was measured.
             Merging::Sent { again_at } if now >= *again_at => {

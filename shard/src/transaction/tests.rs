@@ -1,5 +1,7 @@
 //! The rules of waiting and of bounds, on a shard with one replica. The simulator judges what transactions see.
 
+mod merges;
+
 use super::*;
 use crate::*;
 use bytes::Bytes;

@@ -1,0 +1,65 @@
+//! A merge that has to wait lets its shard work.
+
+use super::*;
+use crate::ownership::{MergeRequest, Service};
+
+const RIGHT: ShardId = ShardId(2);
+
+/// The leader of a shard that has the keys from "a" on.
+fn right_shard() -> Leader {
+    let (mut leader, mut descriptor) = (Leader::new(), pre_split(&[NodeId(1)], 2, 1).remove(1));
+    descriptor.range.start = "a".into();
+    leader.multi.bootstrap(leader.now, descriptor, Box::new(MemoryStore::new()));
+    leader.pass(SECOND);
+    leader
+}
+
+fn to_right(request: Request) -> Request {
+    let Request::Write { command, .. } = request else { unreachable!() };
+    Request::Write { shard: RIGHT, command }
+}
+
+fn abort(number: u64) -> LeaderRequest {
+    LeaderRequest::Cleanup(Cleanup::Resolve { id: id(1, number), commits: false })
+}
+
+fn ask(leader: &mut Leader, request: LeaderRequest) {
+    leader.requests += 1;
+    _ = leader.multi.submit_to_leader(leader.now, RequestId(leader.requests), (RIGHT, 1), request);
+}
+
+/// Asks for a freeze, and puts a key, a hundred times in ten seconds. Returns how many of the puts had to wait.
+fn delayed_puts(leader: &mut Leader) -> usize {
+    let is_delayed = |_: &u32| {
+        ask(leader, LeaderRequest::Merge(MergeRequest::Freeze));
+        leader.pass(SECOND / 10);
+        !is_written(leader.call(to_right(put("y", ""))))
+    };
+    (0..100).filter(is_delayed).count()
+}
+
+#[test]
+fn a_merge_behind_a_lock_delays_no_other_key_and_goes_on_when_the_lock_is_gone() {
+    let mut leader = right_shard();
+    leader.call(to_right(prepare(1, putting("x", 1))));
+    assert_eq!(delayed_puts(&mut leader), 0);
+    ask(&mut leader, abort(1));
+    ask(&mut leader, LeaderRequest::Merge(MergeRequest::Freeze));
+    leader.pass(SECOND);
+    assert_eq!(leader.multi.service(RIGHT), Some(Service::Frozen));
+}
+
+#[test]
+fn attempts_that_hold_writers_in_vain_leave_them_most_of_the_time() {
+    let (mut leader, mut delayed) = (right_shard(), 0);
+    // Each attempt finds no lock at its start, and then one that outlasts it.
+    for number in 1..=10 {
+        ask(&mut leader, LeaderRequest::Merge(MergeRequest::Freeze));
+        leader.call(to_right(prepare(number, putting("x", 1))));
+        delayed += usize::from(!is_written(leader.call(to_right(put("y", "")))));
+        leader.pass(SECOND * 11 / 10);
+        ask(&mut leader, abort(number));
+        leader.pass(0);
+    }
+    assert!((1..=3).contains(&delayed), "writers were held in {delayed} of 11 seconds");
+}
