@@ -8,7 +8,8 @@
 //! - `heartbeat`: what a core does when time passes, and the heartbeats of single groups;
 //! - `pauses`: a core that is about to apply a long entry asks for patience;
 //! - `peers`: which cores can be reached, and when each was last heard;
-//! - `spreading`: leaders of a node that stops go elsewhere, and afterwards spread again;
+//! - `fitness`: how well each core can do a leader's work;
+//! - `spreading`: leaders of a node that stops or is unfit go elsewhere, and afterwards spread again;
 //! - `stall`: a core whose disk doesn't answer gives up leading, if others do better;
 //! - `apply_stall`: a replica that can't apply what is committed leaves leading to others;
 //! - `older`: groups with a member on a node that takes no part in support.
@@ -19,6 +20,7 @@
 
 mod apply_stall;
 mod elections;
+mod fitness;
 mod heartbeat;
 mod lists;
 mod older;
@@ -29,6 +31,7 @@ mod spreading;
 mod stall;
 pub mod support;
 
+pub use fitness::Fitness;
 pub(crate) use heartbeat::post;
 pub(crate) use peers::Peers;
 
@@ -36,6 +39,7 @@ use crate::ids::{CoreAddr, NodeId};
 use crate::table::Table;
 use apply_stall::ApplyStalls;
 use elections::Elections;
+use fitness::Gauge;
 use floe_raft::{Entries, Nanos, ReplicaId};
 use lists::Lists;
 use older::Older;
@@ -56,6 +60,8 @@ pub struct Liveness {
     pub retrying: usize,
     /// Length of the settle list.
     pub settling: usize,
+    /// The shortage that the core announces, if any.
+    pub fitness: Fitness,
 }
 
 /// What one core knows of its peers, its leaders and its elections.
@@ -72,6 +78,7 @@ pub(crate) struct Leadership {
     lists: Lists,
     elections: Elections,
     pauses: Pauses,
+    gauge: Gauge,
     spreading: Spreading,
     apply_stalls: ApplyStalls,
     older: Older,
@@ -93,6 +100,7 @@ impl Leadership {
             lists: Lists::default(),
             elections: Elections::default(),
             pauses: Pauses::default(),
+            gauge: Gauge::default(),
             spreading: Spreading::default(),
             apply_stalls: ApplyStalls::default(),
             older: Older::default(),
@@ -125,7 +133,7 @@ impl Leadership {
 
     pub(crate) fn liveness(&self) -> Liveness {
         let ((lapses, epochs), (retrying, settling)) = (self.supports.counts(), self.lists.lengths());
-        Liveness { lapses, epochs, retrying, settling }
+        Liveness { lapses, epochs, retrying, settling, fitness: self.gauge.announced() }
     }
 
     /// Whether the core's next turn has something to send or to hand over.
@@ -242,6 +250,11 @@ impl Leadership {
         !self.spreading.is_leaving() && self.stall.is_none()
     }
 
+    /// Takes what keeps the core from writing at this moment. Called with each heartbeat.
+    pub(crate) fn sample_fitness(&mut self, latest: Fitness, table: &Table) {
+        self.gauge.sample(table.now(), table.config().raft.heartbeat_interval_ns, latest);
+    }
+
     /// The node is about to stop.
     pub(crate) fn retire(&mut self, table: &Table) {
         self.spreading.retire(table);
@@ -252,7 +265,7 @@ impl Leadership {
         self.spreading.is_handing_over()
     }
 
-    /// Sees what has come of hand-overs, and begins the next ones if this node stops.
+    /// Sees what has come of hand-overs, and begins the next ones that wait.
     pub(crate) fn hand_over_next(&mut self, table: &mut Table) {
         if self.is_handing_over() {
             self.spreading.hand_over_next(&self.peers, table);

@@ -103,7 +103,7 @@ pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaR
 pub use group::FOUNDED_AT;
 pub use ids::{CoreAddr, Epoch, NodeId, ShardId};
 #[doc(hidden)]
-pub use leadership::{Liveness, support};
+pub use leadership::{Fitness, Liveness, support};
 pub use machine::state_machine;
 pub use machine::{
     BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,

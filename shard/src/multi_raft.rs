@@ -138,6 +138,7 @@ impl MultiRaft {
 
     /// An interval has passed. A core that has given up leading does no more than send its heartbeats.
     fn heartbeat(&mut self) {
+        self.leadership.sample_fitness(self.fitness(), &self.table);
         self.leadership.heartbeat(&mut self.table, &mut self.outbox);
         self.leadership.take_idle().into_iter().for_each(|slot| self.on_idle(slot));
         if self.leadership.is_wedged() {
@@ -149,7 +150,7 @@ impl MultiRaft {
         for slot in table.take_watched() {
             snapshots.check_transfers(slot, table, outbox);
             table[slot].check_hand_over(outbox);
-            placement.check_changes(slot, table, outbox);
+            placement.check_changes(slot, leadership.peers(), table, outbox);
             split::advance_order(slot, placement.awaits_meta(&table[slot]), table);
             snapshots.schedule.maybe_start_first(slot, table, outbox);
             if table[slot].work.merging.is_some() {

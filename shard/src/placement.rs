@@ -137,14 +137,14 @@ impl Placement {
     }
 
     /// Once per heartbeat: retries the replica's waiting change, and advances its move.
-    pub(crate) fn check_changes(&self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+    pub(crate) fn check_changes(&self, slot: usize, peers: &Peers, table: &mut Table, outbox: &mut Outbox) {
         if let Some(asked @ AskedChange { id: Some(id), .. }) = table[slot].work.asked_change.take() {
             match self.ask_change(slot, asked, table) {
                 Ok(()) => table.touch(slot),
                 Err(refusal) => outbox.answer(id, Answer::Refused(refusal)),
             }
         }
-        self.advance_move(slot, table);
+        self.advance_move(slot, peers, table);
     }
 }
 

@@ -3,8 +3,8 @@
 
 use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
 use floe_raft::ReplicaId;
-use floe_shard::ShardId;
 use floe_shard::support::{Boot, Heartbeat, HeartbeatAnswer, RELEASES_MAX, Release, SupportMessage};
+use floe_shard::{Fitness, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The first protocol version with support between cores.
@@ -27,9 +27,14 @@ struct WireBoot {
 struct WireHeartbeat {
     sent_at: u64,
     asks: bool,
+    /// It lies in what was padding in protocol 6, whose nodes ignore it, and write 0.
+    fitness: u8,
     pause_ns: u32,
     releases: Vec<WireRelease>,
 }
+
+const _: () =
+    assert!(std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12, "`fitness` moves no field");
 
 #[derive(Archive, Serialize, Deserialize)]
 struct WireAnswer {
@@ -59,6 +64,7 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
     let heartbeat = |it: &Heartbeat| WireHeartbeat {
         sent_at: it.sent_at,
         asks: it.asks,
+        fitness: it.fitness as u8,
         pause_ns: it.pause_ns,
         releases: it.releases.iter().copied().map(release).collect(),
     };
@@ -88,13 +94,20 @@ pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
     let release = |WireRelease { shard, from, to, term }| {
         Ok::<_, CodecError>(Release { shard: ShardId(shard), from: replica(from)?, to: replica(to)?, term })
     };
-    let heartbeat = |WireHeartbeat { sent_at, asks, pause_ns, releases }| {
+    let heartbeat = |WireHeartbeat { sent_at, asks, fitness, pause_ns, releases }| {
         if releases.len() > RELEASES_MAX {
             return Err(CodecError::Inconsistent("a heartbeat has too many releases"));
         }
         Ok(Heartbeat {
             sent_at,
             asks,
+            fitness: match fitness {
+                0 => Fitness::Fit,
+                1 => Fitness::Congested,
+                2 => Fitness::DiskShort,
+                3 => Fitness::DiskFull,
+                _ => Fitness::Unavailable,
+            },
             pause_ns,
             releases: releases.into_iter().map(release).collect::<Result<_, _>>()?,
         })
@@ -123,7 +136,13 @@ mod tests {
         let releases = vec![Release { shard: ShardId(3), from, to, term: 4 }; releases];
         let message = SupportMessage {
             boot: Boot { epoch: 5, nonce: 6 },
-            heartbeat: Some(Heartbeat { sent_at: 7, asks: true, pause_ns: 13, releases }),
+            heartbeat: Some(Heartbeat {
+                sent_at: 7,
+                asks: true,
+                fitness: Fitness::DiskShort,
+                pause_ns: 13,
+                releases,
+            }),
             answer: Some(HeartbeatAnswer {
                 to: Boot { epoch: 8, nonce: 9 },
                 sent_at: 10,

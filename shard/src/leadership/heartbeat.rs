@@ -3,8 +3,8 @@
 //! A group has heartbeats of its own only for a read round, or while it is on a list (`lists.rs`). All that one core
 //! has for another in a turn are rows of one [`Beat`], and the answers travel in the same way.
 
-use super::Leadership;
 use super::support::SupportMessage;
+use super::{Fitness, Leadership};
 use crate::config::ShardConfig;
 use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::outbox::Outbox;
@@ -115,12 +115,16 @@ impl Leadership {
     pub(crate) fn place_leaders(&mut self, table: &mut Table) {
         self.elections.queue_head_starts(table);
         self.elections.shrink();
+        // Whether a stalled log ends leaderships is for `stall.rs` to say.
+        let shortage = self.gauge.lasting_shortage().filter(|_| self.stall.is_none() && self.leading > 0);
+        self.spreading.shed(shortage, &self.peers, table);
         self.spreading.spread(self.stall.is_some(), &self.peers, &self.supports, table);
     }
 
     /// Hands out the heartbeats and answers for cores that take part in support.
     pub(crate) fn take_support(&mut self, table: &Table, send: impl FnMut(CoreAddr, SupportMessage)) {
-        self.supports.take_messages(table.now(), !self.is_wedged, &table.config().raft, send);
+        let fitness = if self.takes_hand_overs() { self.gauge.announced() } else { Fitness::Unavailable };
+        self.supports.take_messages(table.now(), !self.is_wedged, fitness, &table.config().raft, send);
     }
 
     /// Hands out the heartbeats for the cores of older nodes.
@@ -136,6 +140,9 @@ impl Leadership {
             self.is_pass_due |= self.supports.on_answer(now, sender, answer, config);
         }
         if let Some(heartbeat) = &message.heartbeat {
+            if self.peers.note_fitness(peer, heartbeat.fitness) {
+                self.spreading.on_change();
+            }
             let allowed_ns = table.promise_allowed_ns();
             self.is_pass_due |= self.supports.on_heartbeat(now, sender, heartbeat, allowed_ns, config);
         }

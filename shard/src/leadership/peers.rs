@@ -1,6 +1,7 @@
 //! Peers: which cores of other nodes can be reached, when each was last heard, and on which core of a node a shard
 //! lives.
 
+use super::Fitness;
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::table::Table;
 use floe_raft::{Config, LATE_MAX, Nanos};
@@ -14,6 +15,8 @@ pub(crate) struct Peers {
     connected: BTreeSet<CoreAddr>,
     /// The newest sign of life of each core. It is kept when a connection breaks.
     lives: BTreeMap<CoreAddr, Life>,
+    /// What each connected core has announced last.
+    fitness: BTreeMap<CoreAddr, Fitness>,
     /// This core had no turn for a while, and reads what was sent meanwhile until this time.
     deaf_until: Nanos,
 }
@@ -38,6 +41,7 @@ impl Peers {
             cores_of: BTreeMap::new(),
             connected: BTreeSet::new(),
             lives: BTreeMap::new(),
+            fitness: BTreeMap::new(),
             deaf_until: 0,
         }
     }
@@ -115,6 +119,17 @@ impl Peers {
 
     pub(super) fn down(&mut self, peer: CoreAddr) {
         self.connected.remove(&peer);
+        self.fitness.remove(&peer);
+    }
+
+    /// Takes what a core has announced. Returns whether that is news.
+    pub(super) fn note_fitness(&mut self, core: CoreAddr, fitness: Fitness) -> bool {
+        self.fitness.insert(core, fitness).unwrap_or_default() != fitness
+    }
+
+    /// How well a core can lead. One that doesn't say counts as fit.
+    pub(crate) fn fitness(&self, core: CoreAddr) -> Fitness {
+        self.fitness.get(&core).copied().unwrap_or_default()
     }
 
     /// The core of `node` that owns `shard`, if it can be reached.

@@ -1,8 +1,11 @@
-//! Leaderships move: a node that stops hands all of its own over, and afterwards they spread again.
+//! Leaderships move: a node that stops or is unfit hands all of its own over, and afterwards they spread again.
 //!
 //! *Stopping.* [`Spreading::retire`] hands over what is led here, [`MOVING_MAX`] at a time. Each leadership goes to
-//! the living voter that holds most of the log. If that one doesn't take it, the next one is asked. What is left then
-//! the other replicas elect.
+//! the fittest living voter that keeps up. If that one doesn't take it, the next one is asked. What is left then the
+//! other replicas elect.
+//!
+//! *Shedding.* A core with a lasting shortage (`fitness.rs`) does the same again and again, but only towards fitter
+//! cores. It keeps what none of them can take.
 //!
 //! *Spreading.* First leaders are where the descriptors put them (`elections.rs`), but after stops and failures one
 //! node may lead everything. So each core counts, a few replicas with each heartbeat, how many of the shards that
@@ -13,10 +16,10 @@
 //! the two cores as well: if their nodes have different numbers of cores, each counts other shards.
 //!
 //! Nothing moves for [`CALM_NS`] after a peer has connected or started. Nothing else delays a move, so it also works
-//! under load. Where no leader changes, nobody counts.
+//! under load. Where no leader changes, nobody counts. Only fit cores are given a share.
 
-use super::Peers;
 use super::support::Supports;
+use super::{Fitness, Peers};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::table::Table;
@@ -26,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Leaderships that are handed over at a time.
 const MOVING_MAX: usize = 64;
-/// Times that a stopping node tries to hand over each leadership.
+/// Times that a stopping or unfit core tries to hand over each leadership.
 const TRIES: u8 = 2;
 /// Replicas that are looked at with each heartbeat, at least.
 const LOOKS_PER_HEARTBEAT: usize = 256;
@@ -51,8 +54,13 @@ pub(super) struct Spreading {
     tried: usize,
     /// Rounds in a row in which all were refused.
     rounds_in_vain: u8,
-    /// If this node stops: the slots that it is still to hand over, and how often that was tried.
-    leaving: Option<VecDeque<(usize, u8)>>,
+    /// The slots that are still to be handed over, for a stop or a shortage, and how often that was tried.
+    waiting: VecDeque<(usize, u8)>,
+    is_leaving: bool,
+    /// The shortage for which this core sheds its leaderships.
+    shortage: Option<Fitness>,
+    /// When it next looks for leaderships to shed.
+    shed_at: Nanos,
     /// A peer last connected or started at this time.
     unrest_at: Nanos,
     /// A leader has changed since the last count began, or that count has found something to move.
@@ -85,13 +93,34 @@ impl Spreading {
 
     /// Whether this node stops. It takes no leadership then.
     pub(super) fn is_leaving(&self) -> bool {
-        self.leaving.is_some()
+        self.is_leaving
     }
 
     /// The node is about to stop: its leaderships go to others from now on.
     pub(super) fn retire(&mut self, table: &Table) {
+        if !std::mem::replace(&mut self.is_leaving, true) {
+            self.shortage = None;
+            self.queue_all(table);
+        }
+    }
+
+    /// Hands leaderships to fitter cores while there is a shortage. Called with each heartbeat.
+    pub(super) fn shed(&mut self, shortage: Option<Fitness>, peers: &Peers, table: &Table) {
+        if self.is_leaving {
+            return;
+        }
+        self.shortage = shortage;
+        let Some(shortage) = shortage else { return self.waiting.clear() };
+        let is_due = self.waiting.is_empty() && table.now() >= self.shed_at;
+        if is_due && peers.connected().any(|core| peers.fitness(core) < shortage) {
+            self.shed_at = table.now().saturating_add(COUNT_EVERY_NS);
+            self.queue_all(table);
+        }
+    }
+
+    fn queue_all(&mut self, table: &Table) {
         let led = table.range(..).filter(|(_, replica)| replica.raft.is_leader());
-        self.leaving.get_or_insert_with(|| led.map(|(slot, _)| (slot, 0)).collect());
+        self.waiting = led.map(|(slot, _)| (slot, 0)).collect();
     }
 
     /// Whether leaderships are being handed over, or wait for that.
@@ -101,17 +130,17 @@ impl Spreading {
 
     /// Whether a leadership waits to be handed over that may go now.
     pub(super) fn may_hand_over(&self) -> bool {
-        self.moving.len() < MOVING_MAX && self.leaving.as_ref().is_some_and(|leaving| !leaving.is_empty())
+        self.moving.len() < MOVING_MAX && !self.waiting.is_empty()
     }
 
-    /// Sees what has come of hand-overs, and begins the next ones if this node stops.
+    /// Sees what has come of hand-overs, and begins the next ones that wait.
     pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut Table) {
         self.moving.retain(|&slot, tries| {
             let replica = &table[slot];
             let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
-            match &mut self.leaving {
-                Some(leaving) if failed && *tries < TRIES => leaving.push_back((slot, *tries)),
-                None if failed => {
+            match self.is_leaving || self.shortage.is_some() {
+                true if failed && *tries < TRIES => self.waiting.push_back((slot, *tries)),
+                false if failed => {
                     self.refused.insert(slot);
                 }
                 _ => {}
@@ -120,9 +149,9 @@ impl Spreading {
             !failed && replica.takes_part() && replica.raft.leader().is_none_or(|leader| leader == replica.id)
         });
         while self.may_hand_over()
-            && let Some((slot, tries)) = self.leaving.as_mut().and_then(VecDeque::pop_front)
+            && let Some((slot, tries)) = self.waiting.pop_front()
         {
-            if let Some(to) = successor(slot, tries, peers, table) {
+            if let Some(to) = successor(slot, tries, self.shortage, peers, table) {
                 self.hand_over(slot, to, tries + 1, table);
             }
         }
@@ -145,7 +174,7 @@ impl Spreading {
         table: &mut Table,
     ) {
         let is_calm = table.now() >= self.unrest_at.saturating_add(CALM_NS);
-        if !is_calm || is_log_stalled || self.is_leaving() {
+        if !is_calm || is_log_stalled || self.is_leaving || self.shortage.is_some() {
             self.counts.clear();
             self.owed.clear();
             (self.next, self.is_stirred) = (0, true);
@@ -165,8 +194,8 @@ impl Spreading {
         for _ in 0..LOOKS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_COUNT).min(slots) {
             match hands_over {
                 true if self.moving.len() >= MOVING_MAX => return,
-                true => self.maybe_hand_over(self.next, table),
-                false => self.count(&table[self.next], |core| has_been_up(core, peers, supports, table)),
+                true => self.maybe_hand_over(self.next, peers, table),
+                false => self.count(&table[self.next], |core| gets_share(core, peers, supports, table)),
             }
             self.next = (self.next + 1) % slots;
             if self.next == 0 {
@@ -175,12 +204,12 @@ impl Spreading {
         }
     }
 
-    fn count(&mut self, replica: &Replica, has_been_up: impl Fn(CoreAddr) -> bool) {
+    fn count(&mut self, replica: &Replica, gets_share: impl Fn(CoreAddr) -> bool) {
         let (voters, leader) = (&replica.raft.membership().voters, replica.raft.leader());
         if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
             return;
         }
-        for core in replica.voters_elsewhere().filter(|&core| has_been_up(core)) {
+        for core in replica.voters_elsewhere().filter(|&core| gets_share(core)) {
             let is_there = leader.and_then(|id| replica.descriptor.node_of(id)) == Some(core.node);
             let (here, there) = self.counts.entry(core.node).or_default();
             *here += usize::from(replica.raft.is_leader());
@@ -190,20 +219,18 @@ impl Spreading {
         }
     }
 
-    fn maybe_hand_over(&mut self, slot: usize, table: &mut Table) {
+    fn maybe_hand_over(&mut self, slot: usize, peers: &Peers, table: &mut Table) {
         let replica = &table[slot];
         let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
         if !replica.is_leading() || stays || self.refused.contains(&slot) {
             return;
         }
         let owed = |core: &CoreAddr| self.owed.get(&core.node).copied().unwrap_or(0);
-        let behind = replica.voters_elsewhere().filter(|core| self.ahead_of.get(core) >= Some(&2));
+        let fit = replica.voters_elsewhere().filter(|&core| peers.fitness(core) == Fitness::Fit);
+        let behind = fit.filter(|core| self.ahead_of.get(core) >= Some(&2));
         let Some(core) = behind.max_by_key(owed) else { return };
         let to = replica.descriptor.replica_on(core.node).map(|place| place.replica);
-        // Under load a follower is seldom level at this very moment. It catches up during the transfer.
-        let raft = &replica.raft;
-        let is_level = |id: &ReplicaId| raft.matched(*id) >= raft.commit() || raft.is_ready(*id);
-        if let Some(to) = to.filter(is_level).filter(|_| owed(&core) > 0) {
+        if let Some(to) = to.filter(|&to| replica.is_level(to) && owed(&core) > 0) {
             self.owed.entry(core.node).and_modify(|owed| *owed -= 1);
             self.ahead_of.entry(core).and_modify(|ahead| *ahead -= 2);
             self.tried += 1;
@@ -251,26 +278,46 @@ impl Spreading {
     }
 }
 
-/// The living voter that holds most of the log. After `tries` that came to nothing it is the one after it. Voters that
-/// hold as much get a part of the leaderships each.
-fn successor(slot: usize, tries: u8, peers: &Peers, table: &Table) -> Option<ReplicaId> {
+/// The best living voter: one that keeps up, then the fittest, then the one that holds most of the log. After `tries`
+/// that came to nothing it is the one after it. Voters that are as good get a part of the leaderships each.
+///
+/// For a `shortage` only a voter will do that is fitter, keeps up, and isn't about to move away.
+fn successor(
+    slot: usize,
+    tries: u8,
+    shortage: Option<Fitness>,
+    peers: &Peers,
+    table: &Table,
+) -> Option<ReplicaId> {
     let replica = &table[slot];
-    let voters = replica.raft.membership().voters.iter().filter(|&&id| id != replica.id);
-    let living = voters.filter(|&&id| replica.route(id).is_some_and(|core| peers.hears(core, table)));
-    let mut living: Vec<(usize, ReplicaId)> = living.copied().enumerate().collect();
-    let count = living.len().max(1);
-    living.sort_by_key(|&(at, id)| (Reverse(replica.raft.matched(id)), (at + slot) % count));
-    living.get(usize::from(tries) % count).map(|&(_, id)| id)
+    let candidate = |&id: &ReplicaId| {
+        let core = replica.route(id).filter(|&core| id != replica.id && peers.hears(core, table))?;
+        let (fitness, is_level) = (peers.fitness(core), replica.is_level(id));
+        let stays = replica.work.moving.is_none_or(|order| order.from != Some(core.node));
+        let will_do = shortage.is_none_or(|own| fitness < own && is_level && stays);
+        will_do.then(|| ((!is_level, fitness, Reverse(replica.raft.matched(id))), id))
+    };
+    let mut candidates =
+        Vec::from_iter(replica.raft.membership().voters.iter().filter_map(candidate).enumerate());
+    let count = candidates.len().max(1);
+    candidates.sort_by_key(|&(at, (rank, _))| (rank, (at + slot) % count));
+    candidates.get(usize::from(tries) % count).map(|&(_, (_, id))| id)
 }
 
-fn has_been_up(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table) -> bool {
+fn gets_share(core: CoreAddr, peers: &Peers, supports: &Supports, table: &Table) -> bool {
     // A core that has given up leading asks for no support.
     table.now() >= peers.booted_at(core).saturating_add(CALM_NS)
         && peers.hears(core, table)
+        && peers.fitness(core) == Fitness::Fit
         && supports.given(core).is_none_or(|given| given.is_running())
 }
 
 impl Replica {
+    /// Under load a follower is seldom level at this very moment. It catches up during a transfer.
+    fn is_level(&self, follower: ReplicaId) -> bool {
+        self.raft.matched(follower) >= self.raft.commit() || self.raft.is_ready(follower)
+    }
+
     /// The cores of the other voters that can be reached.
     fn voters_elsewhere(&self) -> impl Iterator<Item = CoreAddr> {
         let is_voter = |id: &ReplicaId| self.raft.membership().voters.contains(id);

@@ -15,6 +15,7 @@
 //! 3. A release is repeated until a heartbeat that carried it is answered.
 //! 4. An answer promises no more than is durable, so the next boot waits the promise out (`lease.rs`, rule 4).
 
+use super::Fitness;
 use crate::ids::{CoreAddr, ShardId};
 use floe_raft::{Bug, Config, Given, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, is_planted};
 use std::collections::BTreeMap;
@@ -52,6 +53,8 @@ pub struct Heartbeat {
     pub sent_at: Nanos,
     /// Whether the sender asks for support.
     pub asks: bool,
+    /// How well the sender can do a leader's work.
+    pub fitness: Fitness,
     /// The next heartbeat may be so much later than usual: see `pauses.rs`.
     pub pause_ns: u32,
     /// Leaderships that have ended on the sender; [`RELEASES_MAX`] at most.
@@ -322,6 +325,7 @@ impl Supports {
         &mut self,
         now: Nanos,
         may_ask: bool,
+        fitness: Fitness,
         config: &Config,
         mut send: impl FnMut(CoreAddr, SupportMessage),
     ) {
@@ -332,8 +336,8 @@ impl Supports {
             let is_heard =
                 now.saturating_sub(link.heard_at) < config.election_timeout_max_ns || link.has_paused(now);
             let asks = may_ask && (is_heard || Bug::AsksWhenDeaf.is_planted());
-            let heartbeat =
-                std::mem::take(&mut link.is_heartbeat_due).then(|| link.heartbeat(now, asks, self.pause_ns));
+            let heartbeat = std::mem::take(&mut link.is_heartbeat_due)
+                .then(|| link.heartbeat(now, asks, fitness, self.pause_ns));
             let answer = link.answer.take();
             if heartbeat.is_some() || answer.is_some() {
                 send(peer, SupportMessage { boot: self.boot, heartbeat, answer });
@@ -352,11 +356,11 @@ impl Link {
         self.giving.as_ref().is_some_and(|giving| now < giving.paused_until)
     }
 
-    fn heartbeat(&mut self, now: Nanos, asks: bool, pause_ns: u32) -> Heartbeat {
+    fn heartbeat(&mut self, now: Nanos, asks: bool, fitness: Fitness, pause_ns: u32) -> Heartbeat {
         if self.repeated.0.is_empty() || Bug::ReleaseOnce.is_planted() {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);
             self.repeated = (next.map(|(_, release)| release).collect(), now);
         }
-        Heartbeat { sent_at: now, asks, pause_ns, releases: self.repeated.0.clone() }
+        Heartbeat { sent_at: now, asks, fitness, pause_ns, releases: self.repeated.0.clone() }
     }
 }

@@ -5,6 +5,7 @@ use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
 use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
 use crate::ids::ShardId;
+use crate::leadership::Fitness;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::Waiter;
 use crate::ownership::MergeRequest;
@@ -244,6 +245,17 @@ impl MultiRaft {
     /// delete. Followers take all commands: their leaders have taken them in, so they are to be committed.
     pub fn refuse_growth(&mut self, refuses: bool) {
         self.admission.only_deletes = refuses;
+    }
+
+    /// What keeps this core from taking writes at this moment. Log memory counts only if committed entries fill it:
+    /// entries that wait for followers would fill the next leader's as well.
+    pub(super) fn fitness(&self) -> Fitness {
+        match self.admission.refused_for {
+            Some(BusyReason::DiskFull) => Fitness::DiskFull,
+            _ if self.admission.only_deletes => Fitness::DiskShort,
+            None if !self.snapshots.log_budget.refuses_appends() => Fitness::Fit,
+            _ => Fitness::Congested,
+        }
     }
 
     /// Tells followers whether they may take commands.

@@ -19,6 +19,7 @@ use super::Placement;
 use crate::descriptor::{Descriptor, ReplicaRole};
 use crate::group::AskedChange;
 use crate::ids::{NodeId, ShardId};
+use crate::leadership::{Fitness, Peers};
 use crate::request::{MemberChange, Seat};
 use crate::table::Table;
 use floe_raft::{Bug, Planted, is_planted};
@@ -86,7 +87,7 @@ pub(crate) fn order_move(order: Move, table: &mut Table) {
 
 impl Placement {
     /// Takes the next step of the replica's move, if it is due.
-    pub(super) fn advance_move(&self, slot: usize, table: &mut Table) {
+    pub(super) fn advance_move(&self, slot: usize, peers: &Peers, table: &mut Table) {
         let replica = &mut table[slot];
         let Some(order) = replica.work.moving else { return };
         let Some(step) = order.next_step(&replica.descriptor).filter(|_| replica.is_leading()) else {
@@ -104,10 +105,12 @@ impl Placement {
             Step::Promote(to) if !is_ready(to) && !force => return,
             Step::Promote(to) => match order.from {
                 Some(from) if from != me => vec![seat(Seat::Voter, to), seat(Seat::Vacant, from)],
-                Some(_) if replica.raft.membership().voters.len() > 1 => return step_aside(slot, table),
+                Some(_) if replica.raft.membership().voters.len() > 1 => {
+                    return step_aside(slot, peers, table);
+                }
                 _ => vec![seat(Seat::Voter, to)],
             },
-            Step::Remove(node) if node == me => return step_aside(slot, table),
+            Step::Remove(node) if node == me => return step_aside(slot, peers, table),
             Step::Remove(node) => vec![seat(Seat::Vacant, node)],
         };
         // After a refusal the next heartbeat tries again.
@@ -117,10 +120,14 @@ impl Placement {
     }
 }
 
-/// Hands the leadership to a voter that is ready, if there is one. Shards differ in which one they choose.
-fn step_aside(slot: usize, table: &mut Table) {
+/// Hands the leadership to the fittest voter that is ready, if there is one. Shards differ in which one they choose.
+fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
+    let replica = &table[slot];
+    let fitness = |id: &_| replica.route(*id).map_or(Fitness::Unavailable, |core| peers.fitness(core));
+    let ready = replica.raft.membership().voters.iter().filter(|&&id| replica.raft.is_ready(id));
+    let best = ready.clone().map(fitness).min();
+    let ready = Vec::from_iter(ready.copied().filter(|id| Some(fitness(id)) == best));
     let (now, raft) = (table.now(), &mut table[slot].raft);
-    let ready: Vec<_> = raft.membership().voters.iter().copied().filter(|&id| raft.is_ready(id)).collect();
     if ready.get(slot % ready.len().max(1)).is_some_and(|&to| raft.transfer_leadership(now, to).is_ok()) {
         table.touch(slot);
     }

@@ -5,6 +5,7 @@ mod cluster;
 mod connectivity;
 mod decoders;
 mod faulty_peer;
+mod fitness;
 mod follower_snapshots;
 mod free_bases;
 mod jobs;

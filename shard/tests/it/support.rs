@@ -379,8 +379,10 @@ fn support_is_that_of_the_core_that_answered() {
     multi.supporting_peer_up(now, second, 1);
     let mut boot = None;
     multi.take_support(|_, message| boot = Some(message.boot));
-    let (boot, heartbeat) =
-        (boot.unwrap(), Some(Heartbeat { sent_at: 0, asks: true, pause_ns: 0, releases: Vec::new() }));
+    let (boot, heartbeat) = (
+        boot.unwrap(),
+        Some(Heartbeat { sent_at: 0, asks: true, fitness: Fitness::Fit, pause_ns: 0, releases: Vec::new() }),
+    );
     let answer = Some(support::HeartbeatAnswer { to: boot, sent_at: now, epoch: 0, promise_ns: 0 });
     multi.receive_support(now, second, SupportMessage { boot, heartbeat, answer });
     let stamp = floe_raft::FollowerStamp { echo_ns: now + 1, ..Default::default() };

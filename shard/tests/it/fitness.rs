@@ -1,0 +1,98 @@
+//! A core that keeps refusing writes leaves leading to those that take them.
+
+use crate::S1;
+use crate::cluster::Cluster;
+use floe_shard::*;
+
+fn start(nodes: usize, shards: u32) -> Cluster {
+    let mut cluster = Cluster::supporting(nodes, shards);
+    cluster.run(6_000);
+    cluster
+}
+
+fn led(cluster: &Cluster) -> Vec<usize> {
+    cluster.nodes.iter().map(|node| node.multi.leaders()).collect()
+}
+
+fn elections(cluster: &Cluster) -> u64 {
+    cluster.nodes.iter().map(|node| node.multi.stats().elections).sum()
+}
+
+#[test]
+fn a_core_that_stays_full_leads_nothing_until_it_has_room_again() {
+    use BusyReason::{DiskFull, LogSpace, WriteBuffer};
+    for reason in [None, Some(DiskFull), Some(WriteBuffer), Some(LogSpace)] {
+        let mut cluster = start(3, 12);
+        let before = elections(&cluster);
+        cluster.nodes[0].multi.refuse_growth(reason.is_none());
+        cluster.nodes[0].multi.refuse_proposals(reason);
+        cluster.run(3_000);
+        assert_eq!(led(&cluster), [0, 6, 6], "{reason:?}");
+        let leader = cluster.await_leader(S1);
+        assert!(matches!(cluster.put(leader, S1, b"\0", b""), Answer::Written { .. }));
+        cluster.run(15_000);
+        assert_eq!(elections(&cluster) - before, 4, "{reason:?}: none is handed back");
+        cluster.nodes[0].multi.refuse_growth(false);
+        cluster.nodes[0].multi.refuse_proposals(None);
+        cluster.run(20_000);
+        assert_eq!(led(&cluster), [4; 3], "{reason:?}");
+    }
+}
+
+#[test]
+fn nothing_moves_while_all_are_equally_full() {
+    let mut cluster = start(3, 12);
+    let before = elections(&cluster);
+    for node in 0..3 {
+        cluster.nodes[node].multi.refuse_growth(true);
+        cluster.run(300);
+    }
+    cluster.run(20_000);
+    assert_eq!(elections(&cluster), before);
+    // The others still take deletes.
+    cluster.nodes[1].multi.refuse_proposals(Some(BusyReason::DiskFull));
+    cluster.run(20_000);
+    assert_eq!((led(&cluster), elections(&cluster) - before), (vec![6, 0, 6], 4));
+}
+
+#[test]
+fn bursts_move_nothing_but_short_breaks_do_not_hide_a_full_buffer() {
+    for (full_ms, leads) in [(500, 4), (900, 0)] {
+        let mut cluster = start(3, 12);
+        for _ in 0..15 {
+            cluster.nodes[0].multi.refuse_proposals(Some(BusyReason::WriteBuffer));
+            cluster.run(full_ms);
+            cluster.nodes[0].multi.refuse_proposals(None);
+            cluster.run(1_000 - full_ms);
+        }
+        assert_eq!(led(&cluster)[0], leads, "full for {full_ms} ms of each second");
+    }
+}
+
+#[test]
+fn a_node_that_stops_passes_over_a_full_one_unless_no_other_is_left() {
+    let mut cluster = start(3, 12);
+    cluster.nodes[0].multi.refuse_growth(true);
+    cluster.run(3_000);
+    for (node, expected) in [(1, [0, 0, 12]), (2, [12, 0, 0])] {
+        cluster.nodes[node].multi.retire(cluster.now);
+        cluster.run(150);
+        assert_eq!(led(&cluster), expected);
+    }
+}
+
+#[test]
+fn a_leader_that_moves_away_passes_over_a_full_node() {
+    for full in [1, 2] {
+        let mut cluster = start(3, 1);
+        cluster.nodes[full].multi.refuse_growth(true);
+        cluster.run(3_000);
+        cluster.put(0, S1, b"k", b"");
+        cluster.run(10);
+        let epoch = cluster.nodes[0].multi.descriptor(S1).expect("it leads").epoch.membership;
+        let order = Move { shard: S1, epoch, from: Some(NodeId(1)), to: None, is_given_up: false };
+        cluster.nodes[0].multi.order_move(cluster.now, order);
+        cluster.run_until("another leads", |it| it.leader_of(S1).is_some_and(|node| node != 0));
+        assert_eq!(cluster.leader_of(S1), Some(3 - full));
+    }
+}
