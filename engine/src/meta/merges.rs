@@ -13,7 +13,7 @@ use floe_shard::ownership::MERGE_BYTES_MAX;
 
 use super::directory::{Directory, Listing};
 use super::meta_request::Reply;
-use super::registry::Registry;
+use super::registry::{Registry, SplitRecord};
 use super::status::mebibytes;
 use super::sweep::SLICE;
 use crate::key_text::escape;
@@ -85,6 +85,15 @@ impl Merges {
         self.end_orders(setting.now, directory);
         let Some(right) = directory.owner_of(key) else { return Ok(Reply::NotYet) };
         if right.descriptor.range.start != key {
+            // Callers see a split before the directory does. A cancelled order has lost its key, and may be done, too.
+            let may_have_split = |order: &SplitRecord| {
+                order.shard == right.shard()
+                    && (order.key == key || order.is_cancelled())
+                    && seen.is_none_or(|seen| seen == order.child)
+            };
+            if draft.splits.iter().any(may_have_split) {
+                return Ok(Reply::NotYet);
+            }
             return Ok(Reply::Ranges(0, vec![right.descriptor.encode().to_vec()]));
         } else if seen != Some(right.shard()) {
             return Ok(Reply::Shard(right.shard()));

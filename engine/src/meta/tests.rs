@@ -1,6 +1,7 @@
 //! The placement driver and its planner, with nodes that report each second and carry out each move at once.
 
 mod cancels;
+mod merges;
 mod scale;
 mod versions;
 
