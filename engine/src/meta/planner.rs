@@ -5,6 +5,7 @@
 //! and counts. Moves under way count as done. Nothing moves to and fro: a move for load never turns the gap between
 //! two nodes round, and the shard doesn't go back for [`REST_NS`].
 
+mod labels;
 mod overview;
 mod waiting;
 
@@ -238,7 +239,7 @@ impl<'a> Planner<'a> {
             Concern::Repair if self.balance(shard) > Balance::Off => self.repair(shard),
             Concern::Drain => self.drain(shard).or_else(|| self.bring_into_pin(shard)),
             Concern::Surplus if may_spread() => self.trim(shard).map(Ok),
-            Concern::Labels if may_spread() => self.part(shard).map(Ok),
+            Concern::Labels => self.mend_labels(shard),
             Concern::Load if may_spread() && self.knows_loads => self.spread(shard).map(Ok),
             _ => None,
         }?;
@@ -329,18 +330,6 @@ impl<'a> Planner<'a> {
         let all = self.voters(shard).filter(|_| voters > wanted);
         let from = all.max_by_key(|host| (self.crowding(shard, Some(host), host), host.load))?;
         Some(record(shard, Some(from), None, format!("it has {voters} voters and needs {wanted}")))
-    }
-
-    fn part(&self, shard: &Listing) -> Option<MoveRecord> {
-        let pairs = self.voters(shard).filter_map(|from| {
-            let before = Some(self.crowding(shard, Some(from), from)).filter(|&crowding| crowding > 0)?;
-            let to = self.target(shard, Some(from))?;
-            Some((before.saturating_sub(self.crowding(shard, Some(from), to)), from, to))
-        });
-        let (_, from, to) =
-            pairs.filter(|(gain, ..)| *gain > 0).max_by_key(|(gain, from, _)| (*gain, from.load))?;
-        let reason = format!("node {} shares a label with another of its voters", from.node());
-        Some(record(shard, Some(from), Some(to), reason))
     }
 
     fn spread(&self, shard: &Listing) -> Option<MoveRecord> {

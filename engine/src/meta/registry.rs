@@ -17,12 +17,12 @@ use std::time::Duration;
 /// Which replicas a cluster moves automatically. Drains and manual moves are carried out in every mode.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Balance {
-    /// None. The default of a cluster that was founded from a list of members.
+    /// None. The default of a cluster that was founded from a list of members, but see
+    /// [`Policy::balance_after_split`].
     Off,
-    /// Replicas of dead nodes are replaced, and shards with too few replicas get more.
+    /// Replicas of dead nodes are replaced, shards with too few replicas get more, and voters are spread over zones.
     RepairOnly,
-    /// As `RepairOnly`, and replicas are also rebalanced over zones and nodes. The default of a cluster that grew from
-    /// one node.
+    /// As `RepairOnly`, and the nodes' loads are evened out. The default of a cluster that grew from one node.
     Full,
 }
 
@@ -66,7 +66,8 @@ pub struct Policy {
     /// from one node, and 0 in others.
     pub split_load: u32,
     /// Whether `balance` becomes [`Balance::Full`] at the first automatic split. It is set in a new cluster that is
-    /// founded from a list of members, and is cleared whenever `balance` isn't off.
+    /// founded from a list of members, and is cleared whenever `balance` isn't off. While it is set, voters are spread
+    /// over zones.
     pub balance_after_split: bool,
 }
 

@@ -4,6 +4,7 @@ mod cancels;
 mod merges;
 mod scale;
 mod versions;
+mod zones;
 
 use super::*;
 use crate::boot_record::{self, BootRecord, Founding, Stage};
