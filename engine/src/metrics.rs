@@ -211,6 +211,8 @@ numbers! {
         gauge groups_retrying,
         /// Shards that are led here and have a follower that is still to be brought up to date.
         gauge groups_settling,
+        /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full.
+        gauge cores_unfit,
         /// Bytes in memory of the results that shards keep of exactly-once writes.
         gauge session_bytes,
         /// Transactions and batches across shards that this node has committed as their coordinator.

@@ -7,7 +7,8 @@ use crate::wal::Wal;
 use crate::worker::WorkerConfig;
 use floe_raft::Nanos;
 use floe_shard::state_machine::Pressure;
-use floe_shard::{BusyReason, MultiRaft, ShardId};
+use floe_shard::{BusyReason, Fitness, MultiRaft, ShardId};
+use std::sync::atomic::Ordering;
 
 /// How often the largest replica is flushed on a disk that is nearly full, so that deleted rows leave the tables.
 const SHORT_FLUSH_NS: Nanos = 1_000_000_000;
@@ -43,6 +44,21 @@ pub(crate) fn refuse_proposals(config: &WorkerConfig, wal: &mut Wal, multi: &mut
     multi.refuse_proposals(full);
     multi.refuse_growth(disk > Fill::Roomy);
     wal.save_room(disk > Fill::Roomy);
+}
+
+/// Tells the operator when the core begins or ceases to leave leading to others.
+pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
+    let (core, fitness) = (config.me, multi.liveness().fitness);
+    let unfit = u64::from(fitness != Fitness::Fit);
+    match fitness {
+        _ if config.metrics.cores_unfit.swap(unfit, Ordering::Relaxed) == unfit => {}
+        Fitness::Fit => {
+            tracing::info!(%core, "this core takes writes again, and gets its share of leaderships")
+        }
+        _ => {
+            tracing::warn!(%core, ?fitness, "this core keeps refusing writes: it stops leading if other nodes do better")
+        }
+    }
 }
 
 /// Decides when shards are flushed to free space.

@@ -400,6 +400,7 @@ impl Core {
         if !gone.is_empty() {
             self.multi.free(gone);
         }
+        backpressure::report_fitness(&self.config, &self.multi);
         self.count_stalled();
     }
 

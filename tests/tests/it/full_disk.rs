@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// A file system of its own that can be filled or made read-only. Needs root.
-struct Mount(TempDir);
+pub struct Mount(TempDir);
 
 impl Mount {
-    fn new(bytes: u64) -> Option<Self> {
+    pub fn new(bytes: u64) -> Option<Self> {
         let mount = Self(temp_dir());
         let size = format!("size={bytes}");
         if run("mount", &["-t", "tmpfs", "-o", &size, "floe-test", mount.path()]) {
@@ -28,12 +28,12 @@ impl Mount {
         None
     }
 
-    fn path(&self) -> &str {
+    pub fn path(&self) -> &str {
         self.0.path().to_str().unwrap()
     }
 
     /// Takes all that is left, in one file; the write is cut short there.
-    fn fill(&self) -> PathBuf {
+    pub fn fill(&self) -> PathBuf {
         let filler = self.0.path().join("filler");
         let _ = fs::write(&filler, vec![0; 64 << 20]);
         filler

@@ -26,6 +26,7 @@ mod files;
 mod fit;
 mod founding;
 mod full_disk;
+mod full_leader;
 mod fuzz;
 mod identity;
 mod late_changes;
