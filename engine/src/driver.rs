@@ -46,7 +46,7 @@ use crate::transport::{HelloIdentity, PeerStores};
 use crate::worker::Worker;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId};
-use std::io;
+use std::io::{self, Write};
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, sync_channel};
@@ -140,7 +140,11 @@ fn launch<R>(
 /// Everybody who waits has been told by then.
 fn abort_on_panic(me: CoreAddr, run: impl FnOnce()) {
     if std::panic::catch_unwind(AssertUnwindSafe(run)).is_err() {
-        eprintln!("floe: core {me} panicked (see above); its state is not used further: the process aborts");
+        // `eprintln!` would panic on a full disk, and the process would go on.
+        _ = writeln!(
+            io::stderr(),
+            "floe: core {me} panicked (see above); its state is not used further: the process aborts"
+        );
         tracing::error!(core = %me, "panic on a core; the process aborts");
         std::process::abort();
     }

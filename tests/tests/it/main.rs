@@ -27,6 +27,7 @@ mod fit;
 mod founding;
 mod full_disk;
 mod full_leader;
+mod full_output;
 mod fuzz;
 mod identity;
 mod late_changes;

@@ -90,7 +90,7 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     let files = files_in(&dir);
     let addresses = addresses(&files)?;
     check_ports(&addresses)?;
-    crate::print(&greeting(&addresses, admin_of(&dir)?))?;
+    crate::output::tell(&greeting(&addresses, admin_of(&dir)?));
     Ok(run_nodes(&files, signals)?)
 }
 
@@ -265,11 +265,11 @@ fn follow(nodes: &[Node], files: &Files, arrived: &Receiver<Event>) -> Result<()
     let (mut running, mut asked) = (nodes.len(), false);
     while running > 0 {
         match arrived.recv().map_err(|_| "all threads have ended")? {
-            Event::Said(line) => crate::print(&format!("{line}\n"))?,
+            Event::Said(line) => crate::output::tell(&format!("{line}\n")),
             Event::Asked(_) if asked => {}
             Event::Asked(signal) => {
                 asked = true;
-                crate::print(&format!("stopping all nodes ({signal})\n"))?;
+                crate::output::tell(&format!("stopping all nodes ({signal})\n"));
                 nodes.iter().for_each(Node::stop);
             }
             Event::Ended { node, status } => {
@@ -277,7 +277,7 @@ fn follow(nodes: &[Node], files: &Files, arrived: &Receiver<Event>) -> Result<()
                 if !asked {
                     let file = files[&node].display();
                     let again = format!("it isn't restarted; start it again with: floe node --config {file}");
-                    crate::print(&format!("node {node} has ended: {status}\n  {again}\n"))?;
+                    crate::output::tell(&format!("node {node} has ended: {status}\n  {again}\n"));
                 }
             }
         }

@@ -6,9 +6,7 @@ use tracing_subscriber::EnvFilter;
 /// Logs to standard error from now on. RUST_LOG chooses what.
 pub fn start() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
-    // Complaining to standard error that it is gone would panic. It goes when the node's terminal is closed.
-    let builder = tracing_subscriber::fmt().log_internal_errors(false);
-    builder.with_env_filter(filter).with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &crate::output::STDERR).init();
     if log::set_logger(&LsmTree).is_ok() {
         log::set_max_level(LevelFilter::Info);
     }

@@ -1,5 +1,9 @@
 //! The command `floe`: runs nodes, and looks after them.
 
+// First, so that all other modules get its `eprintln`.
+#[macro_use]
+mod output;
+
 mod backup;
 mod bytes;
 mod cert;
@@ -114,11 +118,16 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let (status, reason) = match run(Cli::parse().command) {
-        Ok(status) => return status,
-        Err(Failure::Unheard) => return ExitCode::SUCCESS,
-        Err(Failure::No(reason)) => (1, reason),
-        Err(Failure::Trouble(reason)) => (2, reason),
+    let status = run(Cli::parse().command).unwrap_or_else(report);
+    output::drain();
+    status
+}
+
+fn report(failure: Failure) -> ExitCode {
+    let (status, reason) = match failure {
+        Failure::Unheard => return ExitCode::SUCCESS,
+        Failure::No(reason) => (1, reason),
+        Failure::Trouble(reason) => (2, reason),
     };
     eprintln!("floe: {reason}");
     ExitCode::from(status)
@@ -164,7 +173,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints a message beside the command's result. A closed pipe is no failure here.
+/// Prints a result after which the command goes on, even if the reader has closed the pipe.
 fn print(text: &str) -> Result<(), String> {
     match show(text.as_bytes()) {
         Err(Failure::Trouble(reason)) => Err(reason),

@@ -1,5 +1,6 @@
 //! `floe node`: one node in a process of its own.
 
+use crate::output;
 use crate::signals::StopSignals;
 use clap::Args;
 use floe::boot_record::BootRecord;
@@ -20,7 +21,7 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 /// Runs one node until SIGTERM or Ctrl-C, or until it can't go on.
 ///
 /// Once the node serves, it says on standard output what it recovered. It logs to standard error; RUST_LOG chooses
-/// what, for example `RUST_LOG=debug`.
+/// what, for example `RUST_LOG=debug`. What an output doesn't take is dropped, and the node goes on.
 ///
 /// Without a configuration file, a new node takes a core for each processor that it may use, and keeps that number at
 /// later starts. `--set cores=auto` counts again.
@@ -53,10 +54,10 @@ pub struct NodeArgs {
     /// Change a setting, such as `shards=48` or `labels=zone=a`. May be given several times.
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// Serve `/metrics` (for Prometheus) and `/health` over HTTP on this address.
+    /// Serve `/metrics` (for Prometheus), `/health`, `/ready` and `/may-stop` over HTTP on this address.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
-    /// Serve `/metrics` and `/health` over TLS, with the node's certificate. Their clients need no certificate.
+    /// Serve these pages over TLS, with the node's certificate. Their clients need no certificate.
     #[arg(long, requires = "metrics")]
     metrics_tls: bool,
     /// For TLS: the file with the CA that peers and clients have their certificates from; the setting `tls.ca`.
@@ -133,6 +134,7 @@ fn last_cores(dir: &Path) -> Option<u16> {
 pub fn run(args: &NodeArgs) -> Result<(), String> {
     let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
     crate::signals::ignore_hangup();
+    output::spool()?;
     crate::logging::start();
     let settings = args.settings()?;
     if let Err(error) = floe::open_files::raise_limit() {
@@ -145,7 +147,7 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     }
     let Some(engine) = open(settings, &signals)? else { return Ok(()) };
     let config = engine.settings().config;
-    crate::print(&started(&config, &engine, begun.elapsed()))?;
+    output::tell(&started(&config, &engine, begun.elapsed()));
     let mut engine = Arc::new(engine);
     tell_notices(&engine)?;
     if let Some(listener) = metrics {
@@ -156,7 +158,7 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     }
     let why = await_end(&signals, &engine)?;
     match &why {
-        End::Asked(signal) => crate::print(&format!("node {}: stopping ({signal})\n", config.node.0))?,
+        End::Asked(signal) => output::tell(&format!("node {}: stopping ({signal})\n", config.node.0)),
         End::Failed(reason) => give_up_later(reason)?,
     }
     let engine = loop {
@@ -169,9 +171,10 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     };
     engine.shutdown();
     match why {
-        End::Asked(_) => crate::print(&format!("node {}: stopped\n", config.node.0)),
-        End::Failed(reason) => Err(reason),
+        End::Asked(_) => output::tell(&format!("node {}: stopped\n", config.node.0)),
+        End::Failed(reason) => return Err(reason),
     }
+    Ok(())
 }
 
 /// Opens the node, unless a signal comes first: it may wait long to join. The process is to end then, which does no
@@ -189,8 +192,8 @@ fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, Str
         }
         let signal = signals.wait_for(Duration::ZERO);
         if let Some(signal) = signal.map_err(|error| format!("can't wait for signals: {error}"))? {
-            return crate::print(&format!("the node has stopped before it served ({signal})\n"))
-                .map(|()| None);
+            output::tell(&format!("the node has stopped before it served ({signal})\n"));
+            return Ok(None);
         }
     }
 }
@@ -219,6 +222,7 @@ fn give_up_later(reason: &str) -> Result<(), String> {
     let wait = move || {
         std::thread::sleep(GIVE_UP_AFTER);
         eprintln!("floe: {reason}");
+        output::drain();
         std::process::exit(2);
     };
     let thread = std::thread::Builder::new().name("floe-give-up".into()).spawn(wait);
@@ -250,9 +254,8 @@ fn tell_notices(engine: &Arc<Engine>) -> Result<(), String> {
         while let Some(notice) = engine.upgrade().map(|engine| engine.notice()) {
             if notice != told
                 && let Some(notice) = &notice
-                && let Err(error) = crate::print(&format!("{}\n", notice.text))
             {
-                tracing::warn!(error, "standard output is gone");
+                output::tell(&format!("{}\n", notice.text));
             }
             told = notice;
             std::thread::sleep(NOTICE_EVERY);

@@ -125,9 +125,9 @@ pub struct BalanceArgs {
 enum Mode {
     /// Nothing.
     Off,
-    /// Replace the replicas of dead nodes, and add those that shards lack.
+    /// Replace the replicas of dead nodes, add those that shards lack, and spread voters over zones.
     RepairOnly,
-    /// Also spread replicas over zones and nodes.
+    /// Also even out the nodes' loads.
     Full,
 }
 
@@ -175,22 +175,25 @@ pub fn move_replica(args: &MoveArgs) -> Result<(), Failure> {
             format!("shard {shard} has not moved: {place}. `floe explain {shard}` shows the nodes").into()
         );
     }
-    say(&format!("shard {shard} has moved from node {from} to node {to}; {place}"))
+    crate::output::tell(&format!("shard {shard} has moved from node {from} to node {to}; {place}\n"));
+    Ok(())
 }
 
 pub fn cancel(args: &CancelArgs) -> Result<(), Failure> {
     let (client, shard) = (args.cluster.administer()?, args.shard);
     client.cancel_order(ShardId(shard)).wait()?;
-    say(&format!(
-        "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows what comes of it"
-    ))
+    crate::output::tell(&format!(
+        "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows what comes of it\n"
+    ));
+    Ok(())
 }
 
 pub fn drain(args: &DrainArgs) -> Result<(), Failure> {
     let (client, node) = (args.cluster.administer()?, args.node);
     if args.cancel {
         client.readmit(NodeId(node)).wait()?;
-        return say(&format!("node {node} may have replicas again"));
+        crate::output::tell(&format!("node {node} may have replicas again\n"));
+        return Ok(());
     }
     drain_node(&client, node)
 }
@@ -224,7 +227,8 @@ pub fn drain_node(client: &Client, node: u64) -> Result<(), Failure> {
     if !is_gone {
         return Err(Failure::No(format!("the drain of node {node} was cancelled")));
     }
-    say(&format!("node {node} is drained: it may be switched off for good"))
+    crate::output::tell(&format!("node {node} is drained: it may be switched off for good\n"));
+    Ok(())
 }
 
 /// How long the rest takes at the speed so far. A replica takes some time however small it is.

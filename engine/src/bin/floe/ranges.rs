@@ -124,13 +124,13 @@ pub fn merge(args: MergeArgs) -> Result<(), Failure> {
     for key in keys {
         watch(|| client.with_timeout(ASK_FOR).admin().merge_blocking(&key).map(ControlFlow::Break))?;
         let text = String::from_utf8_lossy(&args.form.write(&key)).into_owned();
-        say(&match before.iter().find(|(_, range)| range.start == key) {
+        crate::output::tell(&match before.iter().find(|(_, range)| range.start == key) {
             Some((shard, _)) => format!(
-                "shard {} is merged into its left neighbour: \"{text}\" is no boundary any more",
+                "shard {} is merged into its left neighbour: \"{text}\" is no boundary any more\n",
                 shard.0
             ),
-            None => format!("\"{text}\" is no boundary; `floe split` lists them"),
-        })?;
+            None => format!("\"{text}\" is no boundary; `floe split` lists them\n"),
+        });
     }
     Ok(())
 }

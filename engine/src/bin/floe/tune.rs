@@ -120,7 +120,10 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
     for (node, settings) in &after.settings {
         for (old, new) in before.settings[node].iter().zip(settings) {
             if changes.iter().any(|(name, _)| *name == new.name) {
-                crate::print(&format!("node {node}: {} = {} (was {})\n", new.name, new.value, old.value))?;
+                crate::output::tell(&format!(
+                    "node {node}: {} = {} (was {})\n",
+                    new.name, new.value, old.value
+                ));
             }
         }
     }

@@ -4,7 +4,6 @@ use clap::{Args, Subcommand};
 use floe::offline::{DirectorySurvey, survey_directory};
 use floe::wal::{Finding, Survey};
 use serde_json::{Value, json};
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -53,7 +52,9 @@ pub fn run(command: &WalCommand) -> ExitCode {
     };
     let text = if target.json { format!("{:#}\n", as_json(&found)) } else { as_text(&found, in_full) };
     // A reader that has seen enough may close the pipe; the status says the rest.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    if let Err(reason) = crate::print(&text) {
+        return crate::report(reason.into());
+    }
     if found.is_sound() { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }
 

@@ -34,7 +34,9 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
     let mut policy = client.cluster().wait()?.policy;
     if std::mem::replace(&mut policy.balance, Balance::Full) != Balance::Full {
         client.set_policy(policy).wait()?;
-        crate::print("the cluster's balance is full from now on, so that the new node gets its part\n")?;
+        crate::output::tell(
+            "the cluster's balance is full from now on, so that the new node gets its part\n",
+        );
     }
     if settings.config.members.len() == 1 {
         // A node that founded alone starts like those that have joined it.

@@ -1,0 +1,77 @@
+//! A standard output or error that takes nothing: its disk is full, or nobody reads it.
+
+use crate::commands::{node, says};
+use crate::elastic::address;
+use crate::lost_store::await_that;
+use crate::processes::{GUARD, floe, signal, temp_dir};
+use floe::Client;
+use std::cell::RefCell;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Child;
+
+fn full() -> File {
+    File::options().write(true).open("/dev/full").unwrap()
+}
+
+struct KilledOnDrop(RefCell<Child>);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        _ = (self.0.get_mut().kill(), self.0.get_mut().wait());
+    }
+}
+
+fn serves_and_stops(output: OwnedFd) {
+    let (dir, address) = (temp_dir(), address());
+    let mut command = floe();
+    command.current_dir(&dir).args(["node", "--new", "--set", "cores=1", "--listen", &address]);
+    command.env("RUST_LOG", "debug").stdout(output.try_clone().unwrap()).stderr(output);
+    let node = KilledOnDrop(command.spawn().unwrap().into());
+    let end = || node.0.borrow_mut().try_wait().unwrap();
+    await_that("it serves", || end().is_some() || Client::connect(&[&address]).is_ok());
+    Client::connect(&[&address]).unwrap().with_timeout(GUARD).put_blocking("k", "v").unwrap();
+    signal(node.0.borrow().id(), "TERM");
+    await_that("it ends", || end().is_some());
+    assert_eq!(end().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_node_serves_although_its_output_is_on_a_full_disk() {
+    serves_and_stops(full().into());
+}
+
+#[test]
+fn a_node_serves_although_nobody_reads_its_output() {
+    let (mut output, _unread) = UnixStream::pair().unwrap();
+    output.set_nonblocking(true).unwrap();
+    while output.write(&[0; 512]).is_ok() {}
+    output.set_nonblocking(false).unwrap();
+    serves_and_stops(output.into());
+}
+
+#[test]
+fn a_command_does_its_work_without_its_messages_but_fails_without_its_result() {
+    let dir = temp_dir();
+    let (node, address) = node(dir.path());
+    let status = |line: &str| {
+        let mut command = floe();
+        command.current_dir(&dir).args(line.split(' ')).env("FLOE_ENDPOINTS", &address);
+        command.stdout(full()).stderr(full()).status().unwrap().code()
+    };
+    fs::write(dir.path().join("rows.csv"), "key,value\nice,floe\n").unwrap();
+    assert_eq!(status("import rows.csv"), Some(0));
+    assert!(says(&address, &["get", "ice"]).contains("floe"));
+    says(&address, &["split", "g", "m"]);
+    for line in ["merge g m", "cancel 1"] {
+        assert_eq!(status(line), Some(0), "{line}");
+    }
+    assert_eq!(status("get snow"), Some(1));
+    for line in ["get ice", "scan", "status", "config"] {
+        assert_eq!(status(line), Some(2), "{line}");
+    }
+    drop(node);
+    assert_eq!(status("wal verify data"), Some(2));
+}
