@@ -378,6 +378,12 @@ impl Engine {
         self.shared.cluster_state.as_ref()?.isolation(clock::now())
     }
 
+    /// Why this new node may stand in the place of a lost one, for the command's `/health`.
+    #[doc(hidden)]
+    pub fn unmet_predecessor(&self) -> Option<String> {
+        self.shared.cluster_state.as_ref()?.unmet_predecessor()
+    }
+
     /// The status of the node's TLS, and when its certificate expires; `None` if it has no TLS, or was stopped.
     pub fn tls_status(&self) -> Option<TlsStatus> {
         self.gateway()?.tls_status()
@@ -387,6 +393,13 @@ impl Engine {
     #[doc(hidden)]
     pub fn keyring(&self) -> Option<Arc<Keyring>> {
         self.local.keyring.clone()
+    }
+
+    /// Reaches the nodes of this cluster in this node's name, for the command's `/ready` and `/may-stop`.
+    #[doc(hidden)]
+    pub fn connector(&self) -> Connector {
+        let origin = self.shared.cluster_state.as_ref().map_or(0, |state| state.origin());
+        Connector::of_node(self.keyring()).for_origin(origin)
     }
 
     fn gateway(&self) -> Option<Arc<Gateway>> {

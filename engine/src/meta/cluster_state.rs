@@ -258,6 +258,27 @@ impl ClusterState {
         })
     }
 
+    /// A machine that has lost its directory joins as a new node, and nothing tells it its old number. So while a node
+    /// is new or empty, it names any earlier node that has replicas and that it has never met.
+    pub(crate) fn unmet_predecessor(&self) -> Option<String> {
+        let pins = self.pins();
+        let (me, is_new) = (pins.node_info.node, pins.node_info.boot_epoch == 1);
+        if self.setup.founding.members.contains(&NodeId(me)) {
+            return None;
+        }
+        let Some((_, status)) = &pins.status else {
+            return is_new.then(|| format!("node {me} has joined, and is yet to hear from the meta shard"));
+        };
+        let mut earlier = status.nodes.iter().filter(|it| it.node < me && it.replicas > 0);
+        let node = earlier.find(|it| !pins.starts.contains_key(&it.node))?.node;
+        (is_new || status.node(me).is_none_or(|it| it.replicas == 0)).then(|| {
+            format!(
+                "node {me} is new, and shards still count on node {node}, which it has never met. If that node has \
+                 lost its directory, run `floe drain {node}`"
+            )
+        })
+    }
+
     /// Notes the nodes that the meta shard's core is connected to.
     pub(crate) fn note_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
         let (members, mut pins) = (self.members(), self.pins());
