@@ -31,15 +31,14 @@ spec:
   replicas: 3
   # After all have stopped, no node gets ready alone.
   podManagementPolicy: Parallel
-  # Time for a node to catch up before an update stops the next one.
-  minReadySeconds: 30
   selector:
     matchLabels: {app: floe}
   template:
     metadata:
       labels: {app: floe}
     spec:
-      terminationGracePeriodSeconds: 30
+      # The wait of the preStop hook, and 30 s for the stop itself.
+      terminationGracePeriodSeconds: 330
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -64,8 +63,13 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: FOUNDER, valueFrom: {configMapKeyRef: {name: floe-founder, key: pod, optional: true}}}
+          lifecycle:
+            preStop:
+              exec:
+                command: [sh, -c, 'floe may-stop --endpoints "$POD_IP:7401" --wait 300']
+          # An update goes on when all voters of all shards are back, and have caught up.
           readinessProbe:
-            httpGet: {path: /health, port: 9101}
+            httpGet: {path: /ready, port: 9101}
             periodSeconds: 5
             timeoutSeconds: 3
           resources:

@@ -33,6 +33,12 @@ pub fn contained(dir: &Path, script: &str) -> Option<Command> {
 /// Sets `$pid` to the script's process id as the test sees it.
 pub const OWN_PID: &str = "read pid rest < /proc/self/stat";
 
+const MANIFEST: &str = include_str!("../../../docs/kubernetes.yml");
+
+fn in_manifest(after: &str, before: char) -> &'static str {
+    MANIFEST.split_once(after).unwrap().1.split_once(before).unwrap().0
+}
+
 struct Pod {
     process: Process,
     pid: u32,
@@ -75,7 +81,7 @@ impl StatefulSet {
 
     /// The script of the container, with this test's ports and directories.
     fn script(&self, pod: usize) -> String {
-        let (_, rest) = include_str!("../../../docs/kubernetes.yml").split_once("- |\n").unwrap();
+        let (_, rest) = MANIFEST.split_once("- |\n").unwrap();
         let script = rest.split_once(" env:").unwrap().0.trim_end();
         // A number keeps the test small on a large machine.
         let script = script.replace("/data/", &format!("volume{pod}/")) + " --set cores=2 --set timeout=600s";
@@ -97,11 +103,17 @@ impl StatefulSet {
         Some(Pod { process, pid, ip })
     }
 
+    fn run_pre_stop_hook(&self, pod: &Pod) {
+        let hook = in_manifest("[sh, -c, '", '\'').replace(":7401", &format!(":{}", self.port));
+        let output = self.in_pod(&hook).unwrap().env("POD_IP", &pod.ip).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
     fn await_health(&self, pod: &Pod, status: &str) {
         let address = format!("{}:{}", pod.ip, self.metrics_port);
         await_that("the probe is answered", || TcpStream::connect(&address).is_ok());
         await_that(&format!("the probe gets {status}"), || {
-            http(&address, "/health")[9..].starts_with(status)
+            http(&address, in_manifest("{path: ", ','))[9..].starts_with(status)
         });
     }
 
@@ -128,6 +140,7 @@ fn pods_that_know_one_name_found_a_cluster_and_find_it_again_at_new_addresses() 
 
     // A rolling update, while the founder is still named.
     for (round, pod) in (1..).zip([2, 1, 0]) {
+        set.run_pre_stop_hook(&pods[pod]);
         pods.remove(pod).terminate();
         pods.insert(pod, set.start(pod).unwrap());
         next_round(&set.await_whole(&pods), round);

@@ -38,6 +38,7 @@ mod lost_store;
 mod machines;
 mod many_clients;
 mod many_groups;
+mod may_stop;
 mod members;
 mod merges;
 mod missed_voters;

@@ -13,6 +13,7 @@ mod formats;
 mod import;
 mod local;
 mod logging;
+mod may_stop;
 mod members;
 mod node;
 mod placement;
@@ -75,6 +76,7 @@ enum Command {
     Node(node::NodeArgs),
     Local(local::LocalArgs),
     Status(status::StatusArgs),
+    MayStop(may_stop::MayStopArgs),
     Put(cluster::PutArgs),
     Get(cluster::GetArgs),
     Delete(cluster::DeleteArgs),
@@ -138,6 +140,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Node(args) => node::run(&args)?,
         Command::Local(args) => local::run(&args)?,
         Command::Status(args) => status::run(&args)?,
+        Command::MayStop(args) => may_stop::run(&args)?,
         Command::Put(args) => cluster::put(args)?,
         Command::Get(args) => cluster::get(args)?,
         Command::Delete(args) => cluster::delete(args)?,

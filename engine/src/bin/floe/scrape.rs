@@ -1,9 +1,11 @@
-//! `/metrics` and `/health` over HTTP or HTTPS, for what watches nodes.
+//! `/metrics`, `/health`, `/ready` and `/may-stop` over HTTP or HTTPS, for what watches nodes.
 
 mod exposition;
+mod probes;
 
 use floe::tls::Keyring;
 use floe::{Engine, NodeId, open_files};
+use probes::{Asker, Probes};
 use rustls::{ServerConnection, Stream};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -36,7 +38,7 @@ pub fn start(
     engine: &Arc<Engine>,
     keyring: Option<Arc<Keyring>>,
 ) -> Result<(), String> {
-    let engine = Arc::downgrade(engine);
+    let (engine, probes) = (Arc::downgrade(engine), Arc::new(Probes::default()));
     let serve = move || {
         let mut clients: VecDeque<Weak<TcpStream>> = VecDeque::new();
         while engine.strong_count() > 0 {
@@ -58,9 +60,10 @@ pub fn start(
                 let _ = first.shutdown(Shutdown::Both);
             }
             clients.push_back(Arc::downgrade(&client));
-            let (engine, keyring) = (engine.clone(), keyring.clone());
+            let (engine, keyring, probes) = (engine.clone(), keyring.clone(), probes.clone());
             let serve_one = move || {
-                if let Err(error) = converse(&client, keyring.as_deref(), |head| answer(head, node, &engine))
+                if let Err(error) =
+                    converse(&client, keyring.as_deref(), |head| answer(head, node, &engine, &probes))
                 {
                     tracing::debug!(%error, "a client that asked for metrics is gone");
                 }
@@ -101,17 +104,17 @@ fn converse(
 
 /// The answer to a request; empty if the node is gone. The engine is held only while it is asked, because a node that
 /// stops waits until nobody holds it.
-fn answer(head: &str, node: NodeId, engine: &Weak<Engine>) -> String {
+fn answer(head: &str, node: NodeId, engine: &Weak<Engine>, probes: &Probes) -> String {
     let mut words = head.split(' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let path = target.split('?').next().unwrap_or_default();
     let Some(engine) = engine.upgrade() else { return String::new() };
-    let (status, body) = match (method, path) {
-        ("GET" | "HEAD", "/metrics") => ("200 OK", exposition::metrics(node, &engine)),
-        ("GET" | "HEAD", "/health") => health(&engine),
-        _ => ("404 Not Found", "GET /metrics or GET /health\n".into()),
-    };
-    drop(engine);
+    let (status, body) =
+        match matches!(method, "GET" | "HEAD").then(|| page(path, node, engine, probes)).flatten() {
+            Some(Ok(body)) => ("200 OK", body),
+            Some(Err(why)) => ("503 Service Unavailable", why),
+            None => ("404 Not Found", "GET /metrics, /health, /ready or /may-stop\n".into()),
+        };
     let length = body.len();
     let mut said = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
@@ -120,6 +123,18 @@ fn answer(head: &str, node: NodeId, engine: &Weak<Engine>) -> String {
         said += &body;
     }
     said
+}
+
+/// The page at this path, if there is one. An error says what is wrong with the node or its cluster.
+fn page(path: &str, node: NodeId, engine: Arc<Engine>, probes: &Probes) -> Option<Result<String, String>> {
+    let line = |said: Result<String, String>| said.map(|yes| yes + "\n").map_err(|no| no + "\n");
+    Some(match path {
+        "/metrics" => Ok(exposition::metrics(node, &engine)),
+        "/health" => health(&engine),
+        "/ready" => health(&engine).and_then(|_| line(probes.ready(&Asker::of(engine)))),
+        "/may-stop" => line(probes.may_stop(&Asker::of(engine))),
+        _ => return None,
+    })
 }
 
 /// Reads all of a request's head. If a part were left, closing would reset the connection before the answer arrives.
@@ -166,7 +181,7 @@ impl Write for Timed<'_> {
     }
 }
 
-fn health(engine: &Engine) -> (&'static str, String) {
+fn health(engine: &Engine) -> Result<String, String> {
     let status = engine.status();
     let ended: Vec<_> =
         (0..).zip(&status.cores).filter(|(_, core)| !core.runs).map(|(at, _): (u16, _)| at).collect();
@@ -179,7 +194,7 @@ fn health(engine: &Engine) -> (&'static str, String) {
     if let Some(notice) = engine.notice().filter(|notice| notice.waits) {
         let _ = writeln!(wrong, "{}", notice.text);
     }
-    if let Some(why) = engine.isolation() {
+    if let Some(why) = engine.isolation().or_else(|| engine.unmet_predecessor()) {
         let _ = writeln!(wrong, "{why}");
     }
     if let Some(why) = engine.tls_status().and_then(|tls| tls.refused) {
@@ -201,7 +216,7 @@ fn health(engine: &Engine) -> (&'static str, String) {
         }
     }
     match wrong.is_empty() {
-        true => ("200 OK", format!("ok: {} cores, {} replicas\n", status.cores.len(), status.shards.len())),
-        false => ("503 Service Unavailable", wrong),
+        true => Ok(format!("ok: {} cores, {} replicas\n", status.cores.len(), status.shards.len())),
+        false => Err(wrong),
     }
 }

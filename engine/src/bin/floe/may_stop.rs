@@ -1,0 +1,74 @@
+//! `floe may-stop`: would every shard keep its majority without these nodes?
+
+pub mod quorums;
+
+use crate::Failure;
+use crate::cluster::Cluster;
+use crate::placement::watch;
+use crate::status::{first_map, overview::listed};
+use clap::Args;
+use quorums::{ASK_LIMIT, Quorums};
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+/// Says whether nodes may stop now: each of their shards must keep a majority without them.
+///
+/// A voter counts if its node answers, and its replica has caught up and has no fault. The meta shard must keep its
+/// majority, too. The command changes and reserves nothing, so ask for the next node only when this one is back.
+///
+/// Exit status 0 = they may stop; 1 = they may not, and the command says why; 2 = the cluster couldn't be asked.
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  floe may-stop 3 --wait 600 && systemctl restart floe\n  floe may-stop 5 6   # a whole zone"
+)]
+pub struct MayStopArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The nodes that are to stop together [default: the node at the only endpoint]
+    #[arg(value_name = "NODE")]
+    nodes: Vec<u64>,
+    /// While the answer is no, ask again for up to so many seconds.
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    wait: u64,
+}
+
+pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
+    let (connector, limit) = (args.cluster.connector()?, args.cluster.limit());
+    let nodes = match (&args.nodes[..], args.cluster.named()?) {
+        ([], [only]) => vec![connector.ask_status(only, limit).map_err(|error| error.to_string())?.node],
+        ([], _) => {
+            return Err("name the node that is to stop, or give its address as the only endpoint".into());
+        }
+        (nodes, _) => nodes.to_vec(),
+    };
+    let members = first_map(&args.cluster, limit)?.nodes;
+    if let Some(node) = nodes.iter().find(|node| !members.contains(node)) {
+        return Err(format!("node {node} is no member; `floe status` shows the cluster's nodes").into());
+    }
+    let ask = || {
+        let map = first_map(&args.cluster, limit)?;
+        verdict(&Quorums::survey(&connector, &map, limit.min(ASK_LIMIT))?, &nodes).map_err(Failure::No)
+    };
+    let began = Instant::now();
+    let yes = watch(|| {
+        Ok(match ask() {
+            Err(Failure::No(why) | Failure::Trouble(why))
+                if began.elapsed() < Duration::from_secs(args.wait) =>
+            {
+                ControlFlow::Continue(why)
+            }
+            answer => ControlFlow::Break(answer),
+        })
+    })??;
+    crate::output::tell(&format!("{yes}\n"));
+    Ok(())
+}
+
+/// Yes or no, in words.
+pub fn verdict(quorums: &Quorums, nodes: &[u64]) -> Result<String, String> {
+    let who = format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, listed(nodes));
+    match quorums.check_without(nodes) {
+        Ok(()) => Ok(format!("{who} may stop now")),
+        Err(why) => Err(format!("{who} may not stop now: {why}")),
+    }
+}

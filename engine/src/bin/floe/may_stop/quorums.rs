@@ -1,0 +1,204 @@
+//! [`Quorums`]: which voters each shard can count on at this moment.
+//!
+//! The nodes themselves are asked, since the meta shard takes seconds to miss one and knows nothing of lags. They are
+//! asked twice. Under load every follower lags a little, so one has *caught up* if it has applied by the second time
+//! what was committed at the first.
+
+use crate::status::overview::listed;
+use floe::remote::Connector;
+use floe::{ClusterStatus, Descriptor, MapInfo, NodeId, NodeState, NodeStatus, ReplicaRole, ReplicaStatus};
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::Duration;
+
+/// A node that takes longer to answer doesn't count.
+pub const ASK_LIMIT: Duration = Duration::from_secs(3);
+/// The pause between the two questions.
+const CATCH_UP: Duration = Duration::from_millis(300);
+
+/// What the nodes have answered, by their numbers.
+type Answers = BTreeMap<u64, NodeStatus>;
+
+/// The voters of all shards.
+pub struct Quorums {
+    shards: Vec<Quorum>,
+    /// What the meta shard says.
+    cluster: Result<ClusterStatus, String>,
+}
+
+struct Quorum {
+    shard: u64,
+    /// Each voter's node, and why it doesn't count.
+    voters: Vec<(u64, Option<String>)>,
+    /// Why the shard can spare none of them.
+    obstacle: Option<&'static str>,
+}
+
+impl Quorums {
+    /// Asks all nodes of the map. O(replicas of the cluster).
+    pub fn survey(connector: &Connector, map: &MapInfo, limit: Duration) -> Result<Self, String> {
+        let mut addresses = BTreeMap::from_iter(map.nodes.iter().copied().zip(&map.addresses));
+        let before = ask_all(connector, &addresses, limit);
+        addresses.retain(|node, _| before.contains_key(node));
+        // The node that leads most is the least likely to be cut off.
+        let leads = |node: &u64| before[node].shards.iter().filter(|it| it.is_leader).count();
+        let (_, asked) = addresses.iter().max_by_key(|(node, _)| leads(node)).ok_or("no node answers")?;
+        let cluster = connector.ask_cluster(asked, limit).map_err(|error| error.to_string());
+        thread::sleep(CATCH_UP);
+        let listed: Result<Vec<_>, _> = map.shards.iter().map(|bytes| Descriptor::decode(bytes)).collect();
+        let now = ask_all(connector, &addresses, limit);
+        let mut shards = quorums(&listed.map_err(|error| error.to_string())?, &before, &now);
+        shards.extend(cluster.as_ref().map(|cluster| meta_quorum(cluster, &now)));
+        Ok(Self { shards, cluster })
+    }
+
+    /// Says why some shard of these nodes would have no majority without them.
+    pub fn check_without(&self, nodes: &[u64]) -> Result<(), String> {
+        self.check("would lack a majority", |quorum| quorum.needs(nodes))
+    }
+
+    /// Says why some voter doesn't count, or is yet to be added.
+    pub fn check_whole(&self) -> Result<(), String> {
+        self.check("can't count on all voters", |quorum| quorum.faults().next().is_some())?;
+        match &self.cluster {
+            Ok(cluster) if cluster.under_replicated > 0 && !cluster.is_settled => {
+                Err(format!("{} shards are still getting their replicas", cluster.under_replicated))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check(&self, what: &str, is_so: impl Fn(&Quorum) -> bool) -> Result<(), String> {
+        let mut found = self.shards.iter().filter(|quorum| is_so(quorum));
+        let Some(first) = found.next() else { return self.cluster.as_ref().map(drop).map_err(String::clone) };
+        let more = match found.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let voters = listed(&Vec::from_iter(first.voters.iter().map(|(node, _)| *node)));
+        let reasons =
+            String::from_iter(first.obstacle.into_iter().chain(first.faults()).flat_map(|why| ["; ", why]));
+        Err(format!("shard {}{more} {what}. It has voters on nodes {voters}{reasons}", first.shard))
+    }
+}
+
+impl Quorum {
+    fn faults(&self) -> impl Iterator<Item = &str> {
+        self.voters.iter().filter_map(|(_, fault)| fault.as_deref())
+    }
+
+    fn needs(&self, nodes: &[u64]) -> bool {
+        let left =
+            self.voters.iter().filter(|(node, fault)| fault.is_none() && !nodes.contains(node)).count();
+        self.voters.iter().any(|(node, _)| nodes.contains(node))
+            && (self.obstacle.is_some() || 2 * left <= self.voters.len())
+    }
+}
+
+/// Asks the nodes all at once. Those that don't answer are left out.
+fn ask_all(connector: &Connector, addresses: &BTreeMap<u64, &String>, limit: Duration) -> Answers {
+    thread::scope(|scope| {
+        let asked = Vec::from_iter(addresses.iter().filter_map(|(&node, address)| {
+            let ask = move || Some((node, connector.for_node(NodeId(node)).ask_status(address, limit).ok()?));
+            thread::Builder::new().name("floe-ask".into()).spawn_scoped(scope, ask).ok()
+        }));
+        asked.into_iter().filter_map(|thread| thread.join().ok()?).collect()
+    })
+}
+
+/// Each shard's leader of the latest term.
+fn leaders(answers: &Answers) -> BTreeMap<u64, &ReplicaStatus> {
+    let mut all = Vec::from_iter(answers.values().flat_map(|it| &it.shards).filter(|it| it.is_leader));
+    all.sort_by_key(|leader| leader.term);
+    all.into_iter().map(|leader| (leader.shard, leader)).collect()
+}
+
+/// A map may be out of date, so the leaders name the voters. It only adds the shards without a leader.
+fn quorums(listed: &[Descriptor], before: &Answers, now: &Answers) -> Vec<Quorum> {
+    let (earlier, leaders) = (leaders(before), leaders(now));
+    let led = leaders.iter().map(|(&shard, leader)| {
+        let commit = earlier.get(&shard).unwrap_or(leader).commit;
+        let judge = |&node: &u64| (node, fault(node, shard, commit, now));
+        Quorum { shard, voters: leader.voters.iter().map(judge).collect(), obstacle: None }
+    });
+    let in_flux = listed.iter().filter_map(|descriptor| {
+        let shard = descriptor.shard.0;
+        let (obstacle, mut nodes) = match leaders.get(&shard) {
+            None => ("it has no leader", Vec::new()),
+            Some(leader) if descriptor.is_joint() && !leader.others.is_empty() => {
+                ("its voters are changing", leader.voters.clone())
+            }
+            Some(_) => return None,
+        };
+        nodes.extend(
+            descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner).map(|it| it.node.0),
+        );
+        let voters = BTreeMap::from_iter(nodes.into_iter().map(|node| (node, fault(node, shard, 0, now))));
+        Some(Quorum { shard, voters: voters.into_iter().collect(), obstacle: Some(obstacle) })
+    });
+    led.chain(in_flux).collect()
+}
+
+/// Why a voter doesn't count, if it should have applied `commit`.
+fn fault(node: u64, shard: u64, commit: u64, now: &Answers) -> Option<String> {
+    let Some(NodeStatus { shards, .. }) = now.get(&node) else { return Some(absence(node)) };
+    let why = match shards.binary_search_by_key(&shard, |it| it.shard).map(|at| &shards[at]) {
+        Err(_) => "has no replica".into(),
+        Ok(replica) if !replica.fault.is_empty() => format!("has a fault: {}", replica.fault),
+        Ok(replica) if replica.leader == 0 => "knows no leader".into(),
+        Ok(replica) if replica.applied < commit => format!("is {} entries behind", commit - replica.applied),
+        Ok(_) => return None,
+    };
+    Some(format!("node {node} {why}"))
+}
+
+fn absence(node: u64) -> String {
+    format!("node {node} doesn't answer: start it, or run `floe drain {node}` if it is lost")
+}
+
+/// A node's status leaves the meta shard out, so a voter counts if its node answers and reports.
+fn meta_quorum(cluster: &ClusterStatus, now: &Answers) -> Quorum {
+    let fault = |node| match cluster.node(node).map(|it| it.state) {
+        _ if !now.contains_key(&node) => Some(absence(node)),
+        Some(NodeState::Up | NodeState::Draining) => None,
+        _ => Some(format!("node {node} doesn't report")),
+    };
+    let voters = cluster.meta_voters.iter().map(|&node| (node, fault(node))).collect();
+    Quorum { shard: 0, voters, obstacle: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Node 1 leads the only shard, and all have applied `commit`.
+    fn level(nodes: u64, commit: u64) -> Answers {
+        let voters = Vec::from_iter(1..=nodes);
+        let replica =
+            ReplicaStatus { shard: 1, leader: 1, commit, applied: commit, voters, ..Default::default() };
+        let shards = |node| vec![ReplicaStatus { is_leader: node == 1, ..replica.clone() }];
+        (1..=nodes).map(|node| (node, NodeStatus { shards: shards(node), ..Default::default() })).collect()
+    }
+
+    /// The nodes that may stop, each alone, after `harm` has come to one. The last node has no replica.
+    fn spare(nodes: u64, harmed: u64, harm: fn(&mut ReplicaStatus)) -> Vec<u64> {
+        let listed = floe_shard::pre_split(&Vec::from_iter((1..=nodes).map(NodeId)), 1, nodes as usize);
+        let mut now = level(nodes, 20);
+        harm(&mut now.get_mut(&harmed).unwrap().shards[0]);
+        let quorums = quorums(&listed, &level(nodes, 10), &now);
+        (1..=nodes + 1).filter(|&node| !quorums.iter().any(|it| it.needs(&[node]))).collect()
+    }
+
+    #[test]
+    fn only_voters_that_are_sound_and_keep_up_make_a_majority() {
+        let harms: [fn(&mut ReplicaStatus); 4] =
+            [|it| it.applied = 9, |it| it.leader = 0, |it| it.fault = "damaged".into(), |it| it.shard = 2];
+        for harm in harms {
+            assert_eq!(spare(3, 3, harm), [3, 4]);
+            assert_eq!(spare(5, 3, harm), [1, 2, 3, 4, 5, 6]);
+        }
+        assert_eq!(spare(3, 3, |it| it.applied = 10), [1, 2, 3, 4], "it lags only by what came meanwhile");
+        assert_eq!(spare(3, 1, |it| it.is_leader = false), [4]);
+        assert_eq!(spare(2, 1, |_| {}), [3]);
+    }
+}
