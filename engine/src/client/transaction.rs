@@ -27,6 +27,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::sync::Arc;
 
+const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
+
 /// A transaction on any keys: [`Client::transact`], [`Client::begin`]. It is strictly serializable.
 ///
 /// Its reads see one state of the cluster, and its own writes. They are linearizable, whatever the client's consistency
@@ -42,6 +44,8 @@ struct Shared {
     caller: Caller,
     /// Names its optimistic locks.
     reader: u128,
+    /// [`Client::transact`] commits it, and nobody else may.
+    is_managed: bool,
     state: Mutex<State>,
 }
 
@@ -52,6 +56,20 @@ struct State {
     /// What all further calls fail with.
     failure: Option<TransactError>,
     has_ended: bool,
+    /// What came of its commit, once that has begun.
+    outcome: Option<Result<(), TransactError>>,
+    /// A write was refused, so `outcome` doesn't hold for all writes.
+    has_lost_write: bool,
+}
+
+impl State {
+    fn check_goes_on(&self) -> Result<(), TransactError> {
+        match &self.failure {
+            Some(failure) => Err(failure.clone()),
+            None if self.has_ended => Err(WriteError::Refused("the transaction has ended".into()).into()),
+            None => Ok(()),
+        }
+    }
 }
 
 impl Client {
@@ -81,7 +99,7 @@ impl Client {
     {
         let (caller, deadline, mut backoff) = (self.caller(), self.deadline(), Backoff::for_conflicts());
         loop {
-            let transaction = caller.clone().begin();
+            let transaction = caller.clone().begin_as(true);
             let result = body(transaction.clone()).await;
             match transaction.end(result.is_ok()).await {
                 Err(TransactError::Conflict) => drop(result),
@@ -101,7 +119,7 @@ impl Client {
     ) -> Result<T, E> {
         let (caller, deadline, mut backoff) = (self.caller(), self.deadline(), Backoff::for_conflicts());
         loop {
-            let transaction = caller.clone().begin();
+            let transaction = caller.clone().begin_as(true);
             let result = body(transaction.clone());
             match transaction.end_blocking(result.is_ok()) {
                 Err(TransactError::Conflict) => drop(result),
@@ -122,7 +140,12 @@ impl Client {
 impl Caller {
     /// Begins a transaction.
     pub fn begin(self) -> Transaction {
-        Transaction(Arc::new(Shared { reader: self.port.random_id(), caller: self, state: Mutex::default() }))
+        self.begin_as(false)
+    }
+
+    fn begin_as(self, is_managed: bool) -> Transaction {
+        let reader = self.port.random_id();
+        Transaction(Arc::new(Shared { reader, is_managed, caller: self, state: Mutex::default() }))
     }
 }
 
@@ -214,11 +237,15 @@ impl Transaction {
     }
 
     /// Writes all that the transaction has buffered, if all that it has read is still true. Without writes it sends
-    /// nothing. Clones can't be used afterwards.
+    /// nothing. Afterwards clones can't read or write, and their commit repeats this one's outcome.
+    ///
+    /// It is for a transaction from [`Client::begin`]. Within [`Client::transact`] it is refused, and fails the whole
+    /// call: the closure could still return an error, which promises that nothing was written.
     ///
     /// # Errors
     /// See [`TransactError`]. Nothing was written, unless it is [`WriteError::OutcomeUnknown`].
     pub async fn commit(self) -> Result<(), TransactError> {
+        self.check_may_commit()?;
         self.end(true).await
     }
 
@@ -227,17 +254,22 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::commit`].
     pub fn commit_blocking(self) -> Result<(), TransactError> {
+        self.check_may_commit()?;
         self.end_blocking(true)
+    }
+
+    fn check_may_commit(&self) -> Result<(), TransactError> {
+        const MANAGED: &str = "`transact` commits when its closure returns `Ok`: drop the call of `commit`, or use `Client::begin`";
+        if !self.0.is_managed || self.0.state.lock().has_ended {
+            return Ok(());
+        }
+        self.change(|_| Err(WriteError::Refused(MANAGED.into()).into()))
     }
 
     /// The state of a transaction that can go on.
     fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
         let state = self.0.state.lock();
-        match &state.failure {
-            Some(failure) => Err(failure.clone()),
-            None if state.has_ended => Err(WriteError::Refused("the transaction has ended".into()).into()),
-            None => Ok(state),
-        }
+        state.check_goes_on().map(|()| state)
     }
 
     /// Changes the state. If that fails, or makes the transaction too large, so does every later call.
@@ -257,7 +289,9 @@ impl Transaction {
 
     fn write(&self, change: Change) {
         // The next read, or the commit, tells of a failure.
-        let _ = self.change(|state| state.writes.apply(change));
+        if self.change(|state| state.writes.apply(change)).is_err() {
+            self.0.state.lock().has_lost_write = true;
+        }
     }
 
     /// Reads a key, or the first page of a range, and makes sure that it fits all earlier reads.
@@ -316,15 +350,22 @@ impl Transaction {
     /// Commits or aborts.
     async fn end(&self, commits: bool) -> Result<(), TransactError> {
         let (batch, primary) = {
-            let mut state = self.state()?;
+            let mut state = self.0.state.lock();
+            if let Some(outcome) = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write) {
+                return outcome;
+            }
+            state.check_goes_on()?;
+            state.outcome = commits.then_some(Ok(()));
             state.has_ended = true;
             let Some(primary) = state.writes.primary().filter(|_| commits) else { return Ok(()) };
+            // This stays if the caller stops waiting.
+            state.outcome = Some(Err(UNANSWERED.into()));
             (Part { checks: state.reads.take_checks(), changes: state.writes.changes() }, primary)
         };
         let checks = batch.checks.len();
         let outcome = self.0.caller.clone().commit(batch, Some(primary)).await;
-        let State { reads, writes, .. } = &mut *self.0.state.lock();
-        match outcome {
+        let State { reads, writes, outcome: kept, .. } = &mut *self.0.state.lock();
+        let outcome = match outcome {
             Ok(CommitOutcome::Committed) => {
                 reads.forget_locks(|key| writes.hides(key));
                 Ok(())
@@ -336,12 +377,12 @@ impl Transaction {
             }
             Err(WriteError::Invalid(limit)) => Err(TransactError::of_limit(limit)),
             Err(error) => Err(error.into()),
-        }
+        };
+        kept.insert(outcome).clone()
     }
 
     fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
-        let unknown = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
-        block_on(self.end(commits), self.0.caller.deadline()).unwrap_or(Err(unknown.into()))
+        block_on(self.end(commits), self.0.caller.deadline()).unwrap_or(Err(UNANSWERED.into()))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Transactions, batches across shards and snapshots, as a program uses them: embedded and remote.
 
 mod backups;
+mod endings;
 mod kills;
 mod restores;
 mod unattended_backups;
