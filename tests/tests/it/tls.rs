@@ -1,6 +1,7 @@
 //! Mutual TLS on real nodes. Every server and every certificate here is made by the test that uses it.
 
 mod commands;
+mod prefixes;
 mod revocations;
 mod roles;
 mod rollout;

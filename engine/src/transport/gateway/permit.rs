@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the map, the status of a node or of the cluster | any certificate |
 //! | get, scan | `read` on its keys |
+//! | release of a scan's view, which reads no key | any certificate |
 //! | batch | `write` on the keys of all its conditions and effects |
 //! | command of a custom machine, whose keys can't be read here | `write` on its whole shard |
 //! | query of a custom machine | `read` on its whole shard |
@@ -73,6 +74,11 @@ impl Permit {
                     &self.range_of((*shard, *range_epoch), Right::Read, routing_table)?,
                 ),
             Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
+            Request::Read { query: Query::Scan { start, end, view: Some(_), .. }, .. }
+                if start == end && !end.is_empty() =>
+            {
+                Ok(())
+            }
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
             Request::Read { query: Query::Scan { start, end, .. }, .. } => {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
@@ -129,6 +135,10 @@ impl Permit {
     ) -> Result<KeyRange, Refusal> {
         let map = routing_table.map();
         match map.get(shard).or_else(|| map.successor(shard)) {
+            // The keys that the client means may have gone to another shard, which its role covers.
+            Some(known) if known.epoch.range > range_epoch && !self.role.allows(right, &known.range) => {
+                Err(Refusal::WrongEpoch { descriptor: Box::new(known.clone()) })
+            }
             Some(known) if known.epoch.range >= range_epoch => Ok(known.range.clone()),
             _ if self.role.allows(right, &KeyRange::all()) => Ok(KeyRange::all()),
             _ => {

@@ -1,0 +1,35 @@
+//! A role with a prefix can do all that a client does by itself for calls within that prefix.
+
+use super::{Ca, connect};
+use crate::machines::Tally;
+use floe::held_views::VIEWS_MAX;
+use floe::machine::Machines;
+use floe::{Engine, KeyRange, ScanOptions, WriteError};
+use std::sync::Arc;
+
+#[test]
+fn a_scan_that_is_dropped_releases_its_view() {
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    for (key, len) in [("shop/1", 1), ("shop/2", 1 << 20), ("shop/3", 1)] {
+        engine.client().put_blocking(key, vec![7; len]).unwrap();
+    }
+    let client = connect(&engine, &ca.client("shop", Some("read:shop/")));
+    for _ in 0..VIEWS_MAX + 10 {
+        assert!(client.pages(ScanOptions::prefix("shop/")).next_blocking().unwrap().unwrap().len() < 3);
+    }
+    engine.client().snapshot_blocking(&[KeyRange::all()]).unwrap();
+}
+
+#[test]
+fn the_first_command_and_the_first_query_after_a_split_find_their_shard() {
+    let ca = Ca::new();
+    let machines = Machines::new(|_| Tally::default()).with_splits().build();
+    let engine = Engine::open_tuned_with(ca.settings(1).remove(0), Arc::new(machines)).unwrap();
+    let files = ca.client("shop", Some("write:b/"));
+    let [writer, reader, stray] = [(); 3].map(|()| connect(&engine, &files));
+    engine.client().split_all_blocking(&["b/", "b0"]).unwrap();
+    assert_eq!(writer.execute_blocking("b/1", "b/1").unwrap().reply, "1");
+    assert_eq!(reader.query_blocking("b/1", "").unwrap(), "1");
+    assert!(matches!(stray.execute_blocking("a/1", "a/1"), Err(WriteError::Denied(_))));
+}
