@@ -4,6 +4,9 @@
 //! needs a job holds up its own shard alone.
 
 mod callers;
+mod read_budget;
+
+pub(crate) use read_budget::DeferredRead;
 
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
@@ -17,6 +20,7 @@ use crate::status::Stats;
 use crate::transaction::{Event, LeaderReply, PageUnderWay};
 use callers::Callers;
 use floe_raft::ReplicaId;
+use read_budget::ReadBudget;
 use std::collections::BTreeMap;
 
 /// Refused messages of one turn that are reported one by one.
@@ -60,6 +64,7 @@ pub(crate) struct Outbox {
     pub(crate) out_of_room: Option<(ShardId, u64)>,
     pub(crate) frozen: Vec<Frozen>,
     pub(crate) callers: Callers,
+    pub(crate) read_budget: ReadBudget,
     pub(crate) stats: Stats,
 }
 
@@ -122,19 +127,27 @@ impl Outbox {
     /// Returns the job's token.
     pub(crate) fn start_job(&mut self, waiter: Waiter, job: Job) -> u64 {
         self.last_job += 1;
-        let is_staging = matches!(waiter, Waiter::Chunk(..));
-        let jobs = if is_staging { &mut self.next.stagings } else { &mut self.next.jobs };
-        jobs.push((self.last_job, job));
+        let job = (self.last_job, job);
+        match waiter {
+            Waiter::Chunk(..) => self.next.stagings.push(job),
+            Waiter::Read { .. } | Waiter::Page(..) => self.next.jobs.extend(self.read_budget.admit_job(job)),
+            _ => self.next.jobs.push(job),
+        }
         self.jobs.insert(self.last_job, waiter);
         self.last_job
     }
 
     pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
-        self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never asked for"))
+        let waiter = self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never asked for"));
+        if let Waiter::Read { .. } | Waiter::Page(..) = waiter {
+            self.next.jobs.extend(self.read_budget.on_job_done());
+        }
+        waiter
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.sends.is_empty()
+            && !self.read_budget.has_deferred()
             && self.next.answers.is_empty()
             && self.transaction_events.is_empty()
             && self.next.dump_saves.is_empty()

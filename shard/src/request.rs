@@ -194,6 +194,22 @@ impl Request {
     }
 }
 
+impl Answer {
+    /// Bytes that a read has brought, or of a write's reply. Other answers count as 0: they are small, and no more than
+    /// there are requests.
+    #[doc(hidden)]
+    #[inline]
+    pub fn row_bytes(&self) -> usize {
+        match self {
+            Self::Value(Some(found)) => found.value.len(),
+            Self::Rows { rows, .. } => {
+                rows.iter().map(|row| row.key.len() + row.value.value.len() + size_of_val(row)).sum()
+            }
+            _ => 0,
+        }
+    }
+}
+
 /// Whether rows lie in the range, in the order asked for, and at least one is there if more may follow.
 fn are_rows_of(rows: &[Row], more: bool, start: &Bytes, end: &Bytes, reverse: bool) -> bool {
     let is_inside = |row: &Row| row.key >= *start && (end.is_empty() || row.key < *end);

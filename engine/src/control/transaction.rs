@@ -185,10 +185,7 @@ impl TransactionReply {
     /// Bytes of its rows or lists; 0 if it has none.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Self::Leader(LeaderReply::Page(page)) => {
-                page.covered.size()
-                    + page.rows.iter().map(|(key, _, value)| 32 + key.len() + value.len()).sum::<usize>()
-            }
+            Self::Leader(LeaderReply::Page(page)) => page.size(),
             Self::View(view) => view.span.size(),
             Self::Snapshot(_, views) => views.iter().map(|view| 32 + view.span.size()).sum(),
             Self::Checkpoints(all) => size_of_val(&all[..]),

@@ -15,6 +15,16 @@ pub(crate) enum Reading {
     Leader(Box<LeaderRequest>),
 }
 
+impl Reading {
+    /// Whether its answer may be long.
+    pub(crate) fn brings_rows(&self) -> bool {
+        match self {
+            Self::Query(_) => true,
+            Self::Leader(request) => matches!(**request, LeaderRequest::Read { .. }),
+        }
+    }
+}
+
 /// A read without an answer.
 pub(crate) struct PendingRead {
     pub(crate) id: RequestId,

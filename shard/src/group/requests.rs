@@ -7,7 +7,7 @@ use crate::command::CommandHead;
 use crate::config::ShardConfig;
 use crate::ids::NodeId;
 use crate::machine::{BadPayload, Job, QueryResult, StateView};
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::{DeferredRead, Outbox, Waiter};
 use crate::output::Output;
 use crate::ownership::Service;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
@@ -219,8 +219,13 @@ impl Replica {
         if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.out_of_range()) }
     }
 
-    /// Reads the state as it is now. `None` = the answer follows: the read waits for a lock or a job, or has a reply.
+    /// Reads the state as it is now. `None` = the answer follows: the read waits for room, a lock or a job, or has a
+    /// reply.
     pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut Outbox) -> Option<Answer> {
+        if !outbox.read_budget.has_room() && read.reading.brings_rows() {
+            outbox.read_budget.defer(DeferredRead { shard: self.shard, applied: self.applied.index, read });
+            return None;
+        }
         let passed = match self.check_read(&read) {
             Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Err(refusal),
             _ if self.has_transactions() => self.pass_read(read, outbox).transpose()?,
@@ -240,6 +245,7 @@ impl Replica {
             },
         };
         outbox.stats.reads += 1;
+        outbox.read_budget.spend(answer.row_bytes());
         Some(answer)
     }
 

@@ -7,7 +7,7 @@ use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
 use crate::ids::ShardId;
 use crate::leadership::Fitness;
 use crate::machine::{JobDone, StateView};
-use crate::outbox::Waiter;
+use crate::outbox::{DeferredRead, Waiter};
 use crate::ownership::MergeRequest;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
 use crate::transaction::{LeaderRequest, STEP_VERSION, Step};
@@ -182,6 +182,23 @@ impl MultiRaft {
         self.table[slot].work.reads.push(read);
         self.leadership.wake_by(slot, self.table[slot].id, &mut self.table);
         Ok(())
+    }
+
+    /// Gives a new turn's room for answers to the reads that have waited for it.
+    pub(super) fn serve_deferred_reads(&mut self) {
+        self.outbox.read_budget.begin_turn();
+        while let Some(DeferredRead { shard, applied, read }) = self.outbox.read_budget.next_deferred() {
+            let (id, now) = (read.id, self.table.now());
+            let slot = self.table.running(shard).filter(|&slot| self.table[slot].applied.index >= applied);
+            let answer = match slot.filter(|_| self.outbox.callers.wants(id)) {
+                Some(slot) => {
+                    self.table.enqueue(slot);
+                    self.table[slot].serve(now, read, &mut self.outbox)
+                }
+                None => Some(Answer::Refused(Refusal::NotLeader { leader: None })),
+            };
+            answer.into_iter().for_each(|answer| self.outbox.answer(id, answer));
+        }
     }
 
     /// Nobody waits for the answer any more. What was begun goes on, and its answer is dropped. An answer that is in

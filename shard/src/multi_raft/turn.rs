@@ -57,6 +57,7 @@ impl MultiRaft {
         self.turn.applied_bytes = 0;
         self.leadership.hand_over_next(&mut self.table);
         self.send_acks(sink);
+        self.serve_deferred_reads();
         let mut ready = std::mem::take(&mut self.turn.ready);
         for turns in 0..self.table.queue().len().min(self.table.limits().turn_replicas_max) {
             if self.turn.applied_bytes >= self.table.config().turn_apply_bytes_max {

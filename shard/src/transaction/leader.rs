@@ -132,6 +132,7 @@ impl Replica {
             return;
         };
         locks.cover(found.lock, &found.covered);
+        outbox.read_budget.spend(found.size());
         outbox.reply(page.id, LeaderReply::Page(found));
     }
 }

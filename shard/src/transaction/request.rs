@@ -66,6 +66,14 @@ pub struct Page {
     pub rows: Vec<(SmallBytes, u64, SmallBytes)>,
 }
 
+impl Page {
+    /// What it counts for in byte budgets.
+    pub fn size(&self) -> usize {
+        self.covered.size()
+            + self.rows.iter().map(|(key, _, value)| 32 + key.len() + value.len()).sum::<usize>()
+    }
+}
+
 /// The reply to a [`LeaderRequest`] that isn't refused.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum LeaderReply {
