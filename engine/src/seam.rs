@@ -78,6 +78,13 @@ pub enum Input {
         /// The other end.
         peer: CoreAddr,
     },
+    /// What waits to be sent to a peer has grown or shrunk. It comes before a turn's other inputs.
+    SendQueue {
+        /// The peer.
+        peer: CoreAddr,
+        /// Bytes that wait, rounded down to whole MiB.
+        bytes: usize,
+    },
     /// A frame for a peer was dropped: too much waits to be sent there.
     FrameDropped {
         /// The peer that the frame was for.

@@ -89,6 +89,8 @@ pub struct WorkerConfig {
     pub machines: MachineFactory,
     /// The most requests under way at once. Further ones are refused as `Busy`.
     pub requests_max: usize,
+    /// The driver drops frames for a peer when so many bytes wait for it.
+    pub send_queue_bytes_max: usize,
     /// The views that callers' threads read under a lease.
     pub cells: Arc<ReadCells>,
     /// The core's metrics.

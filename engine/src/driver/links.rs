@@ -5,7 +5,7 @@ use super::core_host::CoreHost;
 use super::send_queue::SendQueue;
 use crate::access::mailbox::PeerSocket;
 use crate::codec::PIECES_VERSION;
-use crate::seam::{Effects, OutFrame};
+use crate::seam::{Effects, Input, OutFrame};
 use crate::sys;
 use floe_shard::CoreAddr;
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ pub(super) trait Link {
     /// Takes a frame. Returns false if the queue is full and the frame was dropped.
     fn queue(&mut self, frame: OutFrame, is_urgent: bool) -> bool;
 
-    /// Whether something waits to be sent or is being sent.
-    fn has_queue(&self) -> bool;
+    /// Bytes that wait to be sent or are being sent.
+    fn queued_bytes(&self) -> usize;
 }
 
 /// Names a connection in news that may come when it has been replaced.
@@ -49,6 +49,8 @@ struct Entry<L> {
     link: L,
     /// Frames that didn't fit into the queue.
     dropped: u64,
+    /// The length of the queue that the worker knows.
+    told_bytes: usize,
 }
 
 impl<L: Link> Links<L> {
@@ -56,7 +58,7 @@ impl<L: Link> Links<L> {
         Self { open: BTreeMap::new(), made: 0, send_queue_bytes_max }
     }
 
-    /// Takes new connections in. With `leaves_peers` it closes all afterwards.
+    /// Takes new connections in, and tells the worker of long queues. With `leaves_peers` it closes all afterwards.
     pub(super) fn update(
         &mut self,
         host: &mut CoreHost,
@@ -73,10 +75,16 @@ impl<L: Link> Links<L> {
             let opened = Opened { id, socket, queue, assembler: Assembler::new(cipher) };
             match sys::watch_connection(opened.socket.as_fd()).and_then(|()| make(opened)) {
                 Ok(link) => {
-                    self.open.insert(peer, Entry { id, link, dropped: 0 });
+                    self.open.insert(peer, Entry { id, link, dropped: 0, told_bytes: 0 });
                     host.on_connected(peer, cores, version);
                 }
                 Err(error) => host.on_unusable(peer, &error),
+            }
+        }
+        for (&peer, entry) in &mut self.open {
+            let bytes = entry.link.queued_bytes() >> 20 << 20;
+            if std::mem::replace(&mut entry.told_bytes, bytes) != bytes {
+                host.inputs.insert(0, Input::SendQueue { peer, bytes });
             }
         }
         while leaves_peers && let Some(&peer) = self.open.keys().next() {
@@ -135,7 +143,7 @@ impl<L: Link> Links<L> {
 
     /// Whether something waits to be sent or is being sent.
     pub(super) fn have_queue(&self) -> bool {
-        self.open.values().any(|entry| entry.link.has_queue())
+        self.open.values().any(|entry| entry.link.queued_bytes() > 0)
     }
 
     /// Closes all connections, and tells nobody.

@@ -155,7 +155,12 @@ impl SendQueue {
 
     /// Whether nothing waits and nothing is being sent.
     pub(super) fn is_empty(&self) -> bool {
-        self.urgent_bytes + self.other_bytes + self.sealed.len() == 0
+        self.bytes() == 0
+    }
+
+    /// Bytes that wait or are being sent.
+    pub(super) fn bytes(&self) -> usize {
+        self.urgent_bytes + self.other_bytes + self.sealed.len()
     }
 }
 

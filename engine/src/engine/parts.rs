@@ -101,6 +101,7 @@ impl Parts {
             bootstrap: self.descriptors.clone(),
             machines: self.machines.clone(),
             requests_max: config.requests_max,
+            send_queue_bytes_max: config.send_queue_bytes_max,
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),

@@ -14,7 +14,7 @@
 
 use crate::control::CONTROL_VERSION;
 use floe_raft::Nanos;
-use floe_shard::{CoreAddr, NodeId, ShardId};
+use floe_shard::{BusyReason, CoreAddr, NodeId, Refusal, ShardId};
 use std::collections::BTreeMap;
 
 /// The connections of a core.
@@ -40,6 +40,10 @@ struct Connection {
     stops: bool,
     /// A frame for the peer was dropped: it may lack answers.
     lacks: bool,
+    /// Bytes that wait in the driver's queue.
+    queued_bytes: usize,
+    /// Bytes that callers' requests and answers have reserved for the next frames.
+    reserved_bytes: usize,
 }
 
 /// What a look found.
@@ -85,8 +89,30 @@ impl Connections {
     /// A frame leaves.
     pub(crate) fn said(&mut self, peer: CoreAddr) {
         if let Some(connection) = self.up.get_mut(&peer) {
-            connection.unsaid_looks = 0;
+            (connection.unsaid_looks, connection.reserved_bytes) = (0, 0);
         }
+    }
+
+    pub(crate) fn on_send_queue(&mut self, peer: CoreAddr, bytes: usize) {
+        if let Some(connection) = self.up.get_mut(&peer) {
+            connection.queued_bytes = bytes;
+        }
+    }
+
+    /// Reserves room in the queue to a peer, for a caller's request or answer. Nobody would repeat one whose frame is
+    /// dropped. The last quarter of the queue is left to Raft and to short messages, such as refusals.
+    pub(crate) fn reserve(
+        &mut self,
+        peer: CoreAddr,
+        bytes: usize,
+        queue_bytes_max: usize,
+    ) -> Result<(), Refusal> {
+        let Some(connection) = (bytes > 0).then(|| self.up.get_mut(&peer)).flatten() else { return Ok(()) };
+        if connection.queued_bytes + connection.reserved_bytes + bytes > queue_bytes_max / 4 * 3 {
+            return Err(Refusal::Busy(BusyReason::Transport));
+        }
+        connection.reserved_bytes += bytes;
+        Ok(())
     }
 
     /// Whether the peer should get a frame even if there is nothing to say.

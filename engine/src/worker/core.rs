@@ -130,6 +130,7 @@ impl Core {
             Input::PeerUp { peer, .. } if self.maybe_bar(peer, effects) => {}
             Input::PeerUp { peer, cores, version } => self.peer_up(now, peer, cores, version),
             Input::PeerDown { peer } => self.peer_down(now, peer, effects),
+            Input::SendQueue { peer, bytes } => self.connections.on_send_queue(peer, bytes),
             Input::FrameDropped { peer } => self.frame_dropped(peer),
             Input::Core { message, .. } => self.on_core(now, &message, effects),
             Input::Tune(tuning) => self.tune(now, &tuning),

@@ -16,6 +16,7 @@ use crate::seam::{Effects, Misrouted};
 use crate::worker::WorkerConfig;
 use bytes::Bytes;
 
+use crate::worker::connections::Connections;
 use crate::worker::core::Core;
 use crate::worker::requests::{Origin, Pending, Place, Task};
 use floe_raft::{Nanos, Planted, is_planted};
@@ -26,6 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
 const META_BEYOND: usize = 256;
+/// A request up to this size is forwarded without a reservation.
+const SHORT_BYTES_MAX: usize = 512;
 
 impl Core {
     /// A connection is gone. Writes that were forwarded to the peer have an unknown outcome; reads are tried again.
@@ -156,7 +159,7 @@ impl Core {
         }
         let answer = match from {
             Some(_) => answer,
-            None => self.config.cells.views.hold_rest(now, request.and_then(Request::view), answer),
+            None => settle(&self.config, &mut self.connections, now, pending, answer),
         };
         let is_local = pending.origin.is_local();
         let stays_here = request.is_some_and(Request::is_for_local_replica);
@@ -252,6 +255,12 @@ impl Core {
         if matches!(&pending.task, Task::Meta(request) if !request.fits(self.connections.version(peer))) {
             let why = format!("node {} runs an older release: upgrade it", peer.node.0);
             return self.finish_meta(id, Err(ControlError::Refused(why)), effects);
+        }
+        if let Some(bytes) =
+            pending.task.request().map(Request::size).filter(|bytes| *bytes > SHORT_BYTES_MAX)
+            && let Err(refusal) = self.connections.reserve(peer, bytes, self.config.send_queue_bytes_max)
+        {
+            return self.finish(now, id, Answer::Refused(refusal), effects);
         }
         pending.place = Place::Forwarded(peer);
         let (id, remaining_ns) = (id.0, pending.deadline.saturating_sub(now));
@@ -380,17 +389,13 @@ impl Core {
         }
     }
 
-    fn deliver(&mut self, origin: Origin, task: &Task, mut answer: Answer, effects: &mut Effects) {
+    fn deliver(&mut self, origin: Origin, task: &Task, answer: Answer, effects: &mut Effects) {
         if matches!(answer, Answer::Refused(Refusal::Busy(_))) {
             add(&self.config.metrics.busy, 1);
         }
         match (task, origin) {
             (Task::Shard(_), Origin::Local(id)) => effects.answers.push((id, answer)),
-            (Task::Shard(request), Origin::Peer(peer, id)) => {
-                if page_size::is_keys_only(request) {
-                    page_size::drop_values(&mut answer);
-                }
-
+            (Task::Shard(_), Origin::Peer(peer, id)) => {
                 self.outbox.send(peer, PeerMessage::Answer { id, answer })
             }
             (Task::Transaction(_), _) => self.deliver_result(origin, result_of(answer), effects),
@@ -441,6 +446,28 @@ impl Core {
             self.deliver(pending.origin, &pending.task, answer, effects);
         }
     }
+}
+
+/// Makes an answer of the replicas here ready to leave. Rows for a peer get their room first, so that a page which is
+/// refused neither holds a view nor releases one.
+#[inline]
+fn settle(
+    config: &WorkerConfig,
+    connections: &mut Connections,
+    now: Nanos,
+    pending: &Pending,
+    mut answer: Answer,
+) -> Answer {
+    let Task::Shard(request @ Request::Read { .. }) = &pending.task else { return answer };
+    if let Origin::Peer(peer, _) = pending.origin {
+        if page_size::is_keys_only(request) {
+            page_size::drop_values(&mut answer);
+        }
+        if let Err(refusal) = connections.reserve(peer, answer.row_bytes(), config.send_queue_bytes_max) {
+            return Answer::Refused(refusal);
+        }
+    }
+    config.cells.views.hold_rest(now, request.view(), answer)
 }
 
 /// Learns from a peer's answer which node has a replica of the shard.

@@ -10,7 +10,7 @@ use crate::metrics::set;
 use crate::seam::{Chore, Effects};
 use crate::space::Fill;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Event, Resumed};
+use floe_shard::transaction::{Event, LeaderReply, Resumed};
 use floe_shard::{Answer, BusyReason, CoreAddr, NodeId, RequestId, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -142,6 +142,12 @@ impl Core {
         match origin {
             Origin::Local(id) => effects.results.push((id, result)),
             Origin::Peer(peer, id) => {
+                let result = result.and_then(|reply| {
+                    if let TransactionReply::Leader(LeaderReply::Page(page)) = &reply {
+                        self.connections.reserve(peer, page.size(), self.config.send_queue_bytes_max)?;
+                    }
+                    Ok(reply)
+                });
                 self.outbox.send_transaction(peer, TransactionMessage::Reply(id, result))
             }
             Origin::Agent => unreachable!("the agent sends only meta requests"),

@@ -245,6 +245,7 @@ impl Process {
                 bootstrap: shards.clone(),
                 machines: machines.clone(),
                 requests_max: plan.requests_max,
+                send_queue_bytes_max: 64 << 20,
                 cells: cells.clone(),
                 metrics: Arc::new(CoreMetrics::default()),
                 disk: node.disk_space.clone(),

@@ -31,6 +31,7 @@ impl Trace {
             }
             Input::PeerUp { peer, cores, .. } => [11, peer.node.0, u64::from(*cores)],
             Input::PeerDown { peer } => [12, peer.node.0, u64::from(peer.core)],
+            Input::SendQueue { peer, bytes } => [30, peer.node.0, *bytes as u64],
             Input::FrameDropped { peer } => [17, peer.node.0, u64::from(peer.core)],
             Input::Frame { from, body } | Input::Control { from, body } => {
                 [13, from.node.0, hash_bytes(body)]

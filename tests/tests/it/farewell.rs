@@ -60,6 +60,7 @@ impl Core {
             bootstrap: shards,
             machines: Arc::new(|_| Box::new(MemoryStore::new())),
             requests_max: 10,
+            send_queue_bytes_max: 64 << 20,
             metrics: Arc::default(),
             disk: Arc::default(),
         };

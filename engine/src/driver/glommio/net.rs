@@ -94,8 +94,8 @@ impl links::Link for Connection {
         true
     }
 
-    fn has_queue(&self) -> bool {
-        !self.link.queue.borrow().is_empty() && !self.link.ended.get()
+    fn queued_bytes(&self) -> usize {
+        if self.link.ended.get() { 0 } else { self.link.queue.borrow().bytes() }
     }
 }
 

@@ -111,8 +111,8 @@ impl Link for Connection {
         self.queue.push(frame, is_urgent)
     }
 
-    fn has_queue(&self) -> bool {
-        !self.queue.is_empty()
+    fn queued_bytes(&self) -> usize {
+        self.queue.bytes()
     }
 }
 
