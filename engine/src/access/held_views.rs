@@ -14,9 +14,10 @@
 //! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
 
 use super::checkpoints::Checkpoints;
+use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Query, Refusal, Rest};
-use floe_shard::{NodeId, StateView, ViewId};
+use floe_shard::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, Rest};
+use floe_shard::{NodeId, ShardId, StateView, ViewId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
@@ -25,6 +26,13 @@ use std::collections::BTreeMap;
 pub const VIEWS_MAX: usize = 256;
 /// How long a state is held at most.
 pub const HELD_NS_MAX: Nanos = 30_000_000_000;
+
+/// The request that releases a scan's view, wherever that is held. It asks for the last page, that of an empty range.
+pub(crate) fn release(shard: ShardId, range_epoch: u64, view: ViewId) -> Request {
+    let [start, end] = [const { Bytes::from_static(b"\0") }; 2];
+    let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
+    Request::Read { shard, range_epoch, query, consistency: Consistency::Linearizable }
+}
 
 /// The states that a node holds.
 pub struct HeldViews {
@@ -189,7 +197,6 @@ impl ViewTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
     use floe_shard::{KeyRange, MemoryStore, StateMachine};
 
     fn state() -> StateView {

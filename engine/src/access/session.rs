@@ -16,7 +16,7 @@ use super::page_size;
 use crate::access::frames::{FrameWriter, Outgoing};
 use crate::clock;
 use crate::codec::{COPY_BYTES_MAX, PlainRequest};
-use crate::control::transaction::{Failure, TransactionMessage, TransactionResult};
+use crate::control::transaction::{Failure, TransactionMessage, TransactionReply, TransactionResult};
 use crate::control::{ControlError, ControlMessage, ControlReply, legacy};
 use crate::sys::{self, poll::Interest};
 use crate::tls::Cipher;
@@ -106,7 +106,7 @@ impl State {
     }
 
     fn push(&mut self, id: u64, answer: Answer) {
-        let bytes = row_bytes(&answer);
+        let bytes = answer.row_bytes();
         self.waiting_bytes += bytes;
         match answer {
             Answer::Written { version } => {
@@ -120,15 +120,18 @@ impl State {
         }
     }
 
-    fn finish(&mut self, ticket: Ticket, mut answer: Answer) {
+    /// Returns whether there was room for the answer.
+    fn finish(&mut self, ticket: Ticket, mut answer: Answer) -> bool {
         if ticket.is_keys_only {
             page_size::drop_values(&mut answer);
         }
-        if ticket.only_reads && !self.has_room_for(row_bytes(&answer)) {
+        let has_room = !ticket.only_reads || self.has_room_for(answer.row_bytes());
+        if !has_room {
             answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
         }
         self.count_out(ticket);
         self.push(ticket.id, answer);
+        has_room
     }
 
     fn count_in(&mut self, Ticket { bytes, .. }: Ticket) -> Result<(), BusyReason> {
@@ -229,9 +232,10 @@ impl Session {
     pub(crate) fn finish_transaction(&self, id: u64, ticket: Option<Ticket>, mut result: TransactionResult) {
         self.queue(|state| {
             ticket.into_iter().for_each(|ticket| state.count_out(ticket));
-            // The reply to a commit has no such bytes.
+            // Only a page may be refused by now. The client must learn of a snapshot, so that it can release it.
+            let is_page = matches!(result, Ok(TransactionReply::Leader(_)));
             match result.as_ref().map_or(0, |reply| reply.size()) {
-                bytes if state.has_room_for(bytes) => state.waiting_bytes += bytes,
+                bytes if !is_page || state.has_room_for(bytes) => state.waiting_bytes += bytes,
                 _ => result = Err(Failure::busy(BusyReason::Transport)),
             }
             state.waiting.transactions.push(TransactionMessage::Reply(id, result));
@@ -258,19 +262,21 @@ impl Session {
 
     /// Answers a request that was counted in. The client poller sends the answer.
     pub(crate) fn finish(&self, ticket: Ticket, answer: Answer) {
-        self.queue(|state| state.finish(ticket, answer));
+        self.queue(|state| _ = state.finish(ticket, answer));
     }
 
     /// [`Session::finish`] for a read. If nothing else is under way, this thread sends the answer. A lone read then
-    /// doesn't wait for the client poller to wake.
-    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Answer) {
+    /// doesn't wait for the client poller to wake. Returns whether there was room for the answer.
+    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Answer) -> bool {
         let mut state = self.state.lock();
-        state.finish(ticket, answer);
+        let has_room = state.finish(ticket, answer);
         if state.requests > 0 {
-            return self.call_poller(state);
+            self.call_poller(state);
+        } else {
+            drop(state);
+            self.send();
         }
-        drop(state);
-        self.send();
+        has_room
     }
 
     /// Answers gets that were counted in. The caller sends the answers later.
@@ -394,17 +400,5 @@ impl Session {
         if let Err(error) = self.poller_handle.sockets.remove(self.socket.as_fd()) {
             tracing::error!(%error, "a client's socket can't be taken from its client poller");
         }
-    }
-}
-
-/// Bytes that a read brought, or of a write's reply. Other answers count as 0: they are small, and no more than there
-/// are requests.
-fn row_bytes(answer: &Answer) -> usize {
-    match answer {
-        Answer::Value(Some(value)) => value.value.len(),
-        Answer::Rows { rows, .. } => {
-            rows.iter().map(|row| row.key.len() + row.value.value.len() + size_of_val(row)).sum()
-        }
-        _ => 0,
     }
 }

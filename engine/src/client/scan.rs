@@ -3,6 +3,7 @@
 //! All pages of one shard are read from one state: the one that its first page was read from. The node that read the
 //! first page holds this state (`held_views.rs`) and names it in its answer.
 
+use crate::access::held_views;
 use crate::access::mailbox::Wait;
 use crate::access::page_size::{self, PAGE_BYTES_MAX};
 use crate::client::bounds::successor;
@@ -210,7 +211,7 @@ impl Pages {
             Some(descriptor) => descriptor,
             None => self.next_shard(),
         };
-        let request = self.request(&descriptor, (self.start.clone(), self.end.clone()));
+        let request = self.request(&descriptor);
         self.current = Some(descriptor);
         Some(match self.read_here(&request, waiting) {
             Some(answer) => Ok(Page::Read(answer)),
@@ -220,10 +221,10 @@ impl Pages {
         })
     }
 
-    fn request(&self, descriptor: &Descriptor, (start, end): (Bytes, Bytes)) -> Request {
+    fn request(&self, descriptor: &Descriptor) -> Request {
         let query = Query::Scan {
-            start,
-            end,
+            start: self.start.clone(),
+            end: self.end.clone(),
             limit: self.left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX)),
             bytes_max: self.bytes_max,
             reverse: self.reverse,
@@ -297,12 +298,10 @@ impl fmt::Debug for Pages {
 }
 
 impl Drop for Pages {
-    /// Releases the view of a scan that wasn't read to its end. If the view is held elsewhere, a request for a last
-    /// page of an empty range does so.
+    /// Releases the view of a scan that wasn't read to its end.
     fn drop(&mut self) {
-        let (Some(_), Some(descriptor), None) = (self.view, &self.current, &self.snapshot) else { return };
-        let nowhere = Bytes::from_static(b"\0");
-        let request = self.request(descriptor, (nowhere.clone(), nowhere));
+        let (Some(view), Some(descriptor), None) = (self.view, &self.current, &self.snapshot) else { return };
+        let request = held_views::release(descriptor.shard, descriptor.epoch.range, view);
         if self.read_here(&request, Waiting::Async).is_none() {
             // Nobody waits for the answer. If the request can't be sent, the view expires by its age.
             let _ = self.client.post(request);

@@ -30,6 +30,7 @@ mod full_leader;
 mod full_output;
 mod fuzz;
 mod identity;
+mod large_answers;
 mod late_changes;
 mod log_space;
 mod loop_disk;

@@ -33,7 +33,7 @@ fn hundreds_of_clients_take_no_threads_of_a_node() {
     assert!(threads() < before + CLIENTS / 10, "{before} threads became {}", threads());
 }
 
-fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
+pub fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
     let mut header = [0; HEADER_LEN];
     socket.read_exact(&mut header).unwrap();
     let mut body = vec![0; codec::parse_header(&header).unwrap().body_len()];

@@ -6,11 +6,13 @@
 use super::{Gateway, Visit};
 use crate::access::dispatch::{self, RequestSink};
 use crate::access::frames::Frame;
+use crate::access::held_views;
 use crate::access::mailbox::Slot;
 use crate::access::page_size::PAGE_BYTES_MAX;
 use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
 use crate::access::session::{Session, Ticket};
+use crate::access::transaction::UNAWAITED_NS;
 use crate::access::writes::COMMAND_BYTES_MAX;
 use crate::clock;
 use crate::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
@@ -19,9 +21,9 @@ use crate::control::{MetaResult, legacy};
 use crate::meta::MetaRequest;
 use crate::transport::Hello;
 use floe_raft::Nanos;
-use floe_shard::ShardId;
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, Query, Refusal, Request};
+use floe_shard::request::{Answer, Query, Refusal, Request, Rest};
+use floe_shard::{ShardId, ViewId};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
@@ -264,6 +266,18 @@ pub(super) fn unmended(answer: Answer, follows: Follows, gateway: &Weak<Gateway>
 }
 
 impl Gateway {
+    /// Releases a scan's view. If its node can't be told, the view expires by its age.
+    fn release(&self, shard: ShardId, range_epoch: u64, view: ViewId) {
+        if view.node == self.node {
+            return self.shared.cells.views.let_go(view);
+        }
+        _ = self.send(
+            held_views::release(shard, range_epoch, view),
+            clock::now() + UNAWAITED_NS,
+            Slot::new(),
+        );
+    }
+
     /// Hands one request to a core, or to the node's readers.
     pub(super) fn post(
         self: &Arc<Self>,
@@ -271,9 +285,22 @@ impl Gateway {
         Taken { ticket, request, deadline, follows }: Taken,
     ) {
         let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
-        let finish =
-            if matches!(request, Request::Read { .. }) { Session::finish_read } else { Session::finish };
-        let done = move |answer| finish(&asker, ticket, unmended(answer, follows, &gateway));
+        let (shard, is_later_page) = (request.shard(), request.view().is_some());
+        let read_at = if let Request::Read { range_epoch, .. } = request { Some(range_epoch) } else { None };
+        let done = move |answer| {
+            let answer = unmended(answer, follows, &gateway);
+            let Some(range_epoch) = read_at else { return asker.finish(ticket, answer) };
+            let new_view = match answer {
+                Answer::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
+                _ => None,
+            };
+            // The client can't release a view that it never hears of.
+            if !asker.finish_read(ticket, answer)
+                && let (Some(view), Some(gateway)) = (new_view, gateway.upgrade())
+            {
+                gateway.release(shard, range_epoch, view);
+            }
+        };
         let shows_keys = match &request {
             Request::Read { query: Query::Get { .. }, .. } => true,
             Request::Write { .. } => self.takes_batches,
