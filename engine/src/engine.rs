@@ -153,7 +153,7 @@ impl Engine {
         let stores = PeerStores::open(&config.dir).map_err(Failure::Boot)?;
         let empty = machines(ShardId(1));
         let kind = empty.kind_name();
-        let noted = machine_kind::check(&config.dir, kind).map_err(Failure::Boot)?;
+        let noted = machine_kind::check_machine(&config.dir, &*empty).map_err(Failure::Boot)?;
         let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));

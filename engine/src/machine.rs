@@ -41,6 +41,9 @@
 
 mod adapter;
 mod files;
+mod files_guard;
+
+pub(crate) use files_guard::check_files;
 
 use adapter::{Adapter, Kind, SplitMethods};
 use bytes::Bytes;

@@ -15,8 +15,9 @@
 
 use crate::codec::{checksum, is_sealed};
 use crate::config::{LSM_KIND, is_built_in};
+use crate::machine::check_files;
 use crate::store::{CHECKPOINT_MAGIC, LSM_SNAPSHOT_MAGIC};
-use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
+use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND, StateMachine};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -37,11 +38,20 @@ pub(crate) enum Noted {
     Unknown,
 }
 
-/// Compares `kind` with the kind that wrote the directory. Notes `kind` if the directory holds nothing yet.
+/// Checks that machines like this one can open the directory.
 ///
 /// # Errors
-/// The kinds differ, or the note can't be used. The text says what to do.
-pub(crate) fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
+/// They can't, or the note can't be used. The text says what to do.
+pub(crate) fn check_machine(dir: &Path, machine: &dyn StateMachine) -> Result<Noted, String> {
+    let noted = check(dir, machine.kind_name())?;
+    if !is_built_in(machine.kind_name()) {
+        check_files(dir, machine.has_files())?;
+    }
+    Ok(noted)
+}
+
+/// Compares `kind` with the kind that wrote the directory. Notes `kind` if the directory holds nothing yet.
+fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
     let holds = |name: &str| dir.join(name).exists();
     if !["node.floe", "wal", "dump"].into_iter().any(holds) {
         return note(dir, kind).map(|()| Noted::Yes);

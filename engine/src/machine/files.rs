@@ -68,6 +68,11 @@ fn random_name() -> String {
     format!("{:016x}", random())
 }
 
+/// Whether the bytes are a name as [`History::begin`] makes it.
+pub(super) fn is_history_name(name: &[u8]) -> bool {
+    parse_name(name).is_ok_and(|name| name.split('-').map(str::len).eq([16, 16]))
+}
+
 /// The directory of one history. Unless it is kept, it is deleted once neither its replica nor a job uses it.
 struct History {
     root: Arc<Root>,
@@ -208,6 +213,9 @@ impl<M: Machine> ShardFiles<M> {
             incoming.history.keep(true);
             self.replaced.push(std::mem::replace(&mut self.history, incoming.history.clone()));
             return Ok(machine);
+        }
+        if !is_history_name(name) {
+            return Err("it was written without `Machines::with_files`, and that choice is final".into());
         }
         self.history = History::named(&self.store.root, self.shard, parse_name(name)?.into(), true);
         self.open().map_err(|error| self.history.explain(error).into())

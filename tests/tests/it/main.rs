@@ -24,6 +24,7 @@ mod farewell;
 mod file_faults;
 mod files;
 mod fit;
+mod forgotten_files;
 mod founding;
 mod full_disk;
 mod full_leader;

@@ -1,0 +1,51 @@
+//! Keeps a machine without [`Files`](super::Files) from opening a directory that was written with them.
+//!
+//! The snapshots of such a directory hold only the name of a history, and a machine might take that for its state. So a
+//! start without files looks for such snapshots. If there are none it leaves an empty file, [`MARKER`], and later
+//! starts don't look: a real state may be any bytes. A start with files removes the marker.
+
+use super::files::is_history_name;
+use floe_shard::open_dump;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+const MARKER: &str = "whole-snapshots.floe";
+/// A snapshot that names a history is shorter than this, even with the largest session table.
+const NAMING_BYTES_MAX: u64 = 64 << 20;
+
+/// Checks a node's directory before its cores start.
+///
+/// # Errors
+/// The directory needs a machine with files, or can't be used.
+pub(crate) fn check_files(dir: &Path, has_files: bool) -> Result<(), String> {
+    let marker = dir.join(MARKER);
+    let sync = |()| File::open(dir)?.sync_all();
+    match (has_files, marker.exists()) {
+        (true, false) | (false, true) => Ok(()),
+        (true, true) => fs::remove_file(marker)
+            .and_then(sync)
+            .map_err(|error| format!("{MARKER} can't be removed: {error}")),
+        _ if names_history(&dir.join("dump")).map_err(|error| format!("dump can't be read: {error}"))? => {
+            Err("this directory's state machine keeps its state in files, and was opened without them. Call \
+                 `Machines::with_files` with the same directory as before. Nothing is damaged"
+                .into())
+        }
+        _ => {
+            // A node must start on a full disk, too. The next start then looks again.
+            _ = fs::write(marker, "").and_then(sync);
+            Ok(())
+        }
+    }
+}
+
+/// Whether a snapshot names a history. One that can't be read is left to the start, which knows whether it is needed.
+fn names_history(snapshots: &Path) -> io::Result<bool> {
+    let entries = match fs::read_dir(snapshots) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        listed => listed?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let short = entries.iter().filter(|entry| entry.metadata().is_ok_and(|it| it.len() < NAMING_BYTES_MAX));
+    let mut opened = short.filter_map(|entry| open_dump(&fs::read(entry.path()).ok()?.into()).ok());
+    Ok(opened.any(|(_, body)| is_history_name(&body)))
+}

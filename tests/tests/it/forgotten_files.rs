@@ -1,0 +1,91 @@
+//! A node that is opened without its former `with_files`.
+
+use crate::lost_store::await_that;
+use crate::processes::temp_dir;
+use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
+use floe::{Bytes, Engine, OpenError};
+use std::fs;
+use std::path::Path;
+
+/// Keeps its last short command. Any bytes are a snapshot of it.
+#[derive(Default)]
+struct LastWord(Bytes);
+
+impl Machine for LastWord {
+    const NAME: &'static str = "last word";
+
+    fn apply(&mut self, _: u64, command: &[u8]) -> Result<Bytes> {
+        if command.len() < 100 {
+            self.restore(command)?;
+        }
+        Ok(Bytes::new())
+    }
+
+    fn read(&self, _: &[u8], _: &[u8]) -> Result<Bytes> {
+        Ok(self.0.clone())
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        Box::new(self.0.clone())
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<()> {
+        self.0 = Bytes::copy_from_slice(snapshot);
+        Ok(())
+    }
+}
+
+impl Files for LastWord {
+    fn flush(&mut self, dir: &Path) -> Task<()> {
+        let (file, word) = (dir.join("word"), self.0.clone());
+        Box::new(|| Ok(fs::write(file, word)?))
+    }
+
+    fn open(&mut self, dir: &Path) -> Result<()> {
+        self.restore(&fs::read(dir.join("word"))?)
+    }
+}
+
+fn open(dir: &Path, has_files: bool) -> std::result::Result<Engine, OpenError> {
+    let machines = Machines::new(|_| LastWord::default());
+    let machines = if has_files { machines.with_files(dir.join("own")) } else { machines };
+    Engine::builder(dir).set("flush_log_bytes", "64 KiB").state_machine(machines.build()).open()
+}
+
+/// Leaves a directory in which only a snapshot has the word.
+fn save(dir: &Path, has_files: bool, word: &str) {
+    let engine = open(dir, has_files).unwrap();
+    engine.client().execute_blocking("key", word).unwrap();
+    await_that("shard 1 is saved twice", || {
+        engine.client().execute_blocking("key", [0; 100_000]).unwrap();
+        let mut names =
+            fs::read_dir(dir.join("dump")).into_iter().flatten().map(|it| it.unwrap().file_name());
+        names.any(|name| name.to_str().is_some_and(|name| name.contains("01-r") && !name.contains("-g1")))
+    });
+}
+
+#[test]
+fn a_node_refuses_to_take_the_name_of_its_files_for_its_state() {
+    let dir = temp_dir();
+    drop(open(dir.path(), false).unwrap());
+    save(dir.path(), true, "precious");
+    let error = open(dir.path(), false).map(drop).unwrap_err().to_string();
+    assert!(error.contains("with_files"), "{error}");
+    assert_eq!(open(dir.path(), true).unwrap().client().query_blocking("key", "").unwrap(), "precious");
+}
+
+#[test]
+fn a_state_may_look_like_such_a_name() {
+    let (dir, word) = (temp_dir(), "0123456789abcdef-0123456789abcdef");
+    save(dir.path(), false, word);
+    assert_eq!(open(dir.path(), false).unwrap().client().query_blocking("key", "").unwrap(), word);
+}
+
+#[test]
+fn a_node_refuses_to_take_its_state_for_the_name_of_files() {
+    let dir = temp_dir();
+    save(dir.path(), false, "precious");
+    let error = open(dir.path(), true).map(drop).unwrap_err().to_string();
+    assert!(error.contains("with_files"), "{error}");
+    assert_eq!(open(dir.path(), false).unwrap().client().query_blocking("key", "").unwrap(), "precious");
+}
