@@ -53,6 +53,7 @@
 //! (`handshakes.rs`).
 
 mod acceptor;
+mod addresses;
 mod channel;
 mod dialer;
 pub mod gateway;

@@ -33,6 +33,7 @@ mod leaders;
 mod link;
 mod lookups;
 mod losses;
+mod map_pages;
 mod plain;
 mod pool;
 mod recover;
@@ -53,6 +54,7 @@ use self::call::{Call, PlainCall, deliver};
 use self::io_thread::IoThread;
 use self::link::MISFIT;
 use self::lookups::Waiter;
+use self::pool::SILENT_AFTER_NS;
 use self::routes::Table;
 use crate::access::completions::Completion;
 use crate::access::dispatch::RequestSink;
@@ -70,6 +72,7 @@ use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use floe_shard::{Descriptor, KeyRange};
 use parking_lot::{Condvar, Mutex};
+use std::net::ToSocketAddrs;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
@@ -126,12 +129,28 @@ impl Remote {
         let inner = Arc::clone(&remote.0);
         let thread = thread::Builder::new().name("floe-client".into()).spawn(move || IoThread::run(inner));
         thread.map_err(ConnectError::Thread)?;
-        remote.await_map()?;
+        let began = clock::now();
+        if remote.await_map(began + SILENT_AFTER_NS).is_err() {
+            remote.dial_all_addresses();
+            remote.await_map(began + CONNECT_LIMIT.as_nanos() as Nanos)?;
+        }
         Ok(remote)
     }
 
-    fn await_map(&self) -> Result<(), ConnectError> {
-        let until = clock::now() + CONNECT_LIMIT.as_nanos() as Nanos;
+    /// A node may answer a hello and then hang. If an endpoint's name stands for others, too, they are asked as well.
+    fn dial_all_addresses(&self) {
+        let table = self.0.table.lock();
+        let silent =
+            Vec::from_iter(table.links.iter().filter(|link| link.is_up()).map(|it| it.address.clone()));
+        drop(table);
+        let resolved = silent.iter().filter_map(|name| name.to_socket_addrs().ok());
+        for address in resolved.filter(|all| all.len() > 1).flatten() {
+            self.0.table.lock().links.add_endpoint(address.to_string());
+            self.0.bell.ring();
+        }
+    }
+
+    fn await_map(&self, until: Nanos) -> Result<(), ConnectError> {
         let mut table = self.0.table.lock();
         while !table.has_ranges {
             if let Some(clusters) = self.0.discord.get() {

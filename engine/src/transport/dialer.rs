@@ -1,6 +1,7 @@
 //! The connecting side: one thread per core and peer node, asleep while its connections are up. Resolving a name
 //! blocks, so it happens on these threads and never on a core's.
 
+use super::addresses;
 use super::channel::{Channel, ChannelError};
 use super::{
     HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, Objection, PeerStores, RefusalCode, STACK_BYTES,
@@ -11,7 +12,7 @@ use crate::tls::{Certificate, Holder, Keyring};
 use floe_shard::NodeId;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
@@ -254,7 +255,7 @@ impl DialLoop {
         let DialSetup { peer, ref address, ref stores, .. } = self.setup;
         stores.check_not_lost().map_err(|(_, why)| DialError::Wrong(why))?;
         let own = stores.introduce(self.setup.own.hello(self.setup.core, core), peer);
-        let connected = connect(address, &own, self.setup.keyring.as_deref());
+        let connected = connect(address, &own, self.setup.keyring.as_ref());
         if let Err(DialError::Refused(code, text)) = &connected {
             stores.refused(peer, *code, text);
         }
@@ -303,8 +304,13 @@ impl DialLoop {
 pub(crate) fn connect(
     address: &str,
     own: &Hello,
-    keyring: Option<&Keyring>,
+    keyring: Option<&Arc<Keyring>>,
 ) -> Result<(Channel, Hello), DialError> {
+    let (own, keyring) = (*own, keyring.cloned());
+    addresses::try_all(address, move |address| greet(address, &own, keyring.as_deref()))
+}
+
+fn greet(address: SocketAddr, own: &Hello, keyring: Option<&Keyring>) -> Result<(Channel, Hello), DialError> {
     let (mut channel, holder) = match keyring {
         Some(keyring) => open_with_tls(address, keyring)?,
         None => (open(address)?, None),
@@ -336,7 +342,7 @@ fn say(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
 }
 
 /// Connects and shakes hands. Returns whom the other end's certificate names, unless it has no TLS and needs none.
-fn open_with_tls(address: &str, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
+fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
     let mut channel = open(address)?;
     let shaken =
         keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.shake_hands(keyring, cipher));
@@ -354,19 +360,10 @@ fn open_with_tls(address: &str, keyring: &Keyring) -> Result<(Channel, Option<Ho
     }
 }
 
-/// Tries every address that the name stands for.
-fn open(address: &str) -> Result<Channel, DialError> {
-    let all = address.to_socket_addrs().map_err(|error| DialError::Io("resolving the name", error))?;
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
-    for one in all {
-        match TcpStream::connect_timeout(&one, CONNECT_TIMEOUT) {
-            Ok(socket) => {
-                return Channel::new(Arc::new(socket)).map_err(|error| DialError::Io("socket", error));
-            }
-            Err(error) => last = error,
-        }
-    }
-    Err(DialError::Io("connecting", last))
+fn open(address: SocketAddr) -> Result<Channel, DialError> {
+    let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+    let socket = socket.map_err(|error| DialError::Io("connecting", error))?;
+    Channel::new(Arc::new(socket)).map_err(|error| DialError::Io("socket", error))
 }
 
 #[cfg(test)]

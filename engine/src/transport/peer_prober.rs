@@ -35,7 +35,7 @@ impl PeerProber {
         let thread = std::thread::Builder::new().name(format!("floe-{}-inquire", own.node));
         thread
             .stack_size(STACK_BYTES)
-            .spawn(move || run(&own, &peers, &stores, keyring.as_deref(), &stopped))?;
+            .spawn(move || run(&own, &peers, &stores, keyring.as_ref(), &stopped))?;
         Ok(Self { _stop: stop })
     }
 }
@@ -45,7 +45,7 @@ fn run(
     own: &HelloIdentity,
     peers: &[(NodeId, String)],
     stores: &PeerStores,
-    keyring: Option<&Keyring>,
+    keyring: Option<&Arc<Keyring>>,
     stopped: &Receiver<()>,
 ) {
     let mut wait = FIRST_AFTER;

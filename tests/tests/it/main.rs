@@ -44,6 +44,7 @@ mod may_stop;
 mod members;
 mod merges;
 mod missed_voters;
+mod names;
 mod node_process;
 mod old_streams;
 mod other_store;

@@ -1,16 +1,17 @@
 //! How a client connects to one node, and how it asks a question over a connection of its own.
 
 use super::Connector;
+use super::map_pages::MapPages;
 use crate::access::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::codec::{self, Info, MapInfo, NodeStatus};
-use crate::control::listing::{Listing, Lookup, span_of};
+use crate::control::listing::{Listing, Lookup};
 use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use crate::meta::recovery::GIVEN_UP;
 use crate::tls::{Cipher, TlsError};
 use crate::transport::{self, Channel, DialError, Hello, HelloKind, RefusalCode};
 use bytes::Bytes;
+use floe_shard::NodeId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{KeyRange, NodeId};
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -105,7 +106,7 @@ impl Connector {
     ) -> Result<(Channel, Hello), String> {
         let own = Hello { for_rows, ..Hello::of_client(cluster) };
         let (channel, hello) =
-            transport::connect(address, &own, self.keyring.as_deref()).map_err(|e| e.to_string())?;
+            transport::connect(address, &own, self.keyring.as_ref()).map_err(|e| e.to_string())?;
         if hello.kind != HelloKind::Core || (cluster != 0 && hello.cluster != cluster) {
             return Err(format!("{} belongs to another cluster, {:032x}", hello.node, hello.cluster));
         }
@@ -252,27 +253,22 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// The node's whole map, from its pages. A boundary stays one for good, so they join even while shards split.
+    /// The node's whole map, from its pages.
     pub(super) fn map_by_pages(&mut self) -> Result<MapInfo, ConnectError> {
-        let (mut map, mut descriptors, mut from) = (MapInfo::default(), Vec::new(), Bytes::new());
-        while descriptors.is_empty() || !from.is_empty() {
-            self.send(Lookup::ranges_from(&from).encode())?;
+        let mut pages = MapPages::default();
+        while let Some(key) = pages.next_key() {
+            self.send(Lookup::ranges_from(&key).encode())?;
             let Listing::Ranges(page) = self.receive_listing()? else { return Err(no_answer(self.endpoint)) };
-            let shards = page.descriptors().map_err(|why| failure(self.endpoint, why))?;
-            let goes_on = |span: &KeyRange| span.start == from && span.contains(&from);
-            from = span_of(&shards).filter(goes_on).ok_or_else(|| no_answer(self.endpoint))?.end;
-            descriptors.extend(shards);
-            for (shard, leader) in page.shards {
-                map.shards.push(shard);
-                map.leaders.push(leader);
-            }
+            pages.add(&page).map_err(|why| failure(self.endpoint, why))?;
         }
+        let (descriptors, leaders): (Vec<_>, _) = pages.shards.into_iter().unzip();
+        let shards = descriptors.iter().map(|shard| shard.encode().to_vec()).collect();
         // This comes last, because the node tells each change of its members from then on.
         self.send(Lookup::Members.encode())?;
         let Listing::Members(members) = self.receive_listing()? else { return Err(no_answer(self.endpoint)) };
         let (nodes, addresses) = members.nodes.into_iter().unzip();
         let (version, replication) = (MapInfo::version_of(descriptors.iter()), members.replication);
-        Ok(MapInfo { nodes, addresses, version, replication, ..map })
+        Ok(MapInfo { nodes, addresses, version, replication, shards, leaders })
     }
 }
 

@@ -1,0 +1,80 @@
+//! Joins the pages of a node's map. Shards may split and merge between two pages, so a page may begin before the key
+//! that was asked for. It then replaces the shards that it overlaps.
+
+use super::link::MISFIT;
+use crate::control::listing::{Page, span_of};
+use bytes::Bytes;
+use floe_shard::Descriptor;
+
+/// How often pages are asked for again, because they no longer fit their successor.
+const SETBACKS_MAX: usize = 64;
+
+/// Shards from the first key on, without a gap or an overlap.
+#[derive(Default)]
+pub(super) struct MapPages {
+    /// Each with the node that leads it.
+    pub(super) shards: Vec<(Descriptor, u64)>,
+    setbacks: usize,
+}
+
+impl MapPages {
+    /// The key whose page is needed next; `None` = the map is whole.
+    pub(super) fn next_key(&self) -> Option<Bytes> {
+        Some(self.end()).filter(|end| !end.is_empty() || self.shards.is_empty())
+    }
+
+    fn end(&self) -> Bytes {
+        self.shards.last().map_or_else(Bytes::new, |(last, _)| last.range.end.clone())
+    }
+
+    /// Takes the page of [`MapPages::next_key`].
+    pub(super) fn add(&mut self, page: &Page) -> Result<(), String> {
+        let shards = page.descriptors()?;
+        let span = span_of(&shards).filter(|span| span.contains(&self.end())).ok_or(MISFIT)?;
+        self.shards.truncate(self.shards.partition_point(|(known, _)| known.range.end <= span.start));
+        if self.end() == span.start {
+            self.shards.extend(shards.into_iter().zip(page.shards.iter().map(|(_, leader)| *leader)));
+            return Ok(());
+        }
+        // The page begins within a shard of an earlier one, so that shard has changed, too.
+        self.setbacks += 1;
+        if self.setbacks > SETBACKS_MAX {
+            return Err("the shards change faster than they can be listed: ask again".into());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{KeyRange, NodeId, pre_split};
+
+    /// Lists a map in pages of two shards. `boundaries` has the map's boundaries at the time of each page.
+    fn list(boundaries: impl Fn(usize) -> &'static str) -> Result<String, String> {
+        let (mut map, mut pages) = (MapPages::default(), 0..);
+        while let Some(key) = map.next_key() {
+            let inner = boundaries(pages.next().unwrap()).split(' ');
+            let ends = Vec::from_iter([""].into_iter().chain(inner).chain([""]));
+            let ranges = ends.windows(2).map(|two| KeyRange { start: two[0].into(), end: two[1].into() });
+            let shard = |range| Descriptor { range, ..pre_split(&[NodeId(1)], 1, 1).remove(0) }.encode();
+            let page = ranges.skip_while(|range| !range.contains(&key)).take(2);
+            map.add(&Page { shards: page.map(|range| (shard(range).to_vec(), 1)).collect() })?;
+        }
+        let shards = Vec::from_iter(map.shards.into_iter().map(|(shard, _)| shard));
+        assert_eq!(span_of(&shards), Some(KeyRange::all()));
+        Ok(Vec::from_iter(shards[1..].iter().map(|it| str::from_utf8(&it.range.start).unwrap())).join(" "))
+    }
+
+    #[test]
+    fn shards_may_merge_and_split_between_two_pages() {
+        for later in ["b d f h", "b d e f h", "b f h", "h", "b c f h", "a"] {
+            assert_eq!(list(|page| if page == 0 { "b d f h" } else { later }), Ok(later.into()));
+        }
+    }
+
+    #[test]
+    fn pages_that_never_fit_end_the_listing() {
+        assert!(list(|page| ["b d f", "a"][page % 2]).is_err_and(|why| why.contains("ask again")));
+    }
+}

@@ -1,0 +1,72 @@
+//! Tries all addresses that a name stands for, in the manner of Happy Eyeballs.
+//!
+//! The kernel takes connections for a process that hangs. So an attempt counts only when its hello is answered. The
+//! next address is tried as soon as an attempt has failed, or has had its head start.
+
+use super::{DialError, RefusalCode, STACK_BYTES};
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The result of the first attempt that succeeds, or else the error that says most. Each attempt must end by itself.
+pub(super) fn try_all<T: Send + 'static>(
+    name: impl ToSocketAddrs,
+    attempt: impl Fn(SocketAddr) -> Result<T, DialError> + Clone + Send + 'static,
+) -> Result<T, DialError> {
+    let unresolved = |error| DialError::Io("resolving the name", error);
+    let addresses = Vec::from_iter(name.to_socket_addrs().map_err(unresolved)?);
+    if let [only] = addresses[..] {
+        return attempt(only);
+    }
+    let ((report, outcomes), mut errors) = (channel(), Vec::new());
+    let mut take = |outcome: Result<T, DialError>| outcome.map_err(|error| errors.push(error)).ok();
+    for address in addresses {
+        let (attempt, report) = (attempt.clone(), report.clone());
+        let thread = std::thread::Builder::new().name("floe-dial".into()).stack_size(STACK_BYTES);
+        // A connection that comes too late is closed.
+        let started = thread.spawn(move || drop(report.send(attempt(address))));
+        started.map_err(|error| DialError::Io("starting a thread", error))?;
+        if let Some(connected) = outcomes.recv_timeout(HEAD_START).ok().and_then(&mut take) {
+            return Ok(connected);
+        }
+    }
+    drop(report);
+    outcomes.into_iter().find_map(take).ok_or_else(|| {
+        let none = || unresolved(io::Error::new(ErrorKind::NotFound, "the name has no address"));
+        errors.into_iter().max_by_key(weight).unwrap_or_else(none)
+    })
+}
+
+/// The refusal of the node that was meant says more than that of a stranger, and that says more than silence.
+fn weight(error: &DialError) -> u8 {
+    use RefusalCode::{Misfit, OwnNode, WrongCluster};
+    match error {
+        DialError::Io(..) => 0,
+        DialError::Wrong(_) | DialError::Refused(Misfit | OwnNode | WrongCluster, _) => 1,
+        DialError::Tls(_) => 2,
+        DialError::Refused(..) => 3,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn strangers_hide_neither_the_node_that_was_meant_nor_its_refusal() {
+        let attempt = |address: SocketAddr| match address.port() {
+            1 => Err(DialError::Refused(RefusalCode::Misfit, String::new())),
+            2 => Err(DialError::Refused(RefusalCode::OtherStore, String::new())),
+            3 => Err(DialError::Io("connecting", ErrorKind::TimedOut.into())),
+            port => Ok(port),
+        };
+        let all = |ports: [u16; 4]| {
+            try_all(&ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)))[..], attempt)
+        };
+        assert!(matches!(all([1, 2, 3, 4]), Ok(4)));
+        assert!(matches!(all([1, 2, 1, 3]), Err(DialError::Refused(RefusalCode::OtherStore, _))));
+    }
+}
