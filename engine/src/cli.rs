@@ -2,4 +2,5 @@
 
 pub mod authority;
 pub mod config_file;
+pub mod records;
 pub mod rows;

@@ -79,6 +79,18 @@ impl Shape {
         Ok((key, value.transpose()?.unwrap_or(Cow::Borrowed(line))))
     }
 
+    /// Further columns or fields of a line.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn cells<'a>(&self, line: &'a [u8], names: &[String]) -> Result<Vec<Cow<'a, [u8]>>, String> {
+        if self.format == Format::Tsv {
+            return names.iter().map(|name| self.column(line, name)).collect();
+        }
+        let json = Json::parse(line)?;
+        names.iter().map(|name| json.field(name).map(Cow::Owned)).collect()
+    }
+
     fn column<'a>(&self, line: &'a [u8], column: &str) -> Result<Cow<'a, [u8]>, String> {
         let at = column_number(column).ok_or("columns are numbered from 1")?;
         // The half of a line end that some systems write. (`escape` writes one that is meant as an escape.)

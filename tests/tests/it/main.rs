@@ -31,6 +31,7 @@ mod full_leader;
 mod full_output;
 mod fuzz;
 mod identity;
+mod import_keys;
 mod large_answers;
 mod late_changes;
 mod log_space;

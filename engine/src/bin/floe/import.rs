@@ -6,7 +6,7 @@ mod lanes;
 mod load;
 mod note;
 mod packed;
-mod records;
+mod repeats;
 mod resume;
 mod source;
 
@@ -17,17 +17,21 @@ use crate::status::first_map;
 use clap::Args;
 use encoding_rs::Encoding;
 use floe::Client;
+use floe::cli::records::Records;
+use floe::rows::unescape;
 use form::{Asked, Form, Head, short};
 use indicatif::{ProgressBar, ProgressStyle};
 use lanes::Lanes;
 use load::{BadRows, Load};
 use note::{EarlierImport, Mark, Note};
-use records::Records;
+use repeats::Repeats;
 use resume::go_on;
 use serde_json::json;
 use std::io::{BufRead, Cursor};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+const KEY_SEPARATOR: &str = "/";
 
 /// Imports a file of rows.
 ///
@@ -52,10 +56,13 @@ pub struct ImportArgs {
     cluster: Cluster,
     /// The file; `-` reads standard input.
     file: PathBuf,
-    /// Which column (by its name in the header, or from 1) or field is the key. Equal keys overwrite each other: the
-    /// last one stays.
+    /// Which column (by its name in the header, or from 1) or field is the key. For a key of several columns, put
+    /// commas between them, or repeat the option. Of rows with equal keys the last one stays, and the import says so.
     #[arg(long, value_name = "COLUMN")]
-    key: Option<String>,
+    key: Vec<String>,
+    /// What stands between the columns of a key; it may have escapes, as \x00.
+    #[arg(long, value_name = "TEXT", default_value = KEY_SEPARATOR, requires = "key")]
+    key_separator: String,
     /// Which column or field is the value [default: the whole row].
     #[arg(long, value_name = "COLUMN", requires = "key")]
     value: Option<String>,
@@ -137,6 +144,8 @@ fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn B
     let asked = Asked {
         format: args.format,
         key: args.key.clone(),
+        key_separator: unescape(args.key_separator.as_bytes())
+            .unwrap_or_else(|_| args.key_separator.clone().into()),
         value: args.value.clone(),
         escaped: args.escaped,
         header: args.header,
@@ -173,8 +182,11 @@ fn note(args: &ImportArgs) -> Result<Option<Note>, String> {
     if source::is_stream(&args.file) {
         return Ok(None);
     }
+    // The short form is also that of earlier releases, so their imports can be resumed.
+    let is_short = args.key.len() <= 1 && args.key_separator == KEY_SEPARATOR;
+    let key = if is_short { json!(args.key.first()) } else { json!([args.key, args.key_separator]) };
     let request = json!({
-        "format": args.format.map(|format| format!("{format:?}")), "key": args.key, "value": args.value,
+        "format": args.format.map(|format| format!("{format:?}")), "key": key, "value": args.value,
         "escaped": args.escaped, "header": args.header, "encoding": args.encoding.map(Encoding::name),
     });
     let note = Note::new(&args.file, request, first_map(&args.cluster, args.cluster.limit()).ok());
@@ -204,20 +216,22 @@ fn resume(
     let useless = match note.load()? {
         EarlierImport::Nothing => return Ok(true),
         EarlierImport::Useless(reason) => reason,
-        EarlierImport::Cut(mark) => match go_on(client, records, form, &mark, &mut load.bad)? {
-            Ok(()) => {
-                load.mark = mark;
-                eprintln!(
-                    "going on after line {} of {name}, where an earlier import was cut",
-                    mark.end.lines
-                );
-                return Ok(true);
+        EarlierImport::Cut(mark) => {
+            match go_on(client, records, form, &mark, &mut load.bad, &mut load.repeats)? {
+                Ok(()) => {
+                    load.mark = mark;
+                    eprintln!(
+                        "going on after line {} of {name}, where an earlier import was cut",
+                        mark.end.lines
+                    );
+                    return Ok(true);
+                }
+                Err(reason) => reason,
             }
-            Err(reason) => reason,
-        },
+        }
     };
     eprintln!("beginning anew, not where an earlier import of {name} was cut: {useless}");
-    load.bad = BadRows::default();
+    (load.bad, load.repeats) = (BadRows::default(), Repeats::default());
     Ok(false)
 }
 
@@ -235,6 +249,9 @@ fn report(file: &Path, load: &Load, took: Duration) {
         end.lines,
         end.offset
     );
+    if let Some(repeats) = load.repeats.told() {
+        eprintln!("  {repeats}");
+    }
     let listed = &load.bad.listed;
     for (line, reason) in listed {
         eprintln!("  line {line}: {reason}");

@@ -4,8 +4,8 @@
 //! things, nothing is guessed: it is asked for.
 
 use super::grid::Grid;
-use super::records::{Layout, Record, Records, is_spaced};
 use crate::formats::Format;
+use floe::cli::records::{Layout, Record, Records, is_spaced};
 use floe::rows::{self, Row, Shape, escape, unescape};
 use floe::{CommandError, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::Value;
@@ -21,7 +21,9 @@ const SAMPLE_MAX: usize = 100;
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
     pub format: Option<Format>,
-    pub key: Option<String>,
+    /// Each is a column, or several with commas between them.
+    pub key: Vec<String>,
+    pub key_separator: Vec<u8>,
     pub value: Option<String>,
     pub escaped: Option<bool>,
     pub header: Option<bool>,
@@ -35,6 +37,9 @@ pub struct Form {
     pub grid: Option<Grid>,
     /// Which columns, by number if they have no names in each row. Of CSV it says nothing else.
     shape: Shape,
+    /// The key's columns after the one in `shape`, and what stands before each.
+    more_keys: Vec<String>,
+    key_separator: Vec<u8>,
     is_table: bool,
     /// The line that names the columns.
     header: Option<u64>,
@@ -58,6 +63,12 @@ impl Sample {
         self.cells.iter().filter(|cell| !cell.is_empty()).count()
     }
 
+    /// Whether it names such a column, or has such a field.
+    fn has_name(&self, name: &str) -> bool {
+        let fields = || serde_json::from_slice::<BTreeMap<String, &RawValue>>(&self.text);
+        self.find(name).is_some() || fields().is_ok_and(|fields| fields.contains_key(name))
+    }
+
     /// Where a column is, by its name: letter case counts only if it has to.
     fn find(&self, name: &str) -> Option<usize> {
         let exact = self.cells.iter().position(|cell| cell == name);
@@ -78,7 +89,8 @@ pub fn short(text: &[u8]) -> String {
 
 /// The columns that hold key and value, as they are named or numbered.
 struct Columns {
-    key: String,
+    /// At least one.
+    key: Vec<String>,
     value: Option<String>,
 }
 
@@ -87,12 +99,18 @@ impl Columns {
     fn find(asked: &Asked, format: Format, sample: &[Sample]) -> Result<Self, String> {
         let exported = is_exported(format, sample);
         let (key, value) = if format == Format::Tsv { ("1", "2") } else { ("key", "value") };
-        let of_export = || Self { key: key.into(), value: Some(value.into()) };
-        match (&asked.key, &asked.value) {
-            (Some(asked), None) if exported && asked == "key" => Ok(of_export()),
-            (Some(key), value) => Ok(Self { key: key.clone(), value: value.clone() }),
-            (None, _) if exported || sample.is_empty() => Ok(of_export()),
-            (None, _) => Err(format!(
+        let of_export = || Self { key: vec![key.into()], value: Some(value.into()) };
+        let listed = |key: &String| match is_named(key) && sample.iter().any(|names| names.has_name(key)) {
+            true => vec![key.clone()],
+            false => key.split(',').map(|column| column.trim().to_owned()).collect(),
+        };
+        match (&asked.key[..], &asked.value) {
+            ([asked], None) if exported && asked == "key" => Ok(of_export()),
+            ([_, ..], value) => {
+                Ok(Self { key: asked.key.iter().flat_map(listed).collect(), value: value.clone() })
+            }
+            ([], _) if exported || sample.is_empty() => Ok(of_export()),
+            ([], _) => Err(format!(
                 "it isn't what `floe export` writes: which column or field is the key? Say --key; line {} is {}",
                 sample[0].line,
                 short(&sample[0].text)
@@ -101,7 +119,7 @@ impl Columns {
     }
 
     fn all(&self) -> impl Iterator<Item = &String> {
-        [Some(&self.key), self.value.as_ref()].into_iter().flatten()
+        self.key.iter().chain(&self.value)
     }
 
     /// With numbers for names, if a record has them all.
@@ -111,7 +129,7 @@ impl Columns {
             None => names.find(name).map(|at| (at + 1).to_string()),
         };
         Some(Self {
-            key: find(&self.key)?,
+            key: self.key.iter().map(find).collect::<Option<_>>()?,
             value: self.value.as_ref().map_or(Some(None), |name| find(name).map(Some))?,
         })
     }
@@ -119,6 +137,11 @@ impl Columns {
 
 fn number(column: &str) -> Option<usize> {
     column.parse().ok()
+}
+
+/// Whether a column, or any in a list of them, is given by name.
+fn is_named(columns: &str) -> bool {
+    columns.split(',').any(|column| number(column.trim()).is_none())
 }
 
 impl Form {
@@ -143,12 +166,14 @@ impl Form {
             .then(|| Grid::new(layout, header.map(|at| sample[at].cells.len()), &widths));
         let format = if format == Format::Ndjson { rows::Format::Ndjson } else { rows::Format::Tsv };
         let is_tsv = layout == Layout::Lines && format == rows::Format::Tsv;
-        let escaped = asked.escaped.unwrap_or(asked.key.is_none());
+        let escaped = asked.escaped.unwrap_or(asked.key.is_empty());
         let mut form = Self {
             layout,
             grid,
-            is_open: is_tsv && asked.escaped.is_none() && asked.key.is_some() && columns.value.is_some(),
-            shape: Shape { format, key: columns.key, value: columns.value, escaped },
+            is_open: is_tsv && asked.escaped.is_none() && !asked.key.is_empty() && columns.value.is_some(),
+            shape: Shape { format, key: columns.key[0].clone(), value: columns.value, escaped },
+            more_keys: columns.key[1..].to_vec(),
+            key_separator: asked.key_separator.clone(),
             header: header.map(|at| sample[at].line),
             is_table,
             above,
@@ -196,14 +221,26 @@ impl Form {
 
     fn columns<'a>(&self, record: &Record<'a>) -> Result<Row<'a>, String> {
         self.grid.map_or(Ok(()), |grid| grid.check(record))?;
-        let Layout::Csv { .. } = self.layout else { return self.shape.row(record.text) };
         let cell = |column: &String| {
             let at = number(column).and_then(|number| number.checked_sub(1));
             let cell = at.and_then(|at| record.cell(at)).map(Cow::Borrowed);
             cell.ok_or_else(|| format!("it has no column {column}"))
         };
-        let value = self.shape.value.as_ref().map_or(Ok(record.text.into()), cell)?;
-        Ok((cell(&self.shape.key)?, value))
+        let is_csv = matches!(self.layout, Layout::Csv { .. });
+        let (key, value) = match is_csv {
+            true => (cell(&self.shape.key)?, self.shape.value.as_ref().map_or(Ok(record.text.into()), cell)?),
+            false => self.shape.row(record.text)?,
+        };
+        let mut parts = match &self.more_keys[..] {
+            [] => return Ok((key, value)),
+            more if is_csv => more.iter().map(cell).collect::<Result<_, _>>()?,
+            more => self.shape.cells(record.text, more)?,
+        };
+        parts.insert(0, key);
+        if parts.iter().all(|part| part.is_empty()) {
+            return Err(CommandError::EmptyKey.to_string());
+        }
+        Ok((parts.join(&self.key_separator[..]).into(), value))
     }
 
     /// Whether a column is taken with quotes that a spreadsheet may have put around it.
@@ -271,7 +308,9 @@ fn table(
     asked: Option<bool>,
     sample: &[Sample],
 ) -> Result<(Columns, Option<usize>), String> {
-    if let Some(name) = columns.all().find(|column| number(column).is_none()) {
+    // The error names a column that no line has, if there is one.
+    let named = columns.all().filter(|column| number(column).is_none());
+    if let Some(name) = named.min_by_key(|name| sample.iter().any(|names| names.find(name).is_some())) {
         let found =
             sample.iter().enumerate().find_map(|(at, names)| Some((columns.numbered(names)?, Some(at))));
         let first = &sample[0];
@@ -344,8 +383,7 @@ impl Head<'_> {
             _ => false,
         };
         // Whoever writes names above the columns puts quotes around those that need them.
-        let is_named =
-            [&asked.key, &asked.value].into_iter().flatten().any(|column| number(column).is_none());
+        let is_named = asked.key.iter().chain(&asked.value).any(|columns| is_named(columns));
         let has_quotes = asked.escaped.is_none() && (is_named || self.is_quoted());
         let tabbed = if has_quotes { Format::Csv } else { Format::Tsv };
         let format = match (asked.format, by_ending) {
@@ -455,113 +493,4 @@ fn json_layout(text: &[u8], is_whole: bool) -> Layout {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// How a text is read, and its rows.
-    fn read(text: &str, options: &[(&str, &str)]) -> Result<(String, Vec<String>), String> {
-        let option =
-            |name: &str| options.iter().find(|option| option.0 == name).map(|option| option.1.to_owned());
-        let asked = Asked {
-            format: None,
-            key: option("key"),
-            value: option("value"),
-            escaped: None,
-            header: option("header").map(|header| header == "true"),
-        };
-        let head = Head { text: text.as_bytes(), is_whole: true };
-        let mut form = Form::find(&head, None, &asked)?;
-        form.settle_escapes(Records::new(text.as_bytes(), form.layout));
-        let mut records = Records::new(text.as_bytes(), form.layout);
-        let mut rows = Vec::new();
-        while let Some(record) = records.next()? {
-            if let Some(row) = form.row(&record) {
-                let (key, value) = row?;
-                rows.push(format!("{}={}", escape(&key), escape(&value)));
-            }
-        }
-        Ok((form.told(), rows))
-    }
-
-    #[track_caller]
-    fn check_rows(text: &str, options: &[(&str, &str)], told: &str, rows: &[&str]) {
-        assert_eq!(read(text, options), Ok((told.into(), rows.iter().map(|row| row.to_string()).collect())));
-    }
-
-    const KEY_1: (&str, &str) = ("key", "1");
-    const VALUE_2: (&str, &str) = ("value", "2");
-
-    #[test]
-    fn no_row_is_taken_for_a_header_and_no_header_for_a_row() {
-        let table = "id,name\n1,a\n2,b\n";
-        check_rows(table, &[KEY_1, VALUE_2], "CSV with \",\", header in line 1", &["1=a", "2=b"]);
-        check_rows("1,a\n2,b\n", &[KEY_1, VALUE_2], "CSV with \",\", no header", &["1=a", "2=b"]);
-        check_rows(
-            table,
-            &[KEY_1, VALUE_2, ("header", "false")],
-            "CSV with \",\", no header",
-            &["id=name", "1=a", "2=b"],
-        );
-        check_rows(
-            "x,y\nu,v\n",
-            &[KEY_1, VALUE_2, ("header", "true")],
-            "CSV with \",\", header in line 1",
-            &["u=v"],
-        );
-        // A first column without a name.
-        check_rows(",name\n1,a\n2,\n", &[KEY_1, VALUE_2], "CSV with \",\", header in line 1", &["1=a", "2="]);
-        for open in ["x,y\nu,v\n", "x,y\n", "Report,\n1,a\n2,b\n", "1,n/a\n2,5\n", "id,2024\n1,5\n"] {
-            assert!(read(open, &[KEY_1]).is_err_and(|reason| reason.contains("--header=false")), "{open}");
-        }
-        // Lines of tabs have always been rows, whatever they look like.
-        let tabs = table.replace(',', "\t");
-        check_rows(&tabs, &[KEY_1, VALUE_2], "TSV, no header", &["id=name", "1=a", "2=b"]);
-        check_rows(
-            &format!("Title\n\n{tabs}"),
-            &[("key", "ID"), VALUE_2],
-            "TSV with quotes, header in line 3",
-            &["1=a", "2=b"],
-        );
-        let quoted = "id\tname\n1\t\"a\tb\"\n";
-        let names = [("key", "id"), ("value", "name")];
-        check_rows(quoted, &names, "TSV with quotes, header in line 1", &["1=a\\tb"]);
-        check_rows("id, name\n1, a\n", &names, "CSV with \",\", header in line 1", &["1=a"]);
-        check_rows("id, name\n1, \"a\"\n", &names, "CSV with \",\", header in line 1", &["1=a"]);
-    }
-
-    #[test]
-    fn an_object_is_a_row_even_if_a_header_is_expected() {
-        let rows = "{\"id\": 1}\n{\"id\": 2}\n";
-        let options = [("key", "id"), ("value", "id"), ("header", "true")];
-        check_rows(rows, &options, "NDJSON", &["1=1", "2=2"]);
-        check_rows(&format!("{{\"version\": 3}}\n{rows}"), &options, "NDJSON", &["1=1", "2=2"]);
-    }
-
-    #[test]
-    fn json_is_read_by_lines_only_if_each_has_a_row() {
-        let id = [("key", "id"), ("value", "id")];
-        check_rows("[{\"id\": 1}, {\"id\": 2}]", &id, "JSON", &["1=1", "2=2"]);
-        check_rows("{\n\"id\": 1\n}\n{\n\"id\": 2\n}", &id, "JSON", &["1=1", "2=2"]);
-        check_rows("[[1, \"a\"],\n[2, \"b\"]]\n", &[KEY_1, VALUE_2], "JSON, no header", &["1=a", "2=b"]);
-        check_rows("[1, \"a\"]\n[2, \"b\"]\n", &[KEY_1, VALUE_2], "NDJSON, no header", &["1=a", "2=b"]);
-        check_rows(
-            "[\"id\", \"n\"]\n[2, \"b\"]\n",
-            &[("key", "id"), VALUE_2],
-            "NDJSON, header in line 1",
-            &["2=b"],
-        );
-        let comment = "// of today\n[\n{\"id\": 1},\n{\"id\": 2}]";
-        let format = Asked { format: Some(Format::Ndjson), ..Asked::default() };
-        let refused = Form::find(&Head { text: comment.as_bytes(), is_whole: true }, None, &format);
-        assert!(refused.is_err_and(|reason| reason.contains("comment")));
-    }
-
-    #[test]
-    fn backslashes_are_escapes_only_if_all_can_be() {
-        let both = [KEY_1, VALUE_2];
-        check_rows("a\\\\b\tc\\td\n", &both, "TSV with escapes, no header", &["a\\\\b=c\\td"]);
-        check_rows("a\\nb\tc\\td\n", &both, "TSV, no header", &["a\\\\nb=c\\\\td"]);
-        check_rows("a\\\\b\tc\\qd\n", &both, "TSV, no header", &["a\\\\\\\\b=c\\\\qd"]);
-        check_rows("a\\nb\tc\n", &[], "TSV with escapes, no header", &["a\\nb=c"]);
-    }
-}
+mod tests;

@@ -3,7 +3,7 @@
 //! A stray quote joins rows, and a stray separator shifts columns. A record that is surely malformed is a bad row. One
 //! that is well-formed but looks like such an accident is imported, with a warning.
 
-use super::records::{Layout, Record, lines, stray_quote};
+use floe::cli::records::{Layout, Record, lines, stray_quote};
 
 /// The columns that a table's rows should have.
 #[derive(Clone, Copy, Debug)]

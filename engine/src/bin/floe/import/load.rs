@@ -7,8 +7,9 @@
 use super::form::Form;
 use super::grid::Doubt;
 use super::lanes::{GivenUp, Lanes};
-use super::note::{Mark, Note, Place};
-use super::records::{Record, Records};
+use super::note::{Mark, Note};
+use super::repeats::Repeats;
+use floe::cli::records::{Place, Record, Records};
 
 use indicatif::ProgressBar;
 use std::collections::VecDeque;
@@ -61,6 +62,7 @@ pub struct Load {
     pub window_bytes: usize,
     pub mark: Mark,
     pub bad: BadRows,
+    pub repeats: Repeats,
     /// Key of the row that was read last.
     pub last: Vec<u8>,
     pub bar: ProgressBar,
@@ -81,6 +83,7 @@ impl Load {
             window_bytes,
             mark: Mark::default(),
             bad: BadRows::default(),
+            repeats: Repeats::default(),
             last: Vec::new(),
             bar,
             note,
@@ -127,6 +130,7 @@ impl Load {
         }
         self.pending.push_back(Pending { line: record.line, end: record.end, fate });
         if let Some((key, value)) = row {
+            self.repeats.add(record.line, &key);
             key.as_ref().clone_into(&mut self.last);
             self.lanes.add(number, &key, &value).map_err(|given_up| self.given_up(given_up))?;
             self.pending[(number - self.settled) as usize].fate = Fate::Awaited;

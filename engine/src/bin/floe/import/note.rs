@@ -4,20 +4,10 @@
 //! things.
 
 use floe::MapInfo;
+use floe::cli::records::Place;
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-
-/// A place between two records of a file's text.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
-    /// Bytes before it.
-    pub offset: u64,
-    /// Lines before it.
-    pub lines: u64,
-    /// A checksum of all that comes before it.
-    pub hash: u64,
-}
 
 /// How far an import is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! error for it has a type of its own, [`Damaged`].
 
 use flate2::bufread::GzDecoder;
+use floe::cli::records::Damaged;
 use std::io::{BufRead, Error, ErrorKind, Read};
 
 /// The largest window that `zstd --long` writes: 2 GiB. Only a file that was packed so takes that much memory.
@@ -15,11 +16,6 @@ pub enum Packing {
     Gzip,
     Zstd { has_checksum: bool },
 }
-
-/// Packed data that can't be unpacked, or doesn't match its checksum.
-#[derive(Debug, thiserror::Error)]
-#[error("its packed data is damaged or cut off ({0})")]
-pub struct Damaged(Error);
 
 impl Packing {
     /// By the file's first bytes.

@@ -6,8 +6,9 @@
 use super::form::Form;
 use super::load::BadRows;
 use super::note::Mark;
-use super::records::Records;
+use super::repeats::Repeats;
 use floe::Client;
+use floe::cli::records::Records;
 use std::io::BufRead;
 
 /// Reads up to the place where the earlier import was cut, and sends nothing. Says why if it can't be gone on with
@@ -21,6 +22,7 @@ pub fn go_on<R: BufRead>(
     form: &Form,
     mark: &Mark,
     bad: &mut BadRows,
+    repeats: &mut Repeats,
 ) -> Result<Result<(), &'static str>, String> {
     let mut last = Vec::new();
     let changed = Ok(Err("the file isn't what it was"));
@@ -28,7 +30,10 @@ pub fn go_on<R: BufRead>(
         let Ok(Some(record)) = records.next() else { return changed };
         match form.row(&record) {
             None => {}
-            Some(Ok((key, _))) => key.as_ref().clone_into(&mut last),
+            Some(Ok((key, _))) => {
+                repeats.add(record.line, &key);
+                key.as_ref().clone_into(&mut last);
+            }
             Some(Err(reason)) => bad.add(record.line, reason),
         }
     }

@@ -1,8 +1,8 @@
 //! What is imported, as text: unpacked, in UTF-8, with line ends that Unix knows; or refused by its name.
 
 use super::packed::Packing;
-use super::records::RECORD_BYTES_MAX;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use floe::cli::records::RECORD_BYTES_MAX;
 use indicatif::ProgressBar;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Cursor, Error, ErrorKind, Read};

@@ -1,14 +1,28 @@
 //! The records of a text, one after the other, each with the place where the text goes on after it.
 
-use super::note::Place;
-use super::packed::Damaged;
 use crc_fast::{CrcAlgorithm, Digest};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
-use floe::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use floe_shard::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use std::io::{BufRead, Read};
 
 /// Longest record: the largest row as `floe export` writes it, in which a byte may take six ("\u0001").
 pub const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 4096;
+
+/// A place between two records of a file's text.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Place {
+    /// Bytes before it.
+    pub offset: u64,
+    /// Lines before it.
+    pub lines: u64,
+    /// A checksum of all that comes before it.
+    pub hash: u64,
+}
+
+/// Packed data that can't be unpacked, or doesn't match its checksum.
+#[derive(Debug, thiserror::Error)]
+#[error("its packed data is damaged or cut off ({0})")]
+pub struct Damaged(pub std::io::Error);
 
 /// What a record is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +31,7 @@ pub enum Layout {
     Lines,
     /// Columns with a byte between them, of which those in quotes may hold line ends.
     Csv {
+        /// The byte between two columns.
         separator: u8,
         /// Spaces that follow a separator belong to no column.
         is_spaced: bool,
@@ -71,13 +86,14 @@ impl<'a> Record<'a> {
     pub fn is_blank(&self) -> bool {
         let is_empty = |text: &[u8]| text.trim_ascii().is_empty();
         match self.width() {
-            0 => is_empty(self.text),
+            0 => is_empty(unmarked(self.text)),
             _ => (0..).map_while(|at| self.cell(at)).all(is_empty),
         }
     }
 }
 
 impl<R: BufRead> Records<R> {
+    /// Begins at the start of a text.
     pub fn new(reader: R, layout: Layout) -> Self {
         let (separator, is_spaced) = match layout {
             Layout::Csv { separator, is_spaced } => (separator, is_spaced),
@@ -105,6 +121,7 @@ impl<R: BufRead> Records<R> {
     ///
     /// # Errors
     /// It can't be read, has no end, or is too long to be a row.
+    #[allow(clippy::should_implement_trait, reason = "a record borrows from its reader")]
     pub fn next(&mut self) -> Result<Option<Record<'_>>, String> {
         self.text.clear();
         let found = match self.layout {
@@ -158,7 +175,8 @@ impl<R: BufRead> Records<R> {
         loop {
             let from = self.text.len();
             let is_there = self.read_line()?;
-            if from == 0 && (!is_there || self.text.trim_ascii().is_empty()) {
+            // The parser drops a byte-order mark, and would take the nothing behind it for the end of the text.
+            if from == 0 && (!is_there || unmarked(&self.text).trim_ascii().is_empty()) {
                 return Ok(is_there);
             }
             if self.cells.add(if is_there { &self.text[from..] } else { b"\n" }) {
@@ -204,6 +222,11 @@ impl<R: BufRead> Records<R> {
             self.check_len()?;
         }
     }
+}
+
+/// Without a byte-order mark. Files that were joined, or converted twice, have more than one.
+fn unmarked(text: &[u8]) -> &[u8] {
+    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
 fn unreadable(error: std::io::Error) -> String {
@@ -392,7 +415,7 @@ impl Scan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use floe::rows::{Format, line};
+    use crate::cli::rows::{Format, line};
 
     const CSV: Layout = Layout::Csv { separator: b';', is_spaced: false };
 

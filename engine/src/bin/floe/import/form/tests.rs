@@ -1,0 +1,111 @@
+//! How the form of a text is found.
+
+use super::*;
+
+/// How a text is read, and its rows.
+fn read(text: &str, options: &[(&str, &str)]) -> Result<(String, Vec<String>), String> {
+    let option =
+        |name: &str| options.iter().find(|option| option.0 == name).map(|option| option.1.to_owned());
+    let asked = Asked {
+        format: None,
+        key: Vec::from_iter(option("key")),
+        key_separator: Vec::new(),
+        value: option("value"),
+        escaped: None,
+        header: option("header").map(|header| header == "true"),
+    };
+    let head = Head { text: text.as_bytes(), is_whole: true };
+    let mut form = Form::find(&head, None, &asked)?;
+    form.settle_escapes(Records::new(text.as_bytes(), form.layout));
+    let mut records = Records::new(text.as_bytes(), form.layout);
+    let mut rows = Vec::new();
+    while let Some(record) = records.next()? {
+        if let Some(row) = form.row(&record) {
+            let (key, value) = row?;
+            rows.push(format!("{}={}", escape(&key), escape(&value)));
+        }
+    }
+    Ok((form.told(), rows))
+}
+
+#[track_caller]
+fn check_rows(text: &str, options: &[(&str, &str)], told: &str, rows: &[&str]) {
+    assert_eq!(read(text, options), Ok((told.into(), rows.iter().map(|row| row.to_string()).collect())));
+}
+
+const KEY_1: (&str, &str) = ("key", "1");
+const VALUE_2: (&str, &str) = ("value", "2");
+
+#[test]
+fn no_row_is_taken_for_a_header_and_no_header_for_a_row() {
+    let table = "id,name\n1,a\n2,b\n";
+    check_rows(table, &[KEY_1, VALUE_2], "CSV with \",\", header in line 1", &["1=a", "2=b"]);
+    check_rows("1,a\n2,b\n", &[KEY_1, VALUE_2], "CSV with \",\", no header", &["1=a", "2=b"]);
+    check_rows(
+        table,
+        &[KEY_1, VALUE_2, ("header", "false")],
+        "CSV with \",\", no header",
+        &["id=name", "1=a", "2=b"],
+    );
+    check_rows(
+        "x,y\nu,v\n",
+        &[KEY_1, VALUE_2, ("header", "true")],
+        "CSV with \",\", header in line 1",
+        &["u=v"],
+    );
+    // A first column without a name.
+    check_rows(",name\n1,a\n2,\n", &[KEY_1, VALUE_2], "CSV with \",\", header in line 1", &["1=a", "2="]);
+    for open in ["x,y\nu,v\n", "x,y\n", "Report,\n1,a\n2,b\n", "1,n/a\n2,5\n", "id,2024\n1,5\n"] {
+        assert!(read(open, &[KEY_1]).is_err_and(|reason| reason.contains("--header=false")), "{open}");
+    }
+    // Lines of tabs have always been rows, whatever they look like.
+    let tabs = table.replace(',', "\t");
+    check_rows(&tabs, &[KEY_1, VALUE_2], "TSV, no header", &["id=name", "1=a", "2=b"]);
+    check_rows(
+        &format!("Title\n\n{tabs}"),
+        &[("key", "ID"), VALUE_2],
+        "TSV with quotes, header in line 3",
+        &["1=a", "2=b"],
+    );
+    let quoted = "id\tname\n1\t\"a\tb\"\n";
+    let names = [("key", "id"), ("value", "name")];
+    check_rows(quoted, &names, "TSV with quotes, header in line 1", &["1=a\\tb"]);
+    check_rows("id, name\n1, a\n", &names, "CSV with \",\", header in line 1", &["1=a"]);
+    check_rows("id, name\n1, \"a\"\n", &names, "CSV with \",\", header in line 1", &["1=a"]);
+}
+
+#[test]
+fn an_object_is_a_row_even_if_a_header_is_expected() {
+    let rows = "{\"id\": 1}\n{\"id\": 2}\n";
+    let options = [("key", "id"), ("value", "id"), ("header", "true")];
+    check_rows(rows, &options, "NDJSON", &["1=1", "2=2"]);
+    check_rows(&format!("{{\"version\": 3}}\n{rows}"), &options, "NDJSON", &["1=1", "2=2"]);
+}
+
+#[test]
+fn json_is_read_by_lines_only_if_each_has_a_row() {
+    let id = [("key", "id"), ("value", "id")];
+    check_rows("[{\"id\": 1}, {\"id\": 2}]", &id, "JSON", &["1=1", "2=2"]);
+    check_rows("{\n\"id\": 1\n}\n{\n\"id\": 2\n}", &id, "JSON", &["1=1", "2=2"]);
+    check_rows("[[1, \"a\"],\n[2, \"b\"]]\n", &[KEY_1, VALUE_2], "JSON, no header", &["1=a", "2=b"]);
+    check_rows("[1, \"a\"]\n[2, \"b\"]\n", &[KEY_1, VALUE_2], "NDJSON, no header", &["1=a", "2=b"]);
+    check_rows(
+        "[\"id\", \"n\"]\n[2, \"b\"]\n",
+        &[("key", "id"), VALUE_2],
+        "NDJSON, header in line 1",
+        &["2=b"],
+    );
+    let comment = "// of today\n[\n{\"id\": 1},\n{\"id\": 2}]";
+    let format = Asked { format: Some(Format::Ndjson), ..Asked::default() };
+    let refused = Form::find(&Head { text: comment.as_bytes(), is_whole: true }, None, &format);
+    assert!(refused.is_err_and(|reason| reason.contains("comment")));
+}
+
+#[test]
+fn backslashes_are_escapes_only_if_all_can_be() {
+    let both = [KEY_1, VALUE_2];
+    check_rows("a\\\\b\tc\\td\n", &both, "TSV with escapes, no header", &["a\\\\b=c\\td"]);
+    check_rows("a\\nb\tc\\td\n", &both, "TSV, no header", &["a\\\\nb=c\\\\td"]);
+    check_rows("a\\\\b\tc\\qd\n", &both, "TSV, no header", &["a\\\\\\\\b=c\\\\qd"]);
+    check_rows("a\\nb\tc\n", &[], "TSV with escapes, no header", &["a\\nb=c"]);
+}

@@ -1,0 +1,91 @@
+//! [`Repeats`]: counts the rows whose key an earlier row of the file had, in bounded memory.
+//!
+//! It keeps a 64-bit hash of each key. Whenever they become too many, it goes on with half of them: those whose hash
+//! ends in one more zero bit. Repeats of these keys are still counted, and their number gives an estimate of all keys.
+
+use super::form::short;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+/// They fit into a table of 36 MiB.
+const HASHES_MAX: usize = if cfg!(test) { 4_000 } else { 3_500_000 };
+
+/// The keys of a file so far.
+#[derive(Default)]
+pub struct Repeats {
+    hashes: HashSet<u64>,
+    /// Only hashes that end in so many zero bits are kept.
+    zero_bits: u32,
+    rows: u64,
+    found: u64,
+    /// The line and the key of the first repeat that was found.
+    example: Option<(u64, String)>,
+    last_key: Vec<u8>,
+    /// While keys are sorted, equal ones are neighbours. So all repeats are found.
+    is_unsorted: bool,
+}
+
+impl Repeats {
+    pub fn add(&mut self, line: u64, key: &[u8]) {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
+        if key == self.last_key || hash.trailing_zeros() >= self.zero_bits && !self.hashes.insert(hash) {
+            self.found += 1;
+            self.example.get_or_insert_with(|| (line, short(key)));
+        }
+        if self.hashes.len() > HASHES_MAX {
+            self.zero_bits += 1;
+            // `retain` would leave tombstones, for which the table grows.
+            let kept = Vec::from_iter(self.hashes.drain().filter(|it| it.trailing_zeros() >= self.zero_bits));
+            self.hashes.extend(kept);
+        }
+        self.rows += 1;
+        self.is_unsorted |= key < &self.last_key[..];
+        key.clone_into(&mut self.last_key);
+    }
+
+    /// What the user should know; `None` = all keys differ.
+    pub fn told(&self) -> Option<String> {
+        let Self { rows, found, .. } = self;
+        let replaced = self.example.as_ref().map(|(line, key)| {
+            format!(
+                "{found} of {rows} rows replaced an earlier row with the same key, as in line {line}, with the key \
+                 {key}; to keep all rows, name more columns: --key A,B"
+            )
+        });
+        if self.zero_bits == 0 || !self.is_unsorted {
+            return replaced;
+        }
+        let share = 1 << self.zero_bits;
+        let keys = (self.hashes.len() as u64 * share).min(rows - found);
+        let sample =
+            format!("1 key in {share} was checked for repeats; the file has about {keys} different keys");
+        Some(replaced.map(|it| format!("at least {it}\n  ")).unwrap_or_default() + &sample)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(keys: impl Iterator<Item = u32>) -> String {
+        let mut repeats = Repeats::default();
+        (1..).zip(keys).for_each(|(line, key)| repeats.add(line, &key.to_be_bytes()));
+        assert!(repeats.hashes.capacity() < 2 * HASHES_MAX);
+        repeats.told().unwrap_or_default()
+    }
+
+    #[test]
+    fn few_keys_and_sorted_keys_are_counted_exactly() {
+        assert!(told((0..100_000).map(|row| row % 4_000)).starts_with("96000 of 100000 rows"));
+        assert!(told((0..100_000).map(|row| row / 2)).starts_with("50000 of 100000 rows"));
+        assert_eq!(told(0..100_000), "");
+    }
+
+    #[test]
+    fn too_many_keys_are_sampled_and_that_is_said() {
+        assert!(told((0..100_000).rev()).starts_with("1 key in 32 was checked"));
+        let said = told((0..150_000).map(|row| row % 50_000));
+        let keys: u32 = said.rsplit(' ').nth(2).unwrap().parse().unwrap();
+        assert!(said.starts_with("at least") && (45_000..55_000).contains(&keys), "{said}");
+    }
+}
