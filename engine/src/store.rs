@@ -30,7 +30,7 @@ mod flush;
 mod gaps;
 mod limiter;
 mod lsm_store;
-mod manifest;
+pub mod manifest;
 mod memtable;
 mod ranges;
 mod removal;

@@ -4,7 +4,8 @@
 //! magic "FLOETAB1" | rkyv archive of `Manifest`
 //! ```
 //!
-//! It has numbers and no names, so no peer can make a follower write outside of its own folders.
+//! It has numbers and no names, so no peer can make a follower write outside of its own folders. It is public for
+//! its fuzz target.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,47 +22,47 @@ pub(super) const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES: u64 = 256 << 10;
 
 /// The files of a transfer.
-#[derive(Archive, Serialize, Deserialize)]
-pub(super) struct Manifest {
-    pub(super) tree: TreeVersion,
+#[derive(Archive, Serialize, Deserialize, Debug, PartialEq, Eq)]
+pub struct Manifest {
+    pub tree: TreeVersion,
     /// The rows that the tables lack (`unflushed.rs`).
-    pub(super) unflushed: Content,
+    pub unflushed: Content,
 }
 
 /// One version of a tree.
-#[derive(Archive, Serialize, Deserialize)]
-pub(super) struct TreeVersion {
+#[derive(Archive, Serialize, Deserialize, Debug, PartialEq, Eq)]
+pub struct TreeVersion {
     /// The number and the content of lsm-tree's list of tables.
-    pub(super) list: (u64, Vec<u8>),
+    pub list: (u64, Vec<u8>),
     /// The oldest come first, since they are the likeliest to outlast a break.
-    pub(super) tables: Vec<TableFile>,
+    pub tables: Vec<TableFile>,
 }
 
-#[derive(Archive, Serialize, Deserialize, Clone, Copy)]
-pub(super) struct TableFile {
-    pub(super) number: u64,
-    pub(super) content: Content,
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TableFile {
+    pub number: u64,
+    pub content: Content,
 }
 
 /// What tells a file from all others.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy)]
-pub(super) struct Content {
-    pub(super) len: u64,
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Content {
+    pub len: u64,
     /// XXH3 of the whole file, from when it was written.
-    pub(super) checksum: u128,
+    pub checksum: u128,
 }
 
 impl Manifest {
     /// The tables, and then the unflushed rows.
-    pub(super) fn files(&self) -> impl Iterator<Item = Content> {
+    pub fn files(&self) -> impl Iterator<Item = Content> {
         self.tree.tables.iter().map(|table| table.content).chain([self.unflushed])
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         [&MANIFEST_MAGIC[..], &rkyv::to_bytes::<Panic>(self).always_ok()].concat()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut archive = AlignedVec::<16>::new();
         archive.extend_from_slice(bytes.strip_prefix(MANIFEST_MAGIC)?);
         let manifest = rkyv::from_bytes::<Self, Failure>(&archive).ok()?;

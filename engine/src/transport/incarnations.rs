@@ -178,7 +178,8 @@ impl PeerIncarnations {
         self.is_older_copy
     }
 
-    pub(super) fn encode(&self) -> Bytes {
+    /// The bytes of the file.
+    pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(28 + PEER_LEN * self.peers.len() + 4 * self.starts.len());
         out.put_slice(MAGIC);
         out.put_u32_le(VERSION);
@@ -197,7 +198,11 @@ impl PeerIncarnations {
         out.freeze()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// Reads the file.
+    ///
+    /// # Errors
+    /// Why it can't be used.
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let Some((body, mut crc_read)) = bytes.split_last_chunk::<4>().map(|(body, crc)| (body, &crc[..]))
         else {
             return Err("it is cut off".into());
