@@ -6,6 +6,10 @@
 //! with a bug, and would keep a fuzzer from getting any further.
 
 pub mod backup_manifest;
+pub mod csv;
+pub mod peers;
+pub mod table_manifest;
+pub mod transaction;
 
 use bytes::Bytes;
 use floe::boot::{BootRecord, Founding, Stage, StreamSet};
@@ -52,6 +56,10 @@ pub const TARGETS: &[Target] = &[
     Target { name: "wal_record", run: wal_record, examples: wal_records },
     Target { name: "boot_record", run: boot_record, examples: || vec![a_boot_record().encode().to_vec()] },
     Target { name: "dump", run: snapshot, examples: || vec![a_snapshot(), a_descriptor().encode().to_vec()] },
+    Target { name: "table_manifest", run: table_manifest::run, examples: table_manifest::examples },
+    Target { name: "peers", run: peers::run, examples: peers::examples },
+    Target { name: "transaction", run: transaction::run, examples: transaction::examples },
+    Target { name: "csv", run: csv::run, examples: csv::examples },
     Target { name: "command", run: command, examples: commands },
     Target { name: "settings", run: settings, examples: all_settings },
     Target { name: "rows", run: rows, examples: all_rows },

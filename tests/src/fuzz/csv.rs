@@ -1,0 +1,54 @@
+//! The reader of CSV, and of the other records that `floe import` takes.
+
+use floe::cli::records::{Layout, Records, is_spaced, stray_quote};
+use std::io::{BufRead, BufReader};
+
+/// Reads a text in each layout.
+pub fn run(bytes: &[u8]) {
+    for layout in [Layout::Lines, Layout::Values] {
+        assert_eq!(read(bytes, layout), read(BufReader::with_capacity(3, bytes), layout), "buffers matter");
+    }
+    for separator in *b",\t" {
+        let layout = Layout::Csv { separator, is_spaced: is_spaced(bytes, separator) };
+        let Some((rows, len)) = read(bytes, layout) else { continue };
+        assert_eq!(len, bytes.len() as u64, "a part of the text wasn't read");
+        let quoted =
+            rows.iter().map(|row| Vec::from_iter(row.iter().map(|cell| quote(cell))).join(&separator));
+        let text = Vec::from_iter(quoted).join(&b"\r\n"[..]);
+        assert_eq!(read(&text[..], layout), Some((rows, text.len() as u64)), "a row changed on its way");
+    }
+}
+
+type Row = Vec<Vec<u8>>;
+
+/// The rows that aren't blank, and how many bytes they were read from. Other records than CSV have one column.
+fn read(text: impl BufRead, layout: Layout) -> Option<(Vec<Row>, u64)> {
+    let (mut records, mut rows) = (Records::new(text, layout), Vec::new());
+    while let Some(record) = records.next().ok()? {
+        let mut row = vec![record.text.to_vec()];
+        if let Layout::Csv { separator, is_spaced } = layout {
+            assert!(stray_quote(record.text, separator, is_spaced).is_none_or(|at| at < record.text.len()));
+            row = (0..record.width())
+                .map(|at| record.cell(at).expect("it counts this column").into())
+                .collect();
+        }
+        rows.extend((!record.is_blank()).then_some(row));
+    }
+    Some((rows, records.place().offset))
+}
+
+fn quote(cell: &[u8]) -> Vec<u8> {
+    [b"\"", &Vec::from_iter(cell.split(|byte| *byte == b'"')).join(&b"\"\""[..])[..], b"\""].concat()
+}
+
+pub(super) fn examples() -> Vec<Vec<u8>> {
+    [
+        "id,name\r\n1,\"a,\r\n\"\"b\"\"\"\r\n\r\n2,\r\n",
+        "id, name, n\n1, \"a\", 7\n2, , ",
+        "\u{feff}a\t\"b\tc\"\n\t\n",
+        "\u{feff}",
+        "[{\"a\": \"]\\\"\"},\n[1, 2], 3]",
+    ]
+    .map(Vec::from)
+    .into()
+}

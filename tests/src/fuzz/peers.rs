@@ -1,0 +1,35 @@
+//! `peers.floe`: what a node remembers of its peers' directories and starts.
+
+use floe::NodeId;
+use floe::codec::checksum;
+use floe::transport::{Hello, HelloIdentity, PeerIncarnations};
+
+/// Reads the file, whose checksum is made right, and uses it as a start and a hello do.
+pub fn run(bytes: &[u8]) {
+    _ = PeerIncarnations::decode(bytes);
+    let body = &bytes[..bytes.len().saturating_sub(4)];
+    let Ok(mut peers) = PeerIncarnations::decode(&[body, &checksum(body).to_le_bytes()].concat()) else {
+        return;
+    };
+    assert_eq!(PeerIncarnations::decode(&peers.encode()).as_ref(), Ok(&peers), "it changed on its way");
+    peers.begin(9);
+    if peers.judge(&peers.introduce(hello_of(1), NodeId(2)), &hello_of(2)).is_ok() {
+        peers.note(&hello_of(2));
+    }
+    assert_eq!(PeerIncarnations::decode(&peers.encode()), Ok(peers), "the next start can't read it");
+}
+
+fn hello_of(node: u64) -> Hello {
+    HelloIdentity { cluster: 1, node: NodeId(node), store_uuid: node.into(), boot_epoch: 3, cores: 1 }
+        .hello(0, 0)
+}
+
+pub(super) fn examples() -> Vec<Vec<u8>> {
+    let mut peers = PeerIncarnations::default();
+    for node in [2, 3] {
+        peers.begin(node);
+        peers.note(&hello_of(node.into()));
+    }
+    let version_1 = [&b"FLOEPEER\x01\0\0\0\x01\0\0\0"[..], &2u64.to_le_bytes(), &[7; 16 + 4]].concat();
+    vec![peers.encode().into(), version_1]
+}

@@ -1,0 +1,22 @@
+//! The manifest with which a leader offers its tables to a follower.
+
+use floe::store::manifest::{Content, Manifest, TableFile, TreeVersion};
+
+/// Reads a manifest.
+pub fn run(bytes: &[u8]) {
+    let Some(manifest) = Manifest::decode(bytes) else { return };
+    let total = manifest.files().try_fold(0, |sum, file| file.len.checked_add(sum).filter(|_| file.len > 0));
+    assert!(total.is_some(), "a follower can't pull these files: {manifest:?}");
+    let again = manifest.encode();
+    assert!(again.len() <= 2 * bytes.len(), "it takes more memory than its bytes account for");
+    assert_eq!(Manifest::decode(&again), Some(manifest), "a manifest changed on its way");
+}
+
+pub(super) fn examples() -> Vec<Vec<u8>> {
+    let content = Content { len: 4096, checksum: u128::MAX / 3 };
+    let of = |count| {
+        let tables = (0..count).map(|number| TableFile { number, content }).collect();
+        Manifest { tree: TreeVersion { list: (7, b"a list".into()), tables }, unflushed: content }.encode()
+    };
+    vec![of(0), of(3)]
+}

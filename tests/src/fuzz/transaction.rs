@@ -1,0 +1,97 @@
+//! The messages of transactions, and the steps of a commit, which travel as commands.
+
+use super::{a_descriptor, aligned};
+use floe::codec::HEADER_LEN;
+use floe::control::ControlMessage;
+use floe::control::transaction::{
+    Failure, HeldView, HolderRequest, Transact, TransactionMessage, TransactionReply, TransactionRequest,
+};
+use floe_shard::split_head;
+use floe_shard::transaction::{
+    Change, Check, Cleanup, LeaderReply, LeaderRequest, Page, Part, Span, Step, Token, TransactionId,
+};
+use rkyv::rancor;
+
+/// Reads the body of a control frame, or the payload of a step.
+pub fn run(bytes: &[u8]) {
+    if let Some(step) = Step::decode(bytes) {
+        assert_eq!(Step::decode(&payload_of(&step)), Some(step), "a step changed on its way");
+    }
+    let Ok(ControlMessage::Transactions(messages)) = ControlMessage::decode(&aligned(bytes)) else { return };
+    for message in messages {
+        match &message {
+            TransactionMessage::Request(_, _, TransactionRequest::Transact(transact)) => commit(transact),
+            TransactionMessage::Request(_, _, TransactionRequest::Snapshot { spans, .. }) => {
+                spans.iter().for_each(clip)
+            }
+            TransactionMessage::Request(
+                _,
+                _,
+                TransactionRequest::Leader(_, LeaderRequest::Read { span, .. }),
+            ) => clip(span),
+            _ => {}
+        }
+        let again = ControlMessage::decode(&aligned(&body_of(message.clone())));
+        assert_eq!(again, Ok(ControlMessage::Transactions(vec![message])), "a message changed on its way");
+    }
+}
+
+/// Replicas must be able to read each batch that passes its coordinator's check.
+fn commit(Transact { batch, primary, .. }: &Transact) {
+    if batch.check().is_ok() {
+        batch.encode_plain(1).iter().for_each(|command| super::command(command));
+        let (id, primary) = (TransactionId::default(), primary.clone());
+        let step = Step::Commit { id, primary, others: Vec::new(), part: batch.clone() };
+        assert_eq!(Step::decode(&payload_of(&step)), Some(step), "no replica can apply it");
+    }
+}
+
+fn clip(span: &Span) {
+    let shard = a_descriptor().range;
+    assert!(span.clip(&shard).is_none_or(|part| shard.covers(&part)), "{span:?} reaches beyond its shard");
+}
+
+fn payload_of(step: &Step) -> Vec<u8> {
+    split_head(&step.encode(1, None)).expect("a command has a head").1.to_vec()
+}
+
+fn body_of(message: TransactionMessage) -> Vec<u8> {
+    ControlMessage::Transactions(vec![message]).encode().expect("it fits a frame").split_off(HEADER_LEN)
+}
+
+pub(super) fn examples() -> Vec<Vec<u8>> {
+    let (a, long) = (|| "a".into(), || "key that is too long to be kept inline".into());
+    let part = || Part {
+        checks: vec![Check::Equals(a(), long()), Check::Version(a(), 3), Check::Rows((a(), long()), 2, 9)],
+        changes: vec![Change::Put(long(), a()), Change::DeleteRange(a(), long()), Change::Add(a(), -1)],
+    };
+    let plain = Part { checks: vec![Check::Absent(a())], changes: vec![Change::Delete(long())] };
+    let (id, span) = (TransactionId { coordinator: 1, serial: (2, 3) }, || Span::Range(a(), "".into()));
+    let lock = rkyv::from_bytes::<Token, rancor::Error>(&aligned(&[1; 16])).expect("a token is two numbers");
+    let leader = |request| TransactionRequest::Leader((1, 2), request);
+    let requests = [
+        TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }),
+        TransactionRequest::Transact(Transact { batch: plain, primary: long(), stamp: None }),
+        TransactionRequest::Snapshot { spans: vec![span(), Span::Key(long())], backup: Some(7) },
+        TransactionRequest::Holder(1, HolderRequest::DropCheckpoints(7, Some(vec![1, 2]))),
+        leader(LeaderRequest::Read { reader: 5, lock: Some(lock), span: span(), limit: 9, reverse: true }),
+        leader(LeaderRequest::Pause { spans: vec![span()], limit_ns: 9, snapshot: 7, is_for_backup: true }),
+        leader(LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary: a() })),
+    ];
+    let page = Page { lock, covered: span(), rows: vec![(a(), 3, long())] };
+    let view = HeldView { shard: 1, span: span(), index: 2, node: 3, number: 4 };
+    let results = [
+        Ok(TransactionReply::Leader(LeaderReply::Page(page))),
+        Ok(TransactionReply::Snapshot(7, vec![view])),
+        Err(Failure::WrongEpoch(a_descriptor().encode())),
+        Err(Failure::Denied("the role lacks a right".into())),
+    ];
+    let steps = [
+        Step::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
+        Step::Commit { id, primary: a(), others: vec![span()], part: part() },
+        Step::Cleanup(Cleanup::Forget(vec![id; 2])),
+    ];
+    let requests = requests.into_iter().map(|request| TransactionMessage::Request(1, 2, request));
+    let messages = requests.chain(results.map(|result| TransactionMessage::Reply(1, result)));
+    messages.map(body_of).chain(steps.iter().map(payload_of)).collect()
+}
