@@ -30,7 +30,7 @@ impl Connector {
         own: Losses,
     ) -> Option<(NodeId, Losses)> {
         let (channel, hello) =
-            transport::connect(address, &Hello::of_client(0), self.keyring.as_deref()).ok()?;
+            transport::connect(address, &Hello::of_client(0), self.keyring.as_ref()).ok()?;
         if hello.origin != origin {
             return None;
         } else if hello.recovered_at == own.recovered_at {
