@@ -170,6 +170,8 @@ pub enum ControlMessage {
     Farewell,
     /// Requests and replies of transactions and snapshots.
     Transactions(Vec<TransactionMessage>),
+    /// Between cores, from protocol 7 on: about the repair of a damaged replica.
+    Repair(floe_shard::RepairMessage),
 }
 
 impl ControlMessage {

@@ -198,10 +198,7 @@ impl Engine {
         if noted == Noted::AfterStart {
             machine_kind::note(&config.dir, kind).map_err(Failure::Boot)?;
         }
-        if let Some(janitor) = engine.janitor.get_mut() {
-            janitor.remove_strays();
-            janitor.keep_staged(|shard| parts.has_replica(shard));
-        }
+        engine.janitor.get_mut().iter().for_each(|janitor| parts.remove_strays(janitor));
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, &parts.identity, parts.stores)?;
         Ok(engine)
@@ -348,6 +345,12 @@ impl Engine {
         sum
     }
 
+    /// The last replicas that were found damaged since the start, each with the reason. They may be repaired by now.
+    #[doc(hidden)]
+    pub fn damage_found(&self) -> Vec<(ShardId, String)> {
+        self.metrics.iter().flat_map(|core| core.damage.lock().clone()).collect()
+    }
+
     /// The status of the node's cores and replicas. Asks each core, and waits for up to 2 s for one that is stuck.
     /// Empty after the node was stopped.
     pub fn status(&self) -> NodeStatus {
@@ -457,7 +460,7 @@ impl Engine {
         }
         self.shared.readers.close();
         self.checkpoints.close();
-        drop(janitor);
+        janitor.into_iter().for_each(Janitor::close);
         running.registry_watcher = None;
         running.lock = None;
     }

@@ -60,6 +60,8 @@ macro_rules! numbers {
             $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
             /// Rises with every change of [`CoreMetrics::leaders`].
             pub leader_changes: AtomicU64,
+            /// The last replicas that were found damaged, each with the reason.
+            pub(crate) damage: Mutex<Vec<(ShardId, String)>>,
             /// Keys that stay locked in the shards that the core leads.
             pub(crate) locked_keys: Mutex<Vec<LockedKey>>,
         }
@@ -213,6 +215,10 @@ numbers! {
         gauge groups_settling,
         /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full.
         gauge cores_unfit,
+        /// Replicas with a damaged or missing file, or with wrong rows. They count as stalled, too.
+        gauge replicas_damaged,
+        /// Damaged replicas that a leader's snapshot has replaced.
+        counter replicas_repaired,
         /// Bytes in memory of the results that shards keep of exactly-once writes.
         gauge session_bytes,
         /// Transactions and batches across shards that this node has committed as their coordinator.

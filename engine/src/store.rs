@@ -17,8 +17,8 @@
 //! Invariants:
 //! - A core never waits for tables.
 //! - Tables are published before the memtable whose rows they hold is released.
-//! - A tree is live only if a snapshot named in the log refers to it. A tree that is behind its snapshot is refused at
-//!   the start. If it is ahead, the log is replayed from the tree's own mark.
+//! - A tree is live only if a snapshot named in the log refers to it. A tree that is behind its snapshot is damaged.
+//!   If it is ahead, the log is replayed from the tree's own mark.
 //!
 //! Trees stay open. One with a small table takes 6 KB of memory, and a shared cache bounds the open files.
 

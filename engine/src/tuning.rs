@@ -78,6 +78,7 @@ impl Tuner {
             && let Store::Lsm(lsm) = &settings.config.store
         {
             stores.tune(lsm, settings.compaction);
+            stores.scrub_every(settings.scrub_period);
         }
     }
 

@@ -27,6 +27,7 @@ mod outbox;
 mod ownership;
 mod placement;
 mod promise;
+mod repairs;
 pub mod requests;
 mod restore;
 pub mod routing;

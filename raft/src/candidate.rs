@@ -3,6 +3,7 @@
 //! A pre-candidate counts itself at once; a candidate counts itself only when its vote is durable,
 //! like any other vote.
 
+use crate::faults::Faults;
 use crate::message::{Body, Message};
 use crate::planted::{self, Planted};
 use crate::quorum::{self, VoteResult};
@@ -36,7 +37,7 @@ impl Raft {
     /// votes wait for the disk as usual. A sole voter keeps leading, because no other replica can take over.
     pub fn set_wedged(&mut self, now: Nanos, wedged: bool) {
         self.advance_clock(now);
-        self.wedged = wedged;
+        self.faults.set(Faults::WEDGED, wedged);
         if wedged && !self.is_only_voter() && !matches!(self.role, Role::Follower(_)) {
             self.wake(now, now);
             self.become_follower(self.term, None);

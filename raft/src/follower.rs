@@ -343,7 +343,7 @@ impl Raft {
         if self.follow(from, stamp).is_none() || self.installing.is_some() {
             return;
         }
-        if mark.index <= self.commit {
+        if !self.takes_snapshot_at(mark.index) {
             let durable_commit = self.commit.min(self.writes.durable());
             return self.note_match(durable_commit);
         }
@@ -366,14 +366,14 @@ impl Raft {
             panic!("{}: no snapshot was handed out, but {mark} was installed", self.id);
         };
         assert!(install.mark == mark, "{}: {mark} was installed, not {}", self.id, install.mark);
-        assert!(mark.index > self.commit, "{}: {mark} is behind commit {}", self.id, self.commit);
+        assert!(self.takes_snapshot_at(mark.index), "{}: {mark} is behind commit {}", self.id, self.commit);
         if install.keep_suffix {
             self.log.compact(mark.index);
         } else {
             self.log.reset(mark);
         }
         self.writes.installed(mark.index, !install.keep_suffix);
-        (self.commit, self.applied, self.applying) = (mark.index, mark.index, mark.index);
+        (self.commit, self.applied, self.applying) = (self.commit.max(mark.index), mark.index, mark.index);
         self.members.installed(install.membership, mark.index, install.keep_suffix);
         self.timer.restart(self.now);
         self.note_match(mark.index);

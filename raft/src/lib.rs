@@ -132,6 +132,7 @@ mod candidate;
 mod change;
 mod config;
 mod error;
+mod faults;
 mod feed;
 mod follower;
 mod freshness;

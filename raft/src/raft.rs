@@ -7,6 +7,7 @@
 use crate::candidate::Votes;
 use crate::config::Config;
 use crate::error::Refused;
+use crate::faults::Faults;
 use crate::follower::{Follower, Installing};
 use crate::freshness::Freshness;
 use crate::lazy::Lazy;
@@ -79,8 +80,7 @@ pub struct Raft {
     pub(crate) timer: ElectionTimer,
     /// When a leader of this term was last heard; the base of stickiness.
     pub(crate) leader_heard_at: Option<Nanos>,
-    /// The log can't be made durable at the moment: see [`Raft::set_wedged`].
-    pub(crate) wedged: bool,
+    pub(crate) faults: Faults,
     /// It has neither timers nor anything to say; see `quiescence.rs`.
     pub(crate) quiet: bool,
     /// What this replica has promised to leaders.
@@ -151,7 +151,7 @@ impl Raft {
             now,
             timer: ElectionTimer::new(now, seed, &config),
             leader_heard_at: None,
-            wedged: false,
+            faults: Faults::default(),
             quiet: false,
             promise: Promise::default(),
             tie: None,
@@ -434,7 +434,8 @@ impl Raft {
     /// Whether this replica may campaign. A voter may. So may one whose removal isn't known to be committed, since its
     /// log may be the only one that can win. It doesn't count its own vote then (thesis §4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
-        self.members.is_voter_from(self.commit, self.id) && self.installing.is_none() && !self.wedged
+        let is_able = self.installing.is_none() && !self.faults.has_any(Faults::WEDGED | Faults::BARRED);
+        is_able && self.members.is_voter_from(self.commit, self.id)
     }
 
     /// A campaign waits for its timer, and for the end of every promise.

@@ -15,12 +15,13 @@
 //! | `Outbox` | `outbox` | what leaves with the next turn; open requests and background jobs |
 //! | `Leadership` | `leadership` | heartbeats between cores, elections, and the balance of leaders |
 //! | `Snapshots` | `snapshot` | `Schedule`, `Sender`, `Receiver`, and the `LogBudget` for logs in memory |
+//! | `Repairs` | `repair` | damaged replicas, until snapshots have replaced them |
 //! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
 //! | `Placement` | `placement` | tombstones; changes of members, and moves |
 //! | `Sessions` | `sessions` | the memory and the expiry of session tables, for exactly-once writes |
 //! | `Watch` | `transaction` | the memory of locks, and the age of prepared parts and commit records |
 //!
-//! The last six borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
+//! The last seven borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
 //! under way for a single replica lies in that `Replica` (`group`), and takes memory only while it lasts.
 //!
 //! `ownership` has merges and recoveries, whose state lies in the replicas alone.
@@ -81,6 +82,7 @@ pub mod ownership;
 pub mod peer;
 mod placement;
 mod query;
+mod repair;
 pub mod request;
 mod results;
 mod sessions;
@@ -118,6 +120,8 @@ pub use output::{
 };
 pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
 pub use placement::Move;
+#[doc(hidden)]
+pub use repair::{RepairEvent, RepairMessage};
 pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,

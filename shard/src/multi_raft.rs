@@ -8,11 +8,13 @@
 //! - `turn`: steps each queued replica once.
 //! - `replicas`: creates and destroys replicas.
 //! - `ownership`: merges and recoveries.
+//! - `repair`: damaged replicas.
 //! - `calls`: calls that are only passed on.
 
 mod calls;
 mod ownership;
 mod receive;
+mod repair;
 mod replicas;
 mod submit;
 mod turn;
@@ -26,6 +28,7 @@ use crate::machine::JobDone;
 use crate::outbox::{Outbox, Waiter};
 use crate::output::PersistToken;
 use crate::placement::Placement;
+use crate::repair::Repairs;
 use crate::request::{Answer, Refusal};
 use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, Snapshots};
@@ -43,6 +46,7 @@ pub struct MultiRaft {
     outbox: Outbox,
     leadership: Leadership,
     snapshots: Snapshots,
+    repairs: Repairs,
     splits: Splits,
     placement: Placement,
     sessions: Sessions,
@@ -64,6 +68,7 @@ impl MultiRaft {
             snapshots: Snapshots::new(&config),
             table: Table::new(config, seed),
             outbox: Outbox::default(),
+            repairs: Repairs::default(),
             splits: Splits::default(),
             placement: Placement::new(me),
             sessions: Sessions::default(),
@@ -232,6 +237,7 @@ impl MultiRaft {
     fn finish_install(&mut self, slot: usize) {
         // A replica that was created empty may campaign from now on, even if the snapshot is from before a split.
         if self.table[slot].finish_install(&mut self.outbox) {
+            self.repairs.on_installed(slot, &mut self.table, &mut self.outbox);
             self.leadership.maybe_let_lead(slot, &mut self.table);
         }
     }
@@ -251,7 +257,10 @@ impl MultiRaft {
             return outbox.remove_snapshot(shard, replica, generation);
         };
         if table[slot].is_saving(generation) {
-            snapshots.schedule.on_saved(slot, ok.ok(), table, outbox);
+            snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
+            if ok.is_err() {
+                self.repairs.on_save_failed(slot, generation, table, outbox);
+            }
             split::advance_order(slot, self.placement.awaits_meta(&table[slot]), table);
         } else {
             snapshots.receiver.on_saved(table.now(), &mut table[slot], generation, ok.is_ok(), outbox);
@@ -263,6 +272,9 @@ impl MultiRaft {
     /// refused, a transfer is given up, and what a command needs is asked for again a second later.
     pub fn job_done(&mut self, token: u64, done: Result<JobDone, String>) {
         let Self { table, outbox, .. } = self;
+        if done.is_err() {
+            self.repairs.examine_all(table, outbox);
+        }
         match outbox.finish_job(token) {
             Waiter::Command(shard, replica) => {
                 let again_at = table.now().saturating_add(RETRY_AFTER_NS);

@@ -123,6 +123,14 @@ impl Snapshots {
         }
     }
 
+    /// A damaged follower asks for a snapshot. It gets a new one, since it has applied what the newest holds.
+    pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut Table) {
+        if table[slot].add_waiting(to) {
+            table.watch(slot);
+            self.schedule.want_for_follower(slot, table);
+        }
+    }
+
     /// Once per heartbeat: gives up transfers that are silent, and keeps alive those that take long.
     pub(crate) fn check_transfers(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let silent_since = table.now().saturating_sub(PATIENCE * table.config().raft.election_timeout_max_ns);

@@ -173,7 +173,7 @@ impl Replica {
     pub(crate) fn readable(&self) -> Option<Readable> {
         let (lease, fresh_at, range_epoch) =
             (self.raft.lease(), self.raft.fresh_at(), self.descriptor.epoch.range);
-        (self.is_fed() && self.serves(range_epoch)).then_some(Readable {
+        (self.is_fed() && !self.is_damaged() && self.serves(range_epoch)).then_some(Readable {
             lease,
             fresh_at,
             range_epoch,

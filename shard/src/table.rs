@@ -64,6 +64,8 @@ pub(crate) struct Table {
     queue: ReadyQueue,
     timers: Timers,
     watched: BTreeSet<usize>,
+    /// Replicas that take no commands, because they hold too much memory.
+    throttled: BTreeSet<usize>,
     /// One bit for each slot whose replica's summary may have changed.
     changed: Vec<u64>,
     /// The last slot that was reported without a change.
@@ -135,8 +137,25 @@ impl Table {
     /// [`Raft::set_full`] for all replicas, present and future. O(replicas) if that is a change.
     pub(crate) fn set_full(&mut self, is_full: bool) {
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
-            self.replicas.iter_mut().for_each(|replica| replica.raft.set_full(is_full));
+            for (slot, replica) in self.replicas.iter_mut().enumerate() {
+                replica.raft.set_full(is_full || self.throttled.contains(&slot));
+            }
         }
+    }
+
+    /// Says whether one replica takes no commands, whatever the others do.
+    pub(crate) fn set_throttled(&mut self, slot: usize, is_throttled: bool) {
+        _ = if is_throttled { self.throttled.insert(slot) } else { self.throttled.remove(&slot) };
+        self.replicas[slot].raft.set_full(self.is_full || is_throttled);
+    }
+
+    #[inline]
+    pub(crate) fn is_throttled(&self, slot: usize) -> bool {
+        self.throttled.contains(&slot)
+    }
+
+    pub(crate) fn throttled(&self) -> BTreeSet<usize> {
+        self.throttled.clone()
     }
 
     /// The same for [`Raft::set_pressed`].
@@ -250,6 +269,7 @@ impl Table {
     pub(crate) fn remove(&mut self, slot: usize) {
         self.slots.remove(self[slot].shard);
         self[slot].destroy_state();
+        self.throttled.remove(&slot);
         self.free.push(slot);
     }
 

@@ -25,7 +25,7 @@ use crate::access::routing_table::RoutingTable;
 use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Support, Term, is_planted};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
+use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Versioned};
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -202,7 +202,9 @@ impl ReadCells {
             return None; // only the state machine can answer it, not its view
         }
         if let Some(view) = request.view() {
-            return (view.node == self.views.node()).then(|| self.go_on_in(*shard, view, query, clock()));
+            let page = (view.node == self.views.node()).then(|| self.go_on_in(*shard, view, query, clock()));
+            // The core knows whether another replica can serve what this one can't read.
+            return page.filter(|page| !matches!(page, Answer::Refused(Refusal::Unavailable { .. })));
         }
         let open = self.look(*shard, *consistency)?;
         let now = clock();

@@ -66,7 +66,10 @@ pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
             let (id, answer) = farewell();
             PeerMessage::Answer { id, answer }
         }
-        ControlMessage::Lookup(_) | ControlMessage::Listing(_) | ControlMessage::Transactions(_) => {
+        ControlMessage::Lookup(_)
+        | ControlMessage::Listing(_)
+        | ControlMessage::Transactions(_)
+        | ControlMessage::Repair(_) => {
             return None;
         }
     })

@@ -14,9 +14,11 @@ use crate::driver::CoreSetup;
 use crate::metrics::CoreMetrics;
 use crate::seam::{Chore, Event, StartReport};
 use crate::space::DiskSpace;
+use crate::store::Janitor;
 use crate::transport::{HelloIdentity, PeerStores};
 use crate::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_shard::{CoreAddr, Descriptor};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
@@ -85,7 +87,17 @@ impl Parts {
         self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::Chores(runner.clone())));
     }
 
-    pub fn has_replica(&self, shard: floe_shard::ShardId) -> bool {
+    /// Has the files removed that no replica needs. One that has lost its snapshot can't say which tree is its own, so
+    /// all trees stay until it is repaired.
+    pub fn remove_strays(&self, janitor: &Janitor) {
+        let cores = self.metrics.clone();
+        janitor.remove_strays_once(move || {
+            cores.iter().all(|core| core.replicas_damaged.load(Ordering::Relaxed) == 0)
+        });
+        janitor.keep_staged(|shard| self.has_replica(shard));
+    }
+
+    fn has_replica(&self, shard: floe_shard::ShardId) -> bool {
         self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard))
     }
 

@@ -136,10 +136,16 @@ impl Changes {
     fn name_list(&self, list: u64) -> Result<(), String> {
         let path = self.dir.join(CURRENT);
         let fail = |error: io::Error| format!("{}: {error}", path.display());
-        if fs::read(&path).map_err(fail)?.starts_with(&list.to_le_bytes()) {
+        let read = |path: &Path| match fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(|error| format!("{}: {error}", path.display())),
+        };
+        if read(&path)?.is_some_and(|current| current.starts_with(&list.to_le_bytes())) {
             return Ok(());
         }
-        let text = current_for(&self.dir, list)?;
+        // Without the list there is nothing left to ruin, and the next change writes both files anew.
+        let Some(bytes) = read(&self.dir.join(format!("v{list}")))? else { return Ok(()) };
+        let text = current_for(list, &bytes);
         let overwrite = |_| {
             // A full disk may have no space for a new file, but the old file has as many bytes and can be overwritten.
             let file = OpenOptions::new().write(true).open(&path)?;

@@ -22,6 +22,8 @@ use parking_lot::Mutex;
 
 use super::limiter::Limiter;
 use super::manifest::{Content, Manifest, SummedFile};
+use super::removal::remove_any;
+use super::tree::check_whole;
 use crate::sys;
 
 const PREFIX: &str = "in";
@@ -72,6 +74,8 @@ pub(super) struct Download {
     shard: ShardId,
     pub(super) manifest: Manifest,
     lacking_bytes: u64,
+    /// The files of earlier attempts were checked.
+    has_checked: bool,
     /// The file that is being written.
     open: Option<SummedFile>,
 }
@@ -83,7 +87,7 @@ impl Download {
         shard: ShardId,
         manifest: Manifest,
     ) -> Self {
-        Self { folders, limiter, shard, manifest, lacking_bytes: 0, open: None }
+        Self { folders, limiter, shard, manifest, lacking_bytes: 0, has_checked: false, open: None }
     }
 
     pub(super) fn dir(&self) -> PathBuf {
@@ -104,9 +108,21 @@ impl Download {
         let wanted =
             BTreeSet::from_iter(self.manifest.files().flat_map(|it| [self.path_of(it), self.part_of(it)]));
         self.folders.reserve(self.shard, 0);
+        if self.dir().is_file() {
+            fs::remove_file(self.dir())?;
+        }
         fs::create_dir_all(self.dir())?;
         for entry in fs::read_dir(self.dir())? {
-            Some(entry?.path()).filter(|path| !wanted.contains(path)).map_or(Ok(()), fs::remove_file)?;
+            Some(entry?.path())
+                .filter(|path| !wanted.contains(path))
+                .map_or(Ok(()), |path| remove_any(&path))?;
+        }
+        if !std::mem::replace(&mut self.has_checked, true) {
+            let whole =
+                self.manifest.files().map(|it| (self.path_of(it), it.checksum)).filter(|it| it.0.exists());
+            whole
+                .filter(|(path, sum)| check_whole(path, *sum).is_err())
+                .try_for_each(|it| fs::remove_file(it.0))?;
         }
         let mut lacking = Vec::new();
         for (file, content) in self.manifest.files().enumerate().filter(|it| !self.path_of(it.1).exists()) {

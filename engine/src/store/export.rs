@@ -42,10 +42,10 @@ pub(super) struct TreeExport {
 }
 
 impl TreeExport {
-    /// `None` = rows are better: the tree is small, mostly of a split's other half, or has failed to be read whole.
+    /// `None` = rows are better: the tree is small, mostly of a split's other half, or damaged.
     pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
         let is_worth_it = home.tables().is_some_and(|it| it.own_bytes() >= BYTES_MIN.max(it.bytes() / 3));
-        (is_worth_it && !home.has_bad_table.load(Relaxed)).then(|| {
+        (is_worth_it && home.damage().is_none()).then(|| {
             home.exports.fetch_add(1, Relaxed);
             let (home, stores) = (home.clone(), stores.clone());
             Self { home, stores, in_memory, held: OnceLock::new(), open: Mutex::default() }
@@ -66,8 +66,7 @@ impl TreeExport {
             open.insert(0, (place.file, file));
             open.truncate(OPEN_MAX);
         } else if file.checksum() != table.content.checksum && !Bug::RotSent.is_planted() {
-            self.home.has_bad_table.store(true, Relaxed);
-            return Err(io::Error::other("the table is damaged, and isn't sent: let another replica lead"));
+            return Err(io::Error::other("the table is damaged, and isn't sent"));
         }
         Ok(bytes.into())
     }
@@ -100,6 +99,7 @@ impl Export for TreeExport {
             return Ok(unflushed.read(place.offset, len as usize));
         };
         self.read_table(tables, table, place, len)
+            .inspect_err(|_| _ = tables.check_table(table.number))
             .map_err(|error| format!("{}: {error}", tables.path_of(table.number).display()))
     }
 

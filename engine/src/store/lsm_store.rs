@@ -5,6 +5,9 @@
 //! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
 //! found ([`Fetched`]).
 
+#[cfg(test)]
+mod probes;
+
 use super::checkpoint::{CHECKPOINT_MAGIC, Checkpoint, Saved, suits_checkpoint};
 use super::export::{InMemory, TreeExport};
 use super::flush::{TreeFlush, body};
@@ -14,8 +17,6 @@ use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::state_hash::chain;
 use super::stores::{Home, Stores};
-#[cfg(test)]
-use super::tree::Step;
 use super::view::{LsmView, clip};
 use crate::clock;
 use crate::config::LSM_KIND;
@@ -69,6 +70,8 @@ pub struct LsmStore {
     fetched: Fetched,
     /// It is a backup's checkpoint. Compaction would write all that it shares with its shard anew.
     is_frozen: bool,
+    /// The last flush has left its memtables unwritten.
+    has_failed_flush: bool,
 }
 
 impl LsmStore {
@@ -92,6 +95,7 @@ impl LsmStore {
             sums: Sums::default(),
             fetched: Fetched::default(),
             is_frozen: false,
+            has_failed_flush: false,
         }
     }
 
@@ -132,6 +136,7 @@ impl LsmStore {
             self.stores.free((active, sealed));
         }
         self.charge.set(0);
+        self.has_failed_flush = false;
     }
 
     /// Applies one put or delete without conditions.
@@ -221,7 +226,12 @@ impl LsmStore {
 
     /// Takes the state that a tree holds.
     fn open_tree(&mut self, number: u64) -> Result<(), String> {
-        let home = self.stores.open_home(number)?;
+        let stores = self.stores.clone();
+        stores.claim(number, self.shard, |home| self.take_home(home))
+    }
+
+    fn take_home(&mut self, home: Arc<Home>) -> Result<(), String> {
+        let number = home.number();
         let tables = home.tables().expect("it is open");
         let meta = tables.meta()?;
         let meta = meta.ok_or_else(|| format!("tree {number} holds no flush"))?;
@@ -248,7 +258,8 @@ impl LsmStore {
                 return Ok(());
             }
             if index < needed {
-                (self.home, self.hash, self.found) = (self.stores.new_home(), 0, None);
+                self.retire_home();
+                (self.hash, self.found) = (0, None);
                 return Err(format!("tree {number} stands at index {index}, but was flushed up to {needed}"));
             }
         }
@@ -258,48 +269,18 @@ impl LsmStore {
         Ok(())
     }
 
+    /// Whether flushes fail, or wait for compaction.
+    fn is_stuck(&self) -> bool {
+        self.has_failed_flush || self.home.tables().is_some_and(|tables| tables.are_piled_up())
+    }
+
     fn retire_home(&mut self) {
         self.origin = None;
         let home = std::mem::replace(&mut self.home, self.stores.new_home());
-        if home.tables().is_some() {
+        // A flush that is under way may yet make the tree.
+        if home.tables().is_some() || Arc::strong_count(&home) > 1 {
             self.retired.push(home);
         }
-    }
-}
-
-#[cfg(test)]
-impl LsmStore {
-    /// One step of compaction on this thread; false if none was due.
-    pub(super) fn compact_now(&self) -> bool {
-        self.try_compact().expect("the disk works") == Step::Done
-    }
-
-    pub(super) fn try_compact(&self) -> Result<Step, String> {
-        self.home.tree_or_new(&self.stores)?.compact()
-    }
-
-    /// Numbers of the tables that it reads from.
-    pub(super) fn table_numbers(&self) -> std::collections::BTreeSet<u64> {
-        self.home.tables().map_or_else(Default::default, |tables| tables.numbers().collect())
-    }
-
-    pub(super) fn is_rewrite_due(&self) -> bool {
-        self.home.tree_or_new(&self.stores).expect("the disk works").is_rewrite_due()
-    }
-
-    /// Looks for gaps on this thread.
-    pub(super) fn look_now(&self) {
-        self.deletions.lookout().look().expect("the disk works");
-    }
-
-    pub(super) fn stage_in_batches_of(&mut self, bytes: usize) -> Staging {
-        let tree = StagedTree::new(&self.stores);
-        self.staged = Some(tree.clone());
-        Staging::new(tree).in_batches_of(bytes)
-    }
-
-    pub(super) fn table_runs(&self) -> usize {
-        self.home.tables().map_or(0, |tables| tables.runs())
     }
 }
 
@@ -381,7 +362,7 @@ impl StateMachine for LsmStore {
     /// has come by then.
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        if self.home.tables().is_some_and(|tables| tables.are_piled_up()) {
+        if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
             self.stores.compact(&self.home);
             return None;
         }
@@ -433,6 +414,7 @@ impl StateMachine for LsmStore {
     fn flush_ended(&mut self) {
         self.origin.take_if(|_| self.home.tables().is_some());
         self.release_flushed();
+        self.has_failed_flush = !self.sealed.is_empty();
     }
 
     fn stage(&mut self) -> Box<dyn Stage> {
@@ -575,6 +557,23 @@ impl StateMachine for LsmStore {
         let state =
             InMemory { memtables: self.share_unflushed(), range: self.range.clone(), hash: self.hash };
         Some(Arc::new(TreeExport::of(&self.stores, &self.home, state)?))
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.home.damage().or_else(|| self.origin.as_ref()?.damage())
+    }
+
+    fn damage_count(&self) -> u64 {
+        self.stores.damage_count()
+    }
+
+    fn takes_despite_damage(&self, payload: &[u8]) -> bool {
+        // `check` refuses what is malformed.
+        !self.is_stuck() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
+    }
+
+    fn exceeds_share(&self) -> bool {
+        self.stores.budget().is_exceeded_by(|| self.unflushed_bytes(), || self.is_stuck())
     }
 
     fn reply(&self) -> Bytes {

@@ -239,6 +239,18 @@ impl Budget {
         self.used.load(Ordering::Relaxed)
     }
 
+    /// Whether a shard is to take no more. Those that can't flush leave a quarter free, and any other an eighth.
+    pub(super) fn is_exceeded_by(
+        &self,
+        bytes: impl FnOnce() -> u64,
+        is_stuck: impl FnOnce() -> bool,
+    ) -> bool {
+        self.used() >= self.max / 4 * 3 && {
+            let bytes = bytes();
+            bytes >= self.max / 8 * 7 || bytes > 0 && is_stuck()
+        }
+    }
+
     /// How short of memory the node is.
     pub(super) fn pressure(&self) -> Pressure {
         match self.used() {

@@ -33,8 +33,13 @@ pub(super) fn remove_tree(dir: &Path, mut has_time: impl FnMut() -> bool) {
     remove_at_once(dir);
 }
 
+/// Removes a file or a directory.
+pub(super) fn remove_any(path: &Path) -> io::Result<()> {
+    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+}
+
 pub(super) fn remove_at_once(dir: &Path) {
-    if let Err(error) = fs::remove_dir_all(dir)
+    if let Err(error) = remove_any(dir)
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(path = %dir.display(), %error, "tables that nothing names could not be removed");

@@ -17,7 +17,7 @@ use super::gaps::Lookout;
 use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::removal;
-use super::tree::{LEVEL0_RUNS_MAX, Step, Tables, Tree, TreeResources};
+use super::tree::{LEVEL0_RUNS_MAX, Scrub, Step, Tables, Tree, TreeResources};
 use crate::config::{Compaction, LsmSettings};
 use crate::metrics::Latency;
 use crate::pool::{Pool, Priority};
@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -42,6 +42,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The pause after a failed compaction is this many times as long as the attempt, so that failures don't keep the disk
 /// busy.
 const RETRY_PART: u32 = 10;
+
+/// So many trees can be opened at a time, at most.
+const CLAIM_LOCKS: usize = 251;
 
 /// What is cleaned up.
 enum Task {
@@ -62,6 +65,11 @@ pub struct Stores {
     next: AtomicU64,
     /// Trees that lay here at start and that nothing has named yet.
     strays: Mutex<BTreeSet<u64>>,
+    /// Says whether no replica may need one of them.
+    are_strays_known: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// The shard of each tree that was opened.
+    claims: Vec<Mutex<BTreeMap<u64, ShardId>>>,
+    scrub: Arc<Scrub>,
     staging_folders: Arc<Folders>,
     cleanup: Arc<Pool>,
     /// Removes trees, each of which takes seconds.
@@ -134,10 +142,14 @@ impl Stores {
             strays.extend(name.to_str().and_then(|name| name.strip_prefix('t')?.parse::<u64>().ok()));
         }
         let budget = Budget::new(settings.write_buffer_bytes);
+        let shared = TreeResources::new(settings, &budget);
         let stores = Arc::new(Self {
+            scrub: Scrub::new(&dir, &shared.files),
+            are_strays_known: OnceLock::new(),
+            claims: (0..CLAIM_LOCKS).map(|_| Mutex::default()).collect(),
             staging_folders: Folders::open(&dir)?,
             dir,
-            shared: TreeResources::new(settings, &budget),
+            shared,
             budget,
             apply_latency: Latency::default(),
             next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
@@ -156,6 +168,11 @@ impl Stores {
         self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
     }
 
+    /// Changes the time in which the scrub reads all tables.
+    pub(crate) fn scrub_every(&self, period: Duration) {
+        self.scrub.tune(period);
+    }
+
     /// What memtables take, and may take.
     pub(crate) fn budget(&self) -> &Arc<Budget> {
         &self.budget
@@ -170,13 +187,39 @@ impl Stores {
         Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// A tree that a snapshot names.
-    pub(super) fn open_home(&self, number: u64) -> Result<Arc<Home>, String> {
-        let tree = Tree::open(&self.path(number), &self.shared)?;
+    /// Opens the tree that a shard's snapshot names. It is that shard's if `take` accepts it.
+    ///
+    /// A snapshot of another node may name any tree. Opening removes files, so a tree in use is never opened for
+    /// another shard.
+    pub(super) fn claim(
+        &self,
+        number: u64,
+        shard: ShardId,
+        take: impl FnOnce(Arc<Home>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        // Even if the tree is missing, no new one may get its name.
+        self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
+        let mut claims = self.claims[number as usize % CLAIM_LOCKS].lock();
+        if claims.get(&number).is_some_and(|&owner| owner != shard) {
+            return Err(format!("tree {number} is not one of shard {shard}"));
+        }
+        let (home, tree) = (Home::new(number), Tree::open(&self.path(number), &self.shared)?);
+        home.tree.get_or_init(|| Box::new(tree));
+        take(Arc::new(home))?;
+        claims.insert(number, shard);
         self.strays.lock().remove(&number);
-        let home = Home::new(number);
-        assert!(home.tree.set(Box::new(tree)).is_ok(), "tree {number} was just made");
-        Ok(Arc::new(home))
+        Ok(())
+    }
+
+    /// How many trees were found damaged.
+    pub(super) fn damage_count(&self) -> u64 {
+        self.shared.files.damage_count.load(Ordering::Acquire)
+    }
+
+    fn maybe_remove_strays(&self) {
+        if self.are_strays_known.get().is_some_and(|are_known| are_known()) {
+            std::mem::take(&mut *self.strays.lock()).into_iter().for_each(|tree| self.remove_directory(tree));
+        }
     }
 
     /// Begins to receive a leader's tables, or goes on with that.
@@ -193,8 +236,7 @@ impl Stores {
         self.dir.join(format!("t{number}"))
     }
 
-    /// Removes a tree that nothing names any more, as soon as nobody writes into it or compacts it. Views that still
-    /// hold tables of it can go on reading those that are open.
+    /// Removes a tree that nothing names any more, as soon as nobody writes into it, compacts it or has a view of it.
     pub(super) fn remove(self: &Arc<Self>, home: Arc<Home>) {
         assert!(home.removed_by.set(Arc::downgrade(self)).is_ok(), "tree {} is removed once", home.number);
         self.free(home);
@@ -247,11 +289,13 @@ impl Janitor {
         self.stores.apply_latency()
     }
 
-    /// For the regular look at the disk: drops staged tables that nobody needs, and tells what the trees need next.
+    /// For the regular look at the disk: drops tables that nobody needs, scrubs, and tells what the trees need next.
     pub(crate) fn needs(&self) -> impl Fn() -> Needs + Send + 'static {
         let stores = self.stores.clone();
         move || {
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
+            stores.maybe_remove_strays();
+            stores.scrub.maybe_step();
             stores.shared.needs()
         }
     }
@@ -268,15 +312,27 @@ impl Janitor {
 
     /// Removes all trees that no snapshot names. Called once every shard is restored.
     pub fn remove_strays(&self) {
-        for number in std::mem::take(&mut *self.stores.strays.lock()) {
-            self.stores.remove_directory(number);
-        }
+        self.remove_strays_once(|| true);
+    }
+
+    /// [`Janitor::remove_strays`], now or with the first regular look at which `are_known` says so.
+    pub(crate) fn remove_strays_once(&self, are_known: impl Fn() -> bool + Send + Sync + 'static) {
+        self.stores.are_strays_known.get_or_init(|| Box::new(are_known));
+        self.stores.maybe_remove_strays();
+    }
+
+    /// Ends the threads. No view that outlives this call opens or removes a file.
+    pub(crate) fn close(self) {
+        let files = self.stores.shared.files.clone();
+        drop(self);
+        files.close();
     }
 }
 
 impl Drop for Janitor {
     fn drop(&mut self) {
         self.stores.due.stop();
+        self.stores.scrub.stop();
         self.stores.compactors.finish();
         self.stores.cleanup.finish();
         self.stores.shared.files.remover.finish();
@@ -389,18 +445,17 @@ pub(super) struct Home {
     tree: OnceLock<Box<Tree>>,
     /// Set when the tree is removed: its directory goes with its last holder.
     removed_by: OnceLock<Weak<Stores>>,
-    /// A table lacks its checksum. Followers then get rows, of which each block is checked by itself.
-    pub(super) has_bad_table: AtomicBool,
     /// How many exports of the tree there are.
     pub(super) exports: AtomicUsize,
 }
 
 impl Drop for Home {
     fn drop(&mut self) {
-        if let Some(stores) = self.removed_by.get().and_then(Weak::upgrade) {
-            // That closes its files.
-            drop(self.tree.take());
-            stores.remove_directory(self.number);
+        let (Some(stores), number) = (self.removed_by.take(), self.number) else { return };
+        let remove = move || stores.upgrade().into_iter().for_each(|stores| stores.remove_directory(number));
+        match self.tree.take() {
+            Some(tree) => tree.remove_by(remove),
+            None => remove(),
         }
     }
 }
@@ -408,7 +463,7 @@ impl Drop for Home {
 impl Home {
     fn new(number: u64) -> Self {
         let (tree, removed_by) = (OnceLock::new(), OnceLock::new());
-        Self { number, tree, removed_by, has_bad_table: AtomicBool::new(false), exports: AtomicUsize::new(0) }
+        Self { number, tree, removed_by, exports: AtomicUsize::new(0) }
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -422,6 +477,11 @@ impl Home {
             return Ok(Step::Blocked);
         }
         self.tree().map_or(Ok(Step::Idle), Tree::compact)
+    }
+
+    /// The first damage that was found in the tree.
+    pub(super) fn damage(&self) -> Option<String> {
+        self.tables()?.damage().cloned()
     }
 
     /// Runs of level 0, which wait for compaction.
@@ -462,10 +522,12 @@ impl Home {
             let path = stores.path(self.number);
             // An attempt that failed half-way has left this directory. Nothing names it yet.
             if path.exists() {
-                fs::remove_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+                removal::remove_any(&path).map_err(|error| format!("{}: {error}", path.display()))?;
             }
             let tree = match origin.and_then(|origin| origin.tree.get()) {
-                Some(origin) => origin.copy(&path, &stores.shared)?,
+                Some(origin) => {
+                    origin.copy(&path, &stores.shared).inspect_err(|_| removal::remove_at_once(&path))?
+                }
                 None => Tree::create(&path, &stores.shared)?,
             };
             assert!(self.tree.set(Box::new(tree)).is_ok(), "tree {}: two flushes at a time", self.number);
@@ -475,102 +537,4 @@ impl Home {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::store::tree::LEVEL0_RUNS_MAX;
-
-    #[test]
-    fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
-        let dir = tempfile::tempdir().unwrap();
-        let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-        let tuner = crate::tuning::Tuner::new(&Default::default(), Vec::new(), Some(janitor.stores()));
-        let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
-        for _ in 0..5 {
-            tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
-        }
-        for (tables, step) in [("6", Step::Idle), ("5", Step::Done)] {
-            tuner.tune(&[("store.compact_after_tables", tables)]).unwrap();
-            assert_eq!(tree.compact(), Ok(step));
-        }
-    }
-
-    #[test]
-    fn tiny_tables_make_a_compaction_due_only_when_they_are_twice_as_many() {
-        let dir = tempfile::tempdir().unwrap();
-        let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-        let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
-        let is_compacted_after = |bytes: usize| {
-            tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]).and(rows.put(b"x", 1, b"")), None).unwrap();
-            tree.compact() == Ok(Step::Done)
-        };
-        tree.ingest(|rows| rows.put(b"m", 1, &vec![7; 2 << 20]), None).unwrap();
-        assert_eq!(tree.compact(), Ok(Step::Done));
-        assert_eq!(
-            [10, 200_000].map(|bytes| (1..20).find(|_| is_compacted_after(bytes))),
-            [Some(8), Some(4)]
-        );
-    }
-
-    #[test]
-    fn a_small_first_table_is_not_moved_to_another_level() {
-        let dir = tempfile::tempdir().unwrap();
-        let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-        for (number, bytes, step) in [(1, 100, Step::Idle), (2, 2 << 20, Step::Done)] {
-            let tree = Tree::create(&stores.path(number), &stores.shared).unwrap();
-            tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]), None).unwrap();
-            assert_eq!(tree.compact(), Ok(step));
-        }
-    }
-
-    #[test]
-    fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not() {
-        let dir = tempfile::tempdir().unwrap();
-        let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
-        // Nobody compacts any more.
-        drop(janitor);
-        let home_with = |runs: usize| {
-            let home = stores.new_home();
-            let tree = home.tree_or_new(&stores).unwrap();
-            // Their keys overlap, or they would be one run.
-            let put =
-                |key: &[u8]| tree.ingest(|rows| rows.put(key, 1, b"").and(rows.put(b"x", 1, b"")), None);
-            (0..runs).for_each(|_| put(b"a").unwrap());
-            home
-        };
-        let homes = [2, 3, LEVEL0_RUNS_MAX, 3].map(home_with);
-        let due = Due::default();
-        homes.iter().for_each(|home| due.add(home));
-        homes.iter().for_each(|home| due.add(home));
-        let [least, first, most, second] = homes;
-        let number = |home: Option<Arc<Home>>| home.unwrap().number();
-        assert_eq!(number(due.next()), most.number());
-        assert_eq!(number(due.next()), first.number(), "of equals the one that came first");
-        drop(second);
-        assert_eq!(number(due.next()), least.number());
-        // One that is taken may be added again, but is there once.
-        due.add(&least);
-        due.add(&least);
-        assert_eq!((number(due.next()), due.trees.lock().homes.len()), (least.number(), 0));
-        // One that is flushed while it waits moves up.
-        due.add(&first);
-        due.add(&least);
-        for _ in 0..2 {
-            let tree = least.tree_or_new(&stores).unwrap();
-            tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
-            due.add(&least);
-        }
-        assert_eq!([number(due.next()), number(due.next())], [least.number(), first.number()]);
-        // One that is put off comes once its time has come.
-        due.add_later(&least, Duration::from_secs(1000));
-        due.add_later(&first, Duration::ZERO);
-        assert_eq!(number(due.next()), first.number());
-        let mut waiting = due.trees.lock();
-        waiting.ripen(Instant::now());
-        assert!(waiting.homes.is_empty());
-        waiting.ripen(Instant::now() + Duration::from_secs(1000));
-        assert_eq!(number(waiting.take()), least.number());
-        drop(waiting);
-        due.stop();
-        assert!(due.next().is_none());
-    }
-}
+mod tests;

@@ -23,15 +23,21 @@
 
 mod copies;
 mod cursor;
-mod descriptors;
+mod damage;
 mod files;
 mod halves;
 mod lookup;
+mod opening;
 mod outline;
+mod owners;
 mod page_cache;
+mod scrub;
+mod verify;
 
 pub(super) use files::Reach;
 pub(super) use halves::Kept;
+pub(super) use scrub::Scrub;
+pub(super) use verify::{check_whole, current_for};
 
 use super::changes::Changes;
 use super::limiter::{Limiter, Reason, Throttle, Writing};
@@ -42,24 +48,23 @@ use crate::open_files;
 use crate::space::Needs;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use descriptors::Descriptors;
 use files::Files;
 use floe_shard::{StoredKey, Versioned};
-use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::PartitioningPolicy;
 use lsm_tree::{
     AbstractTree, AnyIngestion, AnyTree, Cache, Config, SeqNo, SequenceNumberCounter, Slice, Table,
 };
 use outline::Outline;
+use owners::Owners;
 use parking_lot::{Mutex, RwLock};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use verify::Flaw;
 
 /// Key of the row that holds the last flush's snapshot file. It is a row because lsm-tree writes nothing else together
 /// with rows.
@@ -71,6 +76,8 @@ const META_KEY: [u8; 2] = [0xFF, 1];
 const NEWEST: SeqNo = SeqNo::MAX >> 1;
 /// Runs of level 0 beyond which nothing is flushed until compaction has caught up. (From 255 on a tree can't be read.)
 pub(super) const LEVEL0_RUNS_MAX: usize = 30;
+/// The same for a damaged tree, which takes no new writes beyond the first bound.
+const DAMAGED_RUNS_MAX: usize = 200;
 /// A smaller tree stays in level 0 until it has enough tables for a merge.
 const MOVED_BYTES_MIN: u64 = 1 << 20;
 /// A table is *tiny* if it is below both this size and this part of its tree.
@@ -89,8 +96,8 @@ pub(super) struct TreeResources {
     cache: Arc<Cache>,
     pub(super) files: Arc<Files>,
     pub(super) limiter: Arc<Limiter>,
-    /// What each tree has published.
-    trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
+    /// What may still be read of tables whose identities are unknown.
+    unknown_bytes_left: AtomicU64,
 }
 
 impl TreeResources {
@@ -99,15 +106,13 @@ impl TreeResources {
             cache: Arc::new(Cache::with_capacity_bytes(settings.cache_bytes)),
             files: Files::new(settings.open_files_max),
             limiter: Arc::new(Limiter::new(settings.background_bytes_per_second, memory.clone())),
-            trees: Mutex::default(),
+            unknown_bytes_left: opening::UNKNOWN_BYTES_MAX.into(),
         }
     }
 
     /// Bytes of disk that flushes and merges need before merges give some back. O(trees).
     pub(super) fn needs(&self) -> Needs {
-        let mut trees = self.trees.lock();
-        trees.retain(|tree| tree.strong_count() > 0);
-        let largest = trees.iter().filter_map(Weak::upgrade).map(|tree| tree.load().bytes()).max();
+        let largest = self.files.trees().iter().map(|tree| tree.bytes()).max();
         self.limiter.needs(largest.unwrap_or(0))
     }
 
@@ -173,11 +178,16 @@ impl Tree {
 
     /// Opens a tree that was made before.
     pub(super) fn open(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
-        if !dir.join(CURRENT).exists() {
-            return Err(format!("{} is missing", dir.join(CURRENT).display()));
-        }
-        check_manifest(dir)?;
-        Self::load(dir, shared)
+        let bad_block = opening::check(dir, &shared.unknown_bytes_left)?;
+        let tree =
+            Self::load(dir, shared).map_err(|error| opening::blame(dir).map_or(error, String::from))?;
+        bad_block.iter().for_each(|flaw| tree.tables().note(flaw));
+        Ok(tree)
+    }
+
+    /// Closes the tree. `remove` is called when the last view of it is gone.
+    pub(super) fn remove_by(self, remove: impl FnOnce() + Send + Sync + 'static) {
+        self.tables().owners.folder.removal.get_or_init(|| Box::new(remove));
     }
 
     fn load(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
@@ -186,10 +196,10 @@ impl Tree {
         // The library counts from 0 again; a new table must be newer than every old one.
         next.fetch_max(tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1));
         changes.opened(tree.current_version().id());
-        let tables = Arc::new(Tables::of(&tree, dir, None, None, &Descriptors::new(&shared.files)));
+        let tables = Arc::new(Tables::of(&tree, None, None, &Owners::new(dir, &shared.files, &changes)));
         let published = Mutex::new(vec![Arc::downgrade(&tables)]);
         let tables = Arc::new(ArcSwap::new(tables));
-        shared.trees.lock().push(Arc::downgrade(&tables));
+        shared.files.add_tree(&tables);
         let (dir, limiter) = (dir.into(), shared.limiter.clone());
         let (merging, futile) = (RwLock::default(), AtomicU64::new(0));
         let rewrite_failed = AtomicBool::new(false);
@@ -235,6 +245,9 @@ impl Tree {
 
     /// One step of compaction.
     pub(super) fn compact(&self) -> Result<Step, String> {
+        if self.tables().damage().is_some() {
+            return Ok(Step::Idle);
+        }
         if let Some(step) = self.maybe_drop_foreign() {
             return step;
         }
@@ -274,12 +287,21 @@ impl Tree {
 
     fn merge(&self, merge: impl FnOnce() -> lsm_tree::Result<()>) -> Result<Step, String> {
         let version = self.tree.current_version().id();
-        self.change(|| {
+        // A merge would give the rows of a foreign table a sound checksum.
+        self.tables().check_names()?;
+        let mut is_suspect = false;
+        let merged = self.change(|| {
             // The library may merely move tables to another level, which changes the list at once. A merge gives the
             // turn back while it writes.
             self.changes.take_turn()?;
-            merge().map_err(|error| failure(&self.dir, &error))
-        })?;
+            merge()
+                .inspect_err(|error| is_suspect = verify::is_damage(error))
+                .map_err(|error| failure(&self.dir, &error))
+        });
+        if is_suspect {
+            self.tables().check_contents()?;
+        }
+        merged?;
         Ok(if self.tree.current_version().id() == version { Step::Idle } else { Step::Done })
     }
 
@@ -300,6 +322,9 @@ impl Tree {
             (held.iter().flat_map(|tables| tables.numbers()).collect(), self.tables().numbers().count())
         };
         self.changes.end(self.tree.current_version().id(), written.is_err(), needed);
+        if written.is_err() {
+            self.tables().check_names()?;
+        }
         written
     }
 
@@ -307,7 +332,10 @@ impl Tree {
         let mut published = self.published.lock();
         let kept = self.changes.kept.lock().clone();
         let before = self.tables();
-        let tables = Arc::new(Tables::of(&self.tree, &self.dir, kept, Some(&before), &before.descriptors));
+        let tables = Arc::new(Tables::of(&self.tree, kept, Some(&before), &before.owners));
+        if !tables.numbers().eq(before.numbers()) {
+            tables.note_identities();
+        }
         published.retain(|tables| tables.strong_count() > 0);
         published.push(Arc::downgrade(&tables));
         self.tables.store(tables);
@@ -356,11 +384,10 @@ pub(super) struct Tables {
     level0_runs: usize,
     /// By the tables' numbers. One that couldn't be read is missing until the next change.
     outlines: BTreeMap<u64, Arc<Outline>>,
-    descriptors: Descriptors,
+    owners: Owners,
     kept: Option<Kept>,
     /// The tree's number in the cache.
     tree_id: u64,
-    dir: PathBuf,
     bytes: u64,
     /// Keys of all tables, of which `deleted` say "deleted". A key counts once per table that has it.
     keys: u64,
@@ -371,11 +398,9 @@ pub(super) struct Tables {
 impl Drop for Tables {
     fn drop(&mut self) {
         if self.runs.iter().flatten().any(|table| table.is_deleted.load(Ordering::Acquire)) {
-            let files = self.descriptors.files().clone();
-            let open = std::mem::replace(&mut self.descriptors, Descriptors::new(&files));
-            let held = (std::mem::take(&mut self.runs), open);
+            let held = (std::mem::take(&mut self.runs), std::mem::take(&mut self.owners.tables));
             // Without a thread they are dropped here.
-            let _ = files.remover.run(move || drop(held));
+            let _ = self.files().remover.run(move || drop(held));
         }
     }
 }
@@ -386,7 +411,7 @@ pub(super) type TableValue = Slice;
 pub(super) type TableRow = Result<(StoredKey, Option<TableValue>), String>;
 
 impl Tables {
-    fn of(tree: &AnyTree, dir: &Path, kept: Option<Kept>, before: Option<&Self>, open: &Descriptors) -> Self {
+    fn of(tree: &AnyTree, kept: Option<Kept>, before: Option<&Self>, owners: &Owners) -> Self {
         let version = tree.current_version();
         let runs: Vec<Vec<Table>> =
             version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
@@ -405,22 +430,24 @@ impl Tables {
         };
         let outlines = runs.iter().flatten().filter_map(outline).collect();
         let tree_id = tree.id();
-        let descriptors = open.next(tree_id, runs.iter().flatten().map(Table::id));
-        Self {
-            runs,
-            level0_runs,
-            outlines,
-            descriptors,
-            kept,
-            tree_id,
-            dir: dir.into(),
-            bytes,
-            keys,
-            deleted,
-        }
+        let owners = owners.next(tree_id, runs.iter().flatten());
+        Self { runs, level0_runs, outlines, owners, kept, tree_id, bytes, keys, deleted }
     }
 
-    /// Whether flushes must wait for compaction.
+    fn dir(&self) -> &Path {
+        &self.owners.folder.path
+    }
+
+    fn files(&self) -> &Files {
+        &self.owners.folder.files
+    }
+
+    /// Whether another flush may add a run. A damaged tree gets no compaction, and must still let its log go.
+    pub(super) fn take_flushes(&self) -> bool {
+        !self.are_piled_up() || self.damage().is_some() && self.level0_runs < DAMAGED_RUNS_MAX
+    }
+
+    /// Whether too many runs wait for compaction.
     pub(super) fn are_piled_up(&self) -> bool {
         self.level0_runs >= LEVEL0_RUNS_MAX
     }
@@ -509,7 +536,7 @@ impl Tables {
     }
 
     pub(super) fn versioned(&self, value: &[u8]) -> Result<Versioned, String> {
-        let short = || format!("{}: a value of {} bytes has no version", self.dir.display(), value.len());
+        let short = || format!("{}: a value of {} bytes has no version", self.dir().display(), value.len());
         let (version, value) = value.split_first_chunk().ok_or_else(short)?;
         Ok(Versioned { version: u64::from_le_bytes(*version), value: Bytes::copy_from_slice(value) })
     }
@@ -531,39 +558,12 @@ fn users(key: &[u8]) -> StoredKey {
     }
 }
 
-/// Checks that the list of a tree's tables is what was written. The library stores the list's checksum in `current`,
-/// but never compares it.
-///
-/// ```text
-/// current  number u64 LE | xxh3-128 of the file v<number> u128 LE | kind of checksum u8: 0
-/// ```
-fn check_manifest(dir: &Path) -> Result<(), String> {
-    let read = |path: &Path| fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
-    let path = dir.join(CURRENT);
-    let current = read(&path)?;
-    let damaged = || format!("{} is damaged", path.display());
-    let number = u64::from_le_bytes(*current.first_chunk().ok_or_else(damaged)?);
-    if current_for(dir, number)? != current {
-        return Err(format!(
-            "{}/v{number} is damaged: it doesn't have the checksum that {} names",
-            dir.display(),
-            path.display()
-        ));
-    }
-    Ok(())
-}
-
-/// What `current` holds while the list with this number is the newest.
-pub(super) fn current_for(dir: &Path, number: u64) -> Result<Vec<u8>, String> {
-    let list = dir.join(format!("v{number}"));
-    let mut sum = ChecksummedWriter::new(io::sink());
-    let summed = fs::read(&list).and_then(|bytes| sum.write_all(&bytes));
-    summed.map_err(|error| format!("{}: {error}", list.display()))?;
-    let checksum = sum.checksum().into_u128().to_le_bytes();
-    Ok([&number.to_le_bytes()[..], &checksum, &[0]].concat())
-}
-
 fn failure(path: &Path, error: &lsm_tree::Error) -> String {
+    if let lsm_tree::Error::Io(error) = error
+        && let Some(flaw) = error.get_ref().filter(|it| it.is::<Flaw>())
+    {
+        return flaw.to_string();
+    }
     let remedy = if let lsm_tree::Error::Io(error) = error { open_files::note(error) } else { "" };
     format!("{}: {error}{remedy}", path.display())
 }

@@ -246,6 +246,10 @@ impl View for LsmView {
         }
     }
 
+    fn is_damaged(&self) -> bool {
+        self.tables.as_ref().is_some_and(|tables| tables.damage().is_some())
+    }
+
     /// A view is outdated after each flush and each merge of tables.
     fn is_outdated(&self) -> bool {
         let newest = self.home.upgrade().and_then(|home| home.tables());

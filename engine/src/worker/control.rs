@@ -66,6 +66,7 @@ impl Core {
             ControlMessage::Transactions(messages) => {
                 messages.into_iter().for_each(|it| self.on_transaction_message(now, from, it, effects))
             }
+            ControlMessage::Repair(message) => self.multi.receive_repair(now, from, message),
             ControlMessage::Farewell => self.peer_stops(from),
             ControlMessage::Lookup(_) | ControlMessage::Listing(_) => {}
         }

@@ -396,6 +396,7 @@ impl Core {
         }
         self.look_after_cluster(now, effects);
         self.look_after_transactions(now, effects);
+        self.look_after_repairs(now);
         self.backpressure.free_space(now, &self.config, &mut self.wal, &mut self.multi);
         let gone = self.config.cells.views.take_gone(now);
         if !gone.is_empty() {

@@ -1,9 +1,10 @@
 //! Makes a running core from what was found at start: opens the core's log, and restores each shard's replica.
 
-use crate::boot_record::{BootRecord, WITHOUT_IT, stream_name};
+use crate::boot_record::{BootRecord, stream_name};
 use crate::config::WalSettings;
 use crate::config::core_tuning::{CoreTuning, FRAMES_IN_FLIGHT_MAX};
 use crate::machine_kind;
+use crate::metrics::set;
 use crate::open_files;
 use crate::seam::{Effects, Event, Failure, StartReport};
 use crate::wal::{Record, Wal, WalConfig};
@@ -16,11 +17,12 @@ use crate::worker::founding::{self, Founders};
 use crate::worker::promise::{DurablePromise, wanted_promise_ns};
 use crate::worker::requests::Requests;
 use crate::worker::settle::Settling;
-use crate::worker::snapshots::Snapshots;
+use crate::worker::snapshots::{Snapshots, snapshot_path};
 use crate::worker::start::{FoundAtStart, FoundShard};
+use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
 use floe_shard::output::{Output, ShardState};
-use floe_shard::{MultiRaft, Results, ShardId, open_dump_with};
+use floe_shard::{MultiRaft, Results, ShardId, StateMachine, open_dump_with};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -28,7 +30,7 @@ impl Core {
     /// Opens the log after its recovered end, and restores the replicas.
     ///
     /// # Errors
-    /// A snapshot is damaged.
+    /// The log is damaged, or the directory is of another kind of machine.
     pub fn new(
         now: Nanos,
         config: &WorkerConfig,
@@ -60,6 +62,7 @@ impl Core {
         for shard in found.shards {
             restore(now, config, shard, &mut multi)?;
         }
+        set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
         let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
         founding::found(now, config, record, &mut multi, is_known);
         tracing::info!(
@@ -141,56 +144,71 @@ fn skip_applied(state: &mut ShardState, to: Mark) -> bool {
     true
 }
 
-/// Adds the replica, with its state restored from the snapshot that the log names.
+/// Why a replica's state isn't restored.
+enum Unrestored {
+    /// A file of this replica is to blame. The node goes on without the state.
+    Lost(String),
+    /// The node can't start.
+    Fatal(Failure),
+}
+
+/// Restores the machine from the snapshot that the log names, and returns the session table.
+fn restore_state(
+    state: &mut ShardState,
+    snapshot: Result<Bytes, String>,
+    machine: &mut dyn StateMachine,
+) -> Result<Results, Unrestored> {
+    let path = snapshot_path(state.shard, state.replica, state.generation);
+    let lost = |why: String| Unrestored::Lost(format!("{path}: {why}"));
+    let (head, mut results, body) =
+        open_dump_with(&snapshot.map_err(lost)?).map_err(|error| lost(error.to_string()))?;
+    // After a crash, the log may go on from files that are ahead of their snapshot.
+    let fits = |mark: Mark| mark == state.flushed || machine.has_files() && mark.index < state.flushed.index;
+    if head.shard != state.shard || !fits(head.mark) {
+        return Err(lost(format!(
+            "it holds {} at {}, but the log says {} at {}",
+            head.shard, head.mark, state.shard, state.flushed
+        )));
+    }
+    if head.mark == state.flushed {
+        // The log's record of a flush only names the snapshot, which has the descriptor of that time.
+        state.descriptor = head.descriptor.encode();
+    }
+    let lacked = open_files::lacked_here();
+    machine.restore(&body).map_err(|error| match machine_kind::unreadable(&body, machine.kind_name()) {
+        Some(why) => Unrestored::Fatal(Failure::Boot(format!("{path}: {error}; {why}"))),
+        None if open_files::lacked_here() > lacked => Unrestored::Fatal(Failure::Disk(error.to_string())),
+        None => Unrestored::Lost(error.to_string()),
+    })?;
+    let newer = machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed));
+    let found = newer.as_ref().unwrap_or(&head);
+    if let Some(flushed) = machine.newer_results().filter(|_| found.mark != head.mark) {
+        results = Results::decode(&flushed)
+            .ok_or_else(|| lost("the results in its machine's files are damaged".into()))?;
+    }
+    if !skip_applied(state, found.mark) {
+        return Err(lost(format!(
+            "the files that it names are at {}, but the log says {}",
+            found.mark, state.flushed
+        )));
+    }
+    state.descriptor = found.descriptor.encode();
+    Ok(results)
+}
+
+/// Adds the replica. If its snapshot, the machine's own files and the log don't fit together, its state is lost.
 ///
 /// # Errors
-/// The snapshot, the machine's own files and the log don't fit together.
-pub(crate) fn restore(
+/// The log is damaged, another kind of machine has written the snapshot, or no file can be opened.
+fn restore(
     now: Nanos,
     config: &WorkerConfig,
     found: FoundShard,
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
     let FoundShard { mut state, dump: snapshot, moved } = found;
-    let (shard, mut machine, mut results) = (state.shard, config.machine(state.shard), Results::default());
-    if let Some(snapshot) = snapshot {
-        let name = crate::worker::snapshots::snapshot_name(state.shard, state.replica, state.generation);
-        let damaged =
-            |why: String| Failure::Corrupt(format!("dump/{name}: {why}; restore the file. {WITHOUT_IT}",));
-        let (head, body);
-        (head, results, body) = open_dump_with(&snapshot).map_err(|error| damaged(error.to_string()))?;
-        let lacked = open_files::lacked_here();
-        machine.restore(&body).map_err(|error| {
-            match machine_kind::unreadable(&body, machine.kind_name()) {
-                Some(why) => Failure::Boot(format!("dump/{name}: {error}; {why}")),
-                None if open_files::lacked_here() > lacked => Failure::Disk(format!("dump/{name}: {error}")),
-                None => damaged(error.to_string()),
-            }
-        })?;
-        let (head, fits) = match machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed)) {
-            Some(newer) => {
-                if let Some(flushed) = machine.newer_results().filter(|_| newer.mark != head.mark) {
-                    results = Results::decode(&flushed)
-                        .ok_or_else(|| damaged("the results in its machine's files are damaged".into()))?;
-                }
-                let fits = skip_applied(&mut state, newer.mark);
-                (newer, fits)
-            }
-            None => {
-                let fits = head.mark == state.flushed;
-                (head, fits)
-            }
-        };
-        if !fits {
-            return Err(damaged(format!(
-                "the snapshot is at {}, but the log says {}",
-                head.mark, state.flushed
-            )));
-        }
-        // The log's record of a flush only names the snapshot. The descriptor at the time of the flush is in the
-        // snapshot.
-        state.descriptor = head.descriptor.encode();
-    }
+    let (shard, mut machine) = (state.shard, config.machine(state.shard));
+    let restored = snapshot.map(|snapshot| restore_state(&mut state, snapshot, &mut *machine)).transpose();
     let no_membership =
         |entry: &&Entry| entry.kind == EntryKind::Membership && Membership::decode(&entry.data).is_none();
     if let Some(entry) = state.entries.iter().find(no_membership) {
@@ -198,6 +216,10 @@ pub(crate) fn restore(
         return Err(Failure::Corrupt(why));
     }
     multi.restore(now, state, machine, moved);
-    multi.restore_results(shard, results);
+    match restored {
+        Ok(results) => multi.restore_results(shard, results.unwrap_or_default()),
+        Err(Unrestored::Lost(reason)) => multi.note_lost_state(shard, reason),
+        Err(Unrestored::Fatal(failure)) => return Err(failure),
+    }
     Ok(())
 }

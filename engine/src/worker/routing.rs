@@ -146,6 +146,7 @@ impl Core {
         from: Option<CoreAddr>,
         effects: &mut Effects,
     ) {
+        let answer = self.detour(now, id, &answer, from).unwrap_or(answer);
         let Some(pending) = self.requests.get_mut(id) else { return };
         if from.is_some_and(|from| pending.place != Place::Forwarded(from)) {
             return; // the answer to an earlier try
@@ -183,9 +184,7 @@ impl Core {
                 self.seek(now, id, ShardId::META, from, effects);
             }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
-            Answer::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => {
-                self.park(id);
-            }
+            Answer::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => self.park(id),
             Answer::Refused(Refusal::NotLeader { leader }) if is_local => {
                 self.forward(now, id, leader, effects)
             }

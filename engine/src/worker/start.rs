@@ -5,7 +5,6 @@
 //! Snapshot files that no history names are removed, before a new snapshot can get the same name. Nothing else is
 //! written here.
 
-use crate::boot_record::WITHOUT_IT;
 use crate::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::Failure;
 use crate::seam::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskResult, OpId, OpOwner};
@@ -18,12 +17,15 @@ use floe_shard::output::ShardState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Reads of a snapshot that must fail before it counts as damaged.
+const READ_TRIES: u8 = 3;
+
 /// One shard as the disk has it.
 pub struct FoundShard {
     /// The shard's state in the log.
     pub state: ShardState,
-    /// The snapshot that the log names, if it names one.
-    pub dump: Option<Bytes>,
+    /// The snapshot that the log names, if it names one; or why it can't be read.
+    pub dump: Option<Result<Bytes, String>>,
     /// Whether the state comes from another stream than this core's.
     pub moved: bool,
 }
@@ -48,7 +50,7 @@ enum Load {
     /// Lists the snapshots.
     List,
     /// Reads a snapshot of `len` bytes, that of the shard `found[at]`.
-    Dump { at: usize, len: usize },
+    Dump { at: usize, len: usize, tries: u8 },
     /// Removes a snapshot that no log names.
     Stray,
 }
@@ -93,7 +95,7 @@ impl Start {
     /// Takes a call's outcome. `Some` = everything is read.
     ///
     /// # Errors
-    /// A stream or snapshot is damaged or can't be read.
+    /// A stream is damaged, or it or the directory of snapshots can't be read.
     pub fn on_disk(
         &mut self,
         op: OpId,
@@ -172,24 +174,30 @@ impl Start {
 
     fn on_snapshot(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
         let load = self.loads.remove(&number).expect("a completion names a call in flight");
-        let done = result.map_err(|error| Failure::Disk(format!("a snapshot can't be used: {error}")))?;
-        match (load, done) {
-            (Load::List, DiskDone::Listed(entries)) => self.load_snapshots(&entries, calls),
-            (Load::Dump { at, len }, DiskDone::Read(bytes)) if bytes.len() == len => {
-                self.found[at].dump = Some(bytes);
-                Ok(())
+        match (load, result) {
+            (Load::List, Ok(DiskDone::Listed(entries))) => self.load_snapshots(&entries, calls),
+            (Load::List, Err(error)) => {
+                return Err(Failure::Disk(format!("the snapshots can't be listed: {error}")));
             }
-            (Load::Dump { at, len }, DiskDone::Read(bytes)) => Err(Failure::Disk(format!(
-                "the snapshot of shard {} has {len} bytes, but only {} can be read. Check the disk and restart",
-                self.found[at].state.shard,
-                bytes.len()
-            ))),
-            (Load::Stray, DiskDone::Done) => Ok(()),
+            (Load::Dump { at, .. }, Ok(DiskDone::Read(bytes))) => self.found[at].dump = Some(Ok(bytes)),
+            (Load::Dump { at, len, tries }, Err(_)) if tries < READ_TRIES => {
+                self.read(at, len, tries + 1, calls)
+            }
+            (Load::Dump { at, .. }, Err(error)) => self.found[at].dump = Some(Err(error.to_string())),
+            (Load::Stray, Ok(DiskDone::Done)) => {}
+            (Load::Stray, Err(error)) => tracing::warn!(%error, "a stray snapshot can't be removed"),
             (_, other) => panic!("a call about snapshots was answered by {other:?}"),
         }
+        Ok(())
     }
 
-    fn load_snapshots(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) -> Result<(), Failure> {
+    fn read(&mut self, at: usize, len: usize, tries: u8, calls: &mut DiskCalls) {
+        let state = &self.found[at].state;
+        let path = snapshot_path(state.shard, state.replica, state.generation);
+        self.issue(Load::Dump { at, len, tries }, DiskCall::Read { path, offset: 0, len }, calls);
+    }
+
+    fn load_snapshots(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) {
         let mut named = BTreeMap::new();
         for (at, found) in self.found.iter().enumerate().filter(|(_, found)| found.state.generation > 0) {
             let state = &found.state;
@@ -198,10 +206,8 @@ impl Start {
         for entry in entries {
             match named.remove(&entry.name) {
                 Some(at) => {
-                    let state = &self.found[at].state;
-                    let path = snapshot_path(state.shard, state.replica, state.generation);
                     let len = usize::try_from(entry.len).expect("files fit the address space");
-                    self.issue(Load::Dump { at, len }, DiskCall::Read { path, offset: 0, len }, calls);
+                    self.read(at, len, 1, calls);
                 }
                 None if is_planted(Planted::StrayDumpsKept) => {}
                 None if snapshot_shard(&entry.name)
@@ -213,13 +219,7 @@ impl Start {
                 None => {}
             }
         }
-        match named.first_key_value() {
-            None => Ok(()),
-            Some((name, &at)) => Err(Failure::Corrupt(format!(
-                "{SNAPSHOT_DIR}/{name}, which holds shard {} up to {}, is missing. Restore the file. {WITHOUT_IT}",
-                self.found[at].state.shard, self.found[at].state.flushed
-            ))),
-        }
+        named.into_values().for_each(|at| self.found[at].dump = Some(Err("the file is missing".into())));
     }
 
     fn issue(&mut self, load: Load, call: DiskCall, calls: &mut DiskCalls) {

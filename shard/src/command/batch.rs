@@ -26,6 +26,17 @@ pub struct Batch<'a> {
     places: &'a [[u8; 4]],
 }
 
+impl Batch<'_> {
+    /// Whether it only puts and deletes single keys, so that it needs none of the rows that are there.
+    #[doc(hidden)]
+    pub fn is_blind(&self) -> bool {
+        let is_range = |effect: &EffectView| matches!(effect, EffectView::DeleteRange { .. });
+        self.places.is_empty()
+            && self.command.conditions.is_empty()
+            && !self.command.effects.iter().any(is_range)
+    }
+}
+
 /// The results of a batch's additions: each one's index among the effects, its sum, and that sum in decimal.
 #[derive(Clone, Debug, Default)]
 pub struct Sums(Vec<(usize, i64, String)>);

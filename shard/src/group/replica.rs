@@ -4,7 +4,7 @@
 //! - `base.flushed <= applied`, by index.
 //! - Raft's log in memory begins at `base.flushed` or before, so that a [`crate::LogWrite::Reset`] can be made. For a
 //!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
-//! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`].
+//! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`] and if it is lost (`repair.rs`).
 
 use super::detach::Attached;
 use super::proposals::Proposals;
@@ -377,8 +377,11 @@ impl Replica {
         let (me, shard) = (self.id, self.shard);
         let others = self.members().filter(|(replica, _)| *replica != me);
         let routes = others.filter_map(|(replica, node)| Some((replica, peers.route(node, shard)?)));
+        // The descriptor of a lost state may be too old to name the leader.
+        let leader = self.raft.leader().filter(|_| self.is_lost()).and_then(|id| Some((id, self.route(id)?)));
         self.routes = routes.collect();
         self.routes_since = self.raft.membership_index();
+        leader.into_iter().for_each(|(id, addr)| self.learn_route(id, addr));
     }
 
     /// A message of `replica` came from `addr`. A replica that isn't in the descriptor may lead all the same: the

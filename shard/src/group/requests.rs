@@ -33,7 +33,11 @@ impl Replica {
         if !self.serves(head.range_epoch) {
             return Err(self.wrong_epoch());
         }
-        if CommandHead::version_of(command) == STEP_VERSION {
+        let is_step = CommandHead::version_of(command) == STEP_VERSION;
+        if self.is_damaged() && (is_step || !self.machine.takes_despite_damage(payload)) {
+            return Err(self.damage_refusal());
+        }
+        if is_step {
             // Only nodes send steps, and each replica checks them when it applies them.
             return self.check_takes_transactions();
         }
@@ -202,6 +206,9 @@ impl Replica {
     }
 
     pub(crate) fn check_read(&self, read: &PendingRead) -> Result<(), Refusal> {
+        if self.defers_to_others() || self.is_lost() {
+            return Err(self.damage_refusal());
+        }
         let is_planted = Bug::FrozenShardRead.is_planted() && read.range_epoch == self.descriptor.epoch.range;
         if !self.serves(read.range_epoch) && !is_planted {
             return Err(self.wrong_epoch());

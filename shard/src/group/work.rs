@@ -7,6 +7,7 @@ use super::replica::{HeldCommand, OnDurable};
 use crate::output::LogWrite;
 use crate::ownership::Merging;
 use crate::placement::Move;
+use crate::repair::Damage;
 use crate::request::RequestId;
 use crate::snapshot::{KeptExport, Outgoing};
 use crate::split::{SplitOrder, Splitting};
@@ -31,6 +32,8 @@ pub(crate) struct Work {
     pub(crate) fetching: Option<Fetching>,
     /// Why the replica is [`super::replica::Lifecycle::Broken`], if it is.
     pub(crate) broken: String,
+    /// What is wrong with its state, until a snapshot has replaced that.
+    pub(crate) damage: Option<Box<Damage>>,
     /// Who has asked to hand the leadership over, and to whom.
     pub(crate) handing_over: Option<(RequestId, ReplicaId)>,
     /// A change of members that waits for its voters to be heard.
@@ -77,6 +80,7 @@ impl Part for Work {
             held_bytes: 0,
             fetching: None,
             broken: String::new(),
+            damage: None,
             handing_over: None,
             asked_change: None,
             moving: None,
@@ -101,6 +105,7 @@ impl Part for Work {
             && self.held.is_empty()
             && self.fetching.is_none()
             && self.broken.is_empty()
+            && self.damage.is_none()
             && self.handing_over.is_none()
             && self.asked_change.is_none()
             && self.moving.is_none()

@@ -255,6 +255,30 @@ pub trait StateMachine: Send {
     fn export(&self) -> Option<Arc<dyn Export>> {
         None
     }
+
+    /// Which of its files was found damaged, and where. A leader's snapshot then replaces the state.
+    #[doc(hidden)]
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    /// Rises whenever a machine of this node finds [damage](StateMachine::damage).
+    #[doc(hidden)]
+    fn damage_count(&self) -> u64 {
+        0
+    }
+
+    /// Whether a damaged machine can surely apply and flush this command.
+    #[doc(hidden)]
+    fn takes_despite_damage(&self, _payload: &[u8]) -> bool {
+        true
+    }
+
+    /// Whether further commands would take memory for unflushed data that the node's other shards need.
+    #[doc(hidden)]
+    fn exceeds_share(&self) -> bool {
+        false
+    }
 }
 
 /// Visits keys, in any order, each with its size in bytes. A key may stand for its neighbours, too. Runs on a
@@ -317,6 +341,12 @@ pub trait View: Send + Sync {
 
     /// Whether it keeps files or memory that a newer view of the same state would not.
     fn is_outdated(&self) -> bool {
+        false
+    }
+
+    /// Whether one of the files that it reads was found damaged.
+    #[doc(hidden)]
+    fn is_damaged(&self) -> bool {
         false
     }
 }

@@ -60,7 +60,10 @@ impl MultiRaft {
 
     /// The shard's last applied entry, and the state's hash there: equal on every replica at the same mark.
     pub fn state_hash(&self, shard: ShardId) -> Option<(Mark, u64)> {
-        self.table.get(shard).map(|it| (it.applied, it.machine.state_hash() ^ it.sessions.summary()))
+        self.table
+            .get(shard)
+            .filter(|it| !it.is_lost())
+            .map(|it| (it.applied, it.machine.state_hash() ^ it.sessions.summary()))
     }
 
     /// What the states take, in memory and in files. O(shards of this core).
@@ -86,7 +89,7 @@ impl MultiRaft {
     /// The shard's state as it is now; `None` if it isn't here, or its machine has no views. A read of it
     /// fails on a key that a transaction has locked.
     pub fn view(&self, shard: ShardId) -> Option<StateView> {
-        let replica = &self.table[self.table.running(shard)?];
+        let replica = Some(&self.table[self.table.running(shard)?]).filter(|it| !it.is_lost())?;
         let StateView { view, range } = replica.view()?;
         Some(StateView {
             view: if let Some(locks) = replica.sessions.locks() { locks.guard(view) } else { view },
@@ -128,7 +131,8 @@ impl MultiRaft {
     }
 
     fn status_at(&self, slot: usize) -> ShardStatus {
-        self.table[slot].status(self.leadership.apply_stalls().fault(slot, &self.table))
+        let stall = || self.leadership.apply_stalls().fault(slot, &self.table);
+        self.table[slot].status(self.table[slot].damage_report().or_else(stall))
     }
 
     /// A summary of each replica here, for those who plan moves. O(shards of this core).
@@ -232,9 +236,12 @@ impl MultiRaft {
     }
 
     /// How many replicas here are stalled: they apply nothing although entries are committed, or take no part any more.
+    /// Damaged ones count, too.
     #[doc(alias = "stalled_replicas")]
     pub fn standing_still(&self) -> usize {
-        self.leadership.apply_stalls().count(&self.table)
+        let stalls = self.leadership.apply_stalls();
+        stalls.count(&self.table)
+            + self.repairs.slots().filter(|&slot| stalls.check(slot, &self.table).is_ok()).count()
     }
 
     /// How many replicas here lead.

@@ -42,6 +42,7 @@ impl MultiRaft {
         let (mut reports, mut tombstones) = (Vec::new(), Vec::from_iter(self.placement.tombstones()));
         for (_, replica) in self.table.range(..) {
             match replica.lifecycle {
+                _ if replica.is_lost() => tombstones.push((replica.shard.0, u64::MAX)),
                 Lifecycle::Booting | Lifecycle::Running => reports.push(replica.report(self.table.now())),
                 Lifecycle::Leaving | Lifecycle::Broken => tombstones.push((replica.shard.0, u64::MAX)),
             }

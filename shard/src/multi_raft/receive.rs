@@ -82,7 +82,7 @@ impl MultiRaft {
     }
 
     /// The slot of `to`, if that replica takes part here and the sender may speak for `from`.
-    fn addressee(
+    pub(super) fn addressee(
         &mut self,
         sender: CoreAddr,
         shard: ShardId,

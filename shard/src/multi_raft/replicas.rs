@@ -229,6 +229,7 @@ impl MultiRaft {
         }
         self.snapshots.log_budget.forget(replica);
         self.sessions.forget(slot);
+        self.repairs.forget(slot);
         self.transactions.forget(slot);
         self.table.remove(slot);
     }

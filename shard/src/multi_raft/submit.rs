@@ -21,6 +21,8 @@ pub(super) struct Admission {
     refused_for: Option<BusyReason>,
     /// The disk is nearly full: of callers' commands only those that delete are taken.
     only_deletes: bool,
+    /// Memory for unflushed data is short, so a replica may exceed its share.
+    pub(super) is_memory_short: bool,
 }
 
 impl MultiRaft {
@@ -31,7 +33,9 @@ impl MultiRaft {
     pub fn submit(&mut self, now: Nanos, id: RequestId, request: Request) -> Result<(), Answer> {
         let (now, shard) = (self.advance_clock(now), request.shard());
         let slot = self.slot_for_request(shard)?;
-        if !self.table[slot].is_fed() && matches!(request, Request::Read { .. }) {
+        if matches!(request, Request::Read { .. })
+            && (!self.table[slot].is_fed() || self.table[slot].defers_to_others())
+        {
             return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
         }
         self.splits.finder.maybe_sample(&self.table[slot], &request);
@@ -114,6 +118,9 @@ impl MultiRaft {
         let no_such_shard = || Answer::Refused(Refusal::NoSuchShard { shard });
         let slot = self.table.slot(shard).ok_or_else(no_such_shard)?;
         match self.table[slot].lifecycle {
+            Lifecycle::Running if self.table[slot].is_lost() => {
+                return Err(Answer::Refused(self.table[slot].damage_refusal()));
+            }
             Lifecycle::Running => {}
             Lifecycle::Leaving => return Err(no_such_shard()),
             Lifecycle::Booting => return Err(Answer::Refused(Refusal::NotLeader { leader: None })),
@@ -145,6 +152,9 @@ impl MultiRaft {
             return Err(Refusal::Busy(reason));
         }
         replica.check_command(&command)?;
+        if self.table.is_throttled(slot) {
+            return Err(Refusal::Busy(BusyReason::WriteBuffer));
+        }
         let only_deletes = |payload| match is_step {
             true => Step::decode(payload).is_some_and(|step| step.only_deletes()),
             false => replica.machine.only_deletes(payload),

@@ -176,6 +176,9 @@ impl MultiRaft {
 
     fn end_step(&mut self, slot: usize) {
         self.note_tenure(slot);
+        if self.admission.is_memory_short || self.table[slot].is_damaged() {
+            self.update_throttle(slot);
+        }
         let Self { table, snapshots, .. } = self;
         if self.splits.after_turn(&table[slot]) {
             snapshots.schedule.want(slot, table);
@@ -305,7 +308,10 @@ impl MultiRaft {
         if let Some(last) = ready.committed.clone().last() {
             replica.apply_to = last;
         }
-        if replica.apply_to <= replica.applied.index || replica.work.fetching.is_some() {
+        if replica.apply_to <= replica.applied.index
+            || replica.work.fetching.is_some()
+            || replica.awaits_repair()
+        {
             return;
         }
         let (mut has_written, mut prefetched) = (false, replica.applied.index);

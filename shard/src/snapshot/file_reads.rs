@@ -29,15 +29,22 @@ pub(super) struct FileReads {
     /// The job under way, what it reads, and where it leaves that.
     reading: Option<(u64, FilePlace, Arc<OnceLock<Bytes>>)>,
     pub(super) percent: u8,
+    has_pulled: bool,
 }
 
 impl FileReads {
     pub(super) fn new(export: Arc<dyn Export>) -> Self {
-        Self { export, waiting: VecDeque::new(), reading: None, percent: 0 }
+        Self { export, waiting: VecDeque::new(), reading: None, percent: 0, has_pulled: false }
+    }
+
+    /// Whether the follower has asked for nothing but the manifest.
+    pub(super) fn is_untouched(&self) -> bool {
+        !self.has_pulled
     }
 
     pub(super) fn on_pull(&mut self, shard: ShardId, place: FilePlace, len: u32, outbox: &mut Outbox) {
         self.waiting.extend((self.waiting.len() < WAITING_MAX).then_some((place, len)));
+        self.has_pulled = true;
         self.percent = self.export.percent_before(place);
         self.maybe_read(shard, outbox);
     }

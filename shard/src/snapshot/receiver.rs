@@ -119,7 +119,7 @@ impl Receiver {
         if offer.term < replica.raft.term() || replica.install.is_some() {
             return;
         }
-        if offer.mark.index <= replica.raft.commit() {
+        if !replica.raft.takes_snapshot_at(offer.mark.index) {
             return replica.send_pull(offer, offer.len, 0, outbox);
         }
         if replica.incoming.as_ref().is_some_and(|incoming| !incoming.yields_to(offer)) {

@@ -21,7 +21,10 @@ impl Schedule {
         let saved = self.forget(replica).expect("the replica was saving it");
         let SavingSnapshot { generation, mark, kind, .. } = *saved;
         replica.machine.flush_ended();
-        if replica.install.is_some() || mark.index < replica.base.flushed.index {
+        if replica.install.is_some()
+            || mark.index < replica.base.flushed.index
+            || generation < replica.base.generation
+        {
             return outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
         let Some(len) = len else {

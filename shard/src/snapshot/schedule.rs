@@ -363,6 +363,8 @@ impl Replica {
             && self.install.is_none()
             && !self.incoming.as_ref().is_some_and(|incoming| incoming.has_generation())
             && self.applied.index > 0
+            // A state that was lost at the start must not take the place of its files.
+ && (!self.is_lost() || self.save.unsaved_bytes > 0)
     }
 
     /// Until a split is finished, the log is all that can make the new shard's replicas.

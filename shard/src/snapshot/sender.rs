@@ -161,7 +161,7 @@ fn send_read(slot: usize, chunk: Chunk, data: Bytes, table: &mut Table, outbox: 
     let Some((at, offered)) = table[slot].transfer_of(chunk) else { return };
     offered.heard_at = now;
     if data.is_empty() {
-        table[slot].drop_export(outbox);
+        table[slot].distrust(chunk.generation, outbox);
         end(slot, at, Some(false), table, outbox);
     }
     table[slot].send_chunk(chunk, data, outbox);
@@ -231,6 +231,13 @@ fn offer(slot: usize, snapshot: &Sendable, table: &mut Table, outbox: &mut Outbo
 /// Fails the transfers of silent followers, and repeats offers: a follower accepts a few snapshots at a time.
 pub(super) fn check(slot: usize, silent_since: Nanos, table: &mut Table, outbox: &mut Outbox) {
     let is_silent = |it: &Outgoing| it.offered.as_ref().is_some_and(|it| it.heard_at < silent_since);
+    // A follower also falls silent when it has found the snapshot's file damaged.
+    let begun =
+        table[slot].work.outgoing.iter().filter(|it| is_silent(it)).filter_map(|it| it.offered.as_ref());
+    let suspect = begun.filter(|it| it.pulled > 0 && it.files.as_ref().is_none_or(FileReads::is_untouched));
+    for generation in Vec::from_iter(suspect.map(|it| it.generation)) {
+        table[slot].distrust(generation, outbox);
+    }
     fail(slot, is_silent, table, outbox);
     table[slot].work.outgoing.iter().for_each(|outgoing| table[slot].send_offer(outgoing, outbox));
     let (now, is_sending, replica) = (table.now(), table[slot].is_sending(), &mut table[slot]);
@@ -279,6 +286,13 @@ fn end(slot: usize, at: usize, delivered: Option<bool>, table: &mut Table, outbo
 }
 
 impl Replica {
+    /// Has a follower that knows manifests wait for the next snapshot. Returns false if it has a transfer already.
+    pub(super) fn add_waiting(&mut self, to: ReplicaId) -> bool {
+        let is_new = self.work.outgoing.iter().all(|outgoing| outgoing.to != to);
+        self.work.outgoing.extend(is_new.then_some(Outgoing { to, takes_files: true, offered: None }));
+        is_new
+    }
+
     /// Whether a follower waits for a snapshot to be made.
     pub(super) fn awaits_snapshot(&self) -> bool {
         self.work.outgoing.iter().any(|outgoing| outgoing.offered.is_none())
@@ -305,6 +319,12 @@ impl Replica {
             .members()
             .into_iter()
             .any(|id| id != self.id && self.raft.matched(id) < mark.index)
+    }
+
+    /// The snapshot's file may be damaged, so the next transfer gets a new one.
+    fn distrust(&mut self, generation: u64, outbox: &mut Outbox) {
+        self.base.snapshot_len.take_if(|_| self.base.generation == generation);
+        self.drop_export(outbox);
     }
 
     fn drop_export(&mut self, outbox: &mut Outbox) {

@@ -262,6 +262,10 @@ impl View for GuardedView {
         self.open(span_of(query)).ok()?.read_now(query, range)
     }
 
+    fn is_damaged(&self) -> bool {
+        self.view.is_damaged()
+    }
+
     fn is_outdated(&self) -> bool {
         self.view.is_outdated()
     }

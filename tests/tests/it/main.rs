@@ -12,6 +12,7 @@ mod commands;
 mod conditions;
 mod containers;
 mod counting;
+mod damage;
 mod damaged_notes;
 mod deleted_rows;
 mod disk_space;

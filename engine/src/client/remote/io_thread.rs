@@ -409,7 +409,9 @@ impl IoThread {
                         let done = self.inner.table.lock().on_control(at, message);
                         deliver(done);
                     }
-                    ControlMessage::Request { .. } | ControlMessage::Lookup(_) => return Err(MISFIT.into()),
+                    ControlMessage::Request { .. }
+                    | ControlMessage::Lookup(_)
+                    | ControlMessage::Repair(_) => return Err(MISFIT.into()),
                 },
                 Frame::Info(_) => return Err(MISFIT.into()),
             }

@@ -6,14 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lsm_tree::AbstractTree;
-
-use super::{CURRENT, TABLES, Tables, Tree, TreeResources, current_for};
+use super::{CURRENT, TABLES, Tables, Tree, TreeResources, current_for, opening};
 use crate::store::manifest::{Content, TableFile, TreeVersion};
 
 impl Tables {
     pub(in crate::store) fn path_of(&self, table: u64) -> PathBuf {
-        self.dir.join(format!("{TABLES}/{table}"))
+        self.dir().join(format!("{TABLES}/{table}"))
     }
 }
 
@@ -21,9 +19,10 @@ impl Tree {
     /// Lists the newest tables. Their files stay for as long as they are held.
     pub(in crate::store) fn version(&self) -> io::Result<(TreeVersion, Arc<Tables>)> {
         self.changes.take_turn().map_err(io::Error::other)?;
-        let (number, held) = (self.tree.current_version().id(), self.tables());
-        let list = fs::read(self.dir.join(format!("v{number}")));
+        let held = self.tables();
+        let list = held.read_list();
         self.changes.give_turn_back();
+        let list = held.check_names().and(list).map_err(io::Error::other)?;
         let tables = held.runs.iter().rev().flatten().map(|table| {
             let len = fs::metadata(held.path_of(table.id()))?.len();
             Ok(TableFile {
@@ -31,7 +30,7 @@ impl Tree {
                 content: Content { len, checksum: table.checksum().into_u128() },
             })
         });
-        Ok((TreeVersion { list: (number, list?), tables: tables.collect::<io::Result<_>>()? }, held))
+        Ok((TreeVersion { list, tables: tables.collect::<io::Result<_>>()? }, held))
     }
 
     /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
@@ -39,7 +38,9 @@ impl Tree {
         self.version()
             .and_then(|(version, held)| lay_out(dir, &version, |table| held.path_of(table.number)))
             .map_err(|error| format!("copying {} to {}: {error}", self.dir.display(), dir.display()))?;
-        Self::load(dir, shared)
+        let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
+        self.tables().damage().into_iter().for_each(|damage| copy.tables().note_damage(damage.clone()));
+        Ok(copy)
     }
 
     /// Makes a durable tree of tables that are synced, in a directory that doesn't exist.
@@ -52,6 +53,12 @@ impl Tree {
         lay_out(dir, version, source)
             .and_then(|()| sync(dir, &[&format!("v{}", version.list.0), CURRENT, "."]))
             .map_err(|error| format!("{}: {error}", dir.display()))?;
+        Self::load_checked(dir, shared)
+    }
+
+    /// Opens a tree whose tables were just checked under other names, so that none is read whole.
+    fn load_checked(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+        opening::check(dir, &0.into())?;
         Self::load(dir, shared)
     }
 }
@@ -69,7 +76,7 @@ fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> Pat
     }
     let (number, list) = &version.list;
     fs::write(dir.join(format!("v{number}")), list)?;
-    fs::write(dir.join(CURRENT), current_for(dir, *number).map_err(io::Error::other)?)?;
+    fs::write(dir.join(CURRENT), current_for(*number, list))?;
     sync(dir, &[TABLES, ".."])
 }
 

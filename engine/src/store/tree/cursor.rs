@@ -57,7 +57,7 @@ impl Tables {
     }
 
     fn row(&self, item: lsm_tree::Result<InternalValue>) -> TableRow {
-        let item = item.map_err(|error| failure(&self.dir, &error))?;
+        let item = item.map_err(|error| failure(self.dir(), &error))?;
         let value = (!item.is_tombstone()).then_some(item.value);
         Ok((users(&item.key.user_key), value))
     }

@@ -5,18 +5,22 @@
 //!
 //! The kernel is told not to read ahead, because a get needs one block. A scan asks for more by itself.
 
+use super::Tables;
 use super::page_cache::PageCache;
 use crate::clock;
 use crate::pool::{Pool, Priority};
+use arc_swap::ArcSwap;
 use lsm_tree::table::{Block, BlockHandle};
 use lsm_tree::{CompressionType, DescriptorTable, GlobalTableId};
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
 use std::fs::File;
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 
 /// A longer block takes longer to copy and check than to hand to a reader.
 const QUICK_BYTES_MAX: u32 = 256 << 10;
@@ -36,6 +40,12 @@ pub(in crate::store) struct Files {
     /// Removes tables that a merge has replaced. A long file takes tens of milliseconds.
     pub(in crate::store) remover: Arc<Pool>,
     page_cache: PageCache,
+    /// What each tree has published.
+    trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
+    /// How many trees were found damaged.
+    pub(in crate::store) damage_count: AtomicU64,
+    /// The node has stopped, and the directory may be another's by now.
+    is_closed: RwLock<bool>,
 }
 
 impl Files {
@@ -44,13 +54,52 @@ impl Files {
             open: Arc::new(DescriptorTable::new(open_max)),
             remover: Pool::new("floe-remove", 1, Priority::Normal),
             page_cache: PageCache::default(),
+            trees: Mutex::default(),
+            damage_count: AtomicU64::new(0),
+            is_closed: RwLock::new(false),
         })
+    }
+
+    pub(super) fn add_tree(&self, tables: &Arc<ArcSwap<Tables>>) {
+        self.trees.lock().push(Arc::downgrade(tables));
+    }
+
+    /// Where each open tree publishes its tables.
+    pub(super) fn published(&self) -> Vec<Weak<ArcSwap<Tables>>> {
+        let mut trees = self.trees.lock();
+        trees.retain(|tree| tree.strong_count() > 0);
+        trees.clone()
+    }
+
+    /// The newest tables of each open tree.
+    pub(super) fn trees(&self) -> Vec<Arc<Tables>> {
+        self.published().iter().filter_map(Weak::upgrade).map(|tree| tree.load_full()).collect()
+    }
+
+    /// From now on no file is opened or removed.
+    pub(in crate::store) fn close(&self) {
+        *self.is_closed.write() = true;
+    }
+
+    /// Removes a table that a merge has replaced. The clean-up after a failed change may have come first.
+    pub(super) fn remove(&self, path: &Path) {
+        let is_closed = self.is_closed.read();
+        if !*is_closed
+            && let Err(error) = std::fs::remove_file(path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "a replaced table stays until the next start");
+        }
     }
 
     /// A table's file, which stays open for the next read.
     pub(super) fn get(&self, table: GlobalTableId, path: &Path, reach: Reach) -> io::Result<Arc<File>> {
         if let Some(file) = self.open.access_for_table(&table) {
             return Ok(file);
+        }
+        let is_closed = self.is_closed.read();
+        if *is_closed {
+            return Err(io::Error::other("the node has shut down"));
         }
         let file = Arc::new(match reach {
             Reach::Disk => File::open(path)?,

@@ -5,6 +5,7 @@
 
 use super::files::Reach;
 use super::outline::Outline;
+use super::verify::Flaw;
 use super::{NEWEST, Tables, failure, stored};
 use floe_shard::Versioned;
 use lsm_tree::table::block::BlockType;
@@ -14,6 +15,7 @@ use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock};
 use lsm_tree::{CompressionType, GlobalTableId, InternalValue, Slice, Table};
 use std::borrow::Cow;
 use std::fs::File;
+use std::io;
 
 /// The place of the first block in an index that may have the key. That block has the key's newest row, if any does.
 fn place_in(index: &IndexBlock, key: &[u8]) -> Option<BlockHandle> {
@@ -137,13 +139,22 @@ impl Tables {
             BlockType::Index => table.metadata.index_block_compression,
             _ => CompressionType::None,
         };
-        let files = self.descriptors.files();
-        let file = files.get(id, &table.path, reach)?;
-        before_read(&file);
-        let block = files.read(&file, place, compression, reach)?;
-        if block.header.block_type != kind {
-            return Err(lsm_tree::Error::InvalidTag(("BlockType", block.header.block_type.into())));
-        }
+        let read = || {
+            let file = self.files().get(id, &table.path, reach)?;
+            before_read(&file);
+            let block = self.files().read(&file, place, compression, reach)?;
+            Ok((block.header.block_type == kind && self.is_same(table, &file, reach)?).then_some(block))
+        };
+        let block = match read() {
+            Ok(Some(block)) => block,
+            _ if reach == Reach::Memory => return Err(io::Error::from(io::ErrorKind::WouldBlock).into()),
+            failed => {
+                let at_block = |error| Flaw::of(&table.path, *place.offset(), &error);
+                let flaw = failed.map_or_else(at_block, |_| Flaw::foreign(&table.path));
+                self.note_in(table, &flaw);
+                return Err(io::Error::other(flaw).into());
+            }
+        };
         table.cache.insert_block(id, place.offset(), block.clone());
         Ok(block)
     }

@@ -95,7 +95,9 @@ impl Tables {
     /// Shows one key of each block, with the bytes that it stands for. Waits for the disk.
     pub(in crate::store) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), String> {
         for table in self.runs.iter().flatten() {
-            let blocks = blocks(table).map_err(|error| failure(&table.path, &error))?;
+            let blocks = blocks(table).map_err(|error| {
+                self.check_table(table.id()).map_or_else(String::from, |()| failure(&table.path, &error))
+            })?;
             let bytes = table.metadata.file_size / blocks.len().max(1) as u64;
             // The very last key is mostly that of the flush's own row, so the table's first one stands in for it.
             let keys = blocks

@@ -23,7 +23,10 @@ impl Visit {
             ControlMessage::Transactions(messages) => {
                 return messages.into_iter().try_for_each(|message| self.on_transaction(message));
             }
-            ControlMessage::Reply(..) | ControlMessage::Listing(_) | ControlMessage::Farewell => {
+            ControlMessage::Reply(..)
+            | ControlMessage::Listing(_)
+            | ControlMessage::Farewell
+            | ControlMessage::Repair(_) => {
                 return Err("a client sent a message that only nodes send".into());
             }
         };

@@ -60,12 +60,29 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
         latency_since_start(&mut out, old_name, &about, latencies);
     }
     turns(&mut out, &counted.turn_lengths);
+    damage(&mut out, engine);
     let heard = engine.cluster();
     let about = "1 if the meta shard's leader has answered this node within five seconds.";
     single(&mut out, "meta_shard_heard", about, "gauge", u8::from(heard.is_some()));
     heard.iter().for_each(|heard| cluster(&mut out, heard));
     engine.tls_status().iter().for_each(|status| tls(&mut out, status));
     out
+}
+
+fn damage(out: &mut String, engine: &Engine) {
+    let found = engine.damage_found();
+    if !found.is_empty() {
+        describe(
+            out,
+            "damage_found",
+            "1 for each of the last replicas that were found damaged here.",
+            "gauge",
+        );
+    }
+    for (shard, reason) in found {
+        let reason = reason.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        let _ = writeln!(out, "floe_damage_found{{shard=\"{}\",reason=\"{reason}\"}} 1", shard.0);
+    }
 }
 
 fn tls(out: &mut String, status: &TlsStatus) {

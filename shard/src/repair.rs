@@ -1,0 +1,330 @@
+//! [`Repairs`]: a replica whose state is *damaged* is replaced by a snapshot, in place. Its term, vote and log stay, so
+//! it goes on voting and acknowledging, and the shard's members don't change.
+//!
+//! ```text
+//! damaged replica                                  leader
+//!   hands its leadership over, serves no reads
+//!   stops applying, Request {applied}       ->       makes a snapshot at `applied` or later
+//!                                           <-       a transfer, as in `snapshot.rs`
+//!   installs it, even if its log is ahead
+//!                                           <-       or Decline: it is damaged itself. The replica applies again
+//! ```
+//!
+//! A replica is the *last resort* if it finds no sound leader and nobody to hand over to. It then leads and serves what
+//! it can, unless its state is *lost*: missing, or known to be wrong.
+//!
+//! Damage isn't noted on the disk. After a restart it is found again.
+//!
+//! Invariants:
+//! - A repair never takes `applied` back.
+//! - A lost state is never read, applied to, or sent. Its replica never campaigns: without its snapshot it may not know
+//!   the shard's members.
+//! - The old files go only when the record of the new snapshot is durable.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use floe_raft::{Index, Nanos, ReplicaId, RoleKind};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::group::{Fetching, OnDurable, Replica};
+use crate::ids::{CoreAddr, ShardId};
+use crate::outbox::Outbox;
+use crate::request::{Answer, Refusal};
+use crate::table::Table;
+
+/// Election timeouts without a leader, after which a damaged replica is the last resort.
+const UNLED_TIMEOUTS: u64 = 3;
+/// Election timeouts for which a replica isn't asked again that couldn't help.
+const UNABLE_TIMEOUTS: u64 = 20;
+/// The replicas that wait for a repair may fill this part of the core's memory for logs.
+const LOG_PART: usize = 8;
+
+/// What one replica says to another about a repair. Its archive is part of protocol 7.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepairMessage {
+    pub(crate) shard: u64,
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    pub(crate) body: RepairBody,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RepairBody {
+    /// The sender is damaged, and needs a snapshot at this index or a later one.
+    Request(Index),
+    /// The sender has no such snapshot to give.
+    Decline,
+}
+
+impl RepairMessage {
+    /// The answer of a receiver that can't help.
+    #[must_use]
+    pub fn declined(self) -> Self {
+        Self { shard: self.shard, from: self.to, to: self.from, body: RepairBody::Decline }
+    }
+}
+
+/// What repairs ask of a core's worker.
+pub enum RepairEvent {
+    /// The shard's replica is damaged, for this reason.
+    Found(ShardId, String),
+    /// It was replaced.
+    Repaired(ShardId),
+    /// For [`crate::MultiRaft::receive_repair`] on that core.
+    Send(CoreAddr, RepairMessage),
+}
+
+/// What is wrong with a replica, and how far its repair is.
+#[derive(Default)]
+pub(crate) struct Damage {
+    reason: String,
+    is_lost: bool,
+    is_last_resort: bool,
+    /// It applies nothing, so that the leader's snapshot won't be behind it.
+    awaits_snapshot: bool,
+    /// When it last knew of a leader.
+    led_at: Nanos,
+    /// When it may ask for a snapshot again.
+    ask_at: Nanos,
+    /// Until when other replicas count as unable to lead or to send a snapshot.
+    unable: BTreeMap<ReplicaId, Nanos>,
+    /// Until when voters aren't offered the leadership again.
+    offered: BTreeMap<ReplicaId, Nanos>,
+}
+
+/// The damaged replicas of one core.
+#[derive(Default)]
+pub(crate) struct Repairs {
+    slots: BTreeSet<usize>,
+    /// [`crate::StateMachine::damage_count`] when all machines were last asked.
+    count_seen: u64,
+    pub(crate) events: Vec<RepairEvent>,
+}
+
+impl Repairs {
+    pub(crate) fn slots(&self) -> impl ExactSizeIterator<Item = usize> {
+        self.slots.iter().copied()
+    }
+
+    /// The replica is damaged. The first reason stays.
+    pub(crate) fn note(
+        &mut self,
+        slot: usize,
+        reason: String,
+        is_lost: bool,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        let (led_at, replica) = (table.now(), &mut table[slot]);
+        if self.slots.insert(slot) {
+            self.events.push(RepairEvent::Found(replica.shard, reason.clone()));
+        }
+        let new = || Box::new(Damage { reason, led_at, ..Damage::default() });
+        replica.work.damage.get_or_insert_with(new).is_lost |= is_lost;
+        self.advance(slot, table, outbox);
+        table.touch(slot);
+    }
+
+    /// Asks one replica's machine for damage.
+    pub(crate) fn examine(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        if let Some(reason) = table[slot].machine.damage() {
+            self.note(slot, reason, false, table, outbox);
+        }
+    }
+
+    /// Asks all machines, if one of the node's has found damage since the last call.
+    pub(crate) fn examine_all(&mut self, table: &mut Table, outbox: &mut Outbox) {
+        let first = table.range(..).find(|(_, replica)| replica.shard != ShardId::META);
+        let count = first.map_or(0, |(_, replica)| replica.machine.damage_count());
+        if std::mem::replace(&mut self.count_seen, count) != count {
+            for slot in Vec::from_iter(table.range(..).map(|(slot, _)| slot)) {
+                self.examine(slot, table, outbox);
+            }
+        }
+    }
+
+    /// A split child that can't take over its parent's damaged files begins with a lost state. Its first record names
+    /// the snapshot that has failed, so a restart finds it lost, too. An only copy keeps trying.
+    pub(crate) fn on_save_failed(
+        &mut self,
+        slot: usize,
+        generation: u64,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        let replica = &mut table[slot];
+        let Some(reason) = replica.machine.damage() else { return };
+        let is_lost = replica.work.is_unborn && replica.other_voters().next().is_some();
+        if is_lost {
+            (replica.work.is_unborn, replica.base.generation) = (false, generation);
+            replica.write_reset(Some(OnDurable::Boot));
+        }
+        self.note(slot, reason, is_lost, table, outbox);
+    }
+
+    /// Takes the next step of each repair. O(damaged replicas).
+    pub(crate) fn advance_all(&mut self, table: &mut Table, outbox: &mut Outbox) {
+        self.slots.clone().into_iter().for_each(|slot| self.advance(slot, table, outbox));
+    }
+
+    fn advance(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let (now, (replica, config)) = (table.now(), table.with_config(slot));
+        let Some(mut damage) = replica.work.damage.take() else { return };
+        let timeout = config.raft.election_timeout_max_ns;
+        damage.unable.retain(|_, until| now < *until);
+        damage.offered.retain(|_, until| now < *until);
+        if replica.summary(now, &config.raft, None).knows_leader {
+            damage.led_at = now;
+        }
+        let is_unled = now - damage.led_at >= timeout.saturating_mul(UNLED_TIMEOUTS);
+        let is_needed = is_unled || replica.other_voters().next().is_none();
+        let may_lead = !damage.is_lost && (is_needed || replica.raft.role() != RoleKind::Follower);
+        let before = (replica.raft.deadline(), damage.awaits_snapshot);
+        replica.raft.set_damaged(now, true, may_lead);
+        damage.is_last_resort = match replica.is_leading() {
+            true => !replica.maybe_abdicate(now, timeout, &mut damage),
+            false => is_unled,
+        };
+        let source = replica.source_of_repair(&damage).filter(|_| !is_unled);
+        damage.awaits_snapshot = source.is_some();
+        if let Some((leader, core)) = source {
+            for read in replica.work.reads.drain() {
+                outbox.answer(read.id, Answer::Refused(Refusal::NoSuchShard { shard: replica.shard }));
+            }
+            if now >= damage.ask_at && replica.incoming.is_none() && replica.install.is_none() {
+                damage.ask_at = now.saturating_add(timeout);
+                let (shard, body) = (replica.shard.0, RepairBody::Request(replica.applied.index));
+                let message = RepairMessage { shard, from: replica.id.get(), to: leader.get(), body };
+                self.events.push(RepairEvent::Send(core, message));
+            }
+        }
+        let has_changed =
+            replica.raft.has_ready() || before != (replica.raft.deadline(), damage.awaits_snapshot);
+        replica.work.damage = Some(damage);
+        if has_changed {
+            table.touch(slot);
+        }
+    }
+
+    /// Returns whether the sender is to get a snapshot.
+    pub(crate) fn on_message(
+        &mut self,
+        slot: usize,
+        (from, core): (ReplicaId, CoreAddr),
+        message: RepairMessage,
+        table: &mut Table,
+    ) -> bool {
+        let (until, replica) =
+            (unable_until(table.now(), table.config().raft.election_timeout_max_ns), &mut table[slot]);
+        if !replica.raft.membership().contains(from) && replica.raft.leader() != Some(from) {
+            return false;
+        }
+        if let Some(damage) = &mut replica.work.damage {
+            damage.unable.insert(from, until);
+        }
+        let RepairBody::Request(applied) = message.body else { return false };
+        if replica.is_damaged() {
+            self.events.push(RepairEvent::Send(core, message.declined()));
+            return false;
+        }
+        // Until a split is finished, followers get the state before it.
+        let sendable = replica.work.splitting.as_ref().map_or(replica.applied, |it| it.before.mark);
+        replica.is_leading() && sendable.index >= applied
+    }
+
+    /// A leader's snapshot has replaced the replica's state, durably.
+    pub(crate) fn on_installed(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
+        let (now, replica) = (table.now(), &mut table[slot]);
+        if self.slots.remove(&slot) {
+            replica.work.damage = None;
+            replica.raft.set_damaged(now, false, true);
+            self.events.push(RepairEvent::Repaired(replica.shard));
+        }
+        self.examine(slot, table, outbox);
+    }
+
+    /// The replica was destroyed.
+    pub(crate) fn forget(&mut self, slot: usize) {
+        self.slots.remove(&slot);
+    }
+
+    /// Whether the replica applies nothing, and holds all the log that it may.
+    pub(crate) fn is_log_full(&self, slot: usize, table: &Table) -> bool {
+        let share = || table.config().core_log_bytes_max / LOG_PART / self.slots.len().max(1);
+        table[slot].awaits_repair() && table[slot].raft.log_bytes() >= share()
+    }
+}
+
+fn unable_until(now: Nanos, election_timeout: Nanos) -> Nanos {
+    now.saturating_add(election_timeout.saturating_mul(UNABLE_TIMEOUTS))
+}
+
+impl Replica {
+    #[inline]
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.work.damage.is_some()
+    }
+
+    #[inline]
+    pub(crate) fn is_lost(&self) -> bool {
+        self.work.damage.as_ref().is_some_and(|damage| damage.is_lost)
+    }
+
+    /// Whether it is damaged, and leaves reads to other replicas.
+    #[inline]
+    pub(crate) fn defers_to_others(&self) -> bool {
+        self.work.damage.as_ref().is_some_and(|damage| !damage.is_last_resort)
+    }
+
+    /// Whether it applies nothing until a snapshot has replaced its state.
+    #[inline]
+    pub(crate) fn awaits_repair(&self) -> bool {
+        self.work.damage.as_ref().is_some_and(|damage| damage.is_lost || damage.awaits_snapshot)
+    }
+
+    /// What operators are told of its damage.
+    pub(crate) fn damage_report(&self) -> Option<String> {
+        let damage = self.work.damage.as_ref()?;
+        let is_declined = self.raft.leader().is_some_and(|leader| damage.unable.contains_key(&leader));
+        let outlook = match damage.is_last_resort || is_declined {
+            true => "no sound replica can replace it now: bring one back, or restore the file or a backup",
+            false => "a sound replica's snapshot is to replace it",
+        };
+        Some(format!("the replica is damaged: {}; {outlook}", damage.reason))
+    }
+
+    /// The refusal of a request that its damage keeps it from serving.
+    pub(crate) fn damage_refusal(&self) -> Refusal {
+        match self.defers_to_others() {
+            true => Refusal::NoSuchShard { shard: self.shard },
+            false => Refusal::Unavailable { reason: self.damage_report().unwrap_or_default() },
+        }
+    }
+
+    pub(crate) fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {
+        self.raft.membership().voters.iter().copied().filter(|&id| id != self.id)
+    }
+
+    /// Offers the leadership to the next voter that may be sound. Returns false if none is left.
+    fn maybe_abdicate(&mut self, now: Nanos, timeout: Nanos, damage: &mut Damage) -> bool {
+        if self.raft.transfer_target().is_some() {
+            return true;
+        }
+        let is_untried = |id: &ReplicaId| !damage.unable.contains_key(id) && !damage.offered.contains_key(id);
+        let able = self.other_voters().filter(|&id| self.route(id).is_some()).filter(is_untried);
+        let Some(to) = able.max_by_key(|&id| self.raft.matched(id)) else { return false };
+        damage.offered.insert(to, unable_until(now, timeout));
+        self.raft.transfer_leadership(now, to).is_ok()
+    }
+
+    /// The leader to ask for a snapshot. A former leader first applies what its callers wait for, if it can.
+    fn source_of_repair(&self, damage: &Damage) -> Option<(ReplicaId, CoreAddr)> {
+        let owes_answers = self.proposals.len() > 0 && !damage.is_lost && !self.has_failed_fetch();
+        let leader = self.raft.leader().filter(|id| !damage.unable.contains_key(id))?;
+        (self.takes_part() && !owes_answers).then_some(leader).zip(self.route(leader))
+    }
+
+    fn has_failed_fetch(&self) -> bool {
+        matches!(self.work.fetching, Some(Fetching::Failed { .. }))
+    }
+}

@@ -1,0 +1,319 @@
+//! A damaged file costs one replica at most, and that replica heals itself.
+
+#![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
+
+use floe::testing::Cluster;
+use floe::{Client, Engine, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch};
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const ROWS: usize = 150;
+/// A place in a table that only a scan's second page reads.
+const IN_SECOND_PAGE: usize = 1_150_000;
+const VALUE: [u8; 10_000] = [7; 10_000];
+
+fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
+        assert!(began.elapsed() < Duration::from_secs(40), "never: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn key(row: usize) -> String {
+    format!("a{row:03}")
+}
+
+fn fill(client: &Client) {
+    (0..ROWS).for_each(|row| eventually("a put", || client.put_blocking(key(row), VALUE).is_ok()));
+}
+
+/// Two shards. Most rows of the first one lie in a table on each node.
+fn filled(nodes: u64, settings: &'static [(&str, &str)]) -> Cluster {
+    let cluster = Cluster::start_with(nodes, move |_, builder| {
+        let builder = builder.boundaries(["m"]).set("flush_log_bytes", "1200KiB").set("timeout", "20s");
+        settings.iter().fold(builder, |builder, (name, value)| builder.set(name, value))
+    })
+    .unwrap();
+    fill(&cluster.client(1));
+    let is_saved = |node| snapshots(&cluster, node, 1).iter().any(|it| it.extension().is_none());
+    eventually("all have flushed", || (1..=nodes).all(is_saved));
+    eventually("a later record is durable", || cluster.client(1).put_blocking("z", "").is_ok());
+    cluster
+}
+
+fn entries(dir: PathBuf) -> Vec<PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+fn snapshots(cluster: &Cluster, node: u64, shard: u64) -> Vec<PathBuf> {
+    let is_of_shard = |path: &PathBuf| path.to_string_lossy().contains(&format!("/s{shard:016x}"));
+    entries(cluster.dir(node).join("dump")).into_iter().filter(is_of_shard).collect()
+}
+
+fn tables(dir: &Path) -> Vec<PathBuf> {
+    entries(dir.join("store")).into_iter().flat_map(|tree| entries(tree.join("tables"))).collect()
+}
+
+fn largest_table(cluster: &Cluster, node: u64) -> PathBuf {
+    tables(&cluster.dir(node)).into_iter().max_by_key(|it| it.metadata().map_or(0, |it| it.len())).unwrap()
+}
+
+fn tree_of(table: &Path) -> &Path {
+    table.ancestors().nth(2).unwrap()
+}
+
+fn flip(path: &Path) {
+    let bytes = fs::read(path).unwrap();
+    let at = IN_SECOND_PAGE.min(bytes.len() - 2);
+    fs::File::options().write(true).open(path).unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+}
+
+fn remove(path: &Path) {
+    fs::remove_file(path).unwrap();
+}
+
+fn metric(engine: &Engine, name: &str) -> u64 {
+    engine.metrics().counters().into_iter().find(|it| it.0 == name).map_or(0, |it| it.2)
+}
+
+fn faults(engine: &Engine) -> String {
+    engine.status().shards.into_iter().map(|replica| replica.fault).collect()
+}
+
+fn lead(cluster: &Cluster, key: &str, node: u64) {
+    let client = cluster.client(node);
+    eventually("it leads", || {
+        client.transfer_leadership_blocking(client.shard_of(key), NodeId(node)).is_ok()
+    });
+}
+
+fn assert_all_rows(client: &Client) {
+    let rows = client.scan_blocking(ScanOptions::prefix("a")).unwrap();
+    assert_eq!(rows.iter().filter(|row| row.value.value == VALUE[..]).count(), ROWS);
+}
+
+/// Node 1 gets a new replica, and serves all rows from it, also after a restart.
+fn assert_heals(cluster: &mut Cluster) {
+    eventually("it is repaired", || metric(cluster.engine(1), "replicas_repaired") > 0);
+    eventually("all is well", || faults(cluster.engine(1)).is_empty());
+    let shards = cluster.engine(1).status().shards.len();
+    eventually("the old files are gone", || entries(cluster.dir(1).join("store")).len() < shards);
+    cluster.stop(1);
+    cluster.restart(1).unwrap();
+    [0, ROWS].into_iter().for_each(|row| lead(cluster, &key(row), 1));
+    assert_all_rows(&cluster.client(1));
+    assert_eq!(["replicas_damaged", "replicas_repaired"].map(|name| metric(cluster.engine(1), name)), [0, 0]);
+}
+
+#[test]
+fn reads_that_meet_a_bad_block_get_their_rows_from_a_sound_replica() {
+    let mut cluster = filled(3, &[]);
+    lead(&cluster, "a", 1);
+    flip(&largest_table(&cluster, 1));
+    assert_all_rows(&cluster.client(1));
+    assert_heals(&mut cluster);
+
+    cluster.stop(1);
+    flip(&largest_table(&cluster, 1));
+    cluster.restart(1).unwrap();
+    lead(&cluster, "a", 1);
+    let remote = cluster.connect().unwrap();
+    (0..ROWS).for_each(|row| assert!(remote.get_blocking(key(row)).unwrap().is_some()));
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn whichever_file_of_a_replica_is_harmed_its_node_starts_and_heals() {
+    let harms: [fn(&Cluster, &Path); 8] = [
+        |cluster, table| _ = fs::copy(largest_table(cluster, 2), table).unwrap(),
+        |_, table| remove(table),
+        |_, table| fs::File::options().write(true).open(table).unwrap().set_len(5000).unwrap(),
+        |_, table| flip(&tree_of(table).join("current")),
+        |_, table| fs::remove_dir_all(tree_of(table)).unwrap(),
+        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| flip(it)),
+        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| remove(it)),
+        |_, table| {
+            // lsm-tree would allocate for so many sections.
+            let mut bytes = fs::read(table).unwrap();
+            let contents = bytes.windows(4).rposition(|it| it == b"TOC!").unwrap();
+            bytes[contents + 7] = 0xFF;
+            fs::write(table, bytes).unwrap();
+        },
+    ];
+    let mut cluster = filled(3, &[]);
+    for harm in harms {
+        cluster.stop(1);
+        harm(&cluster, &largest_table(&cluster, 1));
+        cluster.restart(1).unwrap();
+        assert_all_rows(&cluster.client(1));
+        assert_heals(&mut cluster);
+    }
+}
+
+#[test]
+fn a_table_that_is_overwritten_with_a_peers_while_it_is_open_is_noticed() {
+    let mut cluster = filled(3, &[]);
+    lead(&cluster, "a", 1);
+    cluster.client(1).get_blocking(key(0)).unwrap();
+    fs::copy(largest_table(&cluster, 2), largest_table(&cluster, 1)).unwrap();
+    assert_all_rows(&cluster.client(1));
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn snapshots_of_the_memory_store_and_the_meta_shard_are_replaced() {
+    let mut cluster = filled(3, &[("store.kind", "memory")]);
+    cluster.engine(1).tune(&[("flush_log_bytes", "4KiB")]).unwrap();
+    let mut boundaries = (0..).map(|at| format!("x{at:01000}"));
+    eventually("the meta shard is saved", || {
+        let is_saved = !snapshots(&cluster, 1, 0).is_empty();
+        cluster.split(boundaries.next().unwrap()).is_ok() && is_saved
+    });
+    cluster.stop(1);
+    [0, 1].into_iter().flat_map(|shard| snapshots(&cluster, 1, shard)).for_each(|it| flip(&it));
+    cluster.restart(1).unwrap();
+    eventually("both are repaired", || metric(cluster.engine(1), "replicas_repaired") == 2);
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn the_scrub_finds_damage_that_nobody_reads() {
+    let mut cluster = filled(3, &[]);
+    flip(&largest_table(&cluster, 1));
+    cluster.engine(1).tune(&[("scrub_period", "1s")]).unwrap();
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn a_compaction_finds_damage_on_a_follower() {
+    let mut cluster = filled(3, &[("store.compact_after_tables", "2")]);
+    lead(&cluster, "a", 2);
+    flip(&largest_table(&cluster, 1));
+    eventually("a merge meets it", || {
+        fill(&cluster.client(2));
+        metric(cluster.engine(1), "replicas_repaired") > 0
+    });
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn a_split_of_a_replica_that_lacks_a_table_leaves_two_sound_ones() {
+    let mut cluster = filled(3, &[]);
+    lead(&cluster, "a", 2);
+    remove(&largest_table(&cluster, 1));
+    cluster.split(key(70)).unwrap();
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn a_leader_that_finds_damage_while_it_repairs_another_is_repaired_as_well() {
+    let mut cluster = filled(3, &[]);
+    cluster.stop(1);
+    lead(&cluster, "a", 2);
+    remove(&largest_table(&cluster, 1));
+    flip(&largest_table(&cluster, 2));
+    cluster.restart(1).unwrap();
+    assert_heals(&mut cluster);
+}
+
+#[test]
+fn the_last_copies_serve_what_they_can_and_name_the_rest() {
+    for nodes in [1, 3] {
+        let cluster = filled(nodes, &[]);
+        let damaged = Vec::from_iter((1..=nodes).map(|node| largest_table(&cluster, node)));
+        damaged.iter().for_each(|table| flip(table));
+        let client = cluster.client(1);
+        let failed = Vec::from_iter((0..ROWS).filter_map(|row| client.get_blocking(key(row)).err()));
+        let is_named = |error: &ReadError| error.to_string().contains("tables/0 is damaged at offset 1");
+        assert!(failed.len() == 1 && failed.iter().all(is_named), "{failed:?}");
+        assert!(is_named(&client.scan_blocking(ScanOptions::default()).unwrap_err()));
+        assert!(faults(cluster.engine(1)).contains(&format!("{} is damaged at", damaged[0].display())));
+        let refused = client.write(WriteBatch::new().delete_range("a", "b")).wait().unwrap_err();
+        assert!(refused.to_string().contains("is damaged"), "it could never be flushed: {refused}");
+        fill(&client);
+        assert!(damaged.iter().all(|table| table.exists()));
+    }
+}
+
+#[test]
+fn an_only_copy_that_cant_be_opened_keeps_its_files_until_they_are_whole_again() {
+    let mut cluster = filled(1, &[]);
+    for file in [largest_table(&cluster, 1), snapshots(&cluster, 1, 1).remove(0)] {
+        let (aside, name) = (cluster.dir(1).join("aside"), file.strip_prefix(cluster.dir(1)).unwrap());
+        cluster.stop(1);
+        fs::rename(&file, &aside).unwrap();
+        cluster.restart(1).unwrap();
+        cluster.client(1).put_blocking("z", "the other shard serves").unwrap();
+        let refused = cluster.client(1).get_blocking(key(0)).unwrap_err().to_string();
+        assert!(refused.contains(name.to_str().unwrap()) && refused.contains("is missing"), "{refused}");
+        cluster.stop(1);
+        fs::rename(&aside, &file).unwrap();
+        cluster.restart(1).unwrap();
+        assert_all_rows(&cluster.client(1));
+    }
+}
+
+#[test]
+fn stray_files_and_lost_identities_cost_nothing() {
+    let mut cluster = filled(1, &[]);
+    cluster.stop(1);
+    let table = largest_table(&cluster, 1);
+    [".0.part", "00", "../identities"]
+        .iter()
+        .for_each(|name| fs::write(table.with_file_name(name), "x").unwrap());
+    fs::create_dir(table.with_file_name("77")).unwrap();
+    fs::create_dir(snapshots(&cluster, 1, 1)[0].with_extension("old")).unwrap();
+    cluster.restart(1).unwrap();
+    assert_all_rows(&cluster.client(1));
+    assert_eq!(faults(cluster.engine(1)), "");
+}
+
+#[test]
+fn a_shard_that_cant_flush_leaves_write_buffer_to_the_others() {
+    let cluster = filled(1, &[("store.write_buffer_bytes", "8MiB")]);
+    let table = largest_table(&cluster, 1);
+    // No next list can be written.
+    (0..20).for_each(|list| _ = fs::create_dir(tree_of(&table).join(format!("v{list}"))));
+    let client = cluster.client(1).with_timeout(Duration::from_secs(3));
+    assert!((0..2000).any(|row| client.put_blocking(format!("b{row}"), VALUE).is_err()));
+    eventually("the other shard takes writes", || client.put_blocking("z", VALUE).is_ok());
+}
+
+#[test]
+fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
+    let cluster = filled(1, &[]);
+    let client = cluster.client(1);
+    cluster.split("a").unwrap();
+    let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
+    let trees = || entries(cluster.dir(1).join("store")).len();
+    let (child, before) = (client.shard_of("a"), trees());
+    client.admin().merge_blocking("a").unwrap();
+    eventually("the shard is gone", || snapshots(&cluster, 1, child.0).is_empty());
+    // A removal would have begun by now.
+    fill(&client);
+    assert_eq!(snapshot.scan_blocking(ScanOptions::prefix("a")).unwrap().len(), ROWS);
+    assert_eq!(trees(), before);
+    drop(snapshot);
+    eventually("its tree goes with the snapshot", || trees() < before);
+}
+
+#[test]
+fn a_client_that_outlives_its_node_removes_no_file() {
+    let mut cluster = filled(1, &[("store.compact_after_tables", "2")]);
+    let (client, dir) = (cluster.client(1), cluster.dir(1));
+    let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
+    let merged = tree_of(&largest_table(&cluster, 1)).join("tables/2");
+    for exists in [true, false] {
+        eventually("tables are merged", || {
+            _ = client.put_blocking(key(0), vec![7; 100_000]);
+            merged.exists() == exists
+        });
+    }
+    cluster.stop(1);
+    let before = tables(&dir);
+    drop((snapshot, client));
+    assert_eq!(tables(&dir), before);
+}
