@@ -1,5 +1,6 @@
 //! The rules of waiting and of bounds, on a shard with one replica. The simulator judges what transactions see.
 
+mod backups;
 mod merges;
 
 use super::*;

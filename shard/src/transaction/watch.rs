@@ -3,6 +3,7 @@
 //!
 //! Only a replica with something of transactions is watched. It gets a turn ten times per second, also if its group is
 //! quiet. A part's age counts from the first such look, on followers too, so a new leader doesn't begin anew.
+//! Pauses alone need no looks. A snapshot may pause all shards, and their turns would keep the core from ending it.
 
 use super::request::{Event, Recovery};
 use super::span::Span;
@@ -126,14 +127,18 @@ impl Watch {
             watched.look(now, replica, outbox);
         }
         replica.advance_pauses(now, outbox);
+        let table_bytes = replica.sessions.locks().map_or(0, |locks| locks.bytes());
         let (mut turn_at, mut optimistic_bytes) = (watched.look_at, 0);
         if replica.work.tenure.is_some() {
             let tenure = replica.tenure(outbox);
             tenure.optimistic.shrink_to(share);
-            (turn_at, optimistic_bytes) = (turn_at.min(tenure.pauses.deadline()), tenure.optimistic.bytes());
+            optimistic_bytes = tenure.optimistic.bytes();
+            turn_at = match tenure.pauses.is_empty() || table_bytes + optimistic_bytes > 0 {
+                true => turn_at.min(tenure.pauses.deadline()),
+                false => tenure.pauses.deadline(),
+            };
             replica.work.tenure.take_if(|tenure| tenure.is_empty());
         }
-        let table_bytes = replica.sessions.locks().map_or(0, |locks| locks.bytes());
         self.table_bytes = self.table_bytes + table_bytes - watched.table_bytes;
         self.optimistic_bytes = self.optimistic_bytes + optimistic_bytes - watched.optimistic_bytes;
         (watched.table_bytes, watched.optimistic_bytes) = (table_bytes, optimistic_bytes);
@@ -158,6 +163,9 @@ impl Watch {
             optimistic_bytes: self.optimistic_bytes,
             ..LockStats::default()
         };
+        if self.table_bytes == 0 {
+            return stats;
+        }
         for (&slot, watched) in self.by_slot.iter().filter(|(_, watched)| watched.table_bytes > 0) {
             let Some(locks) = table[slot].sessions.locks().filter(|_| table[slot].is_leading()) else {
                 continue;
