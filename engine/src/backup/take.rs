@@ -16,8 +16,8 @@ use floe_shard::{BusyReason, KeyRange};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What each shard adds to the client's timeout, for the snapshot.
-const TIMEOUT_PER_SHARD_NS: Nanos = 1_000_000;
+/// What each shard adds to the client's timeout, for the snapshot. That leaves time for a second attempt.
+const TIMEOUT_PER_SHARD_NS: Nanos = 3_000_000;
 /// A leader whose disk is full gets this long to hand over. Each attempt takes space on the other nodes.
 const FULL_DISK_NS: Nanos = 15_000_000_000;
 /// Shards that are asked at a time whether they serve.

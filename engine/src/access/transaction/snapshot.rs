@@ -19,10 +19,12 @@ const RANGES_MAX: usize = 256;
 /// The list of a snapshot's views must fit a frame.
 const VIEWS_BYTES_MAX: usize = 16 << 20;
 /// A pause breaks by itself after the first of these, plus the second for each shard. That doubles with each attempt
-/// that fails, up to the third. With very many shards it doubles twice.
+/// that fails, up to the third. With very many shards it doubles once.
 const PAUSE_NS: Nanos = 50 * MS;
 const PAUSE_PER_SHARD_NS: Nanos = 50_000;
 const PAUSE_NS_MAX: Nanos = 2_000 * MS;
+/// For a backup each shard adds this instead, since its view is a checkpoint.
+const PAUSE_PER_CHECKPOINT_NS: Nanos = 200_000;
 /// After an attempt that has failed, writers get this many times as long as it has paused them.
 const WRITERS_SHARE: u64 = 10;
 /// Requests under way at a time. They leave room for other callers under the default `requests_max`.
@@ -64,8 +66,9 @@ pub(super) async fn take(
         let shards = shards_of(port, &ranges)?;
         if ping(&mut leaders, &shards, deadline).await? {
             let (began, id) = (port.now(), backup.unwrap_or_else(|| port.random_id()));
-            let first_ns = PAUSE_NS + PAUSE_PER_SHARD_NS * shards.len() as u64;
-            let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(4 * first_ns));
+            let per_shard_ns = if backup.is_some() { PAUSE_PER_CHECKPOINT_NS } else { PAUSE_PER_SHARD_NS };
+            let first_ns = PAUSE_NS + per_shard_ns * shards.len() as u64;
+            let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(2 * first_ns));
             match attempt(&mut leaders, shards, id, backup.is_some(), limit_ns).await {
                 Err(failure) if failure.is_of_routing() => {}
                 Err(Failure::Locked | Failure::DeadlinePassed) => stretch = stretch.saturating_mul(2),
@@ -172,16 +175,15 @@ async fn attempt(
         Ok(())
     };
     leaders.ask(shards.into_iter().map(pause).collect(), port.now() + limit_ns, take).await?;
-    let (keeps_view, mut views) = (failure.is_none(), Vec::new());
-    let resume = |(route, pause)| (route, LeaderRequest::Resume { pause, keeps_view });
-    let take = |_, result: TransactionResult| {
-        match result {
+    // No core is too busy for these.
+    let (keeps_view, until, mut views) = (failure.is_none(), port.now() + 2 * limit_ns, Vec::new());
+    let resume = |(route, pause)| port.ask_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
+    for result in Vec::from_iter(paused.into_iter().map(resume)) {
+        match result.await {
             Ok(TransactionReply::View(view)) => views.push(view),
-            result => failure = failure.take().or(result.err()).or(Some(Failure::Locked)),
+            result => failure = failure.or(result.err()).or(Some(Failure::Locked)),
         }
-        Ok(())
-    };
-    leaders.ask(paused.into_iter().map(resume).collect(), port.now() + 2 * limit_ns, take).await?;
+    }
     views.sort_by(|one, other| one.span.start().cmp(other.span.start()));
     let Some(failure) = failure else { return Ok(views) };
     release_views(port, snapshot, &views, is_for_backup);
