@@ -38,6 +38,13 @@ impl Raft {
         }
     }
 
+    /// Whether a snapshot is replacing a damaged state, and the log stays. The commit index must go on rising then: the
+    /// leader sees a level follower, and tells it only once.
+    pub(crate) fn is_repairing_below_log(&self) -> bool {
+        self.faults.has_any(Faults::DAMAGED)
+            && self.installing.as_ref().is_some_and(|it| it.install.keep_suffix)
+    }
+
     /// Whether a snapshot at `index` is of use here.
     #[doc(hidden)]
     pub fn takes_snapshot_at(&self, index: Index) -> bool {

@@ -173,6 +173,9 @@ impl Raft {
         self.note_echo(commit, stamp.echo);
         self.held_by_all = held_by_all;
         if self.installing.is_some() {
+            if self.is_repairing_below_log() && self.log.contains(prev) {
+                self.commit_to(commit.min(prev.index));
+            }
             return;
         }
         let base = self.log.base();
@@ -293,7 +296,7 @@ impl Raft {
             return;
         }
         self.note_echo(commit, stamp.echo);
-        if self.installing.is_none() {
+        if self.installing.is_none() || self.is_repairing_below_log() {
             self.commit_to(commit.min(self.writes.durable()));
         }
         let stamp = self.follower_stamp(stamp.sent_at_ns);

@@ -30,6 +30,8 @@ impl Core {
                 RepairEvent::Send(peer, message) if self.connections.version(peer) >= PROTOCOL_0_4 => {
                     self.outbox.send_control(peer, ControlMessage::Repair(message));
                 }
+                // That core isn't connected yet. The replica asks again.
+                RepairEvent::Send(peer, _) if self.connections.version(peer) == 0 => {}
                 RepairEvent::Send(peer, message) => self.multi.receive_repair(now, peer, message.declined()),
             }
         }

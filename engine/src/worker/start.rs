@@ -183,7 +183,9 @@ impl Start {
             (Load::Dump { at, len, tries }, Err(_)) if tries < READ_TRIES => {
                 self.read(at, len, tries + 1, calls)
             }
-            (Load::Dump { at, .. }, Err(error)) => self.found[at].dump = Some(Err(error.to_string())),
+            (Load::Dump { at, .. }, Err(error)) => {
+                self.found[at].dump = Some(Err(format!("it can't be read: {error}")))
+            }
             (Load::Stray, Ok(DiskDone::Done)) => {}
             (Load::Stray, Err(error)) => tracing::warn!(%error, "a stray snapshot can't be removed"),
             (_, other) => panic!("a call about snapshots was answered by {other:?}"),

@@ -20,6 +20,7 @@ mod moves;
 mod placement;
 mod quiescence;
 mod reads;
+mod repairs;
 mod sessions;
 mod shard_map;
 mod shared_buffers;

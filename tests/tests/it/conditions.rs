@@ -98,4 +98,12 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     let health = http(&watched, "/health");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("shard 1 stands still here: "), "{health}");
     assert!(http(&watched, "/metrics").contains("\nfloe_replicas_standing 1\n"));
+    let metrics = http(&watched, "/metrics");
+    assert!(
+        metrics.contains("\nfloe_replicas_damaged 1\n")
+            && metrics.contains("\nfloe_damage_found{shard=\"1\"")
+    );
+    for text in [&*why, &health, &metrics] {
+        assert!(text.contains("/tables/") && text.contains(" is damaged at offset 0"), "{text}");
+    }
 }

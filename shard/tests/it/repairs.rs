@@ -1,0 +1,92 @@
+//! A replica whose state is wrong is replaced in place.
+
+#![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
+
+use crate::cluster::{Cluster, addr, get};
+use crate::{S1, fill, one_shard, others, small_logs};
+use floe_shard::*;
+
+/// Runs the cluster, and carries the messages of repairs.
+fn run(cluster: &mut Cluster, ms: u64) {
+    for _ in 0..ms {
+        cluster.turn();
+        for node in 0..cluster.nodes.len() {
+            for event in cluster.nodes[node].multi.look_after_repairs(cluster.now) {
+                if let RepairEvent::Send(to, message) = event {
+                    cluster.nodes[to.node.0 as usize - 1].multi.receive_repair(
+                        cluster.now,
+                        addr(node),
+                        message,
+                    );
+                }
+            }
+        }
+    }
+}
+
+fn assert_repaired(cluster: &mut Cluster, node: usize) {
+    run(cluster, 3000);
+    let multi = &cluster.nodes[node].multi;
+    assert_eq!((multi.status(S1).unwrap().fault, multi.stats().installs), (None, 1));
+    cluster.assert_equal_states(S1);
+}
+
+#[test]
+fn a_leader_with_wrong_rows_serves_none_and_is_replaced() {
+    for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
+        let leader = cluster.await_leader(S1);
+        fill(&mut cluster, leader, 5);
+        cluster.nodes[leader].multi.note_damage(S1, "its rows differ".into());
+        assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
+        let answer = cluster.ask(leader, get(S1, b"k0", Consistency::ANY_AGE));
+        assert_eq!(answer, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
+        assert_repaired(&mut cluster, leader);
+    }
+}
+
+#[test]
+fn a_damaged_follower_counts_for_the_majority_and_keeps_term_vote_and_log() {
+    let mut cluster = Cluster::supporting(3, 1);
+    let leader = cluster.await_leader(S1);
+    let [damaged, other] = others(leader);
+    cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+    cluster.held.insert((leader, other));
+    fill(&mut cluster, leader, 5);
+    cluster.held.clear();
+    let kept = |cluster: &Cluster| {
+        cluster.nodes[damaged].multi.raft(S1).map(|it| (it.id(), it.durable_ballot(), it.last_mark()))
+    };
+    let before = kept(&cluster);
+    assert_repaired(&mut cluster, damaged);
+    cluster.restart(damaged, false);
+    assert_eq!(kept(&cluster), before);
+}
+
+#[test]
+fn a_replica_that_waits_for_its_repair_holds_a_bounded_log() {
+    let mut cluster = Cluster::new(ShardConfig { core_log_bytes_max: 8 << 20, ..ShardConfig::default() }, 1);
+    let leader = cluster.await_leader(S1);
+    let [damaged, _] = others(leader);
+    cluster.nodes[damaged].multi.note_damage(S1, "its rows differ".into());
+    fill(&mut cluster, leader, 1500);
+    assert!(cluster.nodes[damaged].multi.log_bytes() < 1100 << 10);
+    assert_repaired(&mut cluster, damaged);
+}
+
+#[test]
+fn a_leader_whose_snapshot_has_rotted_saves_a_new_one() {
+    let mut cluster = small_logs();
+    let leader = cluster.await_leader(S1);
+    let [laggard, _] = others(leader);
+    cluster.isolated.insert(laggard);
+    fill(&mut cluster, leader, 400);
+    cluster.run(100);
+    for snapshot in cluster.nodes[leader].snapshots.values_mut() {
+        let mut bytes = snapshot.to_vec();
+        bytes[20_000] ^= 1;
+        *snapshot = bytes.into();
+    }
+    cluster.isolated.clear();
+    cluster.run_until("it has caught up", |cluster| cluster.nodes[laggard].multi.stats().installs > 0);
+    assert!(cluster.nodes[laggard].multi.stats().bad_dumps > 0);
+}
