@@ -346,6 +346,7 @@ mod tests {
         let mut history = RaftSafety::default();
         let id = ReplicaId::new(1).expect("not 0");
         let view = View {
+            is_lost: false,
             replica: id,
             membership: (FOUNDED_AT.index, &Membership::of_voters([id])),
             term: 1,

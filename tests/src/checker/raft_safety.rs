@@ -34,6 +34,8 @@ pub struct View<'a> {
     pub commit: Index,
     /// The mark that its state machine has applied, and the state's hash there.
     pub state: (Mark, u64),
+    /// Its state is lost, and with it the hash and the membership below its log.
+    pub is_lost: bool,
     /// First index of its log.
     pub first: Index,
     /// End of its log.
@@ -195,7 +197,7 @@ impl RaftSafety {
         node: NodeId,
         shard: ShardId,
         raft: &Raft,
-        state: (Mark, u64),
+        (applied, hash): (Mark, Option<u64>),
     ) -> Result<(), Violation> {
         let view = View {
             replica: raft.id(),
@@ -203,7 +205,8 @@ impl RaftSafety {
             term: raft.term(),
             is_leader: raft.is_leader(),
             commit: raft.commit(),
-            state,
+            state: (applied, hash.unwrap_or(0)),
+            is_lost: hash.is_none(),
             first: raft.first_index(),
             last: raft.last_mark(),
             term_at: &|index| raft.term_at(index),
@@ -231,9 +234,13 @@ impl RaftSafety {
         }
         look.log(fresh)?;
         look.commit(fresh)?;
-        look.state()?;
+        if !view.is_lost {
+            look.state()?;
+        }
         look.leader()?;
-        look.membership()?;
+        if !view.is_lost {
+            look.membership()?;
+        }
         let replica = look.replica;
         if replica.membership.0 != view.membership.0 || fresh {
             replica.membership = (view.membership.0, view.membership.1.clone());

@@ -7,6 +7,7 @@
 mod ambush;
 mod disks;
 mod plot;
+mod spoil;
 mod support;
 
 pub(crate) use plot::Plot;
@@ -95,6 +96,9 @@ impl Cluster {
         // A new cluster needs all its nodes once.
         let is_too_early = kind.damages() && self.safety.elections == 0;
         if self.plot.is_none() && self.lets_strike() && !is_too_early {
+            if self.plan.spoils_states {
+                self.spoil_some_state();
+            }
             self.aim(kind);
         }
         self.schedule_fault();
@@ -533,7 +537,7 @@ impl Cluster {
             self.nodes[node].disk_space.set(Fill::Roomy, 0);
             self.nodes[node].disk.fails_at = None;
             self.release_held(node);
-            if self.nodes[node].disk.is_damaged() || self.has_broken(node) {
+            if self.nodes[node].disk.is_damaged() || self.has_broken(node) || self.is_beyond_repair(node) {
                 self.end_node(node, Crash::Process);
             }
             // What a slow disk holds back comes now.

@@ -257,6 +257,8 @@ pub struct Plan {
     /// Whether a clock that changes its rate is a leader's, which gets as slow as it may be, while all others get as
     /// fast; and so does, in every second case, that of a leader that is cut off.
     pub drifts_apart: bool,
+    /// Whether each fault also spoils a replica, which must then be repaired.
+    pub spoils_states: bool,
     /// The shards' state machines.
     pub machine: Machine,
     /// Requests that a core takes in at once.
@@ -478,6 +480,7 @@ impl Plan {
             sessions: SessionLimits::default(),
             upgraded_at: 0,
             drifts_apart: false,
+            spoils_states: false,
             machine: Machine::Memory,
             requests_max: 1_000,
             shard,

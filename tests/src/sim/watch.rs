@@ -11,7 +11,7 @@ use crate::sim::cluster::{Cluster, Event, index};
 use crate::sim::coverage::Role;
 use crate::sim::node::{Node, Process};
 use crate::sim::plan::Meta;
-use floe_raft::{Index, Raft};
+use floe_raft::{Index, Mark, Raft};
 use floe_shard::{MultiRaft, ShardId};
 
 /// Up to so many shards, every replica of a core is looked at after each of its steps. No seed draws more.
@@ -109,6 +109,7 @@ impl Cluster {
     }
 
     fn look_at_core(&mut self, node: usize, core: u16, looks_at_all: bool) -> Result<(), Violation> {
+        self.maybe_give_up_on(node);
         let Node { id, incarnation, ref process, .. } = self.nodes[node];
         let Some(process) = process else { return Ok(()) };
         let worker = &process.cores[usize::from(core)].worker;
@@ -117,10 +118,12 @@ impl Cluster {
         let shards: Vec<ShardId> =
             if looks_at_all { multi.shards().collect() } else { worker.turned().to_vec() };
         for &shard in &shards {
-            let (Some(raft), Some(state)) = (multi.raft(shard), multi.state_hash(shard)) else { continue };
+            self.damage_has_a_cause(node, multi, shard)?;
+            let (Some(raft), Some(state)) = (multi.raft(shard), state_of(multi, shard)) else { continue };
             // Nothing of a split child is durable before its first record.
             if self.safety.is_at_birth(shard, state.0.index)?
                 && raft.last_mark() == state.0
+                && !multi.is_damaged(shard)
                 && multi.status(shard).is_some_and(|it| it.fault.is_some())
             {
                 continue;
@@ -148,7 +151,7 @@ impl Cluster {
                 };
                 self.recovery.observe(id, shard, &view)?;
             }
-            let Some(descriptor) = multi.descriptor(shard) else { continue };
+            let Some(descriptor) = multi.descriptor(shard).filter(|_| state.1.is_some()) else { continue };
             if shard != ShardId::META {
                 self.ranges.observe(descriptor)?;
             }
@@ -163,12 +166,7 @@ impl Cluster {
                 self.elastic.moves.on_seen((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
             }
         }
-        // All nodes run the same code: what one of them refuses as nonsense, another really said.
-        let refused = multi.stats().messages_refused;
-        if refused > 0 {
-            let detail = format!("{id} core {core} refused {refused} messages of working replicas");
-            return Err(Violation::new("nonsense", detail));
-        }
+        nothing_is_refused(id, core, multi)?;
         let is_new_leader = self.safety.elections > elections;
         shards.iter().try_for_each(|&shard| {
             self.confirmed_are_bound(node, multi, shard)?;
@@ -216,4 +214,20 @@ impl Cluster {
             self.break_promise(Violation::new("durable state", detail));
         }
     }
+}
+
+/// What a replica has applied, and the hash of its state unless that is lost.
+fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
+    let known = multi.state_hash(shard).map(|(applied, hash)| (applied, Some(hash)));
+    known.or_else(|| Some((multi.status(shard)?.applied, None)))
+}
+
+/// All nodes run the same code: what one of them refuses as nonsense, another really said.
+fn nothing_is_refused(id: floe_shard::NodeId, core: u16, multi: &MultiRaft) -> Result<(), Violation> {
+    let refused = multi.stats().messages_refused;
+    if refused > 0 {
+        let detail = format!("{id} core {core} refused {refused} messages of working replicas");
+        return Err(Violation::new("nonsense", detail));
+    }
+    Ok(())
 }

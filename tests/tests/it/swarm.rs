@@ -92,3 +92,14 @@ fn fresh_seeds_pass() {
     println!("fresh seeds {first}..{}", first + budget());
     all_pass(first..first + budget());
 }
+
+/// Replay with `sim --spoil --ops 700 --seed N`.
+#[test]
+fn spoiled_replicas_are_repaired_amid_other_faults() {
+    for seed in 0..budget() {
+        let mut plan = Plan::draw(seed);
+        (plan.load.operations, plan.spoils_states) = (700, true);
+        let failure = run(plan).failure;
+        assert!(failure.is_none(), "seed {seed}: {failure:?}");
+    }
+}

@@ -40,6 +40,9 @@ pub struct Change {
     /// Draw the faults that strain support between cores, as every eleventh seed does by itself.
     #[arg(long)]
     pub support: bool,
+    /// With each fault, also spoil a replica, which must then be repaired.
+    #[arg(long)]
+    pub spoil: bool,
     /// Plant this bug (feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -67,6 +70,7 @@ impl Change {
         if self.elastic {
             plan.make_elastic();
         }
+        plan.spoils_states = self.spoil;
         plan.bug = self.bug;
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
@@ -94,6 +98,7 @@ impl Change {
             transactions,
             merges,
             support,
+            spoil,
             bug,
         } = self;
         let pairs = [
@@ -108,6 +113,7 @@ impl Change {
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
         let switches = [
             ("--elastic", elastic),
+            ("--spoil", spoil),
             ("--splits", splits),
             ("--transactions", transactions),
             ("--merges", merges),

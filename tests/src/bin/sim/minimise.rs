@@ -54,6 +54,7 @@ impl Case {
             transactions: base.transactions,
             merges: base.merges,
             support: base.support,
+            spoil: base.spoil,
         }
     }
 

@@ -74,6 +74,7 @@ impl Fake {
         let last = self.entries.len() as u64;
         let members = membership(self.members.1.iter().copied());
         let view = View {
+            is_lost: false,
             replica: ReplicaId::new(node).expect("not 0"),
             membership: (self.members.0, &members),
             term: self.term,
