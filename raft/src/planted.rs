@@ -414,6 +414,10 @@ pub enum Bug {
     PlanNotAwaited,
     /// A lost node that comes back serves on, although it is told that it is out.
     LostNodeServesOn,
+    /// A recovery takes the survivor with the longest log instead of the newest.
+    LongestLogSeized,
+    /// A late `CheckStatus` lowers the watermark that bars commits.
+    WatermarkLowered,
     /// A survivor that lags behind a split keeps its whole range.
     ParentKeepsRange,
 }
@@ -470,6 +474,9 @@ impl Bug {
         Self::LostNodesNotBarred,
         Self::VersionsReused,
         Self::PlanNotAwaited,
+        Self::LostNodeServesOn,
+        Self::LongestLogSeized,
+        Self::WatermarkLowered,
     ];
 
     /// All that the simulator hunts.

@@ -6,6 +6,9 @@
 //! - What a write has read, or requires, holds just before that moment.
 //! - All that one call has read equals the committed state at one moment within the call, even if it aborts.
 //! - No write is applied twice, or after its caller was told that it surely isn't.
+//!
+//! A recovery may undo any earlier write, or a part of it. So at a loss each key gets a *blank*, which stands for one
+//! unknown older value, or for none. The first read that can only have seen the blank fills it in. All rules hold on.
 
 use super::Violation;
 use bytes::Bytes;
@@ -16,6 +19,8 @@ use floe_shard::transaction::Change;
 use std::collections::BTreeMap;
 
 const MARK: &str = "written by ";
+/// A blank begins with this. The moment at which it was made follows.
+const BLANK: &str = "unknown since ";
 
 /// Keys and values.
 pub type Rows = BTreeMap<Bytes, Bytes>;
@@ -40,13 +45,15 @@ struct Write {
 pub struct CommittedState {
     states: Vec<Rows>,
     writes: Vec<Write>,
+    /// So many writes were begun before a loss.
+    writes_in_doubt: usize,
     /// The first promise that was broken.
     pub violation: Option<Violation>,
 }
 
 impl Default for CommittedState {
     fn default() -> Self {
-        Self { states: vec![Rows::new()], writes: Vec::new(), violation: None }
+        Self { states: vec![Rows::new()], writes: Vec::new(), writes_in_doubt: 0, violation: None }
     }
 }
 
@@ -56,15 +63,63 @@ fn agrees(state: &Rows, reads: &Reads) -> bool {
     })
 }
 
+fn blank(moment: usize) -> Bytes {
+    format!("{BLANK}{moment}").into()
+}
+
+fn is_blank(value: &Bytes) -> bool {
+    value.starts_with(BLANK.as_bytes())
+}
+
 impl CommittedState {
+    /// A majority is lost, and no call is under way. `keys` are all that are ever written.
+    pub fn on_loss(&mut self, keys: impl Iterator<Item = Bytes>) {
+        let blank = blank(self.states.len());
+        self.states.push(keys.map(|key| (key, blank.clone())).collect());
+        self.writes_in_doubt = self.writes.len();
+    }
+
+    /// The blanks of a state that `reads` cover, each with its key and with what was read, if that is old enough.
+    fn guesses(&self, state: &Rows, reads: &Reads) -> Vec<(Bytes, Bytes, Option<Bytes>)> {
+        let guess = |(key, blank): (&Bytes, &Bytes)| {
+            let read = reads.iter().find(|(range, _)| range.contains(key))?.1.get(key);
+            let is_old = read.and_then(|it| writer_of(it)).is_none_or(|it| it < self.writes_in_doubt);
+            is_old.then(|| (key.clone(), blank.clone(), read.cloned()))
+        };
+        state.iter().filter(|(_, value)| is_blank(value)).filter_map(guess).collect()
+    }
+
+    /// Whether all this can have been read in one state from the moment `since` on. Fills in what that shows.
+    fn explain(&mut self, since: usize, reads: &Reads) -> bool {
+        let fill = |state: &mut Rows, (key, blank, read): &(Bytes, Bytes, Option<Bytes>)| {
+            if state.get(key) == Some(blank) {
+                state.remove(key);
+                state.extend(read.clone().map(|value| (key.clone(), value)));
+            }
+        };
+        if self.states[since..].iter().rev().any(|state| agrees(state, reads)) {
+            return true;
+        }
+        let fitting = self.states[since..].iter().filter_map(|state| {
+            let (guesses, mut state) = (self.guesses(state, reads), state.clone());
+            guesses.iter().for_each(|guess| fill(&mut state, guess));
+            agrees(&state, reads).then_some(guesses)
+        });
+        let sure = fitting.reduce(|sure, other| sure.into_iter().filter(|it| other.contains(it)).collect());
+        for guess in sure.iter().flatten() {
+            self.states.iter_mut().for_each(|state| fill(state, guess));
+        }
+        sure.is_some()
+    }
+
     /// How many writes have committed.
     pub fn moment(&self) -> usize {
         self.states.len() - 1
     }
 
-    /// A key's committed value.
+    /// A key's committed value, if that is known.
     pub fn get(&self, key: &Bytes) -> Option<Bytes> {
-        self.states[self.moment()].get(key).cloned()
+        self.states[self.moment()].get(key).filter(|value| !is_blank(value)).cloned()
     }
 
     /// A write is about to be sent. Its puts get their value here. Returns its number.
@@ -81,13 +136,17 @@ impl CommittedState {
 
     /// A machine has applied a put of this write.
     pub fn on_applied(&mut self, writer: usize, key: Bytes, index: Index) {
+        if writer < self.writes_in_doubt {
+            return;
+        }
+        let is_first = self.writes[writer].applied.is_empty();
+        let is_serial = is_first && self.explain(self.moment(), &self.writes[writer].reads.clone());
         let (mut state, write) = (self.states[self.moment()].clone(), &mut self.writes[writer]);
-        let is_first = write.applied.is_empty();
         let broken = match *write.applied.entry(key).or_insert(index) {
             other if other != index => Some("applied twice"),
             _ if !is_first => return,
             _ if write.is_refused => Some("refused but applied"),
-            _ => (!agrees(&state, &write.reads)).then_some("serializability"),
+            _ => (!is_serial).then_some("serializability"),
         };
         if let Some(property) = broken {
             self.violation
@@ -98,6 +157,9 @@ impl CommittedState {
                 Change::Put(key, value) => drop(state.insert(key.to_bytes(), value.to_bytes())),
                 Change::Delete(key) => drop(state.remove(&*key)),
                 Change::DeleteRange(start, end) => state.retain(|key, _| **key < *start || **key >= *end),
+                Change::Add(key, _) if state.get(&*key).is_some_and(is_blank) => {
+                    state.insert(key.to_bytes(), blank(self.states.len()));
+                }
                 Change::Add(key, amount) => {
                     let before =
                         state.get(&*key).map_or(0, |it| number(it).expect("nothing is put into a counter"));
@@ -120,7 +182,7 @@ impl CommittedState {
 
     /// A call that began at the moment `since` has read all this.
     pub fn on_read(&mut self, property: &'static str, since: usize, reads: &Reads) {
-        if !self.states[since..].iter().rev().any(|state| agrees(state, reads)) {
+        if !self.explain(since, reads) {
             let (now, last) = (self.moment(), self.states.last());
             let detail =
                 format!("{reads:?} is no state of the moments {since} to {now}; the last is {last:?}");
@@ -134,5 +196,40 @@ impl CommittedState {
             self.violation
                 .get_or_insert(Violation::new("condition", format!("{condition:?} held all the time")));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One write on two keys commits before a loss, and another one is begun after it. Each read names the writers that
+    /// it finds. The second write commits before the read with the number `commits_at`.
+    fn passes(reads: &[[Option<usize>; 2]], commits_at: usize) -> bool {
+        let (mut checker, keys) = (CommittedState::default(), ["a", "b"]);
+        let mut changes = keys.map(|key| Change::Put(key.into(), "".into()));
+        checker.begin(Reads::new(), &mut changes);
+        checker.on_applied(0, "a".into(), 1);
+        checker.on_loss(keys.into_iter().map(Bytes::from));
+        checker.begin(Reads::new(), &mut changes);
+        for (at, writers) in reads.iter().enumerate() {
+            if at == commits_at {
+                checker.on_applied(1, "a".into(), 2);
+            }
+            let row = |(key, writer): (&'static str, Option<usize>)| {
+                Some((key.into(), format!("{MARK}{}", writer?).into()))
+            };
+            let rows = keys.into_iter().zip(*writers).filter_map(row).collect();
+            checker.on_read("opacity", checker.moment(), &vec![(KeyRange::all(), rows)]);
+        }
+        checker.violation.is_none()
+    }
+
+    #[test]
+    fn a_loss_may_undo_half_a_write_once_and_excuses_nothing_later() {
+        assert!(passes(&[[Some(0), None], [Some(0), None], [Some(1), Some(1)]], 2));
+        assert!(!passes(&[[Some(0), None], [Some(0), Some(0)]], 9), "a lost row has come back");
+        assert!(!passes(&[[Some(1), Some(1)]], 9), "it hasn't committed");
+        assert!(!passes(&[[Some(1), Some(0)]], 0), "half of a later write");
     }
 }

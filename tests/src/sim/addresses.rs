@@ -178,11 +178,17 @@ impl Cluster {
                 self.dial(node, peer);
             }
         }
-        let oldest = self.nodes.iter().find(|other| other.id != id && !other.is_condemned);
+        let oldest = self.nodes.iter().find(|other| {
+            other.id != id && !other.is_condemned && !self.disaster.returned.contains(&index(other.id))
+        });
         let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
+        self.compare_losses(node, &cluster_state, &seeds);
+        if cluster_state.why_lost().is_some() {
+            return;
+        }
         for address in cluster_state.whom_to_ask(round, (!self.plan.lists(id)).then_some(|| seeds)) {
             match self.who_answers(node, &address) {
-                Some(Party::Node(other)) if self.nodes[other].is_started() => {
+                Some(Party::Node(other)) if self.takes_clients(other) => {
                     self.nodes[other]
                         .cluster_state()
                         .into_iter()

@@ -1,11 +1,16 @@
 //! The last act of a run with merges: amid faults, splits, merges and transactions, any nodes but one are lost for
 //! good. An operator then recovers the cluster with the real planner. Its runs are cut, survivors lose their power, and
-//! a lost node comes back.
+//! the lost nodes come back.
 //!
-//! A recovery breaks Raft's promises, so the other checkers stop at the loss. Checked here, on rows that are only put:
+//! A recovery breaks Raft's promises, so their checkers stop at the loss. Transactions run on, and are judged.
+//! Checked here, on rows that are only put:
+//! - A lost node that reaches a survivor stops serving.
 //! - No lost node gets a connection after the bar, and no order is carried out before all have stored its plan.
 //! - Each write that a surviving member had is there, and no key gets a version that a lost node has given.
 //! - In the end the ranges cover each key once, all shards serve and have their voters, and no lock stays.
+
+mod fork;
+mod returns;
 
 use std::collections::BTreeMap;
 
@@ -35,6 +40,8 @@ pub(crate) struct Disaster {
     /// Key, shard and version of each acknowledged put.
     pub(crate) acknowledged: Vec<(Key, ShardId, u64)>,
     survivors: Vec<usize>,
+    /// The lost nodes, once they have been started again.
+    pub(crate) returned: Vec<usize>,
 }
 
 pub(crate) type Key = [u8; 2];
@@ -55,6 +62,7 @@ impl Cluster {
     }
 
     pub(super) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
+        self.doubt_transactions()?;
         // A meta shard that has kept its majority may have let a node join since the loss.
         for node in 0..self.nodes.len() {
             if !self.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
@@ -63,11 +71,18 @@ impl Cluster {
         }
         let had = BTreeMap::from_iter(keys().map(|key| (key, self.newest_survived(&key))));
         self.disaster.has_struck = true;
+        self.found.forked_logs = self.count_forked_logs();
+        let commits = self.found.commits;
+        self.spare_keys(keys());
+        self.traffic = Traffic::Load;
+        self.start_transactions();
         self.recover(lost)?;
-        self.end_node(lost[0], Crash::Process);
-        self.nodes[lost[0]].is_condemned = true;
+        self.run_for(SEC)?;
+        self.traffic = Traffic::None;
+        self.demand_end_of_lost_nodes()?;
         self.run_while(Self::disorder)?;
-        self.demand_no_locks()?;
+        self.demand_ends_of_transactions()?;
+        self.found.commits_after_loss = self.found.commits - commits;
         for (key, had) in had {
             let leaders = self.multis().flat_map(|(_, multi)| {
                 multi.glances().filter_map(|it| it.leads_in.and(version_of(multi, it.descriptor.shard, &key)))
@@ -102,8 +117,10 @@ impl Cluster {
             .faults
             .retain(|(kind, _)| !matches!(kind, FaultKind::Join | FaultKind::Loss | FaultKind::Drain));
         (self.disaster.has_begun, self.traffic) = (true, Traffic::Load);
-        let known = self.nodes.len();
-        let mut lost = Vec::from_iter((0..known).filter(|&node| !self.nodes[node].is_condemned));
+        let living = |cluster: &Self| {
+            Vec::from_iter((0..cluster.nodes.len()).filter(|&node| !cluster.nodes[node].is_condemned))
+        };
+        let mut lost = living(self);
         for _ in 0..self.random.between(1, lost.len() as u64 / 2) {
             self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
         }
@@ -121,14 +138,17 @@ impl Cluster {
             let pause = self.random.below(100 * MS);
             self.run_for(pause)?;
         }
-        if self.random.percent(20) {
+        if self.plan.voters == 5 && self.random.percent(50) {
+            self.maybe_fork_log()?;
+        } else if self.random.percent(20) {
             // The leader of an idle shard doesn't notice that its majority is gone.
             self.traffic = Traffic::None;
             self.heal();
             self.run_for(5 * SEC)?;
         }
         // A join that was due may have added a node.
-        lost.extend((known..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned));
+        lost = living(self);
+        lost.retain(|node| !self.disaster.survivors.contains(node));
         for &node in &lost {
             self.condemn(node, "it is lost with others".into());
             self.end_node(node, Crash::Power);
@@ -180,7 +200,7 @@ impl Cluster {
                 recoverer = Recoverer::new(options.clone());
                 continue;
             };
-            self.check_surveys(&surveys, lost[0], may_seize)?;
+            self.check_surveys(&surveys, lost, may_seize)?;
             match recoverer.next(&surveys).map_err(refused)? {
                 step if self.now() > end => {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
@@ -206,19 +226,26 @@ impl Cluster {
         }
     }
 
-    /// Also brings a lost node back, as soon as all survivors have barred it.
-    fn check_surveys(&mut self, surveys: &[Survey], lost: usize, may_seize: bool) -> Result<(), Violation> {
+    /// Also brings the lost nodes back, as soon as all survivors have barred them.
+    fn check_surveys(
+        &mut self,
+        surveys: &[Survey],
+        lost: &[usize],
+        may_seize: bool,
+    ) -> Result<(), Violation> {
         if !may_seize && surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= SEIZED_TERM) {
             return Err(Violation::new("plan before steps", "a shard is seized, and nobody has said so"));
         }
-        let (id, is_back) = (self.nodes[lost].id, !self.nodes[lost].is_condemned);
-        match surveys.iter().find(|it| it.connected.contains(&id.0)) {
-            Some(survey) if is_back => {
-                return Err(Violation::new("barred", format!("{id} is connected to n{}", survey.node)));
+        let (ids, is_back) = (
+            Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0)),
+            !self.disaster.returned.is_empty(),
+        );
+        match surveys.iter().find(|it| it.connected.iter().any(|node| ids.contains(node))) {
+            Some(Survey { node, connected, .. }) if is_back => {
+                return Err(Violation::new("barred", format!("n{node} is connected to {connected:?}")));
             }
             None if !is_back && surveys.iter().all(|it| it.plan.number > 0) => {
-                self.nodes[lost].is_condemned = false;
-                self.start_node(lost);
+                self.bring_lost_nodes_back(lost)
             }
             _ => {}
         }
@@ -284,8 +311,9 @@ impl Cluster {
             }
             shards.entry(shard).or_default().push(glance.descriptor);
         }
-        if let Some((shard, _)) = shards.iter().find(|(_, all)| {
-            all.len() < self.disaster.survivors.len().min(3) || all.iter().any(|it| *it != all[0])
+        if let Some((shard, _)) = shards.iter().find(|(shard, all)| {
+            let voters = if **shard == ShardId::META { 3 } else { self.plan.voters };
+            all.len() < self.disaster.survivors.len().min(voters) || all.iter().any(|it| *it != all[0])
         }) {
             return Some(format!("{shard} isn't repaired:\n{}", self.describe(*shard)));
         }

@@ -39,6 +39,10 @@ pub struct Found {
     pub merges: u64,
     /// Orders in the plans of recoveries.
     pub recovery_orders: u64,
+    /// Shards that had lost their majority, and whose longest surviving log wasn't the newest.
+    pub forked_logs: u64,
+    /// Transactions and batches that have committed while a recovery ran, or after it.
+    pub commits_after_loss: u64,
     /// Splits that were cancelled in time.
     pub cancelled_splits: u64,
     /// Exactly-once writes that were sent again because their outcome was unknown.
@@ -75,6 +79,8 @@ impl std::ops::AddAssign for Found {
         self.splits += other.splits;
         self.merges += other.merges;
         self.recovery_orders += other.recovery_orders;
+        self.forked_logs += other.forked_logs;
+        self.commits_after_loss += other.commits_after_loss;
         self.commits += other.commits;
         self.snapshots += other.snapshots;
         self.overdue_parts += other.overdue_parts;

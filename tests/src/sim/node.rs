@@ -9,7 +9,7 @@ use crate::sim::disk::{Disk, DiskCopy};
 use crate::sim::elastic::REPORT_EVERY_NS;
 use crate::sim::hellos::Papers;
 use crate::sim::machine::Machine;
-use crate::sim::plan::{ELASTIC_REPLICATION, Meta, Plan};
+use crate::sim::plan::{Meta, Plan};
 use floe::boot::Founding;
 use floe::config::core_tuning::CoreTuning;
 use floe::meta::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
@@ -132,7 +132,7 @@ impl Node {
         let mut policy = match plan.meta {
             Meta::Absent => return None,
             Meta::Idle => Policy::new(Balance::Off, founding.replication),
-            Meta::Elastic => Policy::new(Balance::Full, ELASTIC_REPLICATION as u32),
+            Meta::Elastic => Policy::new(Balance::Full, plan.voters as u32),
         };
         policy.dead_after = std::time::Duration::from_secs(1);
         match plan.seed % 5 {

@@ -116,9 +116,6 @@ pub enum FaultKind {
     BreakLeader,
 }
 
-/// Voters that each shard of a changing cluster should have.
-pub const ELASTIC_REPLICATION: usize = 3;
-
 /// What part the meta shard has in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meta {
@@ -216,6 +213,8 @@ pub struct Plan {
     pub shards: u32,
     /// Replicas of each.
     pub replication: usize,
+    /// Voters that a changing cluster gives each shard, once it has the nodes.
+    pub voters: usize,
     /// The load.
     pub load: Load,
     /// Kinds of faults and how often each is drawn, relative to the others.
@@ -386,7 +385,7 @@ impl Plan {
         }
         let mut random = Random::new(self.seed ^ 0xE1A5);
         self.cores.resize(*random.pick(&[1, 3, 3, 4]), self.cores[0]);
-        self.replication = self.cores.len().min(ELASTIC_REPLICATION);
+        self.replication = self.cores.len().min(self.voters);
         self.faults.retain(|(kind, _)| !kind.may_do_nothing() && !kind.damages());
         self.faults.push((*random.pick(&[FaultKind::Kill, FaultKind::PowerCut]), 2));
         self.faults.push((FaultKind::Detour, 1));
@@ -434,6 +433,11 @@ impl Plan {
     pub fn add_merges(&mut self) {
         self.make_elastic();
         (self.merges, self.shards) = (true, 1);
+        if (2..7).contains(&(self.seed % 13)) {
+            // Only then can two voters survive a lost majority.
+            self.cores.resize(5, self.cores[0]);
+            (self.replication, self.voters) = (5, 5);
+        }
     }
 
     /// Adds transactions and snapshots across shards that split and move.
@@ -459,6 +463,7 @@ impl Plan {
             cores: vec![2; nodes],
             shards: 4,
             replication: 3,
+            voters: 3,
             load: Load::quiet(),
             faults: Vec::new(),
             faults_only: None,

@@ -7,7 +7,7 @@ mod workload;
 
 use self::port::{Job, SimPort, World};
 use crate::checker::Violation;
-use crate::sim::client::ClientId;
+use crate::sim::client::{Call, ClientId};
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::{Cluster, Event, Traffic};
 use crate::sim::plan::Plan;
@@ -17,7 +17,7 @@ use floe::access::task::spawn;
 use floe::access::transaction::{Coordinator, Port};
 use floe::control::transaction::{TransactionResult, result_of};
 use floe::seam::{Chore, StartReport};
-use floe_shard::{Answer, UnknownReason};
+use floe_shard::{Answer, Descriptor, UnknownReason};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -70,13 +70,7 @@ impl Cluster {
         }
         self.found.commits = shared.checker.moment() as u64;
         self.found.snapshots = shared.snapshots;
-        shared
-            .checker
-            .violation
-            .take()
-            .filter(|_| !self.disaster.has_begun)
-            .into_iter()
-            .for_each(|violation| self.break_promise(violation));
+        shared.checker.violation.take().into_iter().for_each(|violation| self.break_promise(violation));
     }
 
     pub(crate) fn run_job(&mut self, number: ClientId) {
@@ -130,6 +124,29 @@ impl Cluster {
             }
             Chore::SaveCheckpoint(..) | Chore::RemoveCheckpoint(_) => unreachable!("no backup is simulated"),
         }
+    }
+
+    /// Lets what was begun before a loss end, and tells the checker that it may be undone.
+    pub(crate) fn doubt_transactions(&mut self) -> Result<(), Violation> {
+        if !self.run_until(60 * SEC, |cluster| cluster.transactions.under_way == 0)? {
+            return Err(Violation::new("one answer", "transactions outlast their deadlines after a loss"));
+        }
+        // A coordinator may go on for so long after its client's connection has broken.
+        self.run_for(3 * SEC)?;
+        self.with_world(|_, world| {
+            let keys = world.lock().keys;
+            world.lock().checker.on_loss((0..keys).map(|at| workload::key(at, keys).to_bytes()));
+        });
+        Ok(())
+    }
+
+    /// Hands a node a put whose outcome nobody asks for.
+    pub(crate) fn put_unawaited(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
+        let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited").expect("it is small");
+        let number = self.transactions.next_number();
+        self.transactions.awaited.insert(number, Awaited::Answer(Slot::new()));
+        let request = floe_shard::Request::Write { shard: shard.shard, command };
+        self.ask_core(number, node, Call { request, patience_ns: 100 * MS });
     }
 
     /// No transaction deletes these keys from now on.

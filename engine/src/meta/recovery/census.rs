@@ -218,7 +218,8 @@ impl<'a> Shard<'a> {
             };
             it.may_stand && it.voters.iter().all(wins)
         });
-        let &(node, best, _) = fed().max_by_key(|(_, it, _)| (it.last.0, it.leads, it.last.1))?;
+        let term = |it: &ReplicaReport| if Bug::LongestLogSeized.is_planted() { 0 } else { it.last.0 };
+        let &(node, best, _) = fed().max_by_key(|(_, it, _)| (term(it), it.leads, it.last.1))?;
         Some(Self {
             node,
             best,

@@ -4,7 +4,7 @@
 use crate::checker::Violation;
 use crate::sim::clock::{MS, SEC};
 use crate::sim::cluster::Cluster;
-use crate::sim::plan::{ELASTIC_REPLICATION, Meta};
+use crate::sim::plan::Meta;
 use floe::meta::MemberState;
 use floe_raft::Nanos;
 use floe_shard::{ReplicaRole, ShardId};
@@ -37,9 +37,7 @@ impl Cluster {
                 .iter()
                 .filter(|node| node.is_condemned && self.now() > end - PATIENCE_NS / 2)
                 .count();
-            if self.elastic.registry.is_some()
-                && self.active_nodes().len() < ELASTIC_REPLICATION.max(2 * lost)
-            {
+            if self.elastic.registry.is_some() && self.active_nodes().len() < self.plan.voters.max(2 * lost) {
                 self.join();
             }
             self.run_for(LOOK_EVERY_NS)?;
@@ -57,7 +55,7 @@ impl Cluster {
     fn unrest(&self) -> Option<String> {
         let active = self.active_nodes();
         let misplaced = self.shard_ids().find(|&shard| {
-            let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { ELASTIC_REPLICATION };
+            let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { self.plan.voters };
             let places =
                 self.newest_descriptor(shard).map(|descriptor| &*descriptor.replicas).unwrap_or_default();
             let found = self.multis().filter(|(_, multi)| multi.raft(shard).is_some()).count();

@@ -7,7 +7,7 @@ use super::Awaited;
 use crate::checker::transactions::CommittedState;
 use crate::sim::client::Call;
 use crate::sim::clock::{MS, SEC, US};
-use crate::sim::cluster::Cluster;
+use crate::sim::cluster::{Cluster, Traffic};
 use bytes::Bytes;
 use floe::access::routing_table::{Position, RoutingTable};
 use floe::access::slot::{Outcome, Slot, Wait};
@@ -18,11 +18,14 @@ use floe::read_cell::ReadCells;
 use floe::seam::Input;
 use floe_checker::random::Random;
 use floe_raft::Nanos;
-use floe_shard::{Answer, Refusal, Request, UnknownReason};
+use floe_shard::transaction::{Recovery, STEP_VERSION, Step};
+use floe_shard::{Answer, CommandHead, Refusal, Request, UnknownReason};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
 
+/// A `Commit` that is held back for so long is barred: its parts are overdue, and have asked for its status.
+const HELD_NS: Nanos = 1_400 * MS;
 const BROKEN: TransactionResult = Err(Failure::Unknown(UnknownReason::Disconnected as u8));
 
 /// What the futures share with the cluster.
@@ -98,10 +101,34 @@ pub(super) struct SimPort {
 }
 
 fn any_node(cluster: &mut Cluster) -> Option<usize> {
-    let serves =
-        |node: &usize| cluster.coordinator(*node).is_some() && !cluster.is_refused(cluster.nodes[*node].id);
+    let serves = |node: &usize| {
+        cluster.coordinator(*node).is_some()
+            && !cluster.disaster.returned.contains(node)
+            && !cluster.is_refused(cluster.nodes[*node].id)
+    };
     let nodes = Vec::from_iter((0..cluster.nodes.len()).filter(serves));
     (!nodes.is_empty()).then(|| *cluster.random.pick(&nodes))
+}
+
+/// Whether a request is a `Commit` that is held back, in the last act. Just before it comes, its shard then gets a late
+/// `CheckStatus` for the coordinator's attempt before it.
+fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Request) -> bool {
+    if cluster.disaster.has_begun
+        && cluster.traffic == Traffic::Load
+        && let Request::Write { command, .. } = request
+        && CommandHead::version_of(command) == STEP_VERSION
+        && let Some((_, payload)) = CommandHead::split(command)
+        && let Some(Step::Commit { mut id, primary, others, .. }) = Step::decode(payload)
+        && let Some(sender) = cluster.coordinator(node)
+        && !others.is_empty()
+        && cluster.random.percent(3)
+    {
+        id.serial.1 -= 1;
+        let late = Recovery { id, primary, spans: Vec::new(), has_record: false, patience_ns: SEC };
+        world.after(HELD_NS - 50 * MS, move |_| sender.recover(late));
+        return true;
+    }
+    false
 }
 
 fn nobody() -> Refusal {
@@ -173,11 +200,15 @@ impl Port for SimPort {
         // A write carries the time that it had left when it was sent. So a late one still takes effect.
         let patience_ns = deadline.saturating_sub(self.now());
         let stalls = matches!(request, Request::Write { .. }) && self.world.lock().random.percent(1);
+        let world = self.world.clone();
         self.travel(deadline, stalls, move |cluster, node, _, slot| {
             let Some(node) = node else { return slot.answer(Answer::Refused(nobody())) };
             let number = cluster.transactions.next_number();
             cluster.transactions.awaited.insert(number, Awaited::Answer(slot));
-            cluster.send_copy(number, node, Call { request, patience_ns });
+            let is_held = !stalls && maybe_overtake_commit(cluster, &world, node, &request);
+            let send =
+                move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, patience_ns });
+            if is_held { world.after(HELD_NS, send) } else { send(cluster) }
         })
     }
 

@@ -52,6 +52,12 @@ pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
         .get_or_insert(Violation::new("liveness", format!("no commit: {failure:?}")));
 }
 
+/// One of so many keys.
+pub(super) fn key(at: u64, keys: u64) -> SmallBytes {
+    let prefix = (at * 65_536 / keys).min(65_535) as u16;
+    [&prefix.to_be_bytes()[..], b"tx"].concat()[..].into()
+}
+
 /// The rows of these clients' keys. Those of the other clients lie between them.
 fn own(rows: Vec<Row>) -> Rows {
     rows.into_iter().filter(|row| row.key.ends_with(b"tx")).map(|row| (row.key, row.value.value)).collect()
@@ -143,8 +149,7 @@ impl SimPort {
     }
 
     fn key(&self, at: u64) -> SmallBytes {
-        let prefix = (at * 65_536 / self.world.lock().keys).min(65_535) as u16;
-        [&prefix.to_be_bytes()[..], b"tx"].concat()[..].into()
+        key(at, self.world.lock().keys)
     }
 
     fn any_place(&self) -> u64 {
