@@ -162,7 +162,7 @@ impl LockTable {
     /// Keeps this transaction, and the coordinator's earlier ones, from committing here.
     pub(super) fn bar(&mut self, id: TransactionId) {
         let watermark = self.watermarks.entry(id.coordinator).or_default();
-        *watermark = id.serial.max(*watermark);
+        *watermark = if Bug::WatermarkLowered.is_planted() { id.serial } else { id.serial.max(*watermark) };
     }
 
     /// The table of a shard that a split has left with this range. Ranges stay whole, so that it can't grow.
