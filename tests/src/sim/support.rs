@@ -121,16 +121,13 @@ impl Cluster {
         multis.find(|(node, multi)| self.leased_term(*node, multi, shard).is_some()).map(|(node, _)| node)
     }
 
-    /// The shards that have no member that is damaged, on a damaged disk, in a lost directory, or on a node that is
-    /// gone.
+    /// The shards that have no member on a damaged disk, in a lost directory, or on a node that is gone.
     pub(crate) fn sound_shards(&self) -> Vec<ShardId> {
         let is_sound = |shard: &ShardId| {
             let descriptor = self.descriptor(*shard);
             let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
             let is_gone = |node: usize| self.nodes[node].is_condemned || self.damaged.contains(&node);
-            self.multis().all(|(_, multi)| !multi.is_damaged(*shard))
-                && !self.counts_on_lost(&descriptor)
-                && !nodes.any(|(id, node)| is_gone(node) || self.is_refused(id))
+            !self.counts_on_lost(&descriptor) && !nodes.any(|(id, node)| is_gone(node) || self.is_refused(id))
         };
         self.shards.iter().map(|descriptor| descriptor.shard).filter(is_sound).collect()
     }
