@@ -1,0 +1,236 @@
+//! Real nodes with the real store, of which one at a time is harmed. A seed draws what a caller does (`caller.rs`), what
+//! the operator does meanwhile, and what happens to which file (`files.rs`). Threads interleave as they like, so a seed
+//! that fails may have to run several times.
+//!
+//! ```sh
+//! HARM_SEEDS=0..200 HARM_JOBS=4 cargo test --workspace --test it harm::
+//! ```
+
+mod caller;
+mod files;
+
+use self::files::Harm;
+use crate::full_disk::Mount;
+use crate::processes::{GUARD, floe, temp_dir};
+use floe::testing::Cluster;
+use floe::{Admin, CheckOptions, FindingKind, NodeId};
+use floe_tests::random::Random;
+use std::fmt::Debug;
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::{Mutex, mpsc};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+const NODES: u64 = 4;
+
+/// Asks until the answer is `Ok`.
+#[track_caller]
+fn within_guard<T, E: Debug>(what: &str, mut ask: impl FnMut() -> Result<T, E>) -> T {
+    let until = Instant::now() + GUARD;
+    loop {
+        match ask() {
+            Ok(answer) => return answer,
+            Err(error) => assert!(Instant::now() < until, "{what}: {error:?}"),
+        }
+        sleep(Duration::from_millis(100));
+    }
+}
+
+struct Operator {
+    cluster: Cluster,
+    admin: Admin,
+    dirs: Vec<PathBuf>,
+    /// One per node, or none where file systems can't be mounted.
+    disks: Vec<Mount>,
+    random: Random,
+    /// What has happened, for the report of a failure.
+    story: Vec<String>,
+    /// Has an item for each call that the caller has finished.
+    calls: mpsc::Receiver<()>,
+}
+
+impl Operator {
+    fn new(parent: &std::path::Path, mut random: Random, calls: mpsc::Receiver<()>) -> Self {
+        let disks = Vec::from_iter((0..NODES).map_while(|_| Mount::new(60 << 20)));
+        let home = |at: usize| {
+            disks.get(at).map_or(parent, |disk| disk.path().as_ref()).join(format!("node-{}", at + 1))
+        };
+        let dirs = Vec::from_iter((0..NODES as usize).map(home));
+        let cluster = Cluster::start_in(parent, NODES, |node, builder| {
+            builder
+                .configure(|config| config.dir.clone_from(&dirs[node as usize - 1]))
+                .boundaries([caller::key(100), caller::key(200)])
+                .set("cores", random.between(1, 2))
+                .set("flush_log_bytes", random.between(16, 64) << 10)
+                .set("store.compact_after_tables", random.between(2, 6))
+                .set("store.cache_bytes", "1MiB")
+                .set("store.open_files_max", 16)
+                .set("scrub_period", random.pick(&["5s", "never"]))
+                .set("wal.segment_bytes_min", "256KiB")
+                .set("wal.segment_bytes_max", "256KiB")
+                .set("wal.bytes_max", "1MiB")
+        })
+        .unwrap();
+        let admin = cluster.connect().unwrap().with_timeout(Duration::from_secs(3)).admin();
+        Self { cluster, admin, dirs, disks, random, story: Vec::new(), calls }
+    }
+
+    fn run(&mut self) {
+        for _ in 0..2 {
+            let victim = self.random.between(1, NODES);
+            self.operate(3);
+            if self.random.one_in(6) && !self.disks.is_empty() {
+                self.story.push(format!("the disk of node {victim} is filled"));
+                let filler = self.disks[victim as usize - 1].fill();
+                self.operate(4);
+                fs::remove_file(filler).unwrap();
+            } else {
+                (0..self.random.between(1, 3)).for_each(|_| self.harm(victim));
+                self.operate(4);
+            }
+            // Some files are only read at a start, and the cache hides the damage of others.
+            self.reopen(victim);
+            within_guard("the cluster isn't whole", || self.check_whole(Some(victim)));
+        }
+    }
+
+    /// Gives some orders. The cluster may refuse them, but the caller must get on after each.
+    fn operate(&mut self, orders: usize) {
+        for _ in 0..orders {
+            let (shard, range) = self.random.pick(&self.admin.shards()).clone();
+            let (key, node) = (caller::key(self.random.below(caller::KEYS)), self.random.between(1, NODES));
+            let told = match self.random.below(6) {
+                0 | 1 => format!("split at {key}: {:?}", self.admin.split_blocking(&key)),
+                2 => format!("merge of {shard}: {:?}", self.admin.merge_blocking(&range.start)),
+                3 => {
+                    let voters = self.admin.explain(shard).wait().map(|it| it.voters).unwrap_or_default();
+                    let to = NodeId((1..=NODES).find(|node| !voters.contains(node)).unwrap_or(node));
+                    format!(
+                        "move of {shard} from {node} to {to}: {:?}",
+                        self.admin.move_replica_blocking(shard, NodeId(node), to)
+                    )
+                }
+                4 => format!(
+                    "{node} is to lead {shard}: {:?}",
+                    self.admin.transfer_leadership(shard, NodeId(node)).wait()
+                ),
+                _ => {
+                    self.reopen(node);
+                    "it runs".into()
+                }
+            };
+            self.story.push(told);
+            self.calls.try_iter().count();
+            (0..15).for_each(|_| self.calls.recv().expect("the caller has failed"));
+        }
+    }
+
+    fn reopen(&mut self, node: u64) {
+        self.story.push(format!("node {node} is opened again"));
+        self.cluster.restart(node).unwrap();
+    }
+
+    fn harm(&mut self, node: u64) {
+        let (harm, dir) = (Harm::draw(&mut self.random), &self.dirs[node as usize - 1]);
+        let is_stopped = harm.may_stop_node() || self.random.one_in(2);
+        if is_stopped {
+            self.cluster.stop(node);
+        }
+        let file = harm.strike(dir, &self.dirs[(node % NODES) as usize], &mut self.random.fork());
+        self.story.push(format!(
+            "node {node}, {}: {harm:?} of {file:?}",
+            if is_stopped { "stopped" } else { "running" }
+        ));
+        let Some(Err(error)) = is_stopped.then(|| self.cluster.restart(node)) else { return };
+        let name = file.as_ref().and_then(|file| file.file_name()?.to_str());
+        assert!(harm.may_stop_node() && name.is_some_and(|name| error.to_string().contains(name)), "{error}");
+        self.story.push(format!("it is replaced, as the manual says: {error}"));
+        self.command("evict", node);
+        fs::remove_dir_all(dir).unwrap();
+        self.cluster.restart(node).unwrap();
+        self.command("admit", node);
+    }
+
+    fn command(&self, name: &str, node: u64) {
+        let output = floe()
+            .args([name, &node.to_string(), "--endpoints", &self.cluster.addresses().join(",")])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "floe {name}: {output:?}");
+    }
+
+    /// Only the replicas of `victim` may need a repair.
+    fn check_whole(&self, victim: Option<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        let status = self.admin.status().wait()?;
+        let replicas = self.cluster.engines().flat_map(|engine| engine.status().shards);
+        let faulty = Vec::from_iter(replicas.filter(|replica| !replica.fault.is_empty()));
+        assert_eq!(self.cluster.engines().find_map(floe::Engine::failure), None);
+        if !status.is_settled || status.under_replicated > 0 || !faulty.is_empty() {
+            return Err(format!("{faulty:?} in {status:?}").into());
+        }
+        let findings = self.admin.check_blocking(&CheckOptions::default(), |_| {})?.findings;
+        assert!(
+            findings.iter().all(|it| it.kind == FindingKind::Unchecked || Some(it.node) == victim),
+            "{findings:?}"
+        );
+        if findings.is_empty() { Ok(()) } else { Err(format!("{findings:?}").into()) }
+    }
+
+    fn assert_tidy(&mut self) {
+        within_guard("the cluster isn't whole at the end", || self.check_whole(None));
+        for (engine, dir) in self.cluster.engines().zip(&self.dirs) {
+            within_guard("files are left over", || files::check_tidy(dir, &engine.status()));
+        }
+    }
+}
+
+/// Whether the seed passes.
+fn run(seed: u64) -> bool {
+    let (dir, mut random, (called, calls)) = (temp_dir(), Random::new(seed), mpsc::channel());
+    let mut operator = Operator::new(dir.path(), random.fork(), calls);
+    let mut caller = caller::Caller::new(operator.cluster.connect().unwrap(), random);
+    let calling = thread::Builder::new().name(format!("seed {seed}'s caller")).spawn(move || {
+        while called.send(()).is_ok() {
+            caller.call();
+            sleep(Duration::from_millis(10));
+        }
+        caller.read_all();
+    });
+    let has_run = catch_unwind(AssertUnwindSafe(|| operator.run())).is_ok();
+    operator.calls = mpsc::channel().1;
+    let passes = calling.unwrap().join().is_ok()
+        && has_run
+        && catch_unwind(AssertUnwindSafe(|| operator.assert_tidy())).is_ok();
+    if !passes {
+        let statuses = Vec::from_iter(operator.cluster.engines().map(|it| format!("{:?}", it.status())));
+        eprintln!("seed {seed} FAILED:\n  {}", [operator.story, statuses].concat().join("\n  "));
+    }
+    passes
+}
+
+#[test]
+fn a_harmed_minority_costs_no_row_and_heals() {
+    let setting = |name, default: &str| std::env::var(name).unwrap_or(default.into());
+    let ends =
+        Vec::from_iter(setting("HARM_SEEDS", "0..4").split("..").map(|end| end.parse::<u64>().unwrap()));
+    let (seeds, failed) = (Mutex::new(ends[0]..ends[1]), Mutex::new(Vec::new()));
+    let passes = |seed| {
+        thread::Builder::new()
+            .name(format!("seed {seed}"))
+            .spawn(move || run(seed))
+            .unwrap()
+            .join()
+            .unwrap_or(false)
+    };
+    thread::scope(|scope| {
+        for _ in 0..setting("HARM_JOBS", "2").parse().unwrap() {
+            let seeds = std::iter::from_fn(|| seeds.lock().unwrap().next());
+            scope.spawn(|| {
+                seeds.filter(|&seed| !passes(seed)).for_each(|seed| failed.lock().unwrap().push(seed))
+            });
+        }
+    });
+    assert_eq!(failed.into_inner().unwrap(), [0; 0], "these seeds have failed");
+}

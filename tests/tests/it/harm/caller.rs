@@ -1,0 +1,135 @@
+//! The only writer of a cluster. So a map is the model of its rows, and each read must give exactly what that has.
+
+use super::within_guard;
+use crate::processes::{GUARD, temp_dir};
+use floe::{
+    Bytes, Client, Consistency, Engine, KeyRange, ReadError, Row, ScanOptions, Snapshot, WriteBatch, backup,
+};
+use floe_tests::random::Random;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub const KEYS: u64 = 300;
+
+pub fn key(number: u64) -> String {
+    format!("row {number:03}")
+}
+
+type Rows = BTreeMap<String, Bytes>;
+
+pub struct Caller {
+    client: Client,
+    random: Random,
+    model: Rows,
+    /// With the rows that it must have.
+    snapshot: Option<(Snapshot, Rows)>,
+}
+
+/// Repeats a call for as long as its error invites that.
+#[track_caller]
+fn insist<T, E: Into<floe::Error>>(what: &str, mut call: impl FnMut() -> Result<T, E>) -> T {
+    within_guard(what, || {
+        call().map_err(E::into).inspect_err(|error| assert!(error.is_retryable(), "{what}: {error}"))
+    })
+}
+
+#[track_caller]
+fn assert_rows(found: Vec<Row>, model: &Rows) {
+    let count = found.len();
+    let found =
+        Rows::from_iter(found.into_iter().map(|row| (row.key.escape_ascii().to_string(), row.value.value)));
+    let wrong =
+        Vec::from_iter(found.keys().chain(model.keys()).filter(|&key| found.get(key) != model.get(key)));
+    assert!(
+        wrong.is_empty() && count == model.len(),
+        "{count} of {} rows; these are wrong: {wrong:?}",
+        model.len()
+    );
+}
+
+impl Caller {
+    pub fn new(client: Client, random: Random) -> Self {
+        Self { client: client.exactly_once(), random, model: Rows::new(), snapshot: None }
+    }
+
+    pub fn call(&mut self) {
+        let number = self.random.below(KEYS);
+        let (key, other, value) = (key(number), key(self.random.below(KEYS)), self.value());
+        match self.random.below(100) {
+            0..30 => {
+                insist("put", || self.client.put_blocking(&key, &value));
+                self.model.insert(key, value);
+            }
+            30..60 => self.write_batch(number),
+            60..68 => {
+                let read = insist("transaction", || {
+                    self.client.transact_blocking(|it| {
+                        let read = it.get_blocking(&key)?;
+                        it.delete(&key);
+                        it.put(&other, &value);
+                        Ok::<_, floe::TransactError>(read)
+                    })
+                });
+                assert!(read == self.model.remove(&key), "a transaction has misread {key}");
+                self.model.insert(other, value);
+            }
+            68..90 => {
+                let reader = self.client.with_consistency(
+                    *self.random.pick(&[Consistency::Linearizable, Consistency::LinearizableLocal]),
+                );
+                assert!(
+                    insist("get", || reader.get_blocking(&key)).as_ref() == self.model.get(&key),
+                    "{key} is wrong"
+                );
+            }
+            90..95 => self.read_all(),
+            95..99 => self.renew_snapshot(),
+            _ => self.back_up(),
+        }
+    }
+
+    fn value(&mut self) -> Bytes {
+        (0..self.random.below(400)).flat_map(|_| self.random.next_u64().to_le_bytes()).collect()
+    }
+
+    fn write_batch(&mut self, first: u64) {
+        let (mut batch, deleted) = (WriteBatch::new(), key(first)..key(first + self.random.between(1, 6)));
+        batch.delete_range(&deleted.start, &deleted.end);
+        self.model.retain(|key, _| !deleted.contains(key));
+        for _ in 0..8 {
+            let (key, value) = (key(self.random.below(KEYS)), self.value());
+            batch.put(&key, &value);
+            self.model.insert(key, value);
+        }
+        insist("batch", || self.client.write_across_blocking(&batch)).committed().unwrap();
+    }
+
+    pub fn read_all(&self) {
+        assert_rows(insist("scan", || self.client.scan_blocking(ScanOptions::default())), &self.model);
+    }
+
+    /// A snapshot ends with the replica that holds it. It never gives other rows.
+    fn renew_snapshot(&mut self) {
+        if let Some((snapshot, rows)) = self.snapshot.take() {
+            match snapshot.scan_blocking(ScanOptions::default()) {
+                Ok(found) => assert_rows(found, &rows),
+                Err(error) => {
+                    assert!(error == ReadError::SnapshotGone || error.is_retryable(), "snapshot: {error}")
+                }
+            }
+        }
+        let hasty = self.client.with_timeout(Duration::from_secs(3));
+        self.snapshot =
+            Some((insist("snapshot", || hasty.snapshot_blocking(&[KeyRange::all()])), self.model.clone()));
+    }
+
+    fn back_up(&self) {
+        let (dir, mut options) = (temp_dir(), backup::Options::default());
+        options.patience = GUARD;
+        let files = dir.path().join("backup");
+        backup::create(&self.client.with_timeout(Duration::from_secs(3)), &files, &options, |_| {}).unwrap();
+        let target = Engine::builder(dir.path().join("restored")).set("store.kind", "memory").open().unwrap();
+        backup::restore(&target.client(), &files, &options, |_| {}).unwrap();
+        assert_rows(target.client().scan_blocking(ScanOptions::default()).unwrap(), &self.model);
+    }
+}

@@ -1,0 +1,145 @@
+//! What happens to a node's files, and which of them may be there at the end.
+
+use floe::NodeStatus;
+use floe_tests::random::Random;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Each file of a data directory is of one of these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Table,
+    /// Any other file of the store.
+    List,
+    /// Of a replica, or of a backup's checkpoint.
+    Snapshot,
+    Log,
+    BootRecord,
+    /// Any other file at the top.
+    Note,
+}
+
+impl Kind {
+    fn of(file: &Path) -> Self {
+        match Vec::from_iter(file.iter().map(|part| part.to_str().unwrap()))[..] {
+            ["node.floe"] => Self::BootRecord,
+            [_] => Self::Note,
+            ["wal", ..] => Self::Log,
+            [.., "tables", _] => Self::Table,
+            ["store", ..] => Self::List,
+            _ => Self::Snapshot,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Way {
+    Flip,
+    Cut,
+    Remove,
+    /// It gets the bytes of another file of its kind.
+    SwapWithOwn,
+    /// The same from another node, of the same name if there is one.
+    SwapWithPeer,
+}
+
+#[derive(Debug)]
+pub struct Harm(Kind, Way);
+
+/// The files below `dir`, relative to it.
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut all = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = PathBuf::from(entry.file_name());
+        match entry.path().is_dir() {
+            true => all.extend(files(&entry.path()).iter().map(|file| name.join(file))),
+            false => all.push(name),
+        }
+    }
+    all.sort();
+    all
+}
+
+impl Harm {
+    pub fn draw(random: &mut Random) -> Self {
+        let kind = match random.below(20) {
+            0..8 => Kind::Table,
+            8..11 => Kind::List,
+            11..14 => Kind::Snapshot,
+            14..17 => Kind::Note,
+            17..19 => Kind::Log,
+            _ => Kind::BootRecord,
+        };
+        Self(
+            kind,
+            *random.pick(&[Way::Flip, Way::Flip, Way::Cut, Way::Remove, Way::SwapWithOwn, Way::SwapWithPeer]),
+        )
+    }
+
+    pub fn may_stop_node(&self) -> bool {
+        matches!(self.0, Kind::Log | Kind::BootRecord)
+    }
+
+    /// Returns the file; `None` if there is none of the kind, or a node has just removed it.
+    pub fn strike(&self, dir: &Path, peer: &Path, random: &mut Random) -> Option<PathBuf> {
+        let mut pick = |dir: &Path| {
+            let all = Vec::from_iter(files(dir).into_iter().filter(|file| Kind::of(file) == self.0));
+            (!all.is_empty()).then(|| random.pick(&all).clone())
+        };
+        let name = pick(dir)?;
+        let other = match self.1 {
+            Way::SwapWithPeer if peer.join(&name).exists() => peer.join(&name),
+            Way::SwapWithPeer => peer.join(pick(peer)?),
+            _ => dir.join(pick(dir)?),
+        };
+        match self.change(&dir.join(&name), &other, random) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            changed => Some(changed.map(|()| name).unwrap()),
+        }
+    }
+
+    fn change(&self, path: &Path, other: &Path, random: &mut Random) -> io::Result<()> {
+        let (file, bytes) = (File::options().write(true).open(path)?, fs::read(path)?);
+        let at = random.index(bytes.len().max(1));
+        match self.1 {
+            Way::Flip => {
+                file.write_all_at(&[bytes.get(at).unwrap_or(&0) ^ (1 << random.below(8))], at as u64)
+            }
+            Way::Cut => file.set_len(at as u64),
+            Way::Remove => fs::remove_file(path),
+            Way::SwapWithOwn | Way::SwapWithPeer => {
+                let bytes = fs::read(other)?;
+                file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64))
+            }
+        }
+    }
+}
+
+/// A node at rest has one snapshot per replica at most, one tree per snapshot, and nothing else but its log and notes.
+pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
+    let mut left = files(dir);
+    let mut take = |prefix: &str| {
+        left.iter().position(|file| file.to_str().unwrap().starts_with(prefix)).map(|at| left.remove(at))
+    };
+    take("dump/s0000000000000000-");
+    let saved = status
+        .shards
+        .iter()
+        .filter_map(|it| take(&format!("dump/s{:016x}-r{}-", it.shard, it.replica)))
+        .count();
+    let trees = fs::read_dir(dir.join("store")).unwrap().count();
+    left.retain(|file| match Kind::of(file) {
+        Kind::Table | Kind::List => trees > saved,
+        Kind::Snapshot => true,
+        Kind::Log | Kind::BootRecord | Kind::Note => {
+            file.extension().is_some_and(|it| it != "seg" && it != "floe")
+        }
+    });
+    if left.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("node {} has {saved} snapshots, {trees} trees, and {left:?}", status.node))
+    }
+}
