@@ -8,6 +8,7 @@
 
 pub(crate) mod change;
 pub mod checkpoints;
+pub(crate) mod checks;
 pub mod client_poller;
 pub(crate) mod completions;
 pub(crate) mod dispatch;

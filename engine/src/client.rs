@@ -16,6 +16,7 @@ pub mod across;
 mod admin;
 mod bounds;
 mod call;
+pub(crate) mod check;
 mod cluster;
 mod counting;
 mod execute;

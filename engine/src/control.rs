@@ -6,10 +6,12 @@
 //! A new request needs a variant here, an arm in `transport/gateway/control.rs` (who may ask, and the reply to a
 //! client), an arm in `worker/control.rs` (the reply to a peer's core), and a call in `client/remote/connector.rs`.
 
+pub mod check;
 pub mod legacy;
 pub(crate) mod listing;
 pub mod transaction;
 
+use self::check::{CheckReply, CheckStep};
 use self::listing::{Listing, Lookup};
 use self::transaction::{HeldCheckpoints, LockedKey, TransactionMessage};
 use crate::boot_record::Stage;
@@ -53,6 +55,8 @@ pub enum ControlRequest {
     Checkpoints,
     /// The asker knows of these lost nodes. Which does the node know of? Since protocol 7.
     Losses(Box<Losses>),
+    /// A step of the check with this id, which compares replicas.
+    Check(u128, CheckStep),
 }
 
 impl ControlRequest {
@@ -60,8 +64,7 @@ impl ControlRequest {
     pub(crate) fn fits(&self, protocol: u16) -> bool {
         match self {
             Self::Meta(request) => request.fits(protocol),
-            Self::Checkpoints => protocol >= codec::PROTOCOL_0_4,
-            Self::Losses(_) => protocol >= codec::PROTOCOL_0_4,
+            Self::Checkpoints | Self::Losses(_) | Self::Check(..) => protocol >= codec::PROTOCOL_0_4,
             _ => true,
         }
     }
@@ -95,6 +98,8 @@ pub enum ControlReply {
     Checkpoints(Option<HeldCheckpoints>),
     /// The later one of both lists. A node that doesn't trust the asker with that tells its own.
     Losses(Box<Losses>),
+    /// How far the node is.
+    Check(CheckReply),
 }
 
 /// Why a [`ControlRequest`] has no reply.

@@ -7,11 +7,13 @@ mod notes;
 mod parts;
 mod recoveries;
 mod registry_watcher;
+mod row_scrub;
 
 pub use self::builder::EngineBuilder;
 use self::checkpoint_files::CheckpointFiles;
 use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
+use self::row_scrub::RowScrub;
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Control, Mailbox};
 use crate::client::remote::Connector;
@@ -45,7 +47,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
@@ -74,6 +76,7 @@ struct Running {
     acceptor: Option<Acceptor>,
     peer_prober: Option<PeerProber>,
     registry_watcher: Option<RegistryWatcher>,
+    row_scrub: Option<Sender<()>>,
     /// Watches the free space of the disk.
     disk_watch: Option<space::Watch>,
     /// Held until the cores are gone.
@@ -201,7 +204,16 @@ impl Engine {
         engine.janitor.get_mut().iter().for_each(|janitor| parts.remove_strays(janitor));
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, &parts.identity, parts.stores)?;
-        Ok(engine)
+        engine.start_row_scrub().map(|()| engine)
+    }
+
+    /// A node without an address has no replicas to compare its own with.
+    fn start_row_scrub(&mut self) -> Result<(), OpenError> {
+        let Some(cluster_state) = self.bound.and(self.shared.cluster_state.clone()) else { return Ok(()) };
+        let (tuner, cores) = (self.local.tuner.clone(), self.metrics.clone());
+        let scrub = RowScrub { node: self.node(), client: self.client(), tuner, cluster_state, cores };
+        self.running.get_mut().row_scrub = Some(scrub.start().map_err(OpenError::Spawn)?);
+        Ok(())
     }
 
     /// Connects the node with others, and lets others connect to it. Its identity is durable by now.
@@ -440,6 +452,7 @@ impl Engine {
     pub fn stop(&self) {
         let mut running = self.running.lock();
         running.peer_prober = None;
+        running.row_scrub = None;
         running.disk_watch = None;
         if let Some(acceptor) = running.acceptor.take() {
             acceptor.stop();
@@ -459,6 +472,7 @@ impl Engine {
             gateway.close();
         }
         self.shared.readers.close();
+        drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
         janitor.into_iter().for_each(Janitor::close);
         running.registry_watcher = None;

@@ -110,6 +110,7 @@ pub mod worker;
 pub use any_error::Error;
 #[cfg(feature = "cli")]
 pub use cli::config_file;
+pub use client::check::{CheckOptions, CheckReport, Finding, FindingKind};
 pub use client::remote::{self, ConnectError};
 pub use client::scan::{Pages, ScanOptions};
 pub use client::{

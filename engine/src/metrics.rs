@@ -221,6 +221,10 @@ numbers! {
         counter replicas_repaired,
         /// Bytes in memory of the results that shards keep of exactly-once writes.
         gauge session_bytes,
+        /// Times that a replica here took part in a comparison of its shard's rows, by the scrub or by `floe check`.
+        counter replicas_checked,
+        /// Replicas whose rows differed from others at the last comparison, and that aren't being replaced.
+        gauge replicas_differing,
         /// Transactions and batches across shards that this node has committed as their coordinator.
         counter transaction_commits,
         /// Commits whose conditions failed, and reads of transactions that found an earlier read changed.

@@ -18,6 +18,7 @@
 mod agent;
 mod backpressure;
 pub mod boot;
+mod checks;
 mod connections;
 mod control;
 pub mod core;

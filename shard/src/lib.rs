@@ -66,6 +66,7 @@
 
 #![forbid(unsafe_code)]
 
+mod check;
 pub mod command;
 mod config;
 mod cursor;
@@ -94,6 +95,8 @@ mod table;
 #[doc(hidden)]
 pub mod transaction;
 
+#[doc(hidden)]
+pub use check::CheckedState;
 pub use command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Batch, COMMAND_HEAD_BYTES, COMMAND_VERSION, Command, CommandError,
     CommandHead, CommandView, Condition, ConditionView, Data, Effect, EffectView, KEY_BYTES_MAX, Stamp, Sums,

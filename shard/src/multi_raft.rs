@@ -12,6 +12,7 @@
 //! - `calls`: calls that are only passed on.
 
 mod calls;
+mod check;
 mod ownership;
 mod receive;
 mod repair;

@@ -8,6 +8,7 @@ mod read_budget;
 
 pub(crate) use read_budget::DeferredRead;
 
+use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
 use crate::machine::{Job, StateView};
@@ -63,6 +64,7 @@ pub(crate) struct Outbox {
     /// The last shard whose snapshot was too large for that, and its size.
     pub(crate) out_of_room: Option<(ShardId, u64)>,
     pub(crate) frozen: Vec<Frozen>,
+    pub(crate) checked: Vec<CheckedState>,
     pub(crate) callers: Callers,
     pub(crate) read_budget: ReadBudget,
     pub(crate) stats: Stats,

@@ -20,6 +20,7 @@
 //! it. One that wasn't used since it was published is withdrawn with the next write. A reader that finds no view asks
 //! the core, and leaves a mark that a view is wanted.
 
+use crate::access::checks::Checks;
 use crate::access::held_views::HeldViews;
 use crate::access::routing_table::RoutingTable;
 use arc_swap::{ArcSwapOption, Guard};
@@ -128,6 +129,8 @@ pub struct ReadCells {
     pub routing_table: RoutingTable,
     /// The states that scans under way go on in.
     pub views: HeldViews,
+    /// The states that are being compared with those of other replicas.
+    pub(crate) checks: Checks,
 }
 
 impl ReadCells {
@@ -137,6 +140,7 @@ impl ReadCells {
             shelves: Default::default(),
             routing_table: RoutingTable::new(shards),
             views: HeldViews::new(node, seed),
+            checks: Checks::default(),
         };
         for descriptor in shards {
             cells.cell_or_new(descriptor.shard);

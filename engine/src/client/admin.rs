@@ -4,8 +4,10 @@
 //! [`Admin::tune`] asks that node over a connection of its own.
 
 use super::call::{Waiting, complete};
+use super::check::{self, CheckOptions, CheckReport};
 use super::remote::Connector;
 use super::{Backend, Call, Client};
+use crate::access::NodeAccess;
 use crate::access::mailbox::{Slot, Wait};
 use crate::control::{SettingStatus, Tune};
 use crate::error::{ClusterError, NODE_STOPPED, TransferError, WriteError};
@@ -46,6 +48,23 @@ impl Client {
     /// The calls that administer the cluster: status, drain, move, split, merge, pin and tune.
     pub fn admin(&self) -> Admin {
         Admin { client: self.clone() }
+    }
+
+    /// The way to single nodes of this client's cluster.
+    pub(super) fn connector(&self) -> Result<Connector, ClusterError> {
+        match &self.backend {
+            Backend::Remote(remote) => Ok(remote.connector()),
+            Backend::Node(shared) => {
+                let origin = shared.cluster_state.as_ref().map_or(0, |state| state.origin());
+                Ok(Connector::of_node(self.running_node(shared)?.keyring.clone()).for_origin(origin))
+            }
+        }
+    }
+
+    fn running_node(&self, shared: &NodeAccess) -> Result<Arc<LocalNode>, ClusterError> {
+        let is_running = shared.mailboxes.iter().any(|mailbox| !mailbox.is_closed());
+        let local = self.local.upgrade().filter(|_| is_running);
+        local.ok_or_else(|| ClusterError::Unanswered(NODE_STOPPED.into()))
     }
 }
 
@@ -90,6 +109,27 @@ impl Admin {
     /// Raises the cluster's version to 0.3 only: see [`Client::enable_transactions`].
     pub fn enable_transactions(&self) -> Call<(), ClusterError> {
         self.client.enable_transactions()
+    }
+
+    /// Compares the rows of each shard's voters at one log index, while the cluster serves. A replica that differs from a
+    /// majority is replaced. Without a majority nothing is removed. Each node reads all its rows, and this thread waits
+    /// for that. `progress` is called several times a second.
+    ///
+    /// ```no_run
+    /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
+    /// let report = admin.check_blocking(&Default::default(), |so_far| eprintln!("{so_far}"))?;
+    /// report.findings.iter().for_each(|finding| println!("{finding}"));
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// The upgrade to release 0.4 isn't finished, or the meta shard doesn't answer. A node that is down is a finding.
+    pub fn check_blocking(
+        &self,
+        options: &CheckOptions,
+        mut progress: impl FnMut(&CheckReport),
+    ) -> Result<CheckReport, ClusterError> {
+        check::run(&self.client, options, &mut progress)
     }
 
     /// Moves all replicas off a node, which may be dead. Done once the cluster has recorded the order. The node may be
@@ -247,19 +287,12 @@ impl Admin {
     ) -> Result<Vec<SettingStatus>, ClusterError> {
         let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
         let tune = Tune { changes, is_trial: false };
-        let connector = match &self.client.backend {
-            Backend::Remote(remote) => remote.connector(),
-            Backend::Node(shared) => {
-                let is_running = shared.mailboxes.iter().any(|mailbox| !mailbox.is_closed());
-                let local = self.client.local.upgrade().filter(|_| is_running);
-                let local = local.ok_or_else(|| ClusterError::Unanswered(NODE_STOPPED.into()))?;
-                if node == shared.node {
-                    return local.tuner.serve(&tune).map_err(ClusterError::Refused);
-                }
-                let origin = shared.cluster_state.as_ref().map_or(0, |state| state.origin());
-                Connector::of_node(local.keyring.clone()).for_origin(origin)
-            }
-        };
+        if let Backend::Node(shared) = &self.client.backend
+            && node == shared.node
+        {
+            return self.client.running_node(shared)?.tuner.serve(&tune).map_err(ClusterError::Refused);
+        }
+        let connector = self.client.connector()?;
         let status = self.status().outcome(waiting).await?;
         let found = status.node(node.0).filter(|found| found.state != NodeState::Gone);
         let found =

@@ -78,6 +78,8 @@ pub struct Gateway {
     helpers: Arc<Pool>,
     /// Threads that answer questions about the node.
     clerks: Arc<Pool>,
+    /// Threads that read rows for checks.
+    checkers: Arc<Pool>,
 }
 
 /// The clients that are connected.
@@ -159,6 +161,7 @@ impl Gateway {
             sessions_max: config.clients_max,
             sessions: Mutex::default(),
             helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(config.cores), Priority::Normal),
+            checkers: Pool::new("floe-check", 1 + usize::from(config.cores), Priority::Normal),
             clerks: Pool::new("floe-clerk", CLERKS, Priority::Normal),
         })
     }
@@ -263,6 +266,7 @@ impl Gateway {
         self.sessions.lock().pollers.values().for_each(|poller_handle| poller_handle.close());
         self.helpers.close();
         self.clerks.close();
+        self.checkers.close();
         self.stores.close();
     }
 

@@ -37,6 +37,7 @@ impl Core {
                     | ControlRequest::Checkpoints
                     | ControlRequest::LockedKeys
                     | ControlRequest::Absent
+                    | ControlRequest::Check(..)
                     | ControlRequest::Recover(_)
                     | ControlRequest::Losses(_)
                     | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
@@ -58,6 +59,7 @@ impl Core {
                     | ControlReply::Checkpoints(_)
                     | ControlReply::LockedKeys(_)
                     | ControlReply::Absent(_)
+                    | ControlReply::Check(_)
                     | ControlReply::Recover(_)
                     | ControlReply::Losses(_)
                     | ControlReply::Tune(_),

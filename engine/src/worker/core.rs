@@ -397,6 +397,7 @@ impl Core {
         self.look_after_cluster(now, effects);
         self.look_after_transactions(now, effects);
         self.look_after_repairs(now);
+        self.look_after_checks(now);
         self.backpressure.free_space(now, &self.config, &mut self.wal, &mut self.multi);
         let gone = self.config.cells.views.take_gone(now);
         if !gone.is_empty() {

@@ -9,6 +9,7 @@
 use super::detach::Attached;
 use super::proposals::Proposals;
 use super::work::Work;
+use crate::check::CHECK_VERSION;
 use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -16,7 +17,6 @@ use crate::leadership::Peers;
 use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
 use crate::outbox::Outbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
-use crate::ownership::OWNERSHIP_VERSION;
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::results::{Expiry, Results};
 use crate::sink::Sink;
@@ -276,7 +276,7 @@ impl Replica {
         let Entry { mark, kind, version, data } = entry;
         let known = match kind {
             EntryKind::Command => CommandHead::VERSION_MAX,
-            EntryKind::Admin => OWNERSHIP_VERSION,
+            EntryKind::Admin => CHECK_VERSION,
             EntryKind::Membership => floe_raft::MEMBERSHIP_VERSION,
             EntryKind::Noop => 0,
         };

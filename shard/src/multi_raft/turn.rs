@@ -5,6 +5,7 @@
 //! acknowledgement sends it without a turn.
 
 use super::MultiRaft;
+use crate::check::CheckedState;
 use crate::group::{Applied, Fetching, route_in};
 use crate::ids::ShardId;
 use crate::leadership::post;
@@ -346,6 +347,7 @@ impl MultiRaft {
             replica.note_applied(mark, size);
             if let Some(entry) = &other {
                 replica.apply_other(entry);
+                outbox.checked.extend(CheckedState::at(entry, replica));
             }
             outbox.stats.applied += 1;
             self.turn.applied_bytes += size;

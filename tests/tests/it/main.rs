@@ -6,6 +6,7 @@
 mod answers;
 mod api;
 mod check_history;
+mod checks;
 mod cold_reads;
 mod command_line;
 mod commands;
@@ -31,6 +32,7 @@ mod full_disk;
 mod full_leader;
 mod full_output;
 mod fuzz;
+mod harm;
 mod identity;
 mod import_keys;
 mod large_answers;

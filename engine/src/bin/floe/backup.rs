@@ -3,17 +3,14 @@
 use crate::Failure;
 use crate::bytes::key;
 use crate::cluster::Cluster;
+use crate::spinner::Spinner;
 use clap::{Args, Subcommand};
 use floe::KeyRange;
 use floe::backup::{self, BackupError, Options, Progress};
-use indicatif::{HumanDuration, ProgressBar};
+use indicatif::HumanDuration;
 use std::ffi::OsString;
-use std::io::Write;
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
-
-/// How often progress is printed where there is no terminal.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+use std::time::{Duration, SystemTime};
 
 #[derive(Args)]
 struct Common {
@@ -135,20 +132,12 @@ fn with_progress(
     again: &str,
     work: impl FnOnce(&mut dyn FnMut(&Progress)) -> Result<Progress, BackupError>,
 ) -> Result<Progress, Failure> {
-    let (bar, mut printed_at) = (ProgressBar::new_spinner(), Instant::now());
-    // A full log file is no reason to end a backup.
-    let (say, mut warned) = (|line: String| bar.suspend(|| _ = writeln!(std::io::stderr(), "{line}")), 0);
+    let (mut spinner, mut warned) = (Spinner::new(), 0);
     let done = work(&mut |progress| {
-        progress.warnings[warned..].iter().for_each(|warning| say(format!("warning: {warning}")));
+        progress.warnings[warned..].iter().for_each(|warning| spinner.warn(warning));
         warned = progress.warnings.len();
-        bar.set_message(progress.to_string());
-        bar.tick();
-        if bar.is_hidden() && printed_at.elapsed() >= LINE_EVERY {
-            say(progress.to_string());
-            printed_at = Instant::now();
-        }
+        spinner.show(progress);
     });
-    bar.finish_and_clear();
     done.map_err(|error| match error {
         BackupError::NotEmpty(_) => {
             Failure::No(format!("{error} ({again})\n      `floe delete` empties a range"))

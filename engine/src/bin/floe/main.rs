@@ -7,6 +7,7 @@ mod output;
 mod backup;
 mod bytes;
 mod cert;
+mod check;
 mod cluster;
 mod export;
 mod formats;
@@ -21,6 +22,7 @@ mod ranges;
 mod recover;
 mod scrape;
 mod signals;
+mod spinner;
 mod status;
 mod tune;
 mod upgrade;
@@ -77,6 +79,7 @@ enum Command {
     Local(local::LocalArgs),
     Status(status::StatusArgs),
     MayStop(may_stop::MayStopArgs),
+    Check(check::CheckArgs),
     Put(cluster::PutArgs),
     Get(cluster::GetArgs),
     Delete(cluster::DeleteArgs),
@@ -141,6 +144,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Local(args) => local::run(&args)?,
         Command::Status(args) => status::run(&args)?,
         Command::MayStop(args) => may_stop::run(&args)?,
+        Command::Check(args) => check::run(&args)?,
         Command::Put(args) => cluster::put(args)?,
         Command::Get(args) => cluster::get(args)?,
         Command::Delete(args) => cluster::delete(args)?,

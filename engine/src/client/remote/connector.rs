@@ -7,6 +7,7 @@ use crate::client::cluster::misfit;
 use crate::client::{Backend, Client};
 use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::config::DriverKind;
+use crate::control::check::{CheckReply, CheckStep};
 use crate::control::transaction::{HeldCheckpoints, LockedKey};
 use crate::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
@@ -221,6 +222,21 @@ impl Connector {
         let reply = self.ask_node(endpoint, ControlRequest::Meta(meta_request.clone()), limit);
         match reply.map_err(|error| ClusterError::Unanswered(error.reason()))?? {
             ControlReply::Meta(reply) => Ok(reply),
+            _ => Err(misfit()),
+        }
+    }
+
+    /// Has one node do a step of a check.
+    pub(in crate::client) fn ask_to_check(
+        &self,
+        endpoint: &str,
+        id: u128,
+        step: CheckStep,
+        limit: Duration,
+    ) -> Result<CheckReply, ClusterError> {
+        let reply = self.ask_node(endpoint, ControlRequest::Check(id, step), limit);
+        match reply.map_err(|error| ClusterError::Unanswered(error.reason()))?? {
+            ControlReply::Check(reply) => Ok(reply),
             _ => Err(misfit()),
         }
     }

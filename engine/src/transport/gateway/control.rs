@@ -133,6 +133,12 @@ impl Visit {
                         .collect(),
                 ))
             }
+            ControlRequest::Check(id, step) => {
+                let cells = gateway.shared.cells.clone();
+                let serve = move || cells.checks.serve(id, step, clock::now).map(ControlReply::Check);
+                let taken = gateway.checkers.run(move || done(serve().map_err(ControlError::Refused)));
+                return taken.unwrap_or_else(|_| self.session.close());
+            }
             ControlRequest::Tune(tune) => Ok(ControlReply::Tune(gateway.tuner.serve(&tune))),
             ControlRequest::Meta(request) => match gateway.intercept(&request, permit.and_then(Permit::node))
             {
@@ -163,7 +169,11 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), String> {
         | ControlRequest::Absent
         | ControlRequest::Losses(_)
         | ControlRequest::LockedKeys => Ok(()),
-        ControlRequest::Recover(_) | ControlRequest::Tune(_) => permit.check_admin(),
+        // A node scrubs the shards that it leads.
+        ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
+        ControlRequest::Check(..) | ControlRequest::Recover(_) | ControlRequest::Tune(_) => {
+            permit.check_admin()
+        }
         ControlRequest::Meta(request) => permit.check_meta(request),
         ControlRequest::Founding | ControlRequest::Ranges(_) => Err(FOR_CORES.into()),
     }

@@ -49,6 +49,9 @@ impl Gateway {
             shards.extend(statuses.map(|status| replica_status(core, status)));
         }
         shards.sort_by_key(|shard| shard.shard);
+        for replica in shards.iter_mut().filter(|replica| replica.fault.is_empty()) {
+            replica.fault = self.shared.cells.checks.difference(ShardId(replica.shard)).unwrap_or_default();
+        }
         let lacking = || {
             open_files::are_lacking()
                 .then(|| "the node waits for file descriptors: raise its limit of open files".into())

@@ -129,7 +129,7 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
         .iter()
         .filter_map(|it| take(&format!("dump/s{:016x}-r{}-", it.shard, it.replica)))
         .count();
-    let trees = fs::read_dir(dir.join("store")).unwrap().count();
+    let trees = fs::read_dir(dir.join("store")).unwrap().flatten().filter(|it| it.path().is_dir()).count();
     left.retain(|file| match Kind::of(file) {
         Kind::Table | Kind::List => trees > saved,
         Kind::Snapshot => true,

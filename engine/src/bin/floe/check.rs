@@ -1,0 +1,79 @@
+//! `floe check`: compares the rows of all replicas.
+
+use crate::Failure;
+use crate::cluster::Cluster;
+use crate::spinner::Spinner;
+use clap::Args;
+use floe::{CheckOptions, CheckReport, FindingKind, ShardId};
+use serde_json::{Value, json};
+
+/// Compares the rows of each shard's replicas at one log index, while the cluster serves.
+///
+/// A replica that differs from a majority is replaced. Without a majority nothing is removed. Each node reads all its
+/// rows.
+///
+/// Exit status 1 if a replica differs, or couldn't be compared.
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  floe check --endpoints 127.0.0.1:7401\n  floe check --endpoints 127.0.0.1:7401 --no-repair 4 7"
+)]
+pub struct CheckArgs {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// Only these shards; 0 is the meta shard.
+    shards: Vec<u64>,
+    /// Replace no replica.
+    #[arg(long)]
+    no_repair: bool,
+    /// Each node reads so many MiB of rows per second at most.
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+pub fn run(args: &CheckArgs) -> Result<(), Failure> {
+    let mut options = CheckOptions::default();
+    options.shards = args.shards.iter().copied().map(ShardId).collect();
+    (options.repair, options.bytes_per_second) = (!args.no_repair, u64::from(args.rate.unwrap_or(0)) << 20);
+    let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
+    let report =
+        admin.check_blocking(&options, move |it| spinner.show(it)).map_err(|error| error.to_string())?;
+    let findings = String::from_iter(report.findings.iter().map(|finding| format!("{finding}\n")));
+    let agree = if findings.is_empty() { ": all replicas agree" } else { "" };
+    crate::print(&if args.json {
+        format!("{:#}\n", json(&report))
+    } else {
+        format!("{findings}{report}{agree}\n")
+    })?;
+    let summary = [
+        (
+            FindingKind::Minority,
+            if args.no_repair {
+                "differ from a majority"
+            } else {
+                "differ from a majority, and are being replaced"
+            },
+        ),
+        (FindingKind::NoMajority, "differ without a majority"),
+        (FindingKind::Unchecked, "weren't compared"),
+    ];
+    let lines = Vec::from_iter(summary.into_iter().filter_map(|(kind, what)| {
+        let count = report.findings.iter().filter(|finding| finding.kind == kind).count();
+        (count > 0).then(|| format!("replicas that {what}: {count}"))
+    }));
+    if report.findings.is_empty() { Ok(()) } else { Err(Failure::No(lines.join("\n      "))) }
+}
+
+fn json(report: &CheckReport) -> Value {
+    let findings = report.findings.iter().map(|it| {
+        let kind = match it.kind {
+            FindingKind::Minority => "minority",
+            FindingKind::NoMajority => "no-majority",
+            _ => "unchecked",
+        };
+        json!({ "shard": it.shard, "node": it.node, "kind": kind, "reason": it.reason })
+    });
+    json!({ "shards": report.shards, "rows": report.rows, "bytes": report.bytes, "findings": Vec::from_iter(findings) })
+}

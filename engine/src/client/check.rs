@@ -1,0 +1,257 @@
+//! Compares the rows of replicas, for `floe check` and for the scrub. The caller's thread asks each node directly, about
+//! a batch of shards at a time.
+//!
+//! ```text
+//!  caller                each voter's node
+//!
+//!  Begin   ----------->  waits for the check's entries
+//!  Propose ----------->  the leader appends one to each shard's log; a replica that applies it keeps a view
+//!  Sum, Sum, ... ----->  reads a part of the views each time
+//!  End(verdicts) ----->  replaces a replica that differs from a majority
+//! ```
+//!
+//! Invariant: a replica is replaced only if a majority of the voters have one sum at one index, and it hasn't.
+
+mod judge;
+mod nodes;
+
+use self::nodes::Nodes;
+use super::Client;
+use crate::clock;
+use crate::control::check::{CheckStep, ReplicaSum, SHARDS_MAX};
+use crate::error::ClusterError;
+use crate::meta::{ClusterVersion, Explanation};
+use floe_raft::Nanos;
+use floe_shard::ShardId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::thread::sleep;
+use std::time::Duration;
+
+/// A batch takes no further shard at this size. Its views keep replaced tables on the disk until they are read.
+const BATCH_BYTES: u64 = 128 << 20;
+/// A shard that moves, splits or elects meanwhile is tried so often.
+const PASSES: u32 = 3;
+/// How long a replica gets to apply the entry, and the list of shards to become complete.
+const PATIENCE_NS: Nanos = 5_000_000_000;
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+
+/// What [`Admin::check_blocking`](crate::Admin::check_blocking) is to do.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CheckOptions {
+    /// Only these shards. Default: none, which stands for all, the meta shard included.
+    pub shards: Vec<ShardId>,
+    /// Whether a replica that differs from a majority is replaced. Default: yes.
+    pub repair: bool,
+    /// Bytes of rows that each node reads per second. Default: 0, which is as many as one thread can.
+    pub bytes_per_second: u64,
+}
+
+impl Default for CheckOptions {
+    fn default() -> Self {
+        Self { shards: Vec::new(), repair: true, bytes_per_second: 0 }
+    }
+}
+
+/// What a check has done so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckReport {
+    /// Shards that are done.
+    pub shards: u64,
+    /// Shards in all. Splits and merges change that.
+    pub shards_total: u64,
+    /// Rows on which a majority agrees, without those of the meta shard.
+    pub rows: u64,
+    /// Bytes that all nodes together have read.
+    pub bytes: u64,
+    /// What is wrong. Empty if all replicas were compared, and agree.
+    pub findings: Vec<Finding>,
+}
+
+impl fmt::Display for CheckReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { shards, shards_total, rows, bytes, .. } = self;
+        write!(f, "{shards} of {shards_total} shards, {rows} rows, {} MiB read", bytes >> 20)
+    }
+}
+
+/// A replica that isn't known to agree with the others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// Its shard.
+    pub shard: u64,
+    /// Its node.
+    pub node: u64,
+    /// What was found.
+    pub kind: FindingKind,
+    /// The same in words.
+    pub reason: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "shard {} on node {}: {}", self.shard, self.node, self.reason)
+    }
+}
+
+/// The kinds of [`Finding`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FindingKind {
+    /// The replica differs from a majority, or can't read its rows. [`CheckOptions::repair`] has it replaced.
+    Minority,
+    /// The replicas differ, and no majority agrees. All of them stay.
+    NoMajority,
+    /// The replica wasn't compared: its node is down, it lags, or its state machine shows no rows.
+    Unchecked,
+}
+
+/// One check of a cluster.
+struct Run<'a> {
+    client: &'a Client,
+    options: &'a CheckOptions,
+    progress: &'a mut dyn FnMut(&CheckReport),
+    report: CheckReport,
+    /// The shards that are done or gone.
+    done: BTreeSet<ShardId>,
+    is_last_pass: bool,
+}
+
+pub(super) fn run(
+    client: &Client,
+    options: &CheckOptions,
+    progress: &mut dyn FnMut(&CheckReport),
+) -> Result<CheckReport, ClusterError> {
+    let version = client.cluster().wait()?.version;
+    if version < ClusterVersion::V0_4 {
+        return Err(ClusterError::Refused(format!(
+            "the cluster's version is {version}, which has no checks: upgrade all nodes, then run `floe upgrade finish`"
+        )));
+    }
+    let mut run = Run {
+        client,
+        options,
+        progress,
+        report: CheckReport::default(),
+        done: BTreeSet::new(),
+        is_last_pass: false,
+    };
+    for pass in 1..=PASSES {
+        let due = Vec::from_iter(run.list()?.difference(&run.done).copied());
+        (run.report.shards_total, run.is_last_pass) = (run.report.shards + due.len() as u64, pass == PASSES);
+        if due.is_empty() {
+            break;
+        }
+        run.pass(&due)?;
+    }
+    Ok(run.report)
+}
+
+impl Run<'_> {
+    /// The shards to check. A client learns of splits and merges a moment later than the meta shard.
+    fn list(&self) -> Result<BTreeSet<ShardId>, ClusterError> {
+        if !self.options.shards.is_empty() {
+            return Ok(self.options.shards.iter().copied().collect());
+        }
+        let until = clock::now() + PATIENCE_NS;
+        loop {
+            let (listed, known) = (self.client.cluster().wait()?.shards, self.client.shards());
+            if known.len() as u64 >= listed {
+                return Ok(known.into_iter().map(|(shard, _)| shard).chain([ShardId::META]).collect());
+            }
+            if clock::now() > until {
+                return Err(ClusterError::Unanswered(format!(
+                    "the nodes name only {} of {listed} shards",
+                    known.len()
+                )));
+            }
+            sleep(8 * PAUSE_MIN);
+        }
+    }
+
+    fn pass(&mut self, shards: &[ShardId]) -> Result<(), ClusterError> {
+        let (mut nodes, mut batch) = (Nodes::new(self.client)?, BTreeMap::new());
+        for (at, &shard) in shards.iter().enumerate() {
+            match self.client.explain(shard).wait() {
+                // It has merged into its neighbour.
+                Err(ClusterError::Refused(_)) if self.options.shards.is_empty() => {
+                    self.report.shards_total -= 1
+                }
+                place => _ = batch.insert(shard.0, place?),
+            }
+            let bytes: u64 = batch.values().map(|place| place.bytes).sum();
+            if batch.len() == SHARDS_MAX || bytes >= BATCH_BYTES || at + 1 == shards.len() {
+                self.check(&mut nodes, &std::mem::take(&mut batch))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check(
+        &mut self,
+        nodes: &mut Nodes<'_>,
+        batch: &BTreeMap<u64, Explanation>,
+    ) -> Result<(), ClusterError> {
+        let mut shards_of = BTreeMap::<u64, Vec<u64>>::new();
+        for (&shard, place) in batch {
+            place.voters.iter().for_each(|&node| shards_of.entry(node).or_default().push(shard));
+        }
+        nodes.begin(&shards_of)?;
+        let sums = self.gather(nodes, shards_of.clone())?;
+        let mut verdicts = BTreeMap::from_iter(shards_of.into_keys().map(|node| (node, Vec::new())));
+        for (&shard, place) in batch {
+            let sums = sums.range((shard, 0)..=(shard, u64::MAX)).map(|(&(_, node), sum)| (node, sum));
+            let judged =
+                judge::judge(shard, &place.voters, sums.collect(), &nodes.failed, self.options.repair);
+            if judged.is_final || self.is_last_pass {
+                judged
+                    .verdicts
+                    .into_iter()
+                    .for_each(|(node, it)| verdicts.entry(node).or_default().push((shard, it)));
+                self.report.findings.extend(judged.findings);
+                self.report.rows += if shard == ShardId::META.0 { 0 } else { judged.rows };
+                self.report.shards += 1;
+                self.done.insert(ShardId(shard));
+            }
+        }
+        nodes.ask(verdicts.into_iter().map(|(node, verdicts)| (node, CheckStep::End(verdicts))))?;
+        (self.progress)(&self.report);
+        Ok(())
+    }
+
+    /// Has the nodes read until each has all its sums, or none gets on. Returns them by shard and node.
+    fn gather(
+        &mut self,
+        nodes: &mut Nodes<'_>,
+        shards_of: BTreeMap<u64, Vec<u64>>,
+    ) -> Result<BTreeMap<(u64, u64), ReplicaSum>, ClusterError> {
+        let rate = if self.options.bytes_per_second == 0 { u64::MAX } else { self.options.bytes_per_second };
+        // A node that is done is asked on, or it would give the check up.
+        let for_all = |step: CheckStep| shards_of.keys().map(move |&node| (node, step.clone()));
+        let (mut sums, mut got_on_at, mut is_stalled) = (BTreeMap::new(), clock::now(), true);
+        loop {
+            if is_stalled {
+                nodes.ask(for_all(CheckStep::Propose))?;
+                sleep(2 * PAUSE_MIN + Duration::from_nanos(clock::now() - got_on_at) / 4);
+            }
+            let (began_at, replies) = (clock::now(), nodes.ask(for_all(CheckStep::Sum(rate.div_ceil(2))))?);
+            let is_done = replies.iter().all(|(node, reply)| reply.sums.len() >= shards_of[node].len());
+            let most = replies.values().map(|reply| reply.bytes).max().unwrap_or(0);
+            for (node, reply) in replies {
+                self.report.bytes += reply.bytes;
+                sums.extend(reply.sums.into_iter().map(|sum| ((sum.shard, node), sum)));
+            }
+            (self.progress)(&self.report);
+            let due = Duration::from_secs_f64((most as f64 / rate as f64).min(10.0));
+            sleep(due.saturating_sub(Duration::from_nanos(clock::now() - began_at)));
+            is_stalled = most == 0;
+            got_on_at = if is_stalled { got_on_at } else { clock::now() };
+            if is_done || clock::now() > got_on_at + PATIENCE_NS {
+                return Ok(sums);
+            }
+        }
+    }
+}

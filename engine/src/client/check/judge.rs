@@ -1,0 +1,129 @@
+//! Decides by their sums which replicas of a shard are right.
+
+use super::{Finding, FindingKind};
+use crate::control::check::{Contents, ReplicaSum, Verdict};
+use std::collections::BTreeMap;
+
+/// What the sums of one shard say.
+#[derive(Debug, Default)]
+pub(super) struct Judgement {
+    /// By node.
+    pub verdicts: Vec<(u64, Verdict)>,
+    pub findings: Vec<Finding>,
+    /// The rows of the majority.
+    pub rows: u64,
+    /// Another try would find no more: each voter has a sum, or its node has failed.
+    pub is_final: bool,
+}
+
+/// `sums` and `failed` are by node. `listed` are the voters that the meta shard knows.
+pub(super) fn judge(
+    shard: u64,
+    listed: &[u64],
+    mut sums: BTreeMap<u64, &ReplicaSum>,
+    failed: &BTreeMap<u64, String>,
+    repairs: bool,
+) -> Judgement {
+    // The entry may be in the log twice, and a snapshot may take a replica past the first one.
+    let first = sums.values().min_by_key(|sum| sum.index);
+    let (index, voters) = first.map_or((0, listed), |sum| (sum.index, &sum.voters));
+    sums.retain(|node, sum| sum.index == index && voters.contains(node));
+    let count = |contents: &Contents| sums.values().filter(|sum| sum.contents == *contents).count();
+    let majority = sums.values().find_map(|sum| match sum.contents {
+        Contents::Rows(rows, _) if 2 * count(&sum.contents) > voters.len() => Some((rows, &sum.contents)),
+        _ => None,
+    });
+    let mut judged = Judgement {
+        rows: majority.map_or(0, |(rows, _)| rows),
+        is_final: voters.iter().all(|node| sums.contains_key(node) || failed.contains_key(node)),
+        ..Judgement::default()
+    };
+    for &node in voters {
+        let (kind, reason) = match (sums.get(&node).map(|sum| &sum.contents), majority) {
+            (None, _) => {
+                let why = failed
+                    .get(&node)
+                    .map_or("the replica lags, is being replaced, or has no leader", |why| why);
+                (FindingKind::Unchecked, format!("not compared: {why}"))
+            }
+            (Some(own @ Contents::Opaque), _) => {
+                (FindingKind::Unchecked, format!("not compared: it {}", told(own)))
+            }
+            (Some(own), Some((_, right))) if own == right => {
+                judged.verdicts.push((node, Verdict::Agrees));
+                continue;
+            }
+            (Some(own), Some((_, right))) => {
+                let reason =
+                    format!("at index {index} a majority {}, and this replica {}", told(right), told(own));
+                judged
+                    .verdicts
+                    .push((node, if repairs { Verdict::Replace } else { Verdict::Differs }(reason.clone())));
+                (FindingKind::Minority, reason)
+            }
+            (Some(own @ Contents::Rows(..)), None) if count(own) == sums.len() => continue,
+            (Some(own), None) => {
+                let reason = format!(
+                    "at index {index} no majority agrees, so nothing is replaced. This replica {}",
+                    told(own)
+                );
+                judged.verdicts.push((node, Verdict::Differs(reason.clone())));
+                (FindingKind::NoMajority, reason)
+            }
+        };
+        judged.findings.push(Finding { shard, node, kind, reason });
+    }
+    judged
+}
+
+fn told(contents: &Contents) -> String {
+    match contents {
+        Contents::Rows(rows, sum) => format!("has {rows} rows with the sum {sum:016x}"),
+        Contents::Unreadable(why) => format!("can't read its rows: {why}"),
+        Contents::Opaque => "has a state machine without views of rows".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One character per voter: a digit is a sum, `x` can't be read, `l` is of a later index, `-` hasn't answered.
+    fn replaced(replicas: &str) -> Vec<u64> {
+        let voters = Vec::from_iter(1..=replicas.len() as u64);
+        let sums =
+            Vec::from_iter((1..).zip(replicas.chars()).filter(|(_, it)| *it != '-').map(|(node, it)| {
+                let contents = if it == 'x' {
+                    Contents::Unreadable(String::new())
+                } else {
+                    Contents::Rows(1, it.into())
+                };
+                (
+                    node,
+                    ReplicaSum {
+                        shard: 1,
+                        index: 7 + u64::from(it == 'l'),
+                        voters: voters.clone(),
+                        contents,
+                    },
+                )
+            }));
+        let judged =
+            judge(1, &voters, sums.iter().map(|(node, sum)| (*node, sum)).collect(), &BTreeMap::new(), true);
+        assert_eq!(judged.findings.is_empty(), replicas.chars().all(|it| it == '1'), "{replicas}");
+        judged
+            .verdicts
+            .into_iter()
+            .filter(|(_, it)| matches!(it, Verdict::Replace(_)))
+            .map(|(node, _)| node)
+            .collect()
+    }
+
+    #[test]
+    fn only_a_majority_of_all_voters_at_one_index_has_a_replica_replaced() {
+        for replicas in ["1", "111", "x", "12", "123", "12-", "1xx", "11l", "1ll", "112--", "1122", "---"] {
+            assert_eq!(replaced(replicas), [0; 0], "{replicas}");
+        }
+        assert_eq!([replaced("211"), replaced("11x"), replaced("12121")], [vec![1], vec![3], vec![2, 4]]);
+    }
+}

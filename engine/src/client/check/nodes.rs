@@ -1,0 +1,78 @@
+//! Takes the steps of a check to many nodes at once.
+
+use crate::client::{Backend, Client};
+use crate::clock;
+use crate::control::check::{CheckReply, CheckStep};
+use crate::error::ClusterError;
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+/// A step takes a quarter of a second, and the other nodes wait a minute for the next one.
+const ASK_LIMIT: Duration = Duration::from_secs(10);
+
+/// The nodes of a cluster, during one pass over its shards.
+pub(super) struct Nodes<'a> {
+    client: &'a Client,
+    addresses: BTreeMap<u64, String>,
+    /// The id of the batch under way.
+    check: u128,
+    /// The nodes that have failed, and why. They aren't asked again, so a hung one costs one timeout.
+    pub failed: BTreeMap<u64, String>,
+}
+
+impl<'a> Nodes<'a> {
+    pub fn new(client: &'a Client) -> Result<Self, ClusterError> {
+        let addresses = client.cluster().wait()?.nodes.into_iter().map(|it| (it.node, it.address)).collect();
+        Ok(Self { client, addresses, check: 0, failed: BTreeMap::new() })
+    }
+
+    /// Begins a batch.
+    pub fn begin(&mut self, shards_of: &BTreeMap<u64, Vec<u64>>) -> Result<(), ClusterError> {
+        let random = || u128::from(RandomState::new().hash_one(0));
+        self.check = random() << 64 | random();
+        self.ask(shards_of.iter().map(|(&node, shards)| (node, CheckStep::Begin(shards.clone())))).map(drop)
+    }
+
+    /// The replies of the nodes that haven't failed.
+    pub fn ask(
+        &mut self,
+        steps: impl Iterator<Item = (u64, CheckStep)>,
+    ) -> Result<BTreeMap<u64, CheckReply>, ClusterError> {
+        let connector = self.client.connector()?;
+        let ask = &|node: u64, step| match &self.client.backend {
+            Backend::Node(shared) if shared.node.0 == node => {
+                shared.cells.checks.serve(self.check, step, clock::now).map_err(ClusterError::Refused)
+            }
+            _ => connector.for_node(floe_shard::NodeId(node)).ask_to_check(
+                &self.addresses[&node],
+                self.check,
+                step,
+                ASK_LIMIT,
+            ),
+        };
+        // The next pass knows a node that has just joined.
+        let steps =
+            steps.filter(|(node, _)| !self.failed.contains_key(node) && self.addresses.contains_key(node));
+        let outcomes = std::thread::scope(|scope| {
+            let spawn = |(node, step)| {
+                std::thread::Builder::new().spawn_scoped(scope, move || (node, ask(node, step)))
+            };
+            let threads = steps.map(spawn).collect::<std::io::Result<Vec<_>>>();
+            let threads = threads
+                .map_err(|error| ClusterError::Unanswered(format!("can't start a thread: {error}")))?;
+            Ok::<_, ClusterError>(Vec::from_iter(
+                threads.into_iter().map(|it| it.join().unwrap_or_else(|it| std::panic::resume_unwind(it))),
+            ))
+        })?;
+        let mut replies = BTreeMap::new();
+        for (node, outcome) in outcomes {
+            match outcome {
+                Ok(reply) => _ = replies.insert(node, reply),
+                Err(denied @ ClusterError::Denied(_)) => return Err(denied),
+                Err(error) => _ = self.failed.insert(node, error.to_string()),
+            }
+        }
+        Ok(replies)
+    }
+}

@@ -1,0 +1,111 @@
+//! The scrub of rows: once per `scrub_period` a node compares the replicas of each shard that it leads.
+//!
+//! A shard's turn is a point in the period, which follows from its id and the time of day. So nothing is stored, and
+//! neither a restart nor a new leader begins the period anew. A turn that is missed comes again a period later.
+
+use crate::client::Client;
+use crate::client::check::{CheckOptions, FindingKind};
+use crate::clock;
+use crate::meta::{ClusterState, ClusterStatus, ClusterVersion};
+use crate::metrics::CoreMetrics;
+use crate::tuning::Tuner;
+use floe_shard::{NodeId, ShardId};
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::time::{Duration, UNIX_EPOCH};
+
+const WAKE_EVERY: Duration = Duration::from_secs(1);
+/// How often in a period the node looks which shards have had their turn.
+const LOOKS: u32 = 1000;
+/// A slower check would hold its views for too long.
+const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
+
+pub(super) struct RowScrub {
+    pub node: NodeId,
+    pub client: Client,
+    pub tuner: Arc<Tuner>,
+    pub cluster_state: Arc<ClusterState>,
+    pub cores: Vec<Arc<CoreMetrics>>,
+}
+
+impl RowScrub {
+    /// The thread ends soon after the result is dropped. Nobody waits for it, since it may wait for a dead node.
+    pub fn start(self) -> io::Result<Sender<()>> {
+        let (running, until_dropped) = channel();
+        std::thread::Builder::new()
+            .name(format!("floe-{}-scrub", self.node))
+            .spawn(move || self.run(&until_dropped))?;
+        Ok(running)
+    }
+
+    fn run(&self, until_dropped: &Receiver<()>) {
+        let time_of_day = || UNIX_EPOCH.elapsed().unwrap_or_default();
+        let mut looked_at = time_of_day();
+        while until_dropped.recv_timeout(WAKE_EVERY) == Err(RecvTimeoutError::Timeout) {
+            let (now, period) = (time_of_day(), self.tuner.settings().scrub_period);
+            if now.abs_diff(looked_at) < period / LOOKS || period.as_nanos() >= u64::MAX.into() {
+                continue;
+            }
+            let Some(cluster) = self.cluster_state.status(clock::now()) else { continue };
+            let since = std::mem::replace(&mut looked_at, now);
+            let due = self.led(&cluster).into_iter().filter(|&shard| has_turn(shard, period, since..now));
+            let bytes = cluster.node(self.node.0).map_or(0, |node| node.bytes);
+            for shard in due.take_while(|_| until_dropped.try_recv() == Err(TryRecvError::Empty)) {
+                self.check(shard, (2 * bytes / period.as_secs()).max(BYTES_PER_SECOND_MIN));
+            }
+        }
+    }
+
+    /// The shards that this node scrubs.
+    fn led(&self, cluster: &ClusterStatus) -> Vec<ShardId> {
+        if cluster.version < ClusterVersion::V0_4 || cluster.nodes.len() < 2 {
+            return Vec::new();
+        }
+        let leaders = self.cores.iter().flat_map(|core| core.leaders.lock().clone());
+        // A program's own views may not be made for scans.
+        let is_built_in = self.cluster_state.check_machine().is_ok();
+        let leaders =
+            leaders.filter(|_| is_built_in).chain([(ShardId::META, Some(NodeId(cluster.meta_leader)))]);
+        leaders.filter(|(_, leader)| *leader == Some(self.node)).map(|(shard, _)| shard).collect()
+    }
+
+    fn check(&self, shard: ShardId, bytes_per_second: u64) {
+        let options = CheckOptions { shards: vec![shard], repair: true, bytes_per_second };
+        match self.client.admin().check_blocking(&options, |_| {}) {
+            Err(error) => tracing::info!(%shard, "the scrub leaves the shard out this time: {error}"),
+            Ok(report) => report.findings.iter().for_each(|finding| match finding.kind {
+                FindingKind::Unchecked => tracing::info!("scrub: {finding}"),
+                FindingKind::Minority | FindingKind::NoMajority => tracing::error!("scrub: {finding}"),
+            }),
+        }
+    }
+}
+
+/// Whether the shard's turn lies within these times since 1970.
+fn has_turn(shard: ShardId, period: Duration, times: Range<Duration>) -> bool {
+    // Multiples of the golden ratio spread evenly, however many there are.
+    let offset = (u128::from(shard.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)) * period.as_millis()) >> 64;
+    let turns_until = |time: Duration| (time.as_millis() + offset) / period.as_millis();
+    turns_until(times.start) < turns_until(times.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shard_has_one_turn_in_a_period_and_turns_are_spread() {
+        let (hours, mut all) = (Duration::from_hours, Vec::new());
+        for hour in 500_000..500_168 {
+            let due = Vec::from_iter(
+                (0..1680).filter(|&it| has_turn(ShardId(it), hours(168), hours(hour)..hours(hour + 1))),
+            );
+            assert!((7..=13).contains(&due.len()), "{due:?}");
+            all.extend(due);
+        }
+        all.sort_unstable();
+        assert!(all.into_iter().eq(0..1680));
+    }
+}

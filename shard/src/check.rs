@@ -1,0 +1,52 @@
+//! The log entry at which a shard's replicas are compared. It changes no state. It is of kind `Admin`, version 5.
+//!
+//! ```text
+//! kind 0 u8 | the check's id u128, little-endian
+//! ```
+
+use crate::descriptor::ReplicaRole;
+use crate::group::Replica;
+use crate::ids::{NodeId, ShardId};
+use crate::machine::StateView;
+use bytes::Bytes;
+use floe_raft::{Entry, EntryKind, Index};
+
+pub(crate) const CHECK_VERSION: u8 = 5;
+const KIND: u8 = 0;
+
+/// A replica's state at the entry of a check.
+pub struct CheckedState {
+    /// The check's id.
+    pub check: u128,
+    /// The shard.
+    pub shard: ShardId,
+    /// The entry's index.
+    pub index: Index,
+    /// The nodes of the shard's voters.
+    pub voters: Vec<NodeId>,
+    /// The state hash of a built-in store, and 0 of other machines: theirs may take as long as a snapshot.
+    pub hash: u64,
+    /// `None` if the machine has no views of rows.
+    pub rows: Option<StateView>,
+}
+
+pub(crate) fn encode(check: u128) -> Bytes {
+    [&[KIND][..], &check.to_le_bytes()].concat().into()
+}
+
+impl CheckedState {
+    /// The state of a replica that has just applied `entry`, if that is a check's.
+    pub(crate) fn at(entry: &Entry, replica: &Replica) -> Option<Self> {
+        let is_one = entry.kind == EntryKind::Admin && entry.version == CHECK_VERSION;
+        let id = entry.data.strip_prefix(&[KIND]).filter(|_| is_one)?;
+        let voters = replica.descriptor.replicas.iter().filter(|place| place.role != ReplicaRole::Learner);
+        Some(Self {
+            check: u128::from_le_bytes(id.try_into().ok()?),
+            shard: replica.shard,
+            index: entry.mark.index,
+            voters: voters.map(|place| place.node).collect(),
+            hash: if replica.machine.takes_transactions() { replica.machine.state_hash() } else { 0 },
+            rows: replica.view().filter(|_| replica.machine.has_rows()),
+        })
+    }
+}
