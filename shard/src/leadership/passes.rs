@@ -51,6 +51,9 @@ impl Leadership {
         let led = std::mem::replace(&mut replica.leads, leads);
         if led != leads {
             self.leading = if leads { self.leading + 1 } else { self.leading - 1 };
+            if leads {
+                self.spreading.on_elected();
+            }
             if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
                 stall.on_elected(slot);
             }

@@ -61,6 +61,8 @@ pub(super) struct Spreading {
     shortage: Option<Fitness>,
     /// When it next looks for leaderships to shed.
     shed_at: Nanos,
+    /// A replica here has won an election, so that look comes early.
+    was_elected: bool,
     /// A peer last connected or started at this time.
     unrest_at: Nanos,
     /// A leader has changed since the last count began, or that count has found something to move.
@@ -91,6 +93,11 @@ impl Spreading {
         self.is_stirred = true;
     }
 
+    /// A replica here has begun to lead.
+    pub(super) fn on_elected(&mut self) {
+        self.was_elected = true;
+    }
+
     /// Whether this node stops. It takes no leadership then.
     pub(super) fn is_leaving(&self) -> bool {
         self.is_leaving
@@ -111,6 +118,10 @@ impl Spreading {
         }
         self.shortage = shortage;
         let Some(shortage) = shortage else { return self.waiting.clear() };
+        if std::mem::take(&mut self.was_elected) {
+            // By then the followers have answered.
+            self.shed_at = self.shed_at.min(table.now() + 2 * table.config().raft.heartbeat_interval_ns);
+        }
         let is_due = self.waiting.is_empty() && table.now() >= self.shed_at;
         if is_due && peers.connected().any(|core| peers.fitness(core) < shortage) {
             self.shed_at = table.now().saturating_add(COUNT_EVERY_NS);

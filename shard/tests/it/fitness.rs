@@ -96,3 +96,19 @@ fn a_leader_that_moves_away_passes_over_a_full_node() {
         assert_eq!(cluster.leader_of(S1), Some(3 - full));
     }
 }
+
+#[test]
+fn a_full_core_that_is_elected_passes_the_leadership_on_at_once() {
+    let mut cluster = start(3, 1);
+    cluster.nodes[2].multi.refuse_growth(true);
+    cluster.run(3_000);
+    for _ in 0..3 {
+        let leader = cluster.await_leader(S1);
+        assert_eq!(
+            cluster.ask(leader, Request::TransferLeadership { shard: S1, to: NodeId(3) }),
+            Answer::Done
+        );
+        cluster.run(300);
+        assert_eq!(led(&cluster)[2], 0);
+    }
+}

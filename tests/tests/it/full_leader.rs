@@ -3,9 +3,10 @@
 use crate::commands::says;
 use crate::elastic::{address, await_cluster, join, next_round, small};
 use crate::full_disk::Mount;
-use crate::lost_store::await_that;
 use crate::processes::temp_dir;
 use floe::{Config, Engine};
+use std::fs::File;
+use std::io::Write;
 
 #[test]
 fn a_node_whose_disk_fills_up_hands_over_its_shards_and_the_meta_shard() {
@@ -15,8 +16,12 @@ fn a_node_whose_disk_fills_up_hands_over_its_shards_and_the_meta_shard() {
     let others = ["2", "3"].map(|name| join(dir.path(), name, &full));
     let client = others[0].client().exactly_once();
     await_cluster(&client, |it| it.is_settled && it.under_replicated == 0 && it.meta_voters.len() == 3);
-    await_that("it counts as unfit", || mount.fill().exists() && full.metrics().cores_unfit == 1);
-    await_cluster(&client, |it| it.is_settled && it.nodes[0].leads == 0 && it.meta_leader != 1);
+    // The node frees what its log can spare, so the filler goes on growing.
+    let filler = File::options().append(true).open(mount.fill()).unwrap();
+    await_cluster(&client, |it| {
+        while (&filler).write_all(&[0; 4096]).is_ok() {}
+        it.is_settled && it.nodes[0].leads == 0 && it.meta_leader != 1 && full.metrics().cores_unfit == 1
+    });
     next_round(&client, 0);
     says(others[0].address().unwrap(), &["backup", dir.path().join("saved").to_str().unwrap()]);
 }
