@@ -111,7 +111,7 @@ impl Admin {
         self.client.enable_transactions()
     }
 
-    /// Compares the rows of each shard's voters at one log index, while the cluster serves. A replica that differs from a
+    /// Compares the rows of each shard's voters at one log index, in a running cluster. A replica that differs from a
     /// majority is replaced. Without a majority nothing is removed. Each node reads all its rows, and this thread waits
     /// for that. `progress` is called several times a second.
     ///

@@ -1,4 +1,4 @@
-//! Compares the rows of replicas, for `floe check` and for the scrub. The caller's thread asks each node directly, about
+//! Compares the rows of replicas, for `floe check` and for the scrub. The caller asks each node directly, about
 //! a batch of shards at a time.
 //!
 //! ```text

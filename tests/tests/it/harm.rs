@@ -1,4 +1,4 @@
-//! Real nodes with the real store, of which one at a time is harmed. A seed draws what a caller does (`caller.rs`), what
+//! Real nodes with the real store, one of which is harmed. A seed draws what a caller does (`caller.rs`), what
 //! the operator does meanwhile, and what happens to which file (`files.rs`). Threads interleave as they like, so a seed
 //! that fails may have to run several times.
 //!

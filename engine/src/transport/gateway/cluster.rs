@@ -118,6 +118,14 @@ impl Gateway {
         }
     }
 
+    /// The members that this node isn't connected to, and for how long.
+    pub(super) fn absent(&self) -> Vec<(u64, Duration)> {
+        let absent = self.shared.cluster_state.iter().flat_map(|state| state.pins().absent.clone());
+        absent
+            .map(|(node, since)| (node.0, Duration::from_nanos(clock::now().saturating_sub(since))))
+            .collect()
+    }
+
     /// Why the registry gives this node no replicas.
     pub(super) fn cluster_notice(&self) -> Option<Notice> {
         let (cluster_state, node) = (self.shared.cluster_state.as_ref()?, self.node.0);

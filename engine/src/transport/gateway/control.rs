@@ -12,7 +12,6 @@ use floe_raft::Nanos;
 use floe_shard::Answer;
 use floe_shard::transaction::LeaderRequest;
 use std::sync::Arc;
-use std::time::Duration;
 
 impl Visit {
     /// Serves a control frame of `bytes`.
@@ -122,17 +121,7 @@ impl Visit {
             ControlRequest::Losses(losses) => {
                 Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
             }
-            ControlRequest::Absent => {
-                let absent =
-                    gateway.shared.cluster_state.iter().flat_map(|state| state.pins().absent.clone());
-                Ok(ControlReply::Absent(
-                    absent
-                        .map(|(node, since)| {
-                            (node.0, Duration::from_nanos(clock::now().saturating_sub(since)))
-                        })
-                        .collect(),
-                ))
-            }
+            ControlRequest::Absent => Ok(ControlReply::Absent(gateway.absent())),
             ControlRequest::Check(id, step) => {
                 let cells = gateway.shared.cells.clone();
                 let serve = move || cells.checks.serve(id, step, clock::now).map(ControlReply::Check);
