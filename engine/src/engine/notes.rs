@@ -18,8 +18,8 @@ pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
 pub(super) const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
 /// The plan of the last recovery, with the nodes that it has barred.
 pub(super) const RECOVERY: Note<Plan> = Note("recovery.floe", unpack);
-/// The lost nodes, as far as this node has heard.
-pub(super) const LOSSES: Note<Losses> = Note("lost.floe", unpack);
+/// The cluster's origin, and its lost nodes as far as this node has heard.
+pub(super) const LOSSES: Note<(u128, Losses)> = Note("lost.floe", unpack);
 /// The store id with which the node asks to join.
 pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
 

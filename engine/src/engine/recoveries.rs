@@ -26,8 +26,14 @@ const CALL_LOST_EVERY: usize = 30;
 /// # Errors
 /// This node is lost, or a note can't be read.
 pub(super) fn load(cluster_state: &ClusterState, dir: &Path) -> Result<(), String> {
-    cluster_state.hear_losses(notes::read(dir, LOSSES)?.unwrap_or_default());
-    if let Some(plan) = notes::read(dir, RECOVERY)? {
+    // A file from another cluster would bar the nodes that have its numbers.
+    let is_own = |origin| origin == 0 || cluster_state.registry().is_none_or(|own| own.origin == origin);
+    if let Some((_, losses)) = notes::read(dir, LOSSES)?.filter(|(origin, _)| is_own(*origin)) {
+        cluster_state.hear_losses(losses);
+    }
+    if let Some(plan) = notes::read(dir, RECOVERY)?
+        && plan.origin().is_none_or(is_own)
+    {
         cluster_state.on_plan_saved(plan.into(), 0);
     }
     if dir.join(BARRED).exists() {
@@ -69,7 +75,7 @@ impl RecoveryNotes {
         }
         let losses = cluster_state.losses();
         if losses != self.losses {
-            notes::write(dir, LOSSES, &pack(&losses))?;
+            notes::write(dir, LOSSES, &pack(&(cluster_state.origin(), losses.clone())))?;
             self.losses = losses;
         }
         Ok(())
@@ -126,4 +132,23 @@ fn compare(connector: &Connector, cluster_state: &ClusterState, address: &str) -
         cluster_state.hear_losses(losses);
     }
     Some(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Engine;
+
+    #[test]
+    fn only_a_list_of_its_own_cluster_bars_a_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Engine::builder(dir.path()).listen("127.0.0.1:0").open();
+        open().unwrap().client().cluster().wait().unwrap();
+        let own = notes::read(dir.path(), notes::COPY).unwrap().unwrap().origin;
+        for origin in [own ^ 1, own] {
+            notes::write(dir.path(), LOSSES, &pack(&(origin, Losses { recovered_at: 1, nodes: [1].into() })))
+                .unwrap();
+            assert_eq!(open().is_err(), origin == own);
+        }
+    }
 }

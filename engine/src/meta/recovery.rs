@@ -110,6 +110,11 @@ pub struct Survey {
 }
 
 impl Plan {
+    /// The identity of its cluster, if it has a copy of the registry.
+    pub(crate) fn origin(&self) -> Option<u128> {
+        self.registry.as_ref().map(|(copy, _)| copy.origin)
+    }
+
     /// The copy that the registry begins anew with, if the meta shard was founded empty. Which boundaries were made by
     /// hand is lost then, so no shards merge by themselves.
     pub(crate) fn first_registry(&self) -> Option<Registry> {
