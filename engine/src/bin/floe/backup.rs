@@ -3,6 +3,7 @@
 use crate::Failure;
 use crate::bytes::key;
 use crate::cluster::Cluster;
+use crate::output::tell;
 use crate::spinner::Spinner;
 use clap::{Args, Subcommand};
 use floe::KeyRange;
@@ -68,17 +69,18 @@ pub enum EnableCommand {
 
 pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<(), Failure> {
     cluster.administer()?.enable_transactions().wait().map_err(|error| error.to_string())?;
-    Ok(crate::print("transactions are enabled\n")?)
+    tell("transactions are enabled\n");
+    Ok(())
 }
 
 pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure> {
     let (client, dir) = (common.cluster.client()?, &common.dir);
     let done =
-        with_progress("the same command", |tell| backup::create(&client, dir, &common.options(false), tell))?;
-    crate::print(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()))?;
-    crate::print(&moment_of(&done))?;
+        with_progress("the same command", |show| backup::create(&client, dir, &common.options(false), show))?;
+    tell(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()));
+    tell(&moment_of(&done));
     if done.is_resumed {
-        crate::print("this run has resumed the backup of an earlier run, so later writes aren't in it\n")?;
+        tell("this run has resumed the backup of an earlier run, so later writes aren't in it\n");
     }
     if *verify { common.verify().map(drop) } else { Ok(()) }
 }
@@ -88,8 +90,8 @@ pub fn restore(RestoreArgs { common, verify, resume }: &RestoreArgs) -> Result<(
         return Ok(crate::print(&moment_of(&common.verify()?))?);
     }
     let (client, options) = (common.cluster.client()?, common.options(*resume));
-    let done = with_progress("--resume", |tell| backup::restore(&client, &common.dir, &options, tell))?;
-    crate::print(&format!("{} rows are restored\n{}", done.rows, moment_of(&done)))?;
+    let done = with_progress("--resume", |show| backup::restore(&client, &common.dir, &options, show))?;
+    tell(&format!("{} rows are restored\n{}", done.rows, moment_of(&done)));
     match done.refused_pins.join("\n      ") {
         none if none.is_empty() => Ok(()),
         pins => Err(Failure::No(format!("these pins aren't set; `floe pin` sets others:\n      {pins}"))),
@@ -105,13 +107,8 @@ impl Common {
     }
 
     fn verify(&self) -> Result<Progress, Failure> {
-        let done = with_progress("", |tell| backup::verify(&self.dir, tell))?;
-        crate::print(&format!(
-            "{} is whole: {} rows in {} files\n",
-            self.dir.display(),
-            done.rows,
-            done.files
-        ))?;
+        let done = with_progress("", |show| backup::verify(&self.dir, show))?;
+        tell(&format!("{} is whole: {} rows in {} files\n", self.dir.display(), done.rows, done.files));
         Ok(done)
     }
 }

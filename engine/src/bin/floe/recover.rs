@@ -61,7 +61,9 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
             told_at = Instant::now();
         }
     })?;
-    say("The shards are recovered, with one voter each. Let new nodes join: repair then adds the others")?;
+    crate::output::tell(
+        "The shards are recovered, with one voter each. Let new nodes join: repair then adds the others\n",
+    );
     let missing = Vec::from_iter(left.missing.iter().map(|range| args.missing(range)));
     if missing.is_empty() { Ok(()) } else { Err(Failure::No(missing.join("\n      "))) }
 }

@@ -18,5 +18,6 @@ pub fn run(UpgradeCommand::Finish(cluster): &UpgradeCommand) -> Result<(), Failu
     let admin = cluster.administer()?.admin();
     let status = admin.finish_upgrade().wait().and_then(|()| admin.status().wait());
     let version = status.map_err(|error| error.to_string())?.version;
-    Ok(crate::print(&format!("the cluster's version is {version}\n"))?)
+    crate::output::tell(&format!("the cluster's version is {version}\n"));
+    Ok(())
 }
