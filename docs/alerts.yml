@@ -48,6 +48,14 @@ groups:
         for: 30m
         annotations:
           summary: "{{ $value }} shards have too few voters; `floe status` says what holds their repair up"
+      - alert: FloeReplicaRepaired
+        expr: increase(floe_replicas_repaired_total[1h]) > 0
+        annotations:
+          summary: "{{ $labels.instance }} has replaced a damaged replica: check its disk"
+      - alert: FloeReplicasDiffer
+        expr: floe_replicas_differing > 0
+        annotations:
+          summary: "Replicas on {{ $labels.instance }} have other rows than their peers; `floe status` names them"
       - alert: FloeMetaShardUnheard
         expr: floe_meta_shard_heard == 0
         for: 5m
