@@ -399,7 +399,16 @@ mod tests {
     fn a_setting_reaches_a_part_of_the_running_node_or_says_that_it_cannot() {
         let handed_on = |mut settings: Settings| {
             let rate = settings.lsm().background_bytes_per_second;
-            format!("{:?}", (settings.core_tuning(), settings.compaction, rate, settings.config.timeout))
+            format!(
+                "{:?}",
+                (
+                    settings.core_tuning(),
+                    settings.compaction,
+                    rate,
+                    settings.config.timeout,
+                    settings.scrub_period
+                )
+            )
         };
         let mut seen = BTreeSet::from([handed_on(Settings::default())]);
         for setting in TABLE {

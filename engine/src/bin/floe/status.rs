@@ -13,7 +13,7 @@ use floe::{
     Notice, ReplicaStatus, StuckOrder, TlsStatus,
 };
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::io::IsTerminal;
 use std::thread;
@@ -276,7 +276,7 @@ impl Picture {
 
     fn text(&self, all: bool) -> String {
         let mut out = format!(
-            "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7} {:>7}\n",
+            "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7}\n",
             "node",
             "address",
             "start",
@@ -287,8 +287,7 @@ impl Picture {
             "log on disk",
             "waiting",
             "busy",
-            "driver",
-            "release"
+            "driver"
         );
         for node in &self.nodes {
             // Writing to a String can't fail.
@@ -336,6 +335,11 @@ impl Picture {
         let text = |cluster| overview::text(cluster, &self.stuck);
         let mut out =
             self.cluster.as_ref().map_or_else(|reason| format!("meta shard: {reason}"), text) + "\n";
+        for release in BTreeSet::from_iter(self.nodes.iter().filter_map(|node| node.release)) {
+            let nodes =
+                Vec::from_iter(self.nodes.iter().filter(|it| it.release == Some(release)).map(|it| it.id));
+            out += &format!("nodes on release {release}: {}\n", overview::listed(&nodes));
+        }
         if let (Ok(cluster), Some(Some(oldest))) =
             (&self.cluster, self.nodes.iter().map(|it| it.release).min())
             && cluster.version.max(ClusterVersion::V0_3) < oldest
@@ -453,7 +457,7 @@ fn node_line(node: &Node, status: &NodeStatus) -> String {
         ended += &format!("  FAULTY: {fault}");
     }
     format!(
-        "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7} {:>7}{ended}\n",
+        "{:>5} {:22} {:>6} {:>9} {:>6} {:>9} {:>6} {:>11} {:>8} {:>6} {:>7}{ended}\n",
         node.id,
         node.address,
         status.boot_epoch,
@@ -465,7 +469,6 @@ fn node_line(node: &Node, status: &NodeStatus) -> String {
         sum(|core| core.requests_pending),
         sum(|core| core.busy),
         node.driver.map_or_else(|| "?".into(), |driver| driver.to_string()),
-        node.release.map_or_else(|| "?".into(), |release| release.to_string()),
     )
 }
 

@@ -75,7 +75,7 @@ fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
     let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
     let says = |part| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
     says("cluster version: 0.3\n");
-    says("all nodes run release 0.4: `floe upgrade finish`");
+    says("nodes on release 0.4: 1, 2, 3\nall nodes run release 0.4: `floe upgrade finish`");
     assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.4\n");
     eventually(|| {
         holds(std::fs::read(dir.path().join("0/cluster.floe")).unwrap(), |it| it.starts_with(b"floemet4"))
