@@ -53,6 +53,7 @@ fn a_damaged_follower_counts_for_the_majority_and_keeps_term_vote_and_log() {
     cluster.held.insert((leader, other));
     fill(&mut cluster, leader, 5);
     cluster.held.clear();
+    cluster.run(1000);
     let kept = |cluster: &Cluster| {
         cluster.nodes[damaged].multi.raft(S1).map(|it| (it.id(), it.durable_ballot(), it.last_mark()))
     };

@@ -61,7 +61,7 @@ impl Cluster {
         self.multis().all(|(_, multi)| multi.quiet_replicas() == multi.shards().count())
     }
 
-    /// Shards that a node leads, and whose other sound voters are a quorum.
+    /// Shards that a node leads, and whose other voters are a quorum.
     fn led_without(&self, node: usize) -> Vec<ShardId> {
         let shards = self.shards.iter().map(|descriptor| descriptor.shard);
         let has_others = |shard: &ShardId| {
@@ -71,8 +71,7 @@ impl Cluster {
             let serves =
                 |place: &&ReplicaPlace| !self.is_lost(*shard, place.replica) && !self.is_refused(place.node);
             let live = others.filter(serves).count();
-            let damaged = self.multis().filter(|(_, multi)| multi.is_damaged(*shard)).count();
-            live > voters.count() / 2 + damaged
+            live > voters.count() / 2
         };
         shards.filter(|shard| self.leader(*shard) == Some(node)).filter(has_others).collect()
     }

@@ -2,6 +2,7 @@
 
 use crate::checker::Violation;
 use crate::sim::cluster::Cluster;
+use crate::sim::plan::FaultKind;
 use floe_shard::{MultiRaft, ShardId};
 
 const REASON: &str = "the simulator has spoiled it";
@@ -33,7 +34,8 @@ impl Cluster {
     }
 
     fn may_lack_a_node(&self) -> bool {
-        !self.damaged.is_empty() || self.nodes.iter().any(|node| node.is_condemned)
+        let wipes = self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe);
+        wipes || !self.damaged.is_empty() || self.nodes.iter().any(|node| node.is_condemned)
     }
 
     /// Whether the node has a damaged replica that the others may be too few to repair. A restart makes it sound.
