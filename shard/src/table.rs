@@ -139,6 +139,9 @@ impl Table {
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
             for (slot, replica) in self.replicas.iter_mut().enumerate() {
                 replica.raft.set_full(is_full || self.throttled.contains(&slot));
+                if is_full && replica.has_follower_reads() {
+                    self.queue.push(slot);
+                }
             }
         }
     }
@@ -152,6 +155,10 @@ impl Table {
     #[inline]
     pub(crate) fn is_throttled(&self, slot: usize) -> bool {
         self.throttled.contains(&slot)
+    }
+
+    pub(crate) fn takes_commands(&self, slot: usize) -> bool {
+        !self.is_full && !self.is_throttled(slot)
     }
 
     pub(crate) fn throttled(&self) -> BTreeSet<usize> {

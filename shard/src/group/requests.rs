@@ -299,6 +299,18 @@ impl Replica {
         }
     }
 
+    /// Whether reads wait here although another replica leads.
+    pub(crate) fn has_follower_reads(&self) -> bool {
+        self.work.reads.len() > 0 && !self.leads
+    }
+
+    /// Sends the reads that wait for entries to other replicas, because this one doesn't catch up.
+    pub(crate) fn turn_reads_away(&mut self, outbox: &mut Outbox) {
+        while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
+            outbox.answer(read.id, Answer::Refused(Refusal::NoSuchShard { shard: self.shard }));
+        }
+    }
+
     /// The state as it is now; `None` if the machine has no views.
     pub(crate) fn view(&self) -> Option<StateView> {
         Some(StateView { view: self.machine.view()?, range: self.descriptor.range.clone() })

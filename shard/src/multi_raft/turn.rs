@@ -180,6 +180,12 @@ impl MultiRaft {
         if self.admission.is_memory_short || self.table[slot].is_damaged() {
             self.update_throttle(slot);
         }
+        if self.table[slot].has_follower_reads()
+            && (!self.table.takes_commands(slot)
+                || self.leadership.apply_stalls().check(slot, &self.table).is_err())
+        {
+            self.table[slot].turn_reads_away(&mut self.outbox);
+        }
         let Self { table, snapshots, .. } = self;
         if self.splits.after_turn(&table[slot]) {
             snapshots.schedule.want(slot, table);
