@@ -21,7 +21,7 @@
 //!   56 | segment id 8      | boot epoch 8      | first sequence 8 |
 //!   80 | oldest needed segment 8 | K 4 | flags 4: 1 = first segment of a boot |
 //!   96 | where the log before this boot ends: segment 8 | offset 8 | sequence 8 | link 4 |
-//!  124 | zeros ...                                      4092 | CRC 4 |
+//!  124 | 0 4 | segment in use 8 | zeros ...             4092 | CRC 4 |
 //!
 //! frame (one aligned write; header CRC seeded with salt and offset):
 //!    0 | magic 4 | header CRC 4 over 8..72 |
@@ -69,6 +69,9 @@
 //!
 //! A `Seal` is written when the log is idle and at a clean stop. It proves all frames before it. So a damaged frame can
 //! look like a torn write only if it is one of the last K frames and no seal follows it.
+//!
+//! No frame can show that the newest segment is gone as a whole. So a spare's header names the segment that was in use
+//! when the spare was made.
 //!
 //! A damaged log keeps the node from starting, and the error names file, offset and shards. So acknowledged data is
 //! never cut away.

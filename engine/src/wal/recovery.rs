@@ -504,6 +504,11 @@ impl Recovery {
         }
     }
 
+    /// The newest segment of which a spare says that it took frames.
+    fn last_in_use(&self) -> u64 {
+        self.found.iter().filter_map(|found| Some(found.header.as_ref()?.in_use)).max().unwrap_or(0)
+    }
+
     fn finish(&mut self) -> Result<Recovered, RecoveryError> {
         let end = self.end();
         let headers = || self.found.iter().filter_map(|found| found.header.as_ref());
@@ -511,13 +516,15 @@ impl Recovery {
         let in_flight = in_flight.map_or(0, |header| u64::from(header.frames_in_flight));
         let boot_epoch = headers().map(|header| header.boot_epoch).max().unwrap_or(0);
         let in_runs: Vec<usize> = self.runs.iter().flat_map(|run| run.files.iter().copied()).collect();
-        let mut segments = RecoveredSegments::default();
+        let (mut segments, begun) = (RecoveredSegments::default(), end.segment + 1..=self.last_in_use());
         for (at, found) in self.found.iter().enumerate() {
             let kind = match in_runs.contains(&at) {
                 true if self.is_used(&found.file) => &mut segments.used,
                 true if found.file.id > end.segment => &mut segments.discarded,
                 // Its first frame is lost. With another header over the rest, it would look damaged.
                 false if self.torn_files.contains(&at) => &mut segments.discarded,
+                // A spare names it, so it must stay until this boot has said where the log ends.
+                false if begun.contains(&found.file.id) => &mut segments.discarded,
                 _ => &mut segments.unused,
             };
             kind.push(found.file.clone());

@@ -125,6 +125,7 @@ mod tests {
             let header = SegmentHeader {
                 bytes,
                 store_uuid: 1,
+                in_use: 0,
                 stream: 1,
                 segment: id,
                 boot_epoch,

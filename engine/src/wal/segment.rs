@@ -43,6 +43,8 @@ pub struct SegmentHeader {
     pub frames_in_flight: u32,
     /// The exact end of the earlier boots' log, as recovery found it. Only the first segment of a boot states it.
     pub boot_start: Option<StreamEnd>,
+    /// The segment that took frames when the header was written. 0 = none, or a release before 0.4 wrote it.
+    pub in_use: u64,
 }
 
 /// Why a header copy can't be used.
@@ -83,6 +85,7 @@ impl SegmentHeader {
             put_u64(block, 112, end.seq);
             put_u32(block, 120, end.link);
         }
+        put_u64(block, 128, self.in_use);
         let crc = checksum(place_seed(copy), &block[..CRC_AT]);
         put_u32(block, CRC_AT, crc);
     }
@@ -113,6 +116,7 @@ pub fn parse_segment_header(copy: usize, block: &[u8]) -> Result<SegmentHeader, 
         oldest: u64_at(block, 80),
         frames_in_flight: u32_at(block, 88),
         boot_start,
+        in_use: u64_at(block, 128),
     })
 }
 
@@ -191,6 +195,7 @@ mod tests {
     fn header() -> SegmentHeader {
         SegmentHeader {
             bytes: 1 << 20,
+            in_use: 3,
             store_uuid: 0x0123_4567_89ab_cdef_0011_2233_4455_6677,
             stream: 3,
             segment: 9,

@@ -80,6 +80,7 @@ enum Step {
 pub(super) struct Position {
     pub seq: FrameSeq,
     pub oldest: u64,
+    pub in_use: u64,
 }
 
 impl Supply {
@@ -295,6 +296,7 @@ impl Supply {
             boot_epoch: self.config.boot_epoch,
             first_seq: position.seq,
             oldest: position.oldest,
+            in_use: position.in_use,
             frames_in_flight: self.config.frames_in_flight,
             boot_start: (file.id == self.first_id).then_some(self.boot_start),
         };

@@ -340,7 +340,8 @@ impl Wal {
             Purpose::Frame(seq) => result.map(|_| self.on_written(seq, now)),
             Purpose::Supply => {
                 self.blocked = false;
-                let position = Position { seq: self.seq_unissued(), oldest: self.oldest };
+                let in_use = self.current.as_ref().map_or(0, |current| current.file.id);
+                let position = Position { seq: self.seq_unissued(), oldest: self.oldest, in_use };
                 self.supply.on_disk(now, result, position, &mut self.ops, calls)
             }
             Purpose::Remove(bytes) => match result {

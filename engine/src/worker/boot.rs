@@ -195,14 +195,16 @@ impl Boot {
     fn check(&self, record: &BootRecord) -> Result<(), String> {
         if record.cluster != self.identity.cluster {
             return Err(format!(
-                "this directory belongs to cluster {}, not {}: check `cluster` and `dir` in the configuration",
+                "node.floe says that this directory belongs to cluster {}, not {}: check `cluster` and `dir` in the \
+                 configuration",
                 cluster_text(record.cluster),
                 cluster_text(self.identity.cluster)
             ));
         }
         if record.node != self.identity.node {
             return Err(format!(
-                "this directory belongs to node {}, not {}: check `node` and `dir` in the configuration",
+                "node.floe says that this directory belongs to node {}, not {}: check `node` and `dir` in the \
+                 configuration",
                 record.node.0, self.identity.node.0
             ));
         }

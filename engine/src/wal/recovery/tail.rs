@@ -111,16 +111,26 @@ impl Recovery {
 
     /// Checks that the log is complete from the oldest segment that is needed to the end.
     fn check_complete(&self) -> Result<(), RecoveryError> {
-        let Some(run) = self.runs.first() else { return Ok(()) };
         if is_planted(Planted::TornTailIgnored) {
             return Ok(());
         }
+        let missing = |id| {
+            let (file, reason) =
+                (segment_path(&self.dir, id), "the segment is missing, or has no sound header");
+            Err(RecoveryError::Corruption { file, offset: 0, seq: 0, shards: Vec::new(), reason })
+        };
+        let last = self.last_in_use();
+        if last > self.end().segment
+            && !self.found.iter().any(|it| it.file.id == last && (it.header.is_some() || it.recycled))
+        {
+            return missing(last);
+        }
+        let Some(run) = self.runs.first() else { return Ok(()) };
         let first = &self.found[run.files[0]].file;
         if self.oldest < first.id {
-            // The segment right before the first sound one broke the chain.
-            let file = segment_path(&self.dir, (first.id - 1).max(1));
-            let reason = "the segment is missing, or has no sound header";
-            return Err(RecoveryError::Corruption { file, offset: 0, seq: 0, shards: Vec::new(), reason });
+            // The segment right before the first sound one broke the chain. A boot skips the ids of unused spares.
+            let boot_start = self.found[run.files[0]].header.as_ref().and_then(|header| header.boot_start);
+            return missing(boot_start.map_or(first.id - 1, |end| end.segment).max(1));
         }
         let shards = self.replay.orphans();
         if !shards.is_empty() {

@@ -1,5 +1,5 @@
 //! The chain of segments, from the oldest one that is needed to the end of the log. Recovery finds and names a segment
-//! that breaks it, and only frames shorten it. Each test keeps a failure that the simulator found.
+//! that breaks it, and only frames shorten it. Each test keeps a failure that a seeded run found.
 
 use super::corruption::frames;
 use super::crash::{Node, STORE, config, recover};
@@ -166,6 +166,44 @@ fn a_recycled_segment_whose_new_name_was_lost_holds_nothing() {
             Ok(found) if is_free => assert_eq!(found.segments.used.len(), 2, "the log ends before it"),
             Err(RecoveryError::Corruption { file, .. }) if !is_free => assert_eq!(*file, *path),
             other => panic!("freed: {is_free}: {other:?}"),
+        }
+    }
+}
+
+/// The failure: recovery named a spare that had never held a frame.
+#[test]
+fn the_missing_last_segment_of_an_earlier_boot_is_named() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 2);
+    let (missing, ..) = last_frame(&mut node);
+    let mut node = Node::boot(node.disk, config);
+    fill(&mut node, &mut next, 3);
+    node.disk.remove(&missing);
+    match recover(&mut node.disk) {
+        Err(RecoveryError::Corruption { file, .. }) => assert_eq!(*file, *missing),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The failure: the log ended a segment earlier, without a word.
+#[test]
+fn the_newest_segment_is_missed_too() {
+    for (is_first_of_boot, is_emptied) in [(false, false), (true, false), (false, true)] {
+        let (mut node, mut next) = booted();
+        fill(&mut node, &mut next, 2);
+        if is_first_of_boot {
+            node = Node::boot(node.disk, config);
+        }
+        fill(&mut node, &mut next, 3);
+        let (newest, ..) = last_frame(&mut node);
+        if is_emptied {
+            node.disk.bytes(&newest).fill(0)
+        } else {
+            node.disk.remove(&newest)
+        }
+        match recover(&mut node.disk) {
+            Err(RecoveryError::Corruption { file, .. }) => assert_eq!(*file, *newest),
+            other => panic!("{:?}", other.map(|found| found.end)),
         }
     }
 }

@@ -131,6 +131,7 @@ fn spoiled_segment_headers_under_right_checksums_never_panic() {
     let mut rng = Rng::new(13);
     let header = SegmentHeader {
         bytes: 1 << 20,
+        in_use: 0,
         store_uuid: STORE,
         stream: 1,
         segment: 1,
