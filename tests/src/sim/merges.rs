@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use floe::meta::MetaRequest;
 use floe_shard::ownership::Service;
-use floe_shard::{Descriptor, ShardId};
+use floe_shard::{Answer, Consistency, Descriptor, Query, Request, RequestId, ShardId};
 
 use crate::checker::Violation;
 use crate::sim::clock::MS;
@@ -82,7 +82,10 @@ impl Cluster {
                 .note(self.queue.now(), &[29, own.shard.0], || format!("{:?}: {own:?}", report.ownership));
             let before = std::mem::replace(&mut Arc::make_mut(&mut self.shards)[at], own.clone());
             match report.ownership.service {
-                Service::Frozen if report.parts.is_empty() => self.on_frozen(node, own),
+                Service::Frozen if report.parts.is_empty() => {
+                    self.check_refuses_reads(node, &own)?;
+                    self.on_frozen(node, own);
+                }
                 Service::Frozen => return Err(Violation::new("frozen with locks", format!("{report:?}"))),
                 _ => self.on_merged(&before, &own, report.ownership.version_offset),
             }
@@ -94,6 +97,31 @@ impl Cluster {
         let shown = waiting
             .find_map(|frozen| map.locate(&frozen.range.start).filter(|owner| owner.supersedes(frozen)));
         shown.map_or(Ok(()), |owner| Err(Violation::new("shown before applied", format!("{owner:?}"))))
+    }
+
+    /// Clients rarely ask under a frozen shard's own range epoch, so the simulator does.
+    fn check_refuses_reads(&mut self, node: usize, frozen: &Descriptor) -> Result<(), Violation> {
+        let (shard, query) = (frozen.shard, Query::Get { key: frozen.range.start.clone() });
+        let read = Request::Read {
+            shard,
+            range_epoch: frozen.epoch.range,
+            query,
+            consistency: Consistency::ANY_AGE,
+        };
+        let (now, is_served) = (self.nodes[node].clock.local(self.now()), std::cell::Cell::new(false));
+        self.meddle(node, |multi| {
+            if multi.raft(shard).is_some()
+                && !matches!(multi.submit(now, RequestId(u64::MAX), read.clone()), Err(Answer::Refused(_)))
+            {
+                is_served.set(true);
+            }
+        });
+        match is_served.get() {
+            true => {
+                Err(Violation::new("one shard per key", format!("{shard} serves a read after its freeze")))
+            }
+            false => Ok(()),
+        }
     }
 
     fn on_frozen(&mut self, node: usize, frozen: Descriptor) {

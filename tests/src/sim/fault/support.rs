@@ -83,7 +83,7 @@ impl Cluster {
     }
 
     /// Does something to each running core of a node, and wakes those that have work then.
-    pub(super) fn meddle(&mut self, node: usize, change: impl Fn(&mut MultiRaft)) {
+    pub(crate) fn meddle(&mut self, node: usize, change: impl Fn(&mut MultiRaft)) {
         let mut woken = Vec::new();
         let cores = self.nodes[node].process.iter_mut().flat_map(|process| &mut process.cores);
         for (core, state) in (0..).zip(cores) {
