@@ -305,13 +305,13 @@ fn a_client_that_outlives_its_node_removes_no_file() {
     let mut cluster = filled(1, &[("store.compact_after_tables", "2")]);
     let (client, dir) = (cluster.client(1), cluster.dir(1));
     let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
-    let merged = tree_of(&largest_table(&cluster, 1)).join("tables/2");
-    for exists in [true, false] {
-        eventually("tables are merged", || {
-            _ = client.put_blocking(key(0), vec![7; 100_000]);
-            merged.exists() == exists
-        });
-    }
+    // The snapshot keeps its own tables on the disk, so only the end of a later one shows a merge.
+    let (earlier, mut later) = (tables(&dir), Vec::new());
+    eventually("tables are merged", || {
+        _ = client.put_blocking(key(0), vec![7; 100_000]);
+        later.extend(tables(&dir).into_iter().filter(|table| !earlier.contains(table)));
+        later.iter().any(|table| !table.exists())
+    });
     cluster.stop(1);
     let before = tables(&dir);
     drop((snapshot, client));
