@@ -65,7 +65,7 @@ fn a_command_does_its_work_without_its_messages_but_fails_without_its_result() {
     assert_eq!(status("import rows.csv"), Some(0));
     assert!(says(&address, &["get", "ice"]).contains("floe"));
     says(&address, &["split", "g", "m"]);
-    for line in ["merge g m", "cancel 1"] {
+    for line in ["merge g m", "cancel 1", "admit 1", "cert ca", "cert node 1", "cert revoke --serial 1"] {
         assert_eq!(status(line), Some(0), "{line}");
     }
     assert_eq!(status("get snow"), Some(1));

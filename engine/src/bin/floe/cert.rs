@@ -1,7 +1,7 @@
 //! `floe cert`: a CA in a directory, and its certificates for nodes and clients.
 
 use crate::Failure;
-use crate::placement::say;
+use crate::output::tell;
 use clap::{Args, Subcommand, value_parser};
 use floe::NodeId;
 use floe::cli::authority::{Authority, DAY_S};
@@ -104,7 +104,7 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
     match command {
         CertCommand::Ca { days } => {
             Authority::create(&dir, i64::from(days) * DAY_S)?;
-            show(&dir.join("ca.crt"))
+            describe(&dir.join("ca.crt")).map(|text| tell(&text))
         }
         CertCommand::Node { nodes, host, terms } => {
             issue(&dir, &Vec::from_iter(nodes.into_iter().map(NodeId).map(Holder::Node)), &host, &terms)
@@ -118,12 +118,15 @@ pub fn run(CertArgs { dir, command }: CertArgs) -> Result<(), Failure> {
             let serials = files.iter().map(|file| authority.serial_of(file));
             let serials: Result<Vec<_>, _> = serials.chain(serial.into_iter().map(|it| Ok(it.0))).collect();
             let (count, file) = (authority.revoke(&serials?)?, dir.join("ca.crt"));
-            say(&format!(
-                "{}: {count} revoked in all; copy the file to every node and client",
+            tell(&format!(
+                "{}: {count} revoked in all; copy the file to every node and client\n",
                 file.display()
-            ))
+            ));
+            Ok(())
         }
-        CertCommand::Show { files } => files.iter().try_for_each(|file| show(file)),
+        CertCommand::Show { files } => {
+            files.iter().try_for_each(|file| crate::show(describe(file)?.as_bytes()))
+        }
     }
 }
 
@@ -157,7 +160,7 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
     for holder in holders {
         let file = authority.issue(holder, hosts, lasts_s)?.cert;
         is_capped |= Certificate::read(&file).map_err(String::from)?[0].expires_at == authority.expires_at();
-        show(&file)?;
+        tell(&describe(&file)?);
     }
     if is_capped {
         eprintln!(
@@ -170,19 +173,17 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
     Ok(())
 }
 
-fn show(file: &Path) -> Result<(), Failure> {
+fn describe(file: &Path) -> Result<String, Failure> {
+    let (mut text, name) = (String::new(), file.display());
     for Certificate { holder, serial, expires_at } in Certificate::read(file).map_err(String::from)? {
         let role = match &holder {
             Holder::Client { role: Some(role), .. } => format!(" with role {role}"),
             Holder::Client { role: None, .. } => " with the nodes' default role".into(),
             _ => String::new(),
         };
-        say(&format!(
-            "{}: {holder}{role}, valid until {}, serial {serial}",
-            file.display(),
-            date(expires_at)
-        ))?;
+        text += &format!("{name}: {holder}{role}, valid until {}, serial {serial}\n", date(expires_at));
     }
     let lists = RevocationList::read(file).map_err(String::from)?;
-    lists.iter().try_for_each(|list| say(&format!("{}: {list}", file.display())))
+    text.extend(lists.iter().map(|list| format!("{name}: {list}\n")));
+    Ok(text)
 }

@@ -75,8 +75,11 @@ struct MembersArgs {
 
 impl MembersArgs {
     fn tell(&self, outcome: &Value, text: &str) -> Result<(), Failure> {
-        let said = if self.json { outcome.to_string() } else { text.into() };
-        crate::show(format!("{said}\n").as_bytes())
+        if self.json {
+            return crate::show(format!("{outcome}\n").as_bytes());
+        }
+        crate::output::tell(&format!("{text}\n"));
+        Ok(())
     }
 }
 
