@@ -50,3 +50,4 @@ pub(crate) use checkpoint::CHECKPOINT_MAGIC;
 pub use lsm_store::LsmStore;
 pub(crate) use snapshot_format::LSM_SNAPSHOT_MAGIC;
 pub use stores::{Janitor, Stores};
+pub use tree::files_of_tree;

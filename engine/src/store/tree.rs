@@ -37,6 +37,7 @@ mod verify;
 pub(super) use files::Reach;
 pub(super) use halves::Kept;
 pub(super) use scrub::Scrub;
+pub use verify::files_of_tree;
 pub(super) use verify::{check_whole, current_for};
 
 use super::changes::Changes;

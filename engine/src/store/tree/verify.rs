@@ -20,7 +20,7 @@ use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::table::block::BlockType;
 use lsm_tree::table::{Block, DataBlock};
 
-use super::{CURRENT, NEWEST, failure};
+use super::{CURRENT, NEWEST, TABLES, failure};
 use crate::store::manifest::SummedFile;
 
 const TRAILER_BYTES: u64 = 38;
@@ -122,6 +122,12 @@ pub(super) fn listed_tables(dir: &Path) -> Result<Vec<(u64, u128)>, Flaw> {
     list.get(offset as usize..)
         .and_then(parse_tables)
         .ok_or_else(|| Flaw::at(&path, offset, "it lists no tables"))
+}
+
+/// The files that the tree in `dir` needs, relative to it. `None` = its list can't be read.
+pub fn files_of_tree(dir: &Path) -> Option<Vec<String>> {
+    let tables = listed_tables(dir).ok()?.into_iter().map(|(number, _)| format!("{TABLES}/{number}"));
+    Some(tables.chain([CURRENT.into(), format!("v{}", read_list(dir).ok()?.0)]).collect())
 }
 
 fn parse_tables(mut bytes: &[u8]) -> Option<Vec<(u64, u128)>> {

@@ -131,7 +131,7 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
         .count();
     let trees = fs::read_dir(dir.join("store")).unwrap().flatten().filter(|it| it.path().is_dir()).count();
     left.retain(|file| match Kind::of(file) {
-        Kind::Table | Kind::List => trees > saved,
+        Kind::Table | Kind::List => trees > saved || !is_needed(dir, file),
         Kind::Snapshot => true,
         Kind::Log | Kind::BootRecord | Kind::Note => {
             file.extension().is_some_and(|it| it != "seg" && it != "floe")
@@ -142,4 +142,11 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
     } else {
         Err(format!("node {} has {saved} snapshots, {trees} trees, and {left:?}", status.node))
     }
+}
+
+/// Whether a file of the store is a note, or one that its tree's list names.
+fn is_needed(dir: &Path, file: &Path) -> bool {
+    let tree = PathBuf::from_iter(file.iter().take(2));
+    let needed = floe::store::files_of_tree(&dir.join(&tree)).unwrap_or_default();
+    file == tree || file.ends_with("identities") || needed.iter().any(|name| tree.join(name) == file)
 }
