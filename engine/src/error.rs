@@ -150,7 +150,7 @@ impl ClusterError {
 pub enum WriteOutcome {
     /// The write was applied.
     Written {
-        /// New version of every key that was written: the log index of the write within its shard.
+        /// New version of every key that was written. A key's version grows with each write to it.
         version: u64,
     },
     /// A condition didn't hold, so nothing was changed.

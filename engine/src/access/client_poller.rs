@@ -123,7 +123,7 @@ pub struct ClientPoller {
 }
 
 impl ClientPoller {
-    /// Promises a call of [`ClientPoller::send`] before this thread sleeps, so that answers ring no bell until then.
+    /// Suppresses wake-ups by answers. The caller must call [`ClientPoller::send`] before it sleeps.
     pub fn attend(&self) {
         self.poller_handle.news.lock().is_noticed = true;
     }

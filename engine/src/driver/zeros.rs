@@ -72,7 +72,8 @@ impl Pace {
         Self { log_bytes, owed: 0, pauses: if log_bytes == 0 { IDLE_PAUSES } else { 0 } }
     }
 
-    /// Bytes to write now that the log has written `log_bytes` in all, lately `write_bytes` at a time; `None` = pause.
+    /// How many bytes of the spare segment to zero next, paced by the log's writes; `None` = pause. `log_bytes` is the
+    /// total of those writes, and `write_bytes` their recent size.
     fn next(&mut self, log_bytes: u64, write_bytes: u64) -> Option<u64> {
         if log_bytes > self.log_bytes {
             self.owed += (log_bytes - self.log_bytes) * LEAD;

@@ -46,7 +46,7 @@ pub(crate) struct PlacementDriver {
     pub(crate) term: u64,
     interval_ns: Nanos,
     began_at: Nanos,
-    /// Silence counts from here on: since then two thirds of the nodes have been heard.
+    /// Start of the dead-node timers. Reset while over a third of the nodes are silent.
     listens_since: Nanos,
     notes: BTreeMap<u64, Notes>,
     directory: Directory,

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// Rows, absent keys and empty pages that a transaction may read. Every replica reads them again at the commit.
 const ROWS_MAX: usize = 10_000;
 
-/// How many reads had begun with this one, if no other was under way then.
+/// The read's sequence number; `None` if another read was in flight when it began.
 pub(super) struct Ticket(Option<u64>);
 
 #[derive(Default)]

@@ -94,7 +94,7 @@ impl<'a> Census<'a> {
         all.filter(is_dropped).collect()
     }
 
-    /// What overlaps a newer remnant waits for the census after that one's salvage.
+    /// Keeps the newest copy of each range. An older copy that overlaps it is left for the next round.
     fn keep_newest(&mut self, mut remnants: Vec<Remnant<'a>>, absorbs: &[&'a PendingAbsorb]) {
         remnants.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
         for remnant in remnants {

@@ -240,7 +240,7 @@ impl<'a> Orders<'a> {
         self.next_shard - 1
     }
 
-    /// Salvages what each replica has to give up first.
+    /// Orders a copy of the ranges that each replica would lose first when it replays its log.
     fn salvage(&mut self) {
         let (mut remnants, mut first) = (Vec::from_iter(&self.census.remnants), BTreeMap::new());
         remnants.retain(|it| !it.ends_one_of(&self.census.remnants));
