@@ -12,6 +12,9 @@
 //! Every call has a deadline, which the core or the readers enforce. Dropping a future abandons the wait, not the
 //! command.
 
+// Rustdoc lists the methods of `Client` in the order of these modules: `basics` stays first, and `superseded` last.
+mod basics;
+
 pub mod across;
 mod admin;
 mod bounds;
@@ -29,15 +32,16 @@ pub mod scan;
 mod snapshot;
 mod transaction;
 
+mod superseded;
+
 pub use self::admin::Admin;
 pub(crate) use self::admin::LocalNode;
 pub use self::bounds::KeyBounds;
 pub use self::call::Call;
 pub use self::counting::Receipt;
 pub use self::execute::Executed;
-use self::remote::{ConnectError, Connector, Remote};
+use self::remote::Remote;
 pub use self::rows::{Scan, ScanIter, ScanStream};
-use self::scan::{Collected, Pages, ScanOptions};
 pub use self::snapshot::Snapshot;
 pub use self::transaction::Transaction;
 use crate::access::NodeAccess;
@@ -48,17 +52,15 @@ use crate::access::routed_request::{RoutedRequest, RoutingKey};
 use crate::access::routing_table::RoutingTable;
 use crate::clock;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
-use crate::tls::Tls;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{
-    Answer, BusyReason, Consistency, MemberChange, Query, Refusal, Request, Row, UnknownReason, Versioned,
+    Answer, BusyReason, Consistency, Query, Refusal, Request, UnknownReason, Versioned,
 };
-use floe_shard::{CommandError, NodeId, ShardId, WriteBatch, encode};
+use floe_shard::{CommandError, ShardId, WriteBatch, encode};
 use std::fmt;
-use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -109,243 +111,6 @@ impl Client {
 
     pub(crate) fn embedded(shared: Arc<NodeAccess>, local: &Arc<LocalNode>, timeout: Duration) -> Self {
         Self { local: Arc::downgrade(local), ..Self::new(Backend::Node(shared), timeout) }
-    }
-
-    /// Connects to a cluster in other processes. `endpoints` are addresses (`host:port`) of one or more of its nodes;
-    /// the other nodes are found through them. Returns once a node has answered, within 5 s. The client looks ranges
-    /// up, and connects to further nodes, when its calls need them.
-    ///
-    /// The calls mean the same as on a node in this process. They have a deadline of 10 s, which
-    /// [`Client::with_timeout`] changes. Their errors say whether a write may have been done. They fail as `Busy` while
-    /// 65,536 requests or 256 MiB are under way. The client connects again and finds the leaders by itself, and never
-    /// sends a write a second time that may have been done.
-    ///
-    /// ```no_run
-    /// let client = floe::Client::connect(&["10.0.0.1:7401", "10.0.0.2:7401"])?;
-    /// client.put_blocking("ice/floe", "drifts")?;
-    /// # Ok::<(), floe::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// No endpoint answers. The error gives the reason for each.
-    pub fn connect(endpoints: &[impl AsRef<str>]) -> Result<Self, ConnectError> {
-        Connector::default().connect(endpoints)
-    }
-
-    /// [`Client::connect`] by mutual TLS. The client talks only to nodes with a certificate of the CA. Calls that the
-    /// role in its own certificate doesn't allow fail as `Denied`.
-    ///
-    /// # Errors
-    /// The files can't be used, or no endpoint answers and takes the certificate.
-    pub fn connect_with(endpoints: &[impl AsRef<str>], tls: &Tls) -> Result<Self, ConnectError> {
-        Connector::with_tls(tls)?.connect(endpoints)
-    }
-
-    /// The same client with another deadline, counted from each call.
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
-    }
-
-    /// The same client with another consistency of its reads.
-    pub fn with_consistency(&self, consistency: Consistency) -> Self {
-        Self { consistency, ..self.clone() }
-    }
-
-    /// Writes a value and returns its new version. Done when the value is durable on a majority and applied.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<u64, WriteError> {
-        self.put_or_delete(key.as_ref(), Some(value.as_ref()))
-    }
-
-    /// [`Client::put`] on this thread.
-    ///
-    /// # Errors
-    /// See [`WriteError`].
-    pub fn put_blocking(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64, WriteError> {
-        self.put(key, value).wait()
-    }
-
-    /// Removes a key. It is no error if the key doesn't exist.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<u64, WriteError> {
-        self.put_or_delete(key.as_ref(), None)
-    }
-
-    /// [`Client::delete`] on this thread.
-    ///
-    /// # Errors
-    /// See [`WriteError`].
-    pub fn delete_blocking(&self, key: impl AsRef<[u8]>) -> Result<u64, WriteError> {
-        self.delete(key).wait()
-    }
-
-    /// Applies a batch: all of it if all of its conditions hold, or nothing. All keys must belong to
-    /// one shard.
-    ///
-    /// A failed condition is an outcome and no error. Call [`WriteOutcome::written`], so that `?` doesn't drop it.
-    ///
-    /// A split may part keys that were together. [`Client::write_across`] takes any keys; see also [`Admin::pin`].
-    pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
-        Call::new(self.start_batch(batch), decide_write)
-    }
-
-    /// [`Client::write`] on this thread.
-    ///
-    /// # Errors
-    /// See [`WriteError`].
-    pub fn write_blocking(&self, batch: &WriteBatch) -> Result<WriteOutcome, WriteError> {
-        self.write(batch).wait()
-    }
-
-    /// Replicates a command of your own state machine ([`crate::Engine::open_with`]): `payload` is what its `apply`
-    /// gets, on the shard that owns `key`. At most 16 MiB.
-    pub fn command(&self, key: impl AsRef<[u8]>, payload: &[u8]) -> Call<WriteOutcome, WriteError> {
-        Call::new(self.start_command(key.as_ref(), payload, false), decide_write)
-    }
-
-    /// [`Client::command`] on this thread.
-    ///
-    /// # Errors
-    /// See [`WriteError`].
-    pub fn command_blocking(
-        &self,
-        key: impl AsRef<[u8]>,
-        payload: &[u8],
-    ) -> Result<WriteOutcome, WriteError> {
-        self.command(key, payload).wait()
-    }
-
-    /// Reads a value. Neither the call nor its future waits for the disk: a row that isn't in memory is read by another
-    /// thread, and many of them at a time.
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Call<Option<Bytes>, ReadError> {
-        let value = |found: Option<Versioned>| found.map(|found| found.value);
-        let decide = |answer| Ok(decide_get(answer)?.map(|found| found.value));
-        match self.get_now(key.as_ref()) {
-            Some(found) => Call::known(value(found)),
-            None => self.start_get(key.as_ref(), decide),
-        }
-    }
-
-    /// [`Client::get`] on this thread.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
-    pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ReadError> {
-        Ok(self.get_versioned_blocking(key)?.map(|found| found.value))
-    }
-
-    /// Reads a value together with its version, which a condition can name.
-    pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Call<Option<Versioned>, ReadError> {
-        match self.get_now(key.as_ref()) {
-            Some(found) => Call::known(found),
-            None => self.start_get(key.as_ref(), decide_get),
-        }
-    }
-
-    /// [`Client::get_versioned`] on this thread.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
-    pub fn get_versioned_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, ReadError> {
-        let key = key.as_ref();
-        let here = |node: &NodeAccess| node.cells.get(self.locate(key), key, self.consistency, clock::now);
-        self.node_for(key).and_then(here).map_or_else(|| self.start_get(key, decide_get).wait(), Ok)
-    }
-
-    /// Reads a range into memory. The rows of one shard are from one consistent view; each shard has a view of
-    /// its own. One deadline holds for the whole scan. [`Client::scan_range`] suits a range of unknown size better.
-    pub fn scan(
-        &self,
-        options: ScanOptions,
-    ) -> impl Future<Output = Result<Vec<Row>, ReadError>> + Send + 'static + use<> {
-        Collected::new(self, options).all()
-    }
-
-    /// [`Client::scan`] on this thread.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
-    pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        Collected::new(self, options).all_blocking()
-    }
-
-    /// Reads a range in pages of up to 1 MiB; only one page is in memory at a time. The rows of one shard are from one
-    /// consistent view, which is held for up to 30 s; each shard has a view of its own. Each page has this
-    /// client's deadline. [`Client::scan_range`] yields the same rows one by one.
-    ///
-    /// ```no_run
-    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
-    /// let mut pages = client.pages(floe::ScanOptions::prefix("ice/"));
-    /// while let Some(rows) = pages.next_blocking() {
-    ///     for row in rows? {
-    ///         println!("{:?}", row.key);
-    ///     }
-    /// }
-    /// # Ok::<(), floe::Error>(())
-    /// ```
-    pub fn pages(&self, options: ScanOptions) -> Pages {
-        Pages::new(self, options, None)
-    }
-
-    /// Hands the leadership of a shard to a node. No data is lost, whatever the outcome.
-    pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Call<(), TransferError> {
-        let started =
-            self.check_shard(shard).and_then(|()| self.post(Request::TransferLeadership { shard, to }));
-        Call::new(started.map_err(TransferError::from_refusal), decide_transfer)
-    }
-
-    /// [`Client::transfer_leadership`] on this thread.
-    ///
-    /// # Errors
-    /// See [`TransferError`].
-    pub fn transfer_leadership_blocking(&self, shard: ShardId, to: NodeId) -> Result<(), TransferError> {
-        self.transfer_leadership(shard, to).wait()
-    }
-
-    /// Changes the members of a shard: adds a learner, or promotes, demotes or removes a node's replica. Several
-    /// changes at once go through a joint configuration, so a shard is never a voter short while a replica is replaced.
-    /// At most [`MEMBER_CHANGES_MAX`](floe_shard::MEMBER_CHANGES_MAX) changes, about different nodes.
-    ///
-    /// Done once the change is committed. A new replica is created and catches up after that. The data of a removed
-    /// replica is destroyed.
-    ///
-    /// Unless `force` is set, a change is refused if the voters that are alive and have caught up would be no majority
-    /// after it, or if a learner that hasn't caught up would replace a voter that has. [`Client::move_replica`] takes
-    /// all steps of such a replacement by itself.
-    ///
-    /// Fails as [`WriteError::Busy`] with [`BusyReason::MemberChange`] if an earlier
-    /// change isn't finished.
-    pub fn change_members(
-        &self,
-        shard: ShardId,
-        changes: &[MemberChange],
-        force: bool,
-    ) -> Call<(), WriteError> {
-        let request = Request::ChangeMembers { shard, changes: changes.to_vec(), force };
-        let started = self.check_shard(shard).and_then(|()| self.post(request));
-        Call::new(started.map_err(WriteError::from_refusal), decide_change)
-    }
-
-    /// [`Client::change_members`] on this thread.
-    ///
-    /// # Errors
-    /// See [`WriteError`].
-    pub fn change_members_blocking(
-        &self,
-        shard: ShardId,
-        changes: &[MemberChange],
-        force: bool,
-    ) -> Result<(), WriteError> {
-        self.change_members(shard, changes, force).wait()
-    }
-
-    /// The shard that owns a key, as far as this client knows. A split may change that at any time.
-    ///
-    /// A remote client that doesn't know the key's range asks a node, and this thread waits for that. If no node
-    /// answers, the result is a shard that once owned the key.
-    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> ShardId {
-        if let (Backend::Remote(remote), (_, 0)) = (&self.backend, self.locate(key.as_ref())) {
-            remote.await_range_of(key.as_ref(), self.deadline());
-        }
-        self.at_shard_of(key.as_ref(), |descriptor| descriptor.shard)
     }
 
     /// Refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline. A remote client that
@@ -529,7 +294,7 @@ fn failure<E>(answer: Answer, refused: fn(Refusal) -> E, unknown: fn(UnknownReas
 #[cfg(test)]
 mod tests {
     use super::*;
-    use floe_shard::request::Rest;
+    use floe_shard::request::{Rest, Row};
 
     fn row(key: &'static str) -> Row {
         let value = Versioned { version: 1, value: Bytes::new() };

@@ -336,7 +336,7 @@ impl Engine {
     }
 
     /// The cluster's status as of this node's last report; `None` if the meta shard hasn't answered for five seconds.
-    /// Unlike [`Client::cluster`] it sends no request.
+    /// Unlike [`Admin::status`](crate::Admin::status) it sends no request.
     pub fn cluster(&self) -> Option<ClusterStatus> {
         self.shared.cluster_state.as_ref()?.status(clock::now())
     }

@@ -14,9 +14,7 @@ use crate::access::transaction::{Backoff, Port, stamped};
 use crate::control::transaction::{
     Failure, Transact, TransactionReply, TransactionRequest, TransactionResult, result_of,
 };
-use crate::error::{ClusterError, CommitOutcome, WriteError};
-use crate::meta::Change;
-
+use crate::error::{CommitOutcome, WriteError};
 use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Check, Part, SmallBytes};
 use floe_shard::{Answer, BusyReason, CommandError, Request, Stamp, WriteBatch};
@@ -59,12 +57,6 @@ impl Client {
     /// See [`WriteError`].
     pub fn write_across_blocking(&self, batch: &WriteBatch) -> Result<CommitOutcome, WriteError> {
         self.write_across(batch).wait()
-    }
-
-    /// Ends an upgrade: allows transactions, batches across shards, snapshots and backups. A new cluster does that by
-    /// itself. It is refused while a node may run an older release. Afterwards such nodes are refused, for good.
-    pub fn enable_transactions(&self) -> Call<(), ClusterError> {
-        self.change(Change::EnableTransactions(true))
     }
 
     pub(crate) fn caller(&self) -> Caller {

@@ -5,16 +5,20 @@
 
 use super::call::{Waiting, complete};
 use super::check::{self, CheckOptions, CheckReport};
+use super::cluster::misfit;
 use super::remote::Connector;
-use super::{Backend, Call, Client};
+use super::{Backend, Call, Client, decide_change, decide_transfer};
 use crate::access::NodeAccess;
 use crate::access::mailbox::{Slot, Wait};
 use crate::control::{SettingStatus, Tune};
 use crate::error::{ClusterError, NODE_STOPPED, TransferError, WriteError};
-use crate::meta::{Change, ClusterStatus, Explanation, MoveStatus, NodeState, Policy, RangePin, StuckOrder};
+use crate::meta::{
+    Change, ClusterStatus, Explanation, MetaRequest, MoveStatus, NodeState, Policy, RangePin, Reply,
+    StuckOrder,
+};
 use crate::tls::Keyring;
 use crate::tuning::Tuner;
-use floe_shard::request::{Answer, MemberChange};
+use floe_shard::request::{Answer, MemberChange, Request};
 use floe_shard::{KeyRange, NodeId, ShardId};
 use std::sync::{Arc, mpsc};
 
@@ -71,32 +75,65 @@ impl Client {
 impl Admin {
     /// The cluster's nodes, moves, pins and policy.
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
-        self.client.cluster()
+        self.client.ask(MetaRequest::Status, |reply| match reply? {
+            Reply::Status(status) => Ok(status),
+            _ => Err(misfit()),
+        })
     }
 
-    /// The shards and their ranges, in key order. A remote client blocks this thread: see [`Client::shards`].
+    /// The shards and their ranges in order of their keys. A split or a merge shows within a few seconds.
+    ///
+    /// A remote client asks the nodes for them, page by page, and this thread waits for that. If no node answers by the
+    /// client's deadline, or none is connected, the result has only the shards that the client knows.
     pub fn shards(&self) -> Vec<(ShardId, KeyRange)> {
-        self.client.shards()
+        if let Backend::Remote(remote) = &self.client.backend {
+            remote.await_all_ranges(self.client.deadline());
+        }
+        let map = self.client.routing_table().map();
+        map.iter()
+            .filter(|shard| shard.epoch.range > 0)
+            .map(|shard| (shard.shard, shard.range.clone()))
+            .collect()
     }
 
     /// Where a shard's replicas are, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
-        self.client.explain(shard)
+        self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply? {
+            Reply::Explanation(explanation) => Ok(explanation),
+            _ => Err(misfit()),
+        })
     }
 
     /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
-        self.client.next_moves()
+        self.client.ask(MetaRequest::Plan, |reply| match reply? {
+            Reply::Plan(moves) => Ok(moves),
+            _ => Err(misfit()),
+        })
     }
 
     /// The moves, splits, drains and evictions that have made no progress for 30 s.
+    ///
+    /// # Errors
+    /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
-        self.client.stuck_orders()
+        self.client.ask(MetaRequest::Stuck, |reply| match reply? {
+            Reply::Stuck(orders) => Ok(orders),
+            _ => Err(misfit()),
+        })
     }
 
     /// Replaces the cluster's policy for replication, rebalancing and splits. [`Admin::status`] has the current one.
+    ///
+    /// ```no_run
+    /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
+    /// let mut policy = admin.status().wait()?.policy;
+    /// policy.balance = floe::Balance::RepairOnly;
+    /// admin.set_policy(policy).wait()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn set_policy(&self, policy: Policy) -> Call<(), ClusterError> {
-        self.client.set_policy(policy)
+        self.client.change(Change::Policy(policy))
     }
 
     /// Ends an upgrade: raises the [cluster's version](ClusterStatus::version) to the nodes' release. Until then a node
@@ -106,9 +143,11 @@ impl Admin {
         self.client.change(Change::FinishUpgrade)
     }
 
-    /// Raises the cluster's version to 0.3 only: see [`Client::enable_transactions`].
+    /// Raises the cluster's version to 0.3 only, which allows transactions, batches across shards, snapshots and
+    /// backups. A new cluster needs no such call. It is refused while a node may run an older release. Afterwards such
+    /// nodes are refused, for good. See also [`Admin::finish_upgrade`].
     pub fn enable_transactions(&self) -> Call<(), ClusterError> {
-        self.client.enable_transactions()
+        self.client.change(Change::EnableTransactions(true))
     }
 
     /// Compares the rows of each shard's voters at one log index, in a running cluster. A replica that differs from a
@@ -136,27 +175,29 @@ impl Admin {
     /// switched off for good when [`Admin::status`] shows it as [`NodeState::Gone`].
     #[doc(alias = "decommission")]
     pub fn drain(&self, node: NodeId) -> Call<(), ClusterError> {
-        self.client.drain(node)
+        self.client.change(Change::Drain(node.0))
     }
 
-    /// Keeps the cluster from placing replicas on a node: see [`Client::bar`].
+    /// Keeps the cluster from giving a node replicas, while the caller takes it out of its shards with
+    /// [`Admin::change_members`]. Once it is in none, its number may come back with an empty directory.
     #[doc(alias = "cordon")]
     pub fn bar(&self, node: NodeId) -> Call<(), ClusterError> {
-        self.client.bar(node)
+        self.client.change(Change::Evict(node.0))
     }
 
     /// Lets a node that is barred, or still draining, have replicas again.
     pub fn readmit(&self, node: NodeId) -> Call<(), ClusterError> {
-        self.client.readmit(node)
+        self.client.change(Change::Admit(node.0))
     }
 
-    /// Moves a shard's replica to another node. Done once the cluster has recorded the order. [`Admin::explain`] shows
-    /// its progress.
+    /// Moves a shard's replica to another node. The new replica has caught up and votes before the old one goes. Done
+    /// once the cluster has recorded the order, which then survives crashes. [`Admin::explain`] shows its progress.
     ///
     /// # Errors
     /// `from` has no voter of the shard, `to` can't take one, or another move of the shard is under way.
     pub async fn move_replica(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), ClusterError> {
-        self.client.move_replica(shard, from, to).await
+        let epoch = self.explain(shard).await?.epoch;
+        self.client.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).await
     }
 
     /// [`Admin::move_replica`] on this thread.
@@ -169,35 +210,63 @@ impl Admin {
         from: NodeId,
         to: NodeId,
     ) -> Result<(), ClusterError> {
-        self.client.move_replica_blocking(shard, from, to)
+        let epoch = self.explain(shard).wait()?.epoch;
+        self.client.change(Change::Move { shard: shard.0, epoch, from: from.0, to: to.0 }).wait()
     }
 
-    /// Cancels a shard's move or split, unless it is too late: see [`Client::cancel_order`].
+    /// Cancels the shard's move or split, and drops the boundaries that were asked for within it. A shard without such
+    /// an order is no error. Done once the cluster has noted that. The shard's leader then undoes what was begun.
+    ///
+    /// It may be too late: a move whose new replica votes is finished, and so is a split that is in the shard's log.
+    /// The cluster orders a new move or split if the shard still needs one, and so does an [`Admin::split`] that still
+    /// waits.
+    ///
+    /// # Errors
+    /// There is no such shard, or a node has to be upgraded first. Nothing is cancelled then.
     pub fn cancel_order(&self, shard: ShardId) -> Call<(), ClusterError> {
-        self.client.cancel_order(shard)
+        self.client.change(Change::Cancel(shard.0))
     }
 
     /// Hands the leadership of a shard to a node. No data is lost, whatever the outcome.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Call<(), TransferError> {
-        self.client.transfer_leadership(shard, to)
+        let started = self
+            .client
+            .check_shard(shard)
+            .and_then(|()| self.client.post(Request::TransferLeadership { shard, to }));
+        Call::new(started.map_err(TransferError::from_refusal), decide_transfer)
     }
 
-    /// Adds, promotes, demotes or removes replicas of a shard by hand: see [`Client::change_members`].
+    /// Changes the members of a shard: adds a learner, or promotes, demotes or removes a node's replica. Several
+    /// changes at once go through a joint configuration, so a shard is never a voter short while a replica is replaced.
+    /// At most [`MEMBER_CHANGES_MAX`](floe_shard::MEMBER_CHANGES_MAX) changes, about different nodes.
+    ///
+    /// Done once the change is committed. A new replica is created and catches up after that. The data of a removed
+    /// replica is destroyed.
+    ///
+    /// Unless `force` is set, a change is refused if the voters that are alive and have caught up would be no majority
+    /// after it, or if a learner that hasn't caught up would replace a voter that has. [`Admin::move_replica`] takes
+    /// all steps of such a replacement by itself.
+    ///
+    /// Fails as [`WriteError::Busy`] with [`BusyReason::MemberChange`](floe_shard::BusyReason::MemberChange) if an
+    /// earlier change isn't finished.
     pub fn change_members(
         &self,
         shard: ShardId,
         changes: &[MemberChange],
         force: bool,
     ) -> Call<(), WriteError> {
-        self.client.change_members(shard, changes, force)
+        let request = Request::ChangeMembers { shard, changes: changes.to_vec(), force };
+        let started = self.client.check_shard(shard).and_then(|()| self.client.post(request));
+        Call::new(started.map_err(WriteError::from_refusal), decide_change)
     }
 
-    /// Makes `key` the first key of a shard. Done once that shard has a leader.
+    /// Makes `key` the first key of a shard. Done once that shard has a leader, and at once if there is one already.
+    /// A split that the cluster has recorded goes on after the deadline, and survives crashes.
     ///
     /// # Errors
     /// The key lies within a [pin](Admin::pin) that forbids splits, or the state machine can't split.
     pub async fn split(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
-        self.client.split(key).await
+        self.split_all(&[key]).await
     }
 
     /// [`Admin::split`] on this thread.
@@ -205,7 +274,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::split`].
     pub fn split_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
-        self.client.split_blocking(key)
+        self.split_all_blocking(&[key])
     }
 
     /// [`Admin::split`] at several keys, which is faster than one after another.
@@ -213,7 +282,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::split`]. If one key is refused, all are.
     pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
-        self.client.split_all(keys).await
+        self.client.ask_to_split(keys).await
     }
 
     /// [`Admin::split_all`] on this thread.
@@ -221,7 +290,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::split_all`].
     pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
-        self.client.split_all_blocking(keys)
+        self.client.ask_to_split(keys).wait()
     }
 
     /// Removes the boundary at `key`: the shard that begins there becomes a part of the one before it. Done at once if
@@ -242,15 +311,21 @@ impl Admin {
         self.client.ask_to_merge(key.as_ref()).wait()
     }
 
-    /// Sets placement rules for a range, whose ends become boundaries of shards. Done once the cluster has recorded the
-    /// pin; splits and moves follow.
+    /// Sets rules for a range, in place of those that the same range had. Both of its ends become boundaries of shards.
+    /// Done once the cluster has recorded the pin; splits and moves follow. [`Admin::status`] lists the pins.
+    ///
+    /// ```no_run
+    /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
+    /// admin.pin(floe::RangePin::prefix("accounts/").no_split().replication(5)).wait()?;
+    /// # Ok::<(), floe::Error>(())
+    /// ```
     pub fn pin(&self, pin: RangePin) -> Call<(), ClusterError> {
-        self.client.pin(pin)
+        self.client.change(Change::Pin(pin))
     }
 
     /// Removes the pin that begins at `start`, if there is one. Its boundaries stay.
     pub fn unpin(&self, start: impl AsRef<[u8]>) -> Call<(), ClusterError> {
-        self.client.unpin(start)
+        self.client.change(Change::Unpin(start.as_ref().to_vec()))
     }
 
     /// Changes settings of one running node, as [`Engine::tune`](crate::Engine::tune) does: all of `changes` or none,

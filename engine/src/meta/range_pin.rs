@@ -5,7 +5,7 @@ use floe_shard::{KEY_BYTES_MAX, KeyRange};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
 
-/// Rules for the shards that lie within a range: see [`Client::pin`](crate::Client::pin). Shards with `replication` or
+/// Rules for the shards that lie within a range: see [`Admin::pin`](crate::Admin::pin). Shards with `replication` or
 /// `labels` are placed as under [`Balance::Full`](super::Balance), whatever the cluster's balance is.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -50,7 +50,7 @@ pub struct Policy {
     /// Default 2.
     pub moves_per_node: u32,
     /// Two neighbours merge when they have been far below the limits of size and load for so many seconds. The first
-    /// boundaries stay, and so do those of [`Client::split`](crate::Client::split) and of pins. 0 = never. Default
+    /// boundaries stay, and so do those of [`Admin::split`](crate::Admin::split) and of pins. 0 = never. Default
     /// 3,600; 0 in a cluster that an earlier release has founded.
     // It lies in what was padding, so older releases ignore it, and write 0.
     pub merge_after_seconds: u32,

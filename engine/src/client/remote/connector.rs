@@ -190,7 +190,8 @@ impl Connector {
         }
     }
 
-    /// [`Client::cluster`] through one node. The node waits a second at most for the meta shard to have a leader.
+    /// [`Admin::status`](crate::Admin::status) through one node. The node waits a second at most for the meta shard to
+    /// have a leader.
     ///
     /// # Errors
     /// The node can't be reached, or gets no answer from the meta shard.
@@ -201,7 +202,7 @@ impl Connector {
         }
     }
 
-    /// [`Client::stuck_orders`] through one node.
+    /// [`Admin::stuck_orders`](crate::Admin::stuck_orders) through one node.
     ///
     /// # Errors
     /// As there, and as [`Connector::ask_cluster`].
