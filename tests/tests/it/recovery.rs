@@ -1,4 +1,4 @@
-//! Processes lose their majority under load, and are recovered by the commands of troubleshooting.md.
+//! Processes lose their majority under load, and are recovered by the commands of recovery.md.
 
 use std::collections::BTreeMap;
 use std::process::Output;
@@ -11,7 +11,7 @@ use crate::elastic::{address, await_cluster, await_rest};
 use crate::elastic_commands::said;
 use crate::processes::{GUARD, Process, floe, temp_dir};
 
-const PAGE: &str = include_str!("../../../docs/src/troubleshooting.md");
+const PAGE: &str = include_str!("../../../docs/src/recovery.md");
 
 /// Nodes by the order in which they have come, from 1.
 struct Nodes {
