@@ -265,6 +265,9 @@ pub struct TurnLengths {
     added: AddedMetrics,
 }
 
+// It was released with this trait. Its methods never reach the mutex in `added`.
+impl std::panic::RefUnwindSafe for TurnLengths {}
+
 /// A reading of [`TurnLengths`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
