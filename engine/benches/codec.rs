@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use floe::codec::{HEADER_LEN, check_body, decode, encode, parse_header};
+use floe_core::protocol::codec::{HEADER_LEN, check_body, decode, encode, parse_header};
 use floe_raft::{Body, Entry, EntryKind, LeaderStamp, Mark, Message, ReplicaId};
 use floe_shard::peer::{Beat, GroupBeat, PeerBatch, PeerMessage};
 use floe_shard::{Epoch, ShardId};

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use floe::disk::{DiskCall, DiskCalls, DiskDone};
-use floe::wal::{Record, ShardState, Wal, WalConfig};
 use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ShardId;
+use floe_wal::disk::{DiskCall, DiskCalls, DiskDone};
+use floe_wal::{Record, ShardState, Wal, WalConfig};
 use std::hint::black_box;
 
 const ENTRIES: u64 = 2048;

@@ -26,13 +26,12 @@ pub use load::{restore, verify};
 pub use manifest::Manifest;
 
 use crate::error::{ClusterError, ReadError, WriteError};
-use crate::key_text::escape;
 use bytes::Bytes;
+use floe_core::key_text::escape;
 use floe_shard::{KeyRange, NodeId};
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, io};
 
 /// The pause before a call is made again. It grows with the time for which the call has failed.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
@@ -211,10 +210,10 @@ impl<'a> Reporter<'a> {
         &mut self,
         mut call: impl FnMut() -> Result<T, E>,
     ) -> Result<T, BackupError> {
-        let began = crate::clock::now();
+        let began = floe_os::clock::now();
         loop {
             let (result, waited) =
-                (call().map_err(Into::into), Duration::from_nanos(crate::clock::now() - began));
+                (call().map_err(Into::into), Duration::from_nanos(floe_os::clock::now() - began));
             match result {
                 Err(error) if error.is_retryable() && waited < self.patience => {
                     self.wait_for(&error);

@@ -15,7 +15,6 @@
 // Rustdoc lists the methods of `Client` in the order of these modules: `basics` stays first, and `superseded` last.
 mod basics;
 
-pub mod across;
 mod admin;
 mod bounds;
 mod call;
@@ -29,7 +28,6 @@ mod ranges;
 pub mod remote;
 mod rows;
 pub mod scan;
-mod snapshot;
 mod transaction;
 
 mod superseded;
@@ -42,17 +40,18 @@ pub use self::counting::Receipt;
 pub use self::execute::Executed;
 use self::remote::Remote;
 pub use self::rows::{Scan, ScanIter, ScanStream};
-pub use self::snapshot::Snapshot;
-pub use self::transaction::Transaction;
-use crate::access::NodeAccess;
-use crate::access::dispatch::{self, RequestSink};
-use crate::access::mailbox::{Slot, Wait};
-use crate::access::once::Handle;
-use crate::access::routed_request::{RoutedRequest, RoutingKey};
-use crate::access::routing_table::RoutingTable;
-use crate::clock;
-use crate::error::{ReadError, TransferError, WriteError, WriteOutcome};
+pub use crate::client::transaction::snapshot::Snapshot;
+use crate::dispatch;
+use crate::dispatch::RequestSink;
+use crate::error::{ReadError, TransferError, WriteError, WriteOutcome, failure, read_failure};
+use crate::node_handle::NodeHandle;
 use bytes::Bytes;
+use floe_core::routing::once::Handle;
+use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
+use floe_core::routing::routing_table::RoutingTable;
+use floe_core::routing::slot::{Slot, Wait};
+pub use floe_core::transaction::Transaction;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
 use floe_shard::descriptor::Descriptor;
@@ -68,7 +67,7 @@ use std::time::Duration;
 #[derive(Clone)]
 pub(crate) enum Backend {
     /// The node in this process.
-    Node(Arc<NodeAccess>),
+    Node(Arc<NodeHandle>),
     /// Nodes in other processes.
     Remote(Arc<Remote>),
 }
@@ -109,7 +108,7 @@ impl Client {
         Self { backend, timeout, consistency: Consistency::Linearizable, once: None, local: Weak::new() }
     }
 
-    pub(crate) fn embedded(shared: Arc<NodeAccess>, local: &Arc<LocalNode>, timeout: Duration) -> Self {
+    pub(crate) fn embedded(shared: Arc<NodeHandle>, local: &Arc<LocalNode>, timeout: Duration) -> Self {
         Self { local: Arc::downgrade(local), ..Self::new(Backend::Node(shared), timeout) }
     }
 
@@ -198,7 +197,7 @@ impl Client {
     }
 
     /// The node in this process, if there is one and the key may be looked up in its views.
-    fn node_for(&self, key: &[u8]) -> Option<&NodeAccess> {
+    fn node_for(&self, key: &[u8]) -> Option<&NodeHandle> {
         match &self.backend {
             Backend::Node(shared) if !key.is_empty() => Some(shared),
             _ => None,
@@ -272,22 +271,6 @@ fn decide_get(answer: Answer) -> Result<Option<Versioned>, ReadError> {
     match answer {
         Answer::Value(value) => Ok(value),
         other => Err(read_failure(other)),
-    }
-}
-
-/// Why a read has no result.
-pub(crate) fn read_failure(answer: Answer) -> ReadError {
-    failure(answer, ReadError::from_refusal, ReadError::from_unknown)
-}
-
-/// The error for an answer of another kind than the call expects.
-fn failure<E>(answer: Answer, refused: fn(Refusal) -> E, unknown: fn(UnknownReason) -> E) -> E {
-    match answer {
-        Answer::Refused(refusal) => refused(refusal),
-        Answer::Unknown(reason) => unknown(reason),
-        // Peers' answers are checked where they come in. One that gets here all the same must not panic a caller's
-        // thread.
-        _ => unknown(UnknownReason::BadAnswer),
     }
 }
 

@@ -5,33 +5,25 @@
 //! also why [`Config::tls`] returns [`Settings`].
 
 mod boundaries;
-pub mod core_tuning;
 mod driver;
 mod settings;
 mod table;
 mod tls;
 mod value;
 
-pub use crate::config::core_tuning::WalSettings;
-pub use driver::{Driver, DriverKind};
-pub(crate) use settings::Compaction;
+pub use driver::Driver;
+pub use floe_core::protocol::control::DriverKind;
+pub use floe_store::LsmSettings;
+pub use floe_wal::WalSettings;
 pub use settings::{Setting, Settings};
 pub(crate) use table::CORES_MAX;
 pub use value::Unit;
 
-use crate::boot_record::Founding;
+use floe_core::boot_record::Founding;
 use floe_raft::ConfigError;
-use floe_shard::{MEMORY_KIND, NodeId};
+use floe_shard::NodeId;
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// The durable store's `StateMachine::kind_name`.
-pub(crate) const LSM_KIND: &str = "floe/lsm";
-
-/// Whether a kind of state machine is one of Floe's own stores.
-pub(crate) fn is_built_in(kind: &str) -> bool {
-    [MEMORY_KIND, LSM_KIND].contains(&kind)
-}
 
 /// One node of a cluster and where it listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,32 +46,6 @@ pub enum Store {
 impl Default for Store {
     fn default() -> Self {
         Self::Lsm(LsmSettings::default())
-    }
-}
-
-/// Bounds of the durable store, for all shards of a node together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LsmSettings {
-    /// Bytes of memory for memtables. At half of it, the shards with the largest ones are flushed. When it is used up,
-    /// writes are refused as `Busy` until a flush frees some. Default 256 MiB.
-    pub write_buffer_bytes: u64,
-    /// Bytes of the block cache. Default 64 MiB.
-    pub cache_bytes: u64,
-    /// Table files that are kept open. Default 256.
-    pub open_files_max: usize,
-    /// Bytes of rows that flushes and compaction together may write per second. Flushes go beyond it while memory is
-    /// short. Default 128 MiB.
-    pub background_bytes_per_second: u64,
-}
-
-impl Default for LsmSettings {
-    fn default() -> Self {
-        Self {
-            write_buffer_bytes: 256 << 20,
-            cache_bytes: 64 << 20,
-            open_files_max: 256,
-            background_bytes_per_second: 128 << 20,
-        }
     }
 }
 

@@ -25,6 +25,7 @@ mod direct;
 mod epoll;
 #[cfg(feature = "glommio")]
 pub mod glommio;
+mod hosted;
 mod links;
 mod pacer;
 mod proactor;
@@ -36,14 +37,14 @@ mod zeros;
 
 use self::background::Background;
 pub(crate) use self::choice::choose;
+pub use self::hosted::Hosted;
 pub use self::proactor::LogDisk;
-use crate::access::mailbox::Mailbox;
 pub use crate::config::{Driver, DriverKind};
-use crate::metrics::CoreMetrics;
-use crate::seam::{Effects, Event};
+use crate::mailbox::Mailbox;
 use crate::tls::Keyring;
 use crate::transport::{HelloIdentity, PeerStores};
-use crate::worker::Worker;
+use floe_core::metrics::CoreMetrics;
+use floe_core::seam::{Effects, Event};
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId};
 use std::io::{self, Write};
@@ -56,7 +57,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Makes a core's worker, on the core's thread.
-pub type WorkerFactory = Box<dyn FnOnce(&mut Effects, Nanos) -> Worker + Send>;
+pub type WorkerFactory = Box<dyn FnOnce(&mut Effects, Nanos) -> Box<dyn Hosted> + Send>;
 
 /// Everything that one core needs.
 pub struct CoreSetup {
@@ -74,7 +75,7 @@ pub struct CoreSetup {
     pub siblings: Vec<Arc<Mailbox>>,
     /// The other nodes and their addresses. The core connects to those with higher ids; the others connect to it.
     pub peers: Vec<(NodeId, String)>,
-    /// Who this node is, for hellos; set before [`crate::access::mailbox::Control::Connect`] is posted.
+    /// Who this node is, for hellos; set before [`crate::mailbox::Control::Connect`] is posted.
     pub identity: Arc<OnceLock<HelloIdentity>>,
     /// The directory ids of the peers.
     pub stores: Arc<PeerStores>,

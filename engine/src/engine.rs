@@ -14,47 +14,47 @@ use self::checkpoint_files::CheckpointFiles;
 use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
 use self::row_scrub::RowScrub;
-use crate::access::NodeAccess;
-use crate::access::mailbox::{Control, Mailbox};
 use crate::client::remote::Connector;
 use crate::client::{Client, LocalNode};
-use crate::clock::{self, random};
-use crate::codec::NodeStatus;
 use crate::config::{Config, Driver, DriverKind, Settings, Store};
-use crate::control::Notice;
 use crate::dir_lock::{DirLock, lock_dir};
 use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
 use crate::fit;
 use crate::machine_kind::{self, Noted};
-use crate::meta::ClusterStatus;
-use crate::metrics::{CoreMetrics, Metrics};
+use crate::mailbox::{Control, Mailbox};
+use crate::node_handle::NodeHandle;
 use crate::open_files;
-use crate::seam::{Event, Failure, StartReport};
-use crate::space::{self, Needs};
-use crate::store::{Janitor, LsmStore, Stores};
 use crate::tls::{Keyring, TlsStatus};
 use crate::transport::gateway::Gateway;
 use crate::transport::{Acceptor, HelloIdentity, PeerProber, PeerStores};
 use crate::tuning::Tuner;
-use crate::worker::MachineFactory;
+use floe_core::metrics::{CoreMetrics, Metrics};
+use floe_core::placement::ClusterStatus;
+use floe_core::protocol::codec::NodeStatus;
+use floe_core::protocol::control::Notice;
+use floe_core::seam::{Event, Failure, StartReport};
+use floe_core::worker::MachineFactory;
+use floe_os::clock::random;
+use floe_os::space::Needs;
+use floe_os::{clock, space};
 use floe_raft::ConfigError;
 use floe_shard::{MemoryStore, NodeId, ShardId};
+use floe_store::{Janitor, LsmStore, Stores};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
+use std::{fmt, fs};
 
 /// A running node. Dropping it shuts it down cleanly.
 pub struct Engine {
     client: Client,
-    shared: Arc<NodeAccess>,
+    shared: Arc<NodeHandle>,
     mailboxes: Vec<Arc<Mailbox>>,
     metrics: Vec<Arc<CoreMetrics>>,
     checkpoints: Arc<CheckpointFiles>,
@@ -353,7 +353,7 @@ impl Engine {
             janitor.apply_latency().add_to(&mut sum.apply_latency);
             sum.write_buffer_bytes = janitor.write_buffer_bytes();
         }
-        sum.descriptors_lacked = open_files::lacked();
+        sum.descriptors_lacked = floe_os::open_files::lacked();
         sum
     }
 

@@ -3,8 +3,8 @@
 //! A container, a unit of systemd or `taskset` leaves a process some of the processors, a quota of their time, and a
 //! limit of memory. A node looks at these once, when it opens.
 
-use crate::access::load_shedder::BACKLOG_BYTES_MAX;
 use crate::config::{CORES_MAX, Config, Settings, Store};
+use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::Path;
 use std::{fs, io, thread};

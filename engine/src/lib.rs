@@ -43,34 +43,25 @@
 //! - Corruption is reported by file, offset and shard, never served and never cut away in silence.
 //!
 //! # Reading the code
-//! ARCHITECTURE.md has the map. In short: `client` posts into a core's mailbox (`access`); a `driver` carries inputs to
+//! ARCHITECTURE.md has the map. In short: `client` posts into a core's `mailbox`; a `driver` carries inputs to
 //! the core's `worker` and its effects to the disk and the network, across the `seam`; a turn of the worker steps the
 //! replicas (crate `floe-shard`), writes one frame to the `wal`, and sends one frame (`codec`) per peer.
 
 #![deny(unsafe_code)]
 
 // Users of the crate need what is re-exported below and the modules that have a page of their own. The hidden modules
-// are public for the simulator and the benchmarks.
-#[doc(hidden)]
-pub mod access;
+// are public for the command, the tests and the benchmarks.
 mod any_error;
 pub mod backup;
-#[doc(hidden)]
-pub mod boot_record;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
 #[doc(hidden)]
 pub mod client;
 #[doc(hidden)]
-pub mod clock;
-#[doc(hidden)]
-pub mod codec;
-#[doc(hidden)]
 pub mod config;
-#[doc(hidden)]
-pub mod control;
 mod dir_lock;
+mod dispatch;
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]
@@ -78,23 +69,15 @@ pub mod engine;
 #[doc(hidden)]
 pub mod error;
 mod fit;
-mod key_text;
 pub mod machine;
 mod machine_kind;
 #[doc(hidden)]
-pub mod meta;
-pub mod metrics;
+pub mod mailbox;
+mod node_handle;
 pub mod offline;
 mod old_paths;
 pub mod open_files;
-mod pool;
-#[doc(hidden)]
-pub mod seam;
-#[doc(hidden)]
-pub mod space;
-#[doc(hidden)]
-pub mod store;
-mod sys;
+mod session;
 #[cfg(feature = "testing")]
 pub mod testing;
 #[doc(hidden)]
@@ -102,10 +85,6 @@ pub mod tls;
 #[doc(hidden)]
 pub mod transport;
 mod tuning;
-#[doc(hidden)]
-pub mod wal;
-#[doc(hidden)]
-pub mod worker;
 
 pub use any_error::Error;
 #[cfg(feature = "cli")]
@@ -116,26 +95,26 @@ pub use client::scan::{Pages, ScanOptions};
 pub use client::{
     Admin, Call, Client, Executed, KeyBounds, Receipt, Scan, ScanIter, ScanStream, Snapshot, Transaction,
 };
-pub use codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
 pub use config::{
     Config, Driver, DriverKind, LsmSettings, Member, Setting, Settings, Store, Unit, WalSettings,
 };
-pub use control::transaction::{HeldCheckpoints, LockedKey};
-pub use control::{Notice, SettingSource, SettingStatus};
 pub use engine::{Engine, EngineBuilder};
 pub use error::{
     ClusterError, CommitOutcome, ConditionFailed, DeleteRangeError, OpenError, ReadError, TransactError,
     TransferError, WriteError, WriteOutcome,
 };
-pub use meta::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
-pub use meta::{
+pub use floe_core::metrics::{self, Metrics};
+pub use floe_core::placement::recovery::{LostShard, RecoveryOptions, RecoveryPlan};
+pub use floe_core::placement::{
     Balance, ClusterNode, ClusterStatus, ClusterVersion, Explanation, MoveStatus, NodeState, Order, Policy,
     RangePin, StuckOrder,
 };
-pub use metrics::Metrics;
-pub use seam::StartReport;
+pub use floe_core::protocol::codec::{CoreStatus, MapInfo, NodeStatus, ReplicaStatus};
+pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
+pub use floe_core::protocol::transaction::{HeldCheckpoints, LockedKey};
+pub use floe_core::seam::StartReport;
+pub use floe_core::worker::MachineFactory;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
-pub use worker::MachineFactory;
 
 #[doc(hidden)]
 pub use old_paths::*;
@@ -147,11 +126,10 @@ pub use floe_shard::request::{
     BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Row, Seat, UnknownReason, Versioned,
     ViewId,
 };
-pub use floe_shard::state_machine;
 pub use floe_shard::transaction::TRANSACTION_BYTES_MAX;
 pub use floe_shard::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, BadDescriptor, CommandError, Data, DumpHead, Epoch, KEY_BYTES_MAX,
-    NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch,
+    NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch, state_machine,
 };
 pub use hdrhistogram::Histogram;
 

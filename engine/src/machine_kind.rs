@@ -11,13 +11,12 @@
 //! ```
 //!
 //! A directory of an older build has no such file. It gets one once a start has restored a snapshot, which shows the
-//! kind. Until then, a snapshot that can't be restored shows which kind wrote it ([`unreadable`]).
+//! kind. Until then, a snapshot that can't be restored shows which kind wrote it (`kinds::unreadable`).
 
-use crate::codec::{checksum, is_sealed};
-use crate::config::{LSM_KIND, is_built_in};
 use crate::machine::check_files;
-use crate::store::{CHECKPOINT_MAGIC, LSM_SNAPSHOT_MAGIC};
-use floe_shard::{MEMORY_DUMP_MAGIC, MEMORY_KIND, StateMachine};
+use floe_core::protocol::codec::{checksum, is_sealed};
+use floe_shard::StateMachine;
+use floe_shard::kinds::{is_built_in, refusal};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -116,44 +115,11 @@ fn decode(bytes: &[u8]) -> Result<&str, String> {
     }
 }
 
-/// Why a machine of the kind `is` can't restore an intact snapshot. `None` = the snapshot is of that kind, so a file
-/// that it names must be damaged.
-pub(crate) fn unreadable(body: &[u8], is: &str) -> Option<String> {
-    let kinds =
-        [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
-    match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
-        Some((_, was)) if was == is => None,
-        Some((_, was)) => Some(refusal(was, is)),
-        None if is_built_in(is) => Some(refusal("", is)),
-        None => Some(
-            "the snapshot itself is intact, so another state machine wrote it, or the machine's own files are damaged"
-                .into(),
-        ),
-    }
-}
-
-/// The message for a machine of the kind `is` on a directory of the kind `was`, with what to do.
-fn refusal(was: &str, is: &str) -> String {
-    format!(
-        "this directory holds the state of {}, and was opened with {}. Open it with the store that it belongs to, or \
-         check `dir`. Nothing is damaged; a node's kind of store never changes",
-        describe(was),
-        describe(is)
-    )
-}
-
-fn describe(kind: &str) -> String {
-    match kind {
-        MEMORY_KIND => "`store.kind = \"memory\"`".into(),
-        LSM_KIND => "`store.kind = \"lsm\"`".into(),
-        "" => "a program's own state machine (`Engine::open_with`)".into(),
-        name => format!("a program's own state machine `{name}` (`Engine::open_with`)"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use floe_shard::MEMORY_KIND;
+    use floe_shard::kinds::LSM_KIND;
 
     #[test]
     fn every_flipped_bit_and_every_cut_of_the_note_is_noticed() {

@@ -1,10 +1,10 @@
 //! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
 
-use crate::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::dir_lock::{LOCK, lock_or_holder};
-use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
-use crate::wal::{Finding, Survey, survey};
 use bytes::Bytes;
+use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
+use floe_wal::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
+use floe_wal::{Finding, Survey, survey};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -235,9 +235,10 @@ fn await_founding(engine: &Engine) -> Result<(), ClusterError> {
     let client = engine.client();
     let deadline = client.deadline();
     loop {
-        let waiting = |notice: crate::control::Notice| Err(ClusterError::Unanswered(notice.text));
+        let waiting =
+            |notice: floe_core::protocol::control::Notice| Err(ClusterError::Unanswered(notice.text));
         match client.admin().status().wait().and_then(|_| engine.notice().map_or(Ok(()), waiting)) {
-            Err(_) if crate::clock::now() < deadline => std::thread::sleep(PAUSE),
+            Err(_) if floe_os::clock::now() < deadline => std::thread::sleep(PAUSE),
             outcome => return outcome,
         }
     }

@@ -80,8 +80,3 @@ impl From<TlsError> for String {
         error.0
     }
 }
-
-/// Seconds since 1970.
-pub(crate) fn now_s() -> i64 {
-    (crate::clock::wall() / 1_000_000_000) as i64
-}

@@ -3,11 +3,11 @@
 //! The [`Tuner`] checks a change as a whole, and then hands the new settings to each core and to the stores. It waits
 //! for none of them, so any thread may call it. Nothing is stored: a restart begins with the node's configuration.
 
-use crate::access::mailbox::{Control, Mailbox};
 use crate::config::{Setting, Settings, Store};
-use crate::control::{SettingSource, SettingStatus, Tune};
-use crate::store::Stores;
+use crate::mailbox::{Control, Mailbox};
+use floe_core::protocol::control::{SettingSource, SettingStatus, Tune};
 use floe_raft::ConfigError;
+use floe_store::Stores;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -99,7 +99,7 @@ impl Tuner {
                 () if value != default => SettingSource::Configuration,
                 () => SettingSource::Default,
             };
-            SettingStatus { name: setting.name().into(), value, default, source, changes: setting.changes() }
+            SettingStatus::new([setting.name().into(), value, default, setting.changes()], source)
         };
         Settings::list().iter().map(status).collect()
     }

@@ -1,18 +1,11 @@
-//! The drivers with scripted workers instead of the real one: its sources are compiled into this test,
-//! below a `worker` module of the test's own.
+//! The drivers with scripted workers instead of the real one.
 
 #![allow(clippy::unwrap_used)]
 
-use floe::{access, clock, codec, config, control, error, metrics, open_files, seam, tls, transport};
-use src::{driver, pool, sys};
-
-#[allow(dead_code, unused_imports, reason = "a test has no use for all of it")]
-#[path = "../src"]
-mod src {
-    pub mod driver;
-    pub mod pool;
-    pub mod sys;
-}
+use floe::{driver, metrics, transport};
+use floe_core::protocol::codec;
+use floe_core::seam;
+use floe_os::clock;
 
 #[path = "driver/bursts.rs"]
 mod bursts;
@@ -25,18 +18,18 @@ mod turns;
 #[path = "driver/worker.rs"]
 mod worker;
 
-use access::mailbox::{Control, Mailbox, Post, Slot};
 use bursts::a_burst_reaches_the_worker_in_parts_and_in_order;
 use bytes::Bytes;
 use calls::{Calls, disk_steps, done, write_call};
 use driver::{CoreSetup, DriverKind, spawn};
+use floe::mailbox::{Control, Mailbox, Post, Slot};
 use floe_raft::Nanos;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId};
+use floe_wal::disk::{BLOCK, DiskCall, OpId, OpOwner};
 use metrics::{CoreMetrics, TURN_BOUNDS_NS};
 use panics::a_panic_on_a_core_ends_the_process_with_a_report;
-use seam::disk::{BLOCK, DiskCall, OpId, OpOwner};
 use seam::{Effects, Event, Input};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -128,7 +121,7 @@ fn start(dir: &Path, options: Options, script: impl Script + Send + 'static) -> 
         worker: Box::new(move |effects, _now| {
             let mut script = script;
             script.start(effects);
-            Worker(Box::new(script))
+            Box::new(Worker(Box::new(script)))
         }),
         me: CoreAddr { node: NodeId(options.node), core: 0 },
         cores: 1,

@@ -27,7 +27,7 @@ fn every_type_of_the_public_api_has_a_name() {
     );
     let _ = |error: floe::OpenError| match error {
         floe::OpenError::Start(failure) => {
-            let _: floe::seam::Failure = failure;
+            let _: floe_core::seam::Failure = failure;
         }
         floe::OpenError::Uring(refusal) => {
             let _: floe::probe::ProbeError = refusal;

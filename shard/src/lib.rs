@@ -73,6 +73,8 @@ mod cursor;
 pub mod descriptor;
 mod group;
 pub mod ids;
+#[doc(hidden)]
+pub mod kinds;
 mod leadership;
 mod machine;
 mod multi_raft;
@@ -109,11 +111,10 @@ pub use group::FOUNDED_AT;
 pub use ids::{CoreAddr, Epoch, NodeId, ShardId};
 #[doc(hidden)]
 pub use leadership::{Fitness, Liveness, support};
-pub use machine::state_machine;
 pub use machine::{
     BadPayload, CommandResult, Dump, DumpHead, Fetched, Job, JobDone, MEMORY_DUMP_MAGIC, MEMORY_KIND,
     MemoryStore, Pressure, QueryResult, RowTree, Rows, Stage, StateMachine, StateView, StoredKey, View,
-    check_command, is_within, only_deletes,
+    check_command, is_within, only_deletes, state_machine,
 };
 #[doc(hidden)]
 pub use machine::{Export, FilePlace};

@@ -12,30 +12,29 @@ pub mod table_manifest;
 pub mod transaction;
 
 use bytes::Bytes;
-use floe::boot::{BootRecord, Founding, Stage, StreamSet};
-use floe::codec::{
-    self, Info, MapInfo, NodeStatus, check_body, decode, decode_info, encode, encode_info,
-    parse_client_header,
-};
-use floe::control::transaction::{TransactionMessage, TransactionRequest};
-use floe::control::{ControlMessage, ControlRequest};
-use floe::meta::recovery::{Plan, RecoveryRequest};
 use floe::rows::{Format, Shape, line};
 use floe::transport::{HELLO_LEN, Hello};
-use floe::wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
-use floe::wal::{Record, ShardState};
 use floe::{Config, NodeId, ShardId, WriteBatch, config_file};
 use floe_checker::history::{History, Model};
+use floe_core::boot_record::{BootRecord, Founding, Stage, StreamSet};
+use floe_core::placement::recovery::{Plan, RecoveryRequest};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::{
+    Info, MapInfo, NodeStatus, check_body, decode, decode_info, encode, encode_info, parse_client_header,
+};
+use floe_core::protocol::control::{ControlMessage, ControlRequest};
+use floe_core::protocol::transaction::{TransactionMessage, TransactionRequest};
 use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ownership::{MergeRequest, RecoveryOrder};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Consistency, Query, Request};
 use floe_shard::transaction::LeaderRequest;
 use floe_shard::{
-    Answer, KeyRange, MemoryStore, Results, Stamp, StateMachine, encode_dump_with, open_dump_with, pre_split,
-    split_head,
+    Answer, COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, MemoryStore, Results, Stamp, StateMachine,
+    encode_dump_with, open_dump_with, pre_split, split_head,
 };
-use floe_shard::{COMMAND_HEAD_BYTES, Descriptor, DumpHead};
+use floe_wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
+use floe_wal::{Record, ShardState};
 use rkyv::util::AlignedVec;
 use std::time::Duration;
 
@@ -192,7 +191,7 @@ fn wal_records() -> Vec<Vec<u8>> {
         entries: vec![entry(5), entry(6)],
         lowest_replica: 4,
     };
-    let part = floe::wal::record::ResetPart { state, id: 1, part: 0, last: true };
+    let part = floe_wal::record::ResetPart { state, id: 1, part: 0, last: true };
     let (mark, descriptor) = (Mark::new(2, 9), a_descriptor().encode());
     let records = [
         Record::Entries { shard, replica, entries: vec![entry(7), entry(8)] },

@@ -4,16 +4,17 @@
 //! copying has taken. After that the backup does without the node, if the cluster serves the keys without it, too.
 
 use super::BackupError;
-use crate::access::mailbox::Wait;
-use crate::client::across::Caller;
+use crate::client::Client;
 use crate::client::scan::ScanOptions;
-use crate::client::{Client, read_failure};
-use crate::clock;
-use crate::control::transaction::{
+use crate::error::ReadError;
+use floe_core::error::read_failure;
+use floe_core::placement::{ClusterStatus, NodeState};
+use floe_core::protocol::transaction::{
     Failure, HeldView, HolderRequest, TransactionReply, TransactionRequest, TransactionResult,
 };
-use crate::error::ReadError;
-use crate::meta::{ClusterStatus, NodeState};
+use floe_core::routing::slot::Wait;
+use floe_core::transaction::Caller;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,10 +6,10 @@
 use super::manifest::{Manifest, Splitting};
 use super::{BackupError, Reporter};
 use crate::client::Client;
-use crate::control::transaction::HeldView;
 use crate::error::ClusterError;
-use crate::key_text::escape;
-use crate::meta::{ClusterStatus, ClusterVersion, RangePin};
+use floe_core::key_text::escape;
+use floe_core::placement::{ClusterStatus, ClusterVersion, RangePin};
+use floe_core::protocol::transaction::HeldView;
 use floe_shard::KeyRange;
 use floe_shard::transaction::Span;
 use std::collections::BTreeSet;

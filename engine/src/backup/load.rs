@@ -6,7 +6,7 @@ use super::{BackupError, Options, Progress, Reporter, layout, versions};
 use crate::client::scan::ScanOptions;
 use crate::client::{Call, Client};
 use crate::error::{ReadError, WriteError, WriteOutcome};
-use crate::meta::ClusterVersion;
+use floe_core::placement::ClusterVersion;
 use floe_shard::transaction::Span;
 use floe_shard::{Consistency, KeyRange, WriteBatch};
 use std::collections::VecDeque;

@@ -20,10 +20,10 @@
 
 use super::BackupError;
 use super::files::{self, read_if_there};
-use crate::control::transaction::HeldView;
-use crate::key_text::{escape, unescape};
-use crate::meta::{Policy, RangePin};
-use crate::sys::crc64;
+use floe_core::key_text::{escape, unescape};
+use floe_core::placement::{Policy, RangePin};
+use floe_core::protocol::transaction::HeldView;
+use floe_os::sys::crc64;
 use floe_shard::KeyRange;
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -199,15 +199,14 @@ impl Manifest {
                     });
                 }
                 ["automatic", boundary] => _ = it.automatic.insert(key(boundary)?),
-                ["pin", start, end, may_split, replication, ref labels @ ..] => it.pins.push(RangePin {
-                    may_split: may_split.parse().ok()?,
-                    replication: Some(replication.parse().ok()?).filter(|voters| *voters > 0),
-                    labels: labels
-                        .iter()
-                        .map(|it| String::from_utf8(key(it)?).ok())
-                        .collect::<Option<_>>()?,
-                    ..RangePin::range(key(start)?, key(end)?)
-                }),
+                ["pin", start, end, may_split, replication, ref labels @ ..] => {
+                    let mut pin = RangePin::range(key(start)?, key(end)?);
+                    pin.may_split = may_split.parse().ok()?;
+                    pin.replication = Some(replication.parse().ok()?).filter(|voters| *voters > 0);
+                    pin.labels =
+                        labels.iter().map(|it| String::from_utf8(key(it)?).ok()).collect::<Option<_>>()?;
+                    it.pins.push(pin);
+                }
                 ["shard", shard, start, end, index, node, view] => it.shards.push(HeldView {
                     shard: number(shard)?,
                     span: range(start, end)?.into(),
@@ -258,7 +257,7 @@ impl Manifest {
         if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) = self.splitting {
             text += &format!("splitting\t{split_bytes}\t{split_load}\t{merge_after_seconds}\n");
         }
-        for RangePin { start, end, may_split, replication, labels } in &self.pins {
+        for RangePin { start, end, may_split, replication, labels, .. } in &self.pins {
             let labels =
                 String::from_iter(labels.iter().map(|label| format!("\t{}", escape(label.as_bytes()))));
             text +=

@@ -10,9 +10,9 @@
 
 use super::manifest::{Contents, Format, Manifest};
 use super::{BackupError, files};
-use crate::key_text::{tsv_line, unescape};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
+use floe_core::key_text::{tsv_line, unescape};
 use floe_shard::{KEY_BYTES_MAX, Row, VALUE_BYTES_MAX};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};

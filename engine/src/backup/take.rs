@@ -4,12 +4,13 @@
 use super::holders::{Holders, waits_for};
 use super::manifest::{Format, Manifest, Splitting};
 use super::{BackupError, Reporter, layout};
-use crate::access::task::block_on;
-use crate::client::{Client, read_failure};
-use crate::clock;
-use crate::control::transaction::{Failure, HeldView, TransactionReply, TransactionRequest};
+use crate::client::Client;
 use crate::error::ReadError;
-use crate::meta::ClusterVersion;
+use floe_core::error::read_failure;
+use floe_core::placement::ClusterVersion;
+use floe_core::protocol::transaction::{Failure, HeldView, TransactionReply, TransactionRequest};
+use floe_core::routing::task::block_on;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
 use floe_shard::{BusyReason, KeyRange};

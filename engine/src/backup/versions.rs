@@ -6,13 +6,14 @@
 
 use super::manifest::Manifest;
 use super::{BackupError, Reporter};
-use crate::access::routing_table::Position;
-use crate::access::task::block_on;
-use crate::client::{Client, read_failure};
-use crate::clock;
-use crate::control::transaction::{Failure, TransactionReply};
+use crate::client::Client;
 use crate::error::ReadError;
 use bytes::Bytes;
+use floe_core::error::read_failure;
+use floe_core::protocol::transaction::{Failure, TransactionReply};
+use floe_core::routing::routing_table::Position;
+use floe_core::routing::task::block_on;
+use floe_os::clock;
 use floe_shard::KeyRange;
 use floe_shard::transaction::{LeaderReply, LeaderRequest};
 

@@ -9,10 +9,10 @@
 //!
 //! Keys are ECDSA on P-256, and only their owner may read their files. Each file is replaced in one step.
 
-use crate::clock::random;
 use crate::tls::ca_file::CaFile;
 use crate::tls::pem::{self, Pem};
-use crate::tls::{Certificate, Holder, NODE_NAME, Role, Tls, date, now_s};
+use crate::tls::{Certificate, Holder, NODE_NAME, Role, Tls, date};
+use floe_os::clock::{random, wall_s};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
@@ -58,7 +58,7 @@ impl Authority {
         }
         // Lists of revoked certificates are found by their CA's name, so no two CAs may share one.
         let holder = Holder::Authority(format!("Floe CA {:016x}", random()));
-        let (key, mut params) = (new_key()?, params(&holder, &[], now_s().saturating_add(lasts_s))?);
+        let (key, mut params) = (new_key()?, params(&holder, &[], wall_s().saturating_add(lasts_s))?);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&*key).map_err(unmade)?;
@@ -118,11 +118,11 @@ impl Authority {
             Holder::Client { name, role } => check_client(name, role.as_deref())?,
             Holder::Authority(_) => return Err("a CA issues no other CA".into()),
         }
-        if self.expires_at < now_s() {
+        if self.expires_at < wall_s() {
             return Err(format!("the CA has expired on {}: make a new one", date(self.expires_at)));
         }
         let key = new_key()?;
-        let mut params = params(holder, &names, now_s().saturating_add(lasts_s).min(self.expires_at))?;
+        let mut params = params(holder, &names, wall_s().saturating_add(lasts_s).min(self.expires_at))?;
         (params.key_usages, params.extended_key_usages) = (vec![KeyUsagePurpose::DigitalSignature], uses);
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&*key, &self.issuer()?).map_err(unmade)?;
@@ -196,7 +196,7 @@ impl Authority {
         // The file is written anew, which would drop such a list.
         file.check_no_list_is_skipped()?;
         let mut lists = Vec::new();
-        let (now, mut revoked) = (moment(now_s())?, BTreeMap::new());
+        let (now, mut revoked) = (moment(wall_s())?, BTreeMap::new());
         for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
             let (_, list) = parse_x509_crl(&bytes)
                 .map_err(|_| file.fault("has a damaged list of revoked certificates"))?;
@@ -221,7 +221,7 @@ impl Authority {
             _ => None,
         });
         let list = CertificateRevocationListParams {
-            this_update: moment(now_s() - SKEW_S)?,
+            this_update: moment(wall_s() - SKEW_S)?,
             next_update: moment(self.expires_at)?,
             crl_number: (count as u64).into(),
             issuing_distribution_point: None,
@@ -261,7 +261,7 @@ fn params(holder: &Holder, names: &[String], expires_at: i64) -> Result<Certific
     params.distinguished_name = DistinguishedName::new();
     unit.into_iter().for_each(|unit| params.distinguished_name.push(DnType::OrganizationalUnitName, unit));
     params.distinguished_name.push(DnType::CommonName, name);
-    (params.not_before, params.not_after) = (moment(now_s().min(expires_at) - SKEW_S)?, moment(expires_at)?);
+    (params.not_before, params.not_after) = (moment(wall_s().min(expires_at) - SKEW_S)?, moment(expires_at)?);
     Ok(params)
 }
 

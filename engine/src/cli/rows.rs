@@ -1,7 +1,7 @@
 //! Lines of files and the keys and values in them: what `import` takes and `export` writes.
 
-pub use crate::key_text::{escape, unescape};
 use clap::ValueEnum;
+pub use floe_core::key_text::{escape, unescape};
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
@@ -177,7 +177,7 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 /// One row as a line, its end included.
 pub fn line(format: Format, key: &[u8], value: &[u8]) -> String {
     match format {
-        Format::Tsv => crate::key_text::tsv_line(key, value),
+        Format::Tsv => floe_core::key_text::tsv_line(key, value),
         Format::Ndjson => {
             let mut object = serde_json::Map::new();
             for (name, bytes) in [("key", key), ("value", value)] {

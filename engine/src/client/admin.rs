@@ -8,16 +8,16 @@ use super::check::{self, CheckOptions, CheckReport};
 use super::cluster::misfit;
 use super::remote::Connector;
 use super::{Backend, Call, Client, decide_change, decide_transfer};
-use crate::access::NodeAccess;
-use crate::access::mailbox::{Slot, Wait};
-use crate::control::{SettingStatus, Tune};
 use crate::error::{ClusterError, NODE_STOPPED, TransferError, WriteError};
-use crate::meta::{
+use crate::node_handle::NodeHandle;
+use crate::tls::Keyring;
+use crate::tuning::Tuner;
+use floe_core::placement::{
     Change, ClusterStatus, Explanation, MetaRequest, MoveStatus, NodeState, Policy, RangePin, Reply,
     StuckOrder,
 };
-use crate::tls::Keyring;
-use crate::tuning::Tuner;
+use floe_core::protocol::control::{SettingStatus, Tune};
+use floe_core::routing::slot::{Slot, Wait};
 use floe_shard::request::{Answer, MemberChange, Request};
 use floe_shard::{KeyRange, NodeId, ShardId};
 use std::sync::{Arc, mpsc};
@@ -65,7 +65,7 @@ impl Client {
         }
     }
 
-    fn running_node(&self, shared: &NodeAccess) -> Result<Arc<LocalNode>, ClusterError> {
+    fn running_node(&self, shared: &NodeHandle) -> Result<Arc<LocalNode>, ClusterError> {
         let is_running = shared.mailboxes.iter().any(|mailbox| !mailbox.is_closed());
         let local = self.local.upgrade().filter(|_| is_running);
         local.ok_or_else(|| ClusterError::Unanswered(NODE_STOPPED.into()))

@@ -3,11 +3,11 @@
 use super::remote::{ConnectError, Connector};
 use super::scan::{Collected, Pages, ScanOptions};
 use super::{Backend, Call, Client, decide_get, decide_write};
-use crate::access::NodeAccess;
-use crate::clock;
 use crate::error::{ReadError, WriteError, WriteOutcome};
+use crate::node_handle::NodeHandle;
 use crate::tls::Tls;
 use bytes::Bytes;
+use floe_os::clock;
 use floe_shard::request::{Consistency, Row, Versioned};
 use floe_shard::{ShardId, WriteBatch};
 use std::time::Duration;
@@ -84,6 +84,12 @@ impl Client {
     ///
     /// A failed condition is an outcome and no error. Call [`WriteOutcome::written`], so that `?` doesn't drop it.
     ///
+    /// ```no_run
+    /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
+    /// let version = client.write_blocking(floe::WriteBatch::new().if_absent("lock").put("lock", "me"))?.written()?;
+    /// # Ok::<(), floe::Error>(())
+    /// ```
+    ///
     /// A split may part keys that were together. [`Client::write_across`] takes any keys; see also
     /// [`Admin::pin`](super::Admin::pin).
     pub fn write(&self, batch: &WriteBatch) -> Call<WriteOutcome, WriteError> {
@@ -149,7 +155,7 @@ impl Client {
     /// See [`ReadError`].
     pub fn get_versioned_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, ReadError> {
         let key = key.as_ref();
-        let here = |node: &NodeAccess| node.cells.get(self.locate(key), key, self.consistency, clock::now);
+        let here = |node: &NodeHandle| node.cells.get(self.locate(key), key, self.consistency, clock::now);
         self.node_for(key).and_then(here).map_or_else(|| self.start_get(key, decide_get).wait(), Ok)
     }
 

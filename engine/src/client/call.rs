@@ -1,8 +1,8 @@
 //! A call under way: a plain future, which can also be waited for without an executor.
 
-use crate::access::completions::Completion;
-use crate::access::mailbox::Wait;
-use crate::control::MetaResult;
+use crate::mailbox::completions::Completion;
+use floe_core::protocol::control::MetaResult;
+use floe_core::routing::slot::Wait;
 use floe_shard::request::Answer;
 use std::cell::Cell;
 use std::future::Future;

@@ -17,10 +17,10 @@ mod nodes;
 
 use self::nodes::Nodes;
 use super::Client;
-use crate::clock;
-use crate::control::check::{CheckStep, ReplicaSum, SHARDS_MAX};
 use crate::error::ClusterError;
-use crate::meta::{ClusterVersion, Explanation};
+use floe_core::placement::{ClusterVersion, Explanation};
+use floe_core::protocol::control::check::{CheckStep, ReplicaSum, SHARDS_MAX};
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,9 @@
 //! Counters, and exactly-once writes.
 
 use super::{Call, Client, decide_write};
-use crate::access::once::Handle;
-use crate::clock::random;
 use crate::error::{WriteError, WriteOutcome};
+use floe_core::routing::once::Handle;
+use floe_os::clock::random;
 use floe_shard::{Answer, UnknownReason, WriteBatch};
 
 /// The outcome of a batch, with the results of its additions.

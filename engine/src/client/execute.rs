@@ -1,10 +1,11 @@
 //! Commands and queries of a program's own state machine.
 
-use super::{Call, Client, decide_write, read_failure};
-use crate::access::mailbox::Wait;
-use crate::access::routed_request::{RoutedRequest, RoutingKey};
+use super::{Call, Client, decide_write};
 use crate::error::{ReadError, WriteError, WriteOutcome};
 use bytes::Bytes;
+use floe_core::error::read_failure;
+use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
+use floe_core::routing::slot::Wait;
 use floe_shard::{Answer, CommandError, KEY_BYTES_MAX, Query, VALUE_BYTES_MAX, Versioned};
 
 /// The result of [`Client::execute`].

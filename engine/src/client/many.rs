@@ -5,10 +5,10 @@
 use super::bounds::{KeyBounds, half_open, with_prefix};
 use super::call::{Waiting, complete};
 use super::{Call, Client, decide_unconditional};
-use crate::access::routed_request::RoutingKey;
-use crate::clock;
 use crate::error::{DeleteRangeError, ReadError, WriteError};
 use bytes::Bytes;
+use floe_core::routing::routed_request::RoutingKey;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, Refusal};
 use floe_shard::{KeyRange, WriteBatch, encode};

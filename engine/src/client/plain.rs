@@ -2,11 +2,11 @@
 //! and shares its completions with others. Any other one is a routed request from the start.
 
 use super::{Backend, Call, Client, decide_unconditional};
-use crate::access::routed_request::RoutingKey;
-use crate::access::writes::COMMAND_BYTES_MAX;
-use crate::codec::{COPY_BYTES_MAX, PlainRequest};
 use crate::error::{ReadError, WriteError};
 use bytes::Bytes;
+use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
+use floe_core::routing::routed_request::RoutingKey;
+use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_shard::command::{append_delete, append_put};
 use floe_shard::request::{Answer, Query};
 use floe_shard::{CommandError, KEY_BYTES_MAX, encode_delete, encode_put};
@@ -16,7 +16,7 @@ const FIXED_BYTES: usize = 48;
 /// A key or a command is short below this length.
 const SHORT_BYTES: usize = COPY_BYTES_MAX;
 
-const _: () = assert!(SHORT_BYTES <= COMMAND_BYTES_MAX, "a mailbox takes every short command");
+const _: () = assert!(SHORT_BYTES <= SHARED_COMMAND_BYTES_MAX, "a mailbox takes every short command");
 
 impl Client {
     pub(super) fn put_or_delete(&self, key: &[u8], value: Option<&[u8]>) -> Call<u64, WriteError> {

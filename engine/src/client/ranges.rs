@@ -2,10 +2,9 @@
 
 use super::cluster::misfit;
 use super::{Call, Client};
-use crate::access::routing_table::Position;
-use crate::error::ClusterError;
-use crate::error::WriteError;
-use crate::meta::{MetaRequest, Reply};
+use crate::error::{ClusterError, WriteError};
+use floe_core::placement::{MetaRequest, Reply};
+use floe_core::routing::routing_table::Position;
 use std::collections::BTreeSet;
 
 impl Client {

@@ -56,18 +56,18 @@ use self::link::MISFIT;
 use self::lookups::Waiter;
 use self::pool::SILENT_AFTER_NS;
 use self::routes::Table;
-use crate::access::completions::Completion;
-use crate::access::dispatch::RequestSink;
-use crate::access::mailbox::{Slot, Wait};
-use crate::access::routing_table::{Position, RoutingTable};
-use crate::clock;
-use crate::codec::{MapInfo, PlainRequest};
-use crate::control::listing::{Listing, Page, span_of};
-use crate::control::transaction::{TransactionRequest, TransactionResult};
-use crate::control::{ControlError, MetaResult};
-use crate::meta::MetaRequest;
-use crate::sys::poll::Bell;
+use crate::dispatch::RequestSink;
+use crate::mailbox::completions::Completion;
 use bytes::Bytes;
+use floe_core::placement::MetaRequest;
+use floe_core::protocol::codec::{MapInfo, PlainRequest};
+use floe_core::protocol::control::listing::{Listing, Page, span_of};
+use floe_core::protocol::control::{ControlError, MetaResult};
+use floe_core::protocol::transaction::{TransactionRequest, TransactionResult};
+use floe_core::routing::routing_table::{Position, RoutingTable};
+use floe_core::routing::slot::{Slot, Wait};
+use floe_os::clock;
+use floe_os::sys::poll::Bell;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request};
 use floe_shard::{Descriptor, KeyRange};
@@ -166,7 +166,7 @@ impl Remote {
     }
 
     /// Begins a plain call. `append` writes its key or command into an empty buffer, under the table's lock. It writes
-    /// at most `bytes`, which are fewer than [`COPY_BYTES_MAX`](crate::codec::COPY_BYTES_MAX).
+    /// at most `bytes`, which are fewer than [`COPY_BYTES_MAX`](floe_core::protocol::codec::COPY_BYTES_MAX).
     pub(crate) fn start_plain(
         self: &Arc<Self>,
         request: PlainRequest,

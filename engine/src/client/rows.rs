@@ -4,9 +4,10 @@
 use super::Client;
 use super::bounds::{KeyBounds, half_open, with_prefix};
 use super::scan::{Pages, ScanOptions};
-use crate::access::page_size::{self, PAGE_BYTES_MAX};
 use crate::error::ReadError;
 use bytes::Bytes;
+use floe_core::views::page_size;
+use floe_core::views::page_size::PAGE_BYTES_MAX;
 use floe_shard::KeyRange;
 use floe_shard::request::Row;
 use futures_core::{FusedStream, Stream};

@@ -3,63 +3,29 @@
 //! All pages of one shard are read from one state: the one that its first page was read from. The node that read the
 //! first page holds this state (`held_views.rs`) and names it in its answer.
 
-use crate::access::held_views;
-use crate::access::mailbox::Wait;
-use crate::access::page_size::{self, PAGE_BYTES_MAX};
+pub use floe_core::scan_options::ScanOptions;
+
 use crate::client::bounds::successor;
 use crate::client::call::Waiting;
-use crate::client::snapshot::Views;
-use crate::client::{Backend, Client, read_failure};
-use crate::clock;
+use crate::client::transaction::snapshot::Views;
+use crate::client::{Backend, Client};
 use crate::error::ReadError;
 use bytes::Bytes;
+use floe_core::error::read_failure;
+use floe_core::routing::slot::Wait;
+use floe_core::views::page_size::PAGE_BYTES_MAX;
+use floe_core::views::{held_views, page_size};
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::descriptor::{Descriptor, KeyRange};
 use floe_shard::request::{Answer, Query, Refusal, Request, Rest, Row, UnknownReason};
-use floe_shard::{Data, ShardId, ViewId};
+use floe_shard::{ShardId, ViewId};
 use std::fmt;
 use std::sync::Arc;
 use std::task::Poll;
 
 /// How long a call looks for rows among deleted ones before it returns an empty page.
 const LOOK_FOR_ROWS_NS: Nanos = 1_000_000_000;
-
-/// Which rows [`Client::scan`] and [`Client::pages`] return, in which order. [`Client::scan_range`] takes Rust's ranges
-/// instead.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ScanOptions {
-    /// First key of the range; empty = from the first key there is.
-    pub start: Bytes,
-    /// End of the range: this key and later ones are not returned; empty = to the last key there is.
-    pub end: Bytes,
-    /// Returns at most this many rows; 0 = all.
-    pub limit: usize,
-    /// Reads from the end of the range towards its start.
-    pub reverse: bool,
-}
-
-impl ScanOptions {
-    /// All keys that begin with `prefix`.
-    pub fn prefix<P>(prefix: impl Data<P>) -> Self {
-        let KeyRange { start, end } = KeyRange::prefix(prefix.into_bytes());
-        Self { start, end, ..Self::default() }
-    }
-
-    /// Keys from `start`, inclusive, to `end`, exclusive.
-    pub fn range<S, E>(start: impl Data<S>, end: impl Data<E>) -> Self {
-        Self { start: start.into_bytes(), end: end.into_bytes(), ..Self::default() }
-    }
-
-    /// Returns at most `limit` rows; 0 = all.
-    pub fn limit(self, limit: usize) -> Self {
-        Self { limit, ..self }
-    }
-
-    /// Returns the rows in descending order of their keys.
-    pub fn reverse(self) -> Self {
-        Self { reverse: true, ..self }
-    }
-}
 
 /// A scan's rows, page by page: [`Client::pages`]. Within one shard all pages are of one view.
 ///
@@ -375,9 +341,9 @@ async fn yield_now() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::NodeAccess;
-    use crate::access::mailbox::{Mailbox, Post};
-    use crate::access::read_cell::ReadCells;
+    use crate::mailbox::{Mailbox, Post};
+    use crate::node_handle::NodeHandle;
+    use floe_core::views::read_cell::ReadCells;
     use floe_shard::NodeId;
     use floe_shard::request::Versioned;
     use std::pin::pin;
@@ -392,11 +358,11 @@ mod tests {
         let descriptors = floe_shard::pre_split(&[NodeId(1)], shards, 1);
         let mailbox = Arc::new(Mailbox::new(10));
         let (mailboxes, cells) = (vec![mailbox.clone()], ReadCells::new(NodeId(1), 1, &descriptors));
-        let access = NodeAccess {
+        let access = NodeHandle {
             mailboxes,
             cores: 1,
             driver: crate::config::DriverKind::Ring,
-            readers: crate::access::readers::Readers::new(&cells, 10),
+            readers: crate::node_handle::readers::Readers::new(&cells, 10),
             cells,
             node: NodeId(1),
             cluster_state: None,

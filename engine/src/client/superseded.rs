@@ -4,7 +4,7 @@
 use super::Admin;
 use super::{Call, Client};
 use crate::error::{ClusterError, TransferError, WriteError};
-use crate::meta::{ClusterStatus, Explanation, MoveStatus, Policy, RangePin, StuckOrder};
+use floe_core::placement::{ClusterStatus, Explanation, MoveStatus, Policy, RangePin, StuckOrder};
 use floe_shard::request::MemberChange;
 use floe_shard::{KeyRange, NodeId, ShardId};
 

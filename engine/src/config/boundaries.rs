@@ -1,7 +1,7 @@
 //! The setting `boundaries`: keys between commas, in which `\xNN` stands for any byte.
 
 use super::Settings;
-use crate::key_text;
+use floe_core::key_text;
 use floe_raft::ConfigError;
 use floe_shard::KEY_BYTES_MAX;
 use std::collections::BTreeSet;

@@ -1,9 +1,7 @@
 //! The names of the drivers.
 
-use super::Unit;
 use super::value::Value;
-use rkyv::{Archive, Deserialize, Serialize};
-use std::fmt;
+use super::{DriverKind, Unit};
 
 /// The drivers that [`Config`](super::Config) can ask for. The setting `driver` of [`Settings`](super::Settings) can
 /// name any [`DriverKind`]. The node then gets that one or doesn't open.
@@ -16,35 +14,12 @@ pub enum Driver {
     Glommio,
 }
 
-/// A node's I/O backend. The code above it is the same for all drivers.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum DriverKind {
-    /// One io_uring per core. A single system call submits a batch of I/O and waits for completions.
-    Ring,
-    /// A glommio executor per core. A build without the feature `glommio` uses [`DriverKind::Ring`] instead.
-    Glommio,
-    /// An epoll set per core, and threads that write the log. It needs no io_uring.
-    Epoll,
-}
-
 impl From<Driver> for DriverKind {
     fn from(driver: Driver) -> Self {
         match driver {
             Driver::Ring => Self::Ring,
             Driver::Glommio => Self::Glommio,
         }
-    }
-}
-
-/// The name in the setting `driver`.
-impl fmt::Display for DriverKind {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.pad(match self {
-            Self::Ring => "ring",
-            Self::Glommio => "glommio",
-            Self::Epoll => "epoll",
-        })
     }
 }
 

@@ -1,12 +1,13 @@
 //! All settings of a node, by the names of its file.
 
-use super::driver::{DriverKind, NamedDriver};
+use super::driver::NamedDriver;
 use super::table::TABLE;
 use super::tls::TlsSettings;
 use super::value::{Value, nanos};
-use super::{Config, LsmSettings, Store, Unit, WalSettings};
-use crate::config::core_tuning::CoreTuning;
+use super::{Config, DriverKind, LsmSettings, Store, Unit, WalSettings};
+use floe_core::tuning::CoreTuning;
 use floe_raft::ConfigError;
+use floe_store::Compaction;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -40,22 +41,6 @@ pub struct Settings {
     auto_cores: bool,
     /// Takes the settings of tables while the store has none.
     unused_lsm: LsmSettings,
-}
-
-/// How tables are written and merged. The rows `store.*` of the table explain the fields.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Compaction {
-    pub step_bytes: u64,
-    pub after_tables: u8,
-    pub table_bytes: u64,
-    pub threads: usize,
-}
-
-impl Default for Compaction {
-    fn default() -> Self {
-        // Two threads are enough to reach the default rate.
-        Self { step_bytes: 512 << 10, after_tables: 4, table_bytes: 64 << 20, threads: 2 }
-    }
 }
 
 /// The description of one setting. [`Settings::list`] has all.

@@ -1,8 +1,8 @@
 //! Values of settings as text: `150ms`, `64 MiB`, `true`. The file and the command line use the same texts.
 
 use super::Store;
-use crate::boot_record::cluster_text;
 use crate::tls::Role;
+use floe_core::boot_record::cluster_text;
 use floe_shard::NodeId;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -6,10 +6,11 @@
 //!
 //! Long frames arrive cut, and others come between their pieces (`send_queue.rs`): two frames are under way at most.
 
-use crate::access::frames::FrameError;
-use crate::codec::{self, CodecError, FrameHead, FrameKind, HEADER_LEN, PIECE_BYTES, PeerHead};
+use crate::session::frames::FrameError;
 use crate::tls::Cipher;
 use bytes::Bytes;
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::{CodecError, FrameHead, FrameKind, HEADER_LEN, PIECE_BYTES, PeerHead};
 use rkyv::util::AlignedVec;
 
 /// Bytes of the shared buffer. A missing rest of a body that is at least as long is received right into its place.
@@ -188,7 +189,7 @@ impl Assembler {
 mod tests {
     use super::super::send_queue::SendQueue;
     use super::*;
-    use crate::seam::OutFrame;
+    use floe_core::seam::OutFrame;
     use floe_shard::ShardId;
     use floe_shard::peer::{PeerBatch, PeerMessage};
 

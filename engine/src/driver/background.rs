@@ -9,14 +9,14 @@
 //! touches the disk on behalf of a core whose thread has ended.
 
 use super::zeros::{self, LogWrites};
-use crate::access::mailbox::Mailbox;
+use crate::mailbox::Mailbox;
 use crate::open_files;
-use crate::pool::{Pool, Priority};
-use crate::seam::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
-use crate::sys;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
+use floe_os::pool::{Pool, Priority};
+use floe_os::sys;
 use floe_shard::Dump;
+use floe_wal::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
 use rkyv::util::AlignedVec;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -418,8 +418,8 @@ impl Write for Synced {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seam::disk::OpOwner;
     use floe_shard::state_machine::JobDone;
+    use floe_wal::disk::OpOwner;
     use std::sync::mpsc::{Receiver, channel};
 
     /// Saved only when the other end says so.

@@ -4,8 +4,8 @@
 //! connections, and a follower would hear nothing of some of its groups for longer than an election timeout. So a burst
 //! enters the replicas a few thousand writes at a time.
 
-use crate::access::load_shedder::BACKLOG_BYTES_MAX;
-use crate::seam::Input;
+use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
+use floe_core::seam::Input;
 use std::collections::VecDeque;
 
 /// The queue of admitted writes that the worker hasn't been given yet.

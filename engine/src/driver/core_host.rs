@@ -5,22 +5,21 @@
 //! `effects.sends` and start `effects.disk`; [`CoreHost::carry_out`]; unless [`CoreHost::must_go_on`],
 //! [`CoreHost::rest`] and sleep.
 
-use super::CoreSetup;
 use super::background::{Background, NameChange};
 use super::backlog::Backlog;
 use super::pacer::Pacer;
 use super::requests::{Group, Requests};
-use crate::access::client_poller::PollerLoan;
-use crate::access::load_shedder::AdmissionController;
-use crate::access::mailbox::{Asker, ChoreRunner, Control, Mailbox, PeerSocket, Post, Posting};
-use crate::clock;
-use crate::config::core_tuning::CoreTuning;
-use crate::control::transaction::TransactionResult;
-use crate::metrics::CoreMetrics;
-use crate::seam::{Effects, Event, Input};
+use super::{CoreSetup, Hosted};
+use crate::mailbox::load_shedder::AdmissionController;
+use crate::mailbox::{Asker, ChoreRunner, Control, Mailbox, PeerSocket, Post, Posting};
+use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
-use crate::worker::Worker;
+use floe_core::metrics::CoreMetrics;
+use floe_core::protocol::transaction::TransactionResult;
+use floe_core::seam::{Effects, Event, Input};
+use floe_core::tuning::CoreTuning;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId};
 use floe_shard::{CoreAddr, NodeId, ShardStatus};
@@ -60,7 +59,7 @@ pub(super) struct CoreHost {
     pacer: Pacer,
     /// Empty between turns.
     postings: Vec<Posting>,
-    worker: Worker,
+    worker: Box<dyn Hosted>,
     /// Requests taken in one turn.
     posts_max: usize,
     /// Status requests, each with the part of its answer that is ready.
@@ -183,7 +182,7 @@ impl CoreHost {
 
     /// Requests that wait for a lock don't load the core, and mustn't hold others back.
     fn under_way(&self) -> usize {
-        self.requests.len().saturating_sub(self.worker.multi().map_or(0, |multi| multi.blocked_requests()))
+        self.requests.len().saturating_sub(self.worker.blocked_requests())
     }
 
     fn pace(&mut self, now: Nanos) {

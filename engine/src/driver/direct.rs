@@ -1,7 +1,7 @@
 //! Finds out whether a data directory takes direct writes, by making one.
 
 use super::background::disk_error;
-use crate::seam::disk::{BLOCK, DiskError, DiskErrorKind};
+use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
 use rkyv::util::AlignedVec;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -6,11 +6,12 @@
 
 use super::CoreSetup;
 use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
-use crate::config::core_tuning::FRAMES_IN_FLIGHT_MAX;
-use crate::pool::{Pool, Priority};
-use crate::sys;
-use crate::sys::poll::{self, Bell, Epoll, Interest};
 use crossbeam_queue::SegQueue;
+use floe_core::tuning::FRAMES_IN_FLIGHT_MAX;
+use floe_os::pool::{Pool, Priority};
+use floe_os::sys;
+use floe_os::sys::poll;
+use floe_os::sys::poll::{Bell, Epoll, Interest};
 use rustix::net::{RecvFlags, recv};
 use std::collections::BTreeMap;
 use std::io;

@@ -28,10 +28,10 @@ mod net;
 
 use super::background::Background;
 use super::{CloseMailbox, CoreSetup, launch};
-use crate::access::mailbox::Mailbox;
-use crate::seam::{Event, Failure};
-use crate::sys;
+use crate::mailbox::Mailbox;
 use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use floe_core::seam::{Event, Failure};
+use floe_os::sys;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;

@@ -3,10 +3,10 @@
 use super::assembler::Assembler;
 use super::core_host::CoreHost;
 use super::send_queue::SendQueue;
-use crate::access::mailbox::PeerSocket;
-use crate::codec::PIECES_VERSION;
-use crate::seam::{Effects, Input, OutFrame};
-use crate::sys;
+use crate::mailbox::PeerSocket;
+use floe_core::protocol::codec::PIECES_VERSION;
+use floe_core::seam::{Effects, Input, OutFrame};
+use floe_os::sys;
 use floe_shard::CoreAddr;
 use std::collections::BTreeMap;
 use std::io;

@@ -15,7 +15,7 @@ const UNPACED_MAX: usize = 64;
 
 /// Decides whether a core's writes wait.
 pub(super) struct Pacer {
-    /// See [`CoreTuning::write_wait_ns_max`](crate::config::core_tuning::CoreTuning::write_wait_ns_max).
+    /// See [`CoreTuning::write_wait_ns_max`](floe_core::tuning::CoreTuning::write_wait_ns_max).
     pub(super) wait_ns_max: Nanos,
     /// When the core last took requests.
     taken_at: Nanos,
@@ -46,11 +46,13 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::mailbox::{Mailbox, Post, Slot};
+    use crate::mailbox::{Mailbox, Post};
     use bytes::Bytes;
+    use floe_core::routing::slot::Slot;
     use floe_shard::{NodeId, Request, ShardId};
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+    use std::sync::atomic::AtomicU32;
+    use std::sync::atomic::Ordering::Relaxed;
     use std::task::{Wake, Waker};
 
     #[test]

@@ -71,8 +71,7 @@ fn explain(error: &io::Error, disabled: Option<u8>) -> ProbeError {
 }
 
 /// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
-#[cfg(test)]
-pub(crate) fn is_skipped() -> bool {
+pub fn is_skipped() -> bool {
     use std::io::Write;
     let Err(refusal) = check(FOR_RING) else { return false };
     let test = std::thread::current();

@@ -1,9 +1,9 @@
 //! Callers that wait for an answer of their core. Requests that came in together share one entry, with a bit for each.
 
-use crate::access::load_shedder::Arrival;
-use crate::access::mailbox::Recipient;
-use crate::access::writes::WRITES_MAX;
-use crate::seam::Misrouted;
+use crate::mailbox::Recipient;
+use crate::mailbox::load_shedder::Arrival;
+use crate::mailbox::writes::WRITES_MAX;
+use floe_core::seam::Misrouted;
 use floe_shard::request::{Answer, Refusal, RequestId, UnknownReason};
 use std::sync::Arc;
 

@@ -236,7 +236,7 @@ fn len(bytes: usize) -> u32 {
 mod tests {
     use super::*;
     use crate::driver::probe;
-    use crate::sys::poll::Bell;
+    use floe_os::sys::poll::Bell;
     use std::sync::Arc;
 
     /// A core with work never waits in the ring; what has completed must reach it all the same.

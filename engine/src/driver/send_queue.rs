@@ -3,15 +3,16 @@
 //! At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout, and heartbeats that came after it
 //! would cost its leader the leadership. So heartbeats and votes travel in urgent frames, long frames are cut into
 //! pieces with urgent frames between them, and the kernel holds at most 128 KiB of unsent bytes
-//! ([`sys::watch_connection`](crate::sys::watch_connection)).
+//! ([`sys::watch_connection`](floe_os::sys::watch_connection)).
 //!
 //! With TLS, bytes are encrypted only when they are next to leave, 64 KiB at a time, because records can't be
 //! reordered.
 
-use crate::codec::{self, PIECE_BYTES};
-use crate::seam::OutFrame;
 use crate::tls::Cipher;
 use bytes::{Buf, Bytes};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::PIECE_BYTES;
+use floe_core::seam::OutFrame;
 use std::collections::VecDeque;
 
 /// Parts that are looked at for one call of the cipher.

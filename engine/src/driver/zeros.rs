@@ -9,8 +9,8 @@
 //! write everything twice. So the segments of a log with large writes are only reserved.
 
 use super::direct;
-use crate::seam::disk::BLOCK;
-use crate::sys;
+use floe_os::sys;
+use floe_wal::disk::BLOCK;
 use rkyv::util::AlignedVec;
 use std::fs::OpenOptions;
 use std::io;

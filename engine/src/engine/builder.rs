@@ -4,7 +4,7 @@ use super::Engine;
 use crate::config::{Config, Member, Settings};
 use crate::error::OpenError;
 use crate::tls::Tls;
-use crate::worker::MachineFactory;
+use floe_core::worker::MachineFactory;
 use floe_raft::ConfigError;
 use floe_shard::{NodeId, ShardId, StateMachine};
 use std::fmt;

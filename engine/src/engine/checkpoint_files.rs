@@ -6,10 +6,10 @@
 //! Invariant: a file is durably gone before the tree that it names is removed. Otherwise it might name another tree
 //! later.
 
-use crate::access::read_cell::ReadCells;
-use crate::clock;
-use crate::pool::{Pool, Priority};
-use crate::worker::MachineFactory;
+use floe_core::views::read_cell::ReadCells;
+use floe_core::worker::MachineFactory;
+use floe_os::clock;
+use floe_os::pool::{Pool, Priority};
 use floe_shard::transaction::Checkpoint;
 use floe_shard::{DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;

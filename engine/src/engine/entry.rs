@@ -7,17 +7,17 @@
 
 use super::notes::{self, COPY, JOIN};
 use super::random;
-use crate::boot_record::{BootRecord, Founding};
 use crate::client::remote::Connector;
-use crate::clock;
 use crate::config::{Config, Settings};
 use crate::error::{ClusterError, OpenError};
-use crate::meta::{
+use crate::tls::Keyring;
+use floe_core::boot_record::{BootRecord, Founding};
+use floe_core::placement::{
     Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaRequest, NodeInfo, Policy,
     Registry, Reply,
 };
-use crate::seam::Failure;
-use crate::tls::Keyring;
+use floe_core::seam::Failure;
+use floe_os::clock;
 use floe_raft::ConfigError;
 use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
 use std::io::ErrorKind;
@@ -102,14 +102,17 @@ pub(super) fn enter(
 
 /// The settings of a cluster that this node founds.
 fn first_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
+    let mut policy = Policy::new(Balance::Full, config.replication as u32);
     match config.listed().count() {
-        0 if listens => {
-            Policy { split_load: SPLIT_LOAD, ..Policy::new(Balance::Full, config.replication as u32) }
-        }
+        0 if listens => policy.split_load = SPLIT_LOAD,
         // A node without an address has nowhere to spread to, and its program may rely on one shard.
-        0 => Policy { split_bytes: 0, ..Policy::new(Balance::Full, config.replication as u32) },
-        _ => Policy { balance_after_split: true, ..Policy::new(Balance::Off, founding.replication) },
+        0 => policy.split_bytes = 0,
+        _ => {
+            policy = Policy::new(Balance::Off, founding.replication);
+            policy.balance_after_split = true;
+        }
     }
+    policy
 }
 
 /// Where others reach this node.
@@ -169,7 +172,8 @@ fn join(
     let fresh = node_info.clone();
     match notes::read(&config.dir, JOIN).map_err(Failure::Boot)? {
         Some(noted) => node_info.store = noted,
-        None => notes::write(&config.dir, JOIN, &crate::meta::pack(&node_info.store)).map_err(unwritable)?,
+        None => notes::write(&config.dir, JOIN, &floe_core::placement::pack(&node_info.store))
+            .map_err(unwritable)?,
     }
     node_info.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
     let (meta_request, began) =

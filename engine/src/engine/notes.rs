@@ -4,9 +4,9 @@
 //! | "floemet2" to "floemet4" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
 //! ```
 
-use crate::codec::checksum;
-use crate::meta::recovery::{Losses, Plan};
-use crate::meta::{Registry, unpack};
+use floe_core::placement::recovery::{Losses, Plan};
+use floe_core::placement::{Registry, unpack};
+use floe_core::protocol::codec::checksum;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;

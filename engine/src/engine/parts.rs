@@ -3,21 +3,21 @@
 use super::checkpoint_files::CheckpointFiles;
 use super::entry::Entry;
 use super::random;
-use crate::access::NodeAccess;
-use crate::access::mailbox::{ChoreRunner, Control, Mailbox};
-use crate::access::read_cell::ReadCells;
-use crate::access::readers::Readers;
-use crate::access::transaction::service::Service;
-use crate::config::core_tuning::CoreTuning;
 use crate::config::{Config, DriverKind, Settings};
 use crate::driver::CoreSetup;
-use crate::metrics::CoreMetrics;
-use crate::seam::{Chore, Event, StartReport};
-use crate::space::DiskSpace;
-use crate::store::Janitor;
+use crate::mailbox::{ChoreRunner, Control, Mailbox};
+use crate::node_handle::NodeHandle;
+use crate::node_handle::readers::Readers;
+use crate::node_handle::service::Service;
 use crate::transport::{HelloIdentity, PeerStores};
-use crate::worker::{MachineFactory, Worker, WorkerConfig};
+use floe_core::metrics::CoreMetrics;
+use floe_core::seam::{Chore, Event, StartReport};
+use floe_core::tuning::CoreTuning;
+use floe_core::views::read_cell::ReadCells;
+use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
+use floe_os::space::DiskSpace;
 use floe_shard::{CoreAddr, Descriptor};
+use floe_store::Janitor;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
@@ -58,8 +58,8 @@ impl Parts {
     }
 
     /// What callers' threads reach of the node.
-    pub fn access(&self, config: &Config, driver: DriverKind) -> Arc<NodeAccess> {
-        Arc::new(NodeAccess {
+    pub fn access(&self, config: &Config, driver: DriverKind) -> Arc<NodeHandle> {
+        Arc::new(NodeHandle {
             mailboxes: self.mailboxes.clone(),
             cores: config.cores,
             driver,
@@ -72,7 +72,7 @@ impl Parts {
     }
 
     /// The node has booted: it takes transactions, and does its cores' chores.
-    pub fn start_transactions(&self, node: &NodeAccess, start: &StartReport) {
+    pub fn start_transactions(&self, node: &NodeHandle, start: &StartReport) {
         let new =
             || Arc::new(Service::new(node, self.entry.cluster_state.clone(), start, self.metrics[0].clone()));
         let (coordinator, files) =
@@ -131,7 +131,7 @@ impl Parts {
         let (at, me, seed) = (usize::from(core), CoreAddr { node: config.node, core }, random());
         let worker = self.worker(config, me);
         CoreSetup {
-            worker: Box::new(move |effects, now| Worker::new(worker, seed, now, effects)),
+            worker: Box::new(move |effects, now| Box::new(Worker::new(worker, seed, now, effects))),
             me,
             cores: config.cores,
             data_dir: config.dir.clone(),

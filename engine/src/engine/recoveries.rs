@@ -1,18 +1,17 @@
 //! A node's part in recoveries, outside its cores: it keeps what it knows of them on its disk, and compares its list of
-//! lost nodes with those of others (`meta/recovery/losses.rs`). The registry watcher's threads do both.
+//! lost nodes with those of others (`placement/recovery/losses.rs`). The registry watcher's threads do both.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
-use std::thread;
+use std::{io, thread};
 
 use floe_shard::NodeId;
 
 use super::notes::{self, LOSSES, RECOVERY};
 use crate::client::remote::Connector;
-use crate::clock;
-use crate::meta::recovery::{Losses, given_up};
-use crate::meta::{ClusterState, pack};
+use floe_core::placement::recovery::{Losses, given_up};
+use floe_core::placement::{ClusterState, pack};
+use floe_os::clock;
 
 /// An empty file, which says that this node is lost.
 const BARRED: &str = "barred.floe";

@@ -9,12 +9,12 @@
 use super::entry::addresses_of;
 use super::notes::{self, COPY};
 use super::recoveries::{Gossip, RecoveryNotes};
-use crate::access::dispatch::RequestSink;
 use crate::client::remote::Connector;
-use crate::clock;
 use crate::config::Config;
-use crate::meta::{ClusterState, ClusterVersion, MetaRequest, NodeRecord, Reply};
+use crate::dispatch::RequestSink;
 use crate::transport::gateway::Gateway;
+use floe_core::placement::{ClusterState, ClusterVersion, MetaRequest, NodeRecord, Reply};
+use floe_os::clock;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;

@@ -5,10 +5,10 @@
 
 use crate::client::Client;
 use crate::client::check::{CheckOptions, FindingKind};
-use crate::clock;
-use crate::meta::{ClusterState, ClusterStatus, ClusterVersion};
-use crate::metrics::CoreMetrics;
 use crate::tuning::Tuner;
+use floe_core::metrics::CoreMetrics;
+use floe_core::placement::{ClusterState, ClusterStatus, ClusterVersion};
+use floe_os::clock;
 use floe_shard::{NodeId, ShardId};
 use std::io;
 use std::ops::Range;

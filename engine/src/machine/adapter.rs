@@ -2,8 +2,8 @@
 
 use super::files::{FileStore, ShardFiles};
 use super::{Machine, Split};
-use crate::codec::checksum;
 use bytes::Bytes;
+use floe_core::protocol::codec::checksum;
 use floe_raft::Mark;
 use floe_shard::{
     BadPayload, CommandResult, Dump, DumpHead, Job, JobDone, KeyRange, Query, QueryResult, Rows, ShardId,

@@ -14,9 +14,9 @@
 
 use super::adapter::Make;
 use super::{Files, Machine, Result, Task};
-use crate::clock::random;
-use crate::pool::{Pool, Priority};
 use bytes::Bytes;
+use floe_os::clock::random;
+use floe_os::pool::{Pool, Priority};
 use floe_shard::{Dump, DumpHead, Job, JobDone, ShardId, Stage, encode_dump_with, open_dump_with};
 use parking_lot::Mutex;
 use std::fs::{self, File};

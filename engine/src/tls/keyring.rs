@@ -6,7 +6,8 @@
 
 use super::cipher::WeakCipher;
 use super::loaded::{Loaded, node_name};
-use super::{Certificate, Cipher, Holder, Right, Role, Tls, TlsError, TlsStatus, date, now_s, reasons};
+use super::{Certificate, Cipher, Holder, Right, Role, Tls, TlsError, TlsStatus, date, reasons};
+use floe_os::clock::wall_s;
 use floe_shard::{KeyRange, NodeId};
 use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
@@ -166,7 +167,7 @@ impl Keyring {
         {
             tracing::warn!(%error, "the files for TLS have changed, but the ones before stay in use");
         }
-        if self.node.is_some() && now_s() >= state.remind_at_s {
+        if self.node.is_some() && wall_s() >= state.remind_at_s {
             self.maybe_remind(&mut state);
         }
     }
@@ -175,14 +176,14 @@ impl Keyring {
     fn maybe_remind(&self, state: &mut State) {
         let status = state.status(self.is_required);
         if status.expires_soon() {
-            state.remind_at_s = now_s() + REMIND_EVERY_S;
+            state.remind_at_s = wall_s() + REMIND_EVERY_S;
             tracing::warn!(
                 "{}",
                 self.about_own(format!("is valid until {}: renew it", date(status.expires_at)))
             );
         }
         if let Some(until) = status.trust.ca_expires_at().filter(|_| status.trust.ca_expires_soon()) {
-            state.remind_at_s = now_s() + REMIND_EVERY_S;
+            state.remind_at_s = wall_s() + REMIND_EVERY_S;
             let (name, until) = (&status.trust.ca_name, date(until));
             tracing::warn!(
                 "the CA \"{name}\" is valid until {until}, and no renewal lasts longer: replace it"
@@ -239,7 +240,7 @@ impl State {
             expires_at,
             is_required,
             plain_clients: 0,
-            refused: self.refused.clone().map(String::from).or_else(|| (now_s() > expires_at).then(expired)),
+            refused: self.refused.clone().map(String::from).or_else(|| (wall_s() > expires_at).then(expired)),
             unusable: self.unusable.clone().map(String::from),
             trust: self.loaded.trust_status.clone(),
         }

@@ -1,6 +1,6 @@
 //! [`Role`]: what a client may do, as its certificate's organisational unit says it: `read:orders/,write:carts/`.
 
-use crate::key_text;
+use floe_core::key_text;
 use floe_shard::KeyRange;
 use std::fmt;
 use std::str::FromStr;

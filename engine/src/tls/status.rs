@@ -1,5 +1,7 @@
-//! [`TlsStatus`]: what a node tells of its certificate. The archived layout is part of the protocol.
+//! [`TlsStatus`]: what a node tells of its certificate.
 
+use floe_core::protocol::control::{CertificateInfo, TrustInfo};
+use floe_os::clock::wall_s;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Seconds before its end from which a certificate is worth a warning.
@@ -58,7 +60,7 @@ impl TrustStatus {
 
     /// Whether the CA is in the last tenth of its lifetime, or has expired.
     pub fn ca_expires_soon(&self) -> bool {
-        self.ca_valid.is_some_and(|(from, until)| super::now_s() > until - (until - from) / CA_LAST_PART)
+        self.ca_valid.is_some_and(|(from, until)| wall_s() > until - (until - from) / CA_LAST_PART)
     }
 }
 
@@ -69,8 +71,23 @@ impl std::fmt::Display for RevocationList {
 }
 
 impl TlsStatus {
+    pub(crate) fn of((certificate, trust): (CertificateInfo, TrustInfo)) -> Self {
+        let CertificateInfo { serial, expires_at, is_required, plain_clients, refused, unusable } =
+            certificate;
+        let lists = trust.lists.into_iter().map(|(issuer, count)| RevocationList { issuer, count }).collect();
+        let trust = TrustStatus { lists, ca_name: trust.ca_name, ca_valid: trust.ca_valid };
+        Self { serial, expires_at, is_required, plain_clients, refused, unusable, trust }
+    }
+
+    pub(crate) fn into_info(self) -> (CertificateInfo, TrustInfo) {
+        let Self { serial, expires_at, is_required, plain_clients, refused, unusable, trust } = self;
+        let lists = trust.lists.into_iter().map(|list| (list.issuer, list.count)).collect();
+        let trust = TrustInfo { lists, ca_name: trust.ca_name, ca_valid: trust.ca_valid };
+        (CertificateInfo { serial, expires_at, is_required, plain_clients, refused, unusable }, trust)
+    }
+
     /// Whether the certificate expires within 14 days, or has expired.
     pub fn expires_soon(&self) -> bool {
-        self.expires_at < super::now_s() + SOON_S
+        self.expires_at < wall_s() + SOON_S
     }
 }

@@ -6,13 +6,14 @@ use super::{
     HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode,
     STACK_BYTES,
 };
-use crate::access::mailbox::{Control, Mailbox};
-use crate::boot_record::cluster_text;
+use crate::mailbox::{Control, Mailbox};
 use crate::open_files;
-use crate::sys;
-use crate::sys::poll::{self, Interest};
 use crate::tls::{Holder, Keyring};
 use crate::transport::gateway::{Gateway, Permit};
+use floe_core::boot_record::cluster_text;
+use floe_os::sys;
+use floe_os::sys::poll;
+use floe_os::sys::poll::Interest;
 use floe_shard::NodeId;
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -198,7 +199,7 @@ fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<
     if own.boot_epoch != shared.own.boot_epoch {
         return Err(Failure::Refused(format!("{} knows of a start that this node doesn't", hello.node)));
     }
-    let connection = hello.connection(channel).map_err(ChannelError::Io)?;
+    let connection = super::peer_socket(&hello, channel).map_err(ChannelError::Io)?;
     shared.stores.note(&hello).map_err(|(_, text)| Failure::Refused(text))?;
     shared.mailboxes[usize::from(hello.target_core)].control(Control::Accepted(connection));
     Ok(())

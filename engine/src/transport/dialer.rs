@@ -1,14 +1,14 @@
 //! The connecting side: one thread per core and peer node, asleep while its connections are up. Resolving a name
 //! blocks, so it happens on these threads and never on a core's.
 
-use super::addresses;
 use super::channel::{Channel, ChannelError};
 use super::{
-    HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, Objection, PeerStores, RefusalCode, STACK_BYTES,
+    HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, RefusalCode, STACK_BYTES, addresses,
 };
-use crate::access::mailbox::{Control, Mailbox, PeerSocket};
-use crate::boot_record::cluster_text;
+use crate::mailbox::{Control, Mailbox, PeerSocket};
 use crate::tls::{Certificate, Holder, Keyring};
+use floe_core::boot_record::cluster_text;
+use floe_core::protocol::incarnations::Objection;
 use floe_shard::NodeId;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -269,7 +269,7 @@ impl DialLoop {
                 channel.write(&word.encode()).map_err(DialError::during("having the last word"))?;
             }
             verdict.map_err(|(_, text)| DialError::Wrong(text))?;
-            hello.connection(channel).map_err(|error| DialError::Io("socket", error))
+            super::peer_socket(&hello, channel).map_err(|error| DialError::Io("socket", error))
         });
         if stores.is_older_copy() {
             self.setup.mailbox.control(Control::LeavePeers);

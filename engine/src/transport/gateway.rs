@@ -21,24 +21,23 @@ mod writes;
 
 pub(crate) use self::permit::Permit;
 use self::requests::Follows;
-use crate::access::NodeAccess;
-use crate::access::client_poller::PollerHandle;
-use crate::access::mailbox::Control;
-use crate::access::session::Session;
-use crate::clock;
-use crate::codec::{Info, ReplicaStatus, encode_info};
 use crate::config::Config;
-use crate::config::is_built_in;
-use crate::meta::ClusterVersion;
-use crate::metrics::CoreMetrics;
+use crate::mailbox::Control;
+use crate::node_handle::NodeHandle;
 use crate::open_files;
-use crate::pool::{Pool, Priority};
-use crate::sys;
+use crate::session::Session;
+use crate::session::client_poller::PollerHandle;
 use crate::tls::Keyring;
 use crate::transport::{Channel, Hello, HelloIdentity, PeerStores, RefusalCode};
 use crate::tuning::Tuner;
+use floe_core::metrics::CoreMetrics;
+use floe_core::placement::ClusterVersion;
+use floe_core::protocol::codec::{Info, ReplicaStatus, encode_info};
+use floe_os::pool::{Pool, Priority};
+use floe_os::{clock, sys};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
+use floe_shard::kinds::is_built_in;
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +65,7 @@ pub struct Gateway {
     boot_epoch: u64,
     started: Nanos,
     stores: Arc<PeerStores>,
-    shared: Arc<NodeAccess>,
+    shared: Arc<NodeHandle>,
     metrics: Vec<Arc<CoreMetrics>>,
     tuner: Arc<Tuner>,
     keyring: Option<Arc<Keyring>>,
@@ -140,7 +139,7 @@ impl Gateway {
         own: &HelloIdentity,
         config: &Config,
         stores: Arc<PeerStores>,
-        shared: Arc<NodeAccess>,
+        shared: Arc<NodeHandle>,
         metrics: Vec<Arc<CoreMetrics>>,
         tuner: Arc<Tuner>,
         keyring: Option<Arc<Keyring>>,

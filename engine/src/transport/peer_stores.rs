@@ -16,10 +16,10 @@
 //! Invariant: a peer is connected only once its directory id and its start are noted durably. If the disk is full, the
 //! directory id is enough: nodes must still connect then, or nothing could ever be deleted.
 
-use super::incarnations::{MAGIC, Objection, PeerIncarnations, judge_by_registry};
 use super::{Hello, RefusalCode};
-use crate::codec::is_sealed;
-use crate::meta::{ClusterState, NodeRecord};
+use floe_core::placement::{ClusterState, NodeRecord};
+use floe_core::protocol::codec::is_sealed;
+use floe_core::protocol::incarnations::{MAGIC, Objection, PeerIncarnations, judge_by_registry};
 use floe_shard::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -450,7 +450,7 @@ mod tests {
         let later = [&MAGIC[..], &[9; 8]].concat();
         fs::write(
             dir.path().join(FILE),
-            [&later[..], &crate::codec::checksum(&later).to_le_bytes()].concat(),
+            [&later[..], &floe_core::protocol::codec::checksum(&later).to_le_bytes()].concat(),
         )
         .unwrap();
         assert!(PeerStores::open(dir.path()).unwrap_err().contains(FILE));

@@ -1,5 +1,7 @@
 use super::*;
-use crate::access::mailbox::{Control, Mailbox};
+use crate::mailbox::{Control, Mailbox};
+use floe_core::protocol::codec::checksum;
+use floe_shard::NodeId;
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -98,12 +100,12 @@ fn random_bytes_with_a_right_checksum_never_make_a_parser_panic() {
     let mut seed = 5;
     for _ in 0..20_000 {
         let mut hello: [u8; HELLO_LEN] = std::array::from_fn(|_| noise(&mut seed));
-        hello[..8].copy_from_slice(&HELLO_MAGIC);
+        hello[..8].copy_from_slice(b"FLOEHELO");
         let crc = checksum(&hello[..76]);
         hello[76..].copy_from_slice(&crc.to_le_bytes());
         let _ = Hello::parse(&hello);
         let mut reply: [u8; REPLY_LEN] = std::array::from_fn(|_| noise(&mut seed));
-        reply[..8].copy_from_slice(&REPLY_MAGIC);
+        reply[..8].copy_from_slice(b"FLOEREPL");
         reply[8..12].copy_from_slice(&[noise(&mut seed) % 12, 0, noise(&mut seed), 0]);
         let crc = checksum(&reply[..REPLY_LEN - 4]);
         reply[REPLY_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
@@ -272,7 +274,7 @@ fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
     let hello = Hello { origin: u128::MAX - 1, target: NodeId(9), ..plain };
     assert_eq!(Hello::parse(&hello.encode()), Ok(plain));
     assert_eq!(plain.with_postscript(&hello.postscript()), Ok(hello));
-    for bit in 0..POSTSCRIPT_LEN * 8 {
+    for bit in 0..hello.postscript().len() * 8 {
         let mut damaged = hello.postscript();
         damaged[bit / 8] ^= 1 << (bit % 8);
         assert!(plain.with_postscript(&damaged).is_err(), "bit {bit}");

@@ -1,11 +1,11 @@
 //! A worker that makes disk calls, and what it asks of a disk.
 
 use super::{fill, op};
-use crate::seam::disk::{self, BLOCK, DiskCall, DiskDone, DiskErrorKind};
 use crate::seam::{Effects, Event, Failure, Input};
 use crate::worker::Script;
 use bytes::Bytes;
 use floe_raft::Nanos;
+use floe_wal::disk::{self, BLOCK, DiskCall, DiskDone, DiskErrorKind};
 
 /// Calls that are made at once, and the check of each one's answer.
 pub type Step = (Vec<DiskCall>, Box<dyn Fn(&disk::DiskResult) -> bool + Send>);

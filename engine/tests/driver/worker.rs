@@ -18,24 +18,14 @@ pub trait Script {
 /// Stands in for the engine's worker.
 pub struct Worker(pub Box<dyn Script>);
 
-impl Worker {
-    pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
+impl floe::driver::Hosted for Worker {
+    fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         self.0.step(now, inputs, effects);
     }
-    pub fn deadline(&self) -> Nanos {
+    fn deadline(&self) -> Nanos {
         self.0.deadline()
     }
-    pub fn has_work(&self) -> bool {
+    fn has_work(&self) -> bool {
         self.0.has_work()
-    }
-    pub fn multi(&self) -> Option<&floe_shard::MultiRaft> {
-        None
-    }
-    pub fn statuses_after(
-        &self,
-        _: Option<floe_shard::ShardId>,
-        _: usize,
-    ) -> Option<Vec<floe_shard::ShardStatus>> {
-        None
     }
 }

@@ -1,8 +1,9 @@
 //! `peers.floe`: what a node remembers of its peers' directories and starts.
 
 use floe::NodeId;
-use floe::codec::checksum;
-use floe::transport::{Hello, HelloIdentity, PeerIncarnations};
+use floe::transport::{Hello, HelloIdentity};
+use floe_core::protocol::codec::checksum;
+use floe_core::protocol::incarnations::PeerIncarnations;
 
 /// Reads the file, whose checksum is made right, and uses it as a start and a hello do.
 pub fn run(bytes: &[u8]) {

@@ -1,6 +1,6 @@
 //! The manifest with which a leader offers its tables to a follower.
 
-use floe::store::manifest::{Content, Manifest, TableFile, TreeVersion};
+use floe_store::manifest::{Content, Manifest, TableFile, TreeVersion};
 
 /// Reads a manifest.
 pub fn run(bytes: &[u8]) {

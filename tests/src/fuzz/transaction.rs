@@ -1,9 +1,9 @@
 //! The messages of transactions, and the steps of a commit, which travel as commands.
 
 use super::{a_descriptor, aligned};
-use floe::codec::HEADER_LEN;
-use floe::control::ControlMessage;
-use floe::control::transaction::{
+use floe_core::protocol::codec::HEADER_LEN;
+use floe_core::protocol::control::ControlMessage;
+use floe_core::protocol::transaction::{
     Failure, HeldView, HolderRequest, Transact, TransactionMessage, TransactionReply, TransactionRequest,
 };
 use floe_shard::split_head;

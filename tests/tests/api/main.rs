@@ -23,8 +23,6 @@ const fn any<T>() -> T {
 
 include!("floe.in");
 include!("floe_shard.in");
-// With this feature `is_planted` is no `const fn`.
-#[cfg(not(feature = "planted"))]
 include!("floe_raft.in");
 // The first release showed the internal modules of `floe`, and the second one hid them. Their paths, fields, variants
 // and methods stay, but their signatures may change.
@@ -39,9 +37,6 @@ fn first_generic_methods(cells: &floe::read_cell::ReadCells) {
 
 /// Hidden paths that a release's pages named.
 fn named_in_pages() {
-    use floe::{driver::LogDisk, rows};
+    use floe::driver::LogDisk;
+    use floe::rows;
 }
-
-/// Rustdoc shows it only with this feature.
-#[cfg(feature = "planted")]
-const _: fn(Option<floe_raft::Planted>) = floe_raft::plant;

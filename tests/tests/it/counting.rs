@@ -2,10 +2,10 @@
 
 use crate::elastic::small;
 use crate::processes::temp_dir;
-use floe::access::once::Handle;
-use floe::access::routed_request::{RoutedRequest, RoutingKey};
-use floe::access::routing_table::RoutingTable;
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
+use floe_core::routing::once::Handle;
+use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
+use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::{Answer, CommandHead, Refusal, Request, Split, UnknownReason, encode, pre_split};
 
 #[test]

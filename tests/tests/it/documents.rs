@@ -1,4 +1,4 @@
-//! What is written for readers: links lead somewhere, and examples run and are shown as they are.
+//! What is written for readers: settings exist, and examples run and are shown as they are.
 
 use crate::processes::{floe, temp_dir};
 use std::path::{Path, PathBuf};
@@ -6,43 +6,6 @@ use std::process::Command;
 
 fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
-}
-
-/// All pages: of the guide, and beside it.
-pub fn pages() -> Vec<PathBuf> {
-    let root = workspace();
-    let mut pages: Vec<_> = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "bench/results/README.md"]
-        .map(|page| root.join(page))
-        .into();
-    let guide = std::fs::read_dir(root.join("docs/src")).unwrap();
-    pages.extend(guide.map(|entry| entry.unwrap().path()).filter(|path| path.extension().unwrap() == "md"));
-    assert!(pages.len() > 8, "{pages:?}");
-    pages
-}
-
-/// Targets of `[text](target)` outside of code.
-fn links(text: &str) -> Vec<String> {
-    let mut links = Vec::new();
-    let mut in_code = false;
-    for line in text.lines() {
-        in_code ^= line.trim_start().starts_with("```");
-        if in_code {
-            continue;
-        }
-        // Every second piece between backticks is code.
-        for piece in line.split('`').step_by(2) {
-            let targets = piece.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
-            links.extend(targets.map(|(target, _)| target.to_owned()));
-        }
-    }
-    links
-}
-
-/// A heading's anchor, as the usual renderers make it.
-fn anchor(heading: &str) -> String {
-    let kept = heading.trim_start_matches('#').trim().chars();
-    let kept = kept.filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-    kept.map(|c| if c == ' ' { '-' } else { c.to_ascii_lowercase() }).collect()
 }
 
 /// What a page of the guide has between backticks in the first columns of its tables.
@@ -65,67 +28,6 @@ fn the_settings_that_the_guide_names_exist() {
         let section_start =
             if section.is_empty() { 0 } else { printed.find(&format!("\n[{section}]")).unwrap() };
         assert!(printed[section_start..].contains(&format!("\n{key} = ")), "{name}: {printed}");
-    }
-}
-
-fn is_dead(page: &Path, link: &str) -> bool {
-    if link.contains("://") || link.starts_with("mailto:") {
-        return false;
-    }
-    let (file, fragment) = link.split_once('#').unwrap_or((link, ""));
-    let target = if file.is_empty() { page.to_path_buf() } else { page.parent().unwrap().join(file) };
-    if !target.exists() {
-        return true;
-    }
-    !fragment.is_empty() && {
-        let text = std::fs::read_to_string(target).unwrap();
-        !text.lines().any(|line| line.starts_with('#') && anchor(line) == fragment)
-    }
-}
-
-#[test]
-fn no_link_is_dead() {
-    let mut dead = Vec::new();
-    let mut count = 0;
-    for page in pages() {
-        for link in links(&std::fs::read_to_string(&page).unwrap()) {
-            count += 1;
-            if is_dead(&page, &link) {
-                dead.push(format!("{}: {link}", page.display()));
-            }
-        }
-    }
-    assert!(dead.is_empty(), "{dead:#?}");
-    assert!(count > 20, "only {count} links were found");
-}
-
-#[test]
-fn dead_links_are_recognised() {
-    let page = workspace().join("docs/src/operating.md");
-    assert_eq!(links("[a](b.md) `[c](d)` [e](f#g)\n```\n[h](i)\n```\n[j](k)"), ["b.md", "f#g", "k"]);
-    for (link, dead) in [
-        ("tuning.md", false),
-        ("#watching-it", false),
-        ("promises.md#what-is-promised", false),
-        ("https://example.com/none", false),
-        ("nowhere.md", true),
-        ("#no-such-heading", true),
-        ("tuning.md#no-such-heading", true),
-    ] {
-        assert_eq!(is_dead(&page, link), dead, "{link}");
-    }
-}
-
-#[test]
-fn the_summary_names_every_page_of_the_guide() {
-    let guide = workspace().join("docs/src");
-    let summary = std::fs::read_to_string(guide.join("SUMMARY.md")).unwrap();
-    for entry in std::fs::read_dir(&guide).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        assert!(
-            name == "SUMMARY.md" || summary.contains(&format!("({name})")),
-            "{name} is not in the summary"
-        );
     }
 }
 

@@ -4,8 +4,6 @@
 use crate::disk_space::has_tables;
 use crate::elastic::address;
 use crate::processes::{start_cluster, temp_dir};
-use floe::boot::BootRecord;
-use floe::codec::encode;
 use floe::testing::Cluster;
 use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
 use floe::{
@@ -13,6 +11,8 @@ use floe::{
     OpenError, ReadError, ScanOptions, Seat, ShardId, Store, UnknownReason, WriteBatch, WriteError,
     WriteOutcome,
 };
+use floe_core::boot_record::BootRecord;
+use floe_core::protocol::codec::encode;
 use floe_shard::{Answer, PeerBatch, PeerMessage};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -329,7 +329,7 @@ fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tab
 #[test]
 fn random_bytes_on_the_port_stop_nothing() {
     let cluster = cluster(1);
-    let mut random = floe_tests::random::Random::new(0xBAD);
+    let mut random = floe_checker::random::Random::new(0xBAD);
     for at in 0..40 {
         let mut socket = TcpStream::connect(cluster.address(at % 3 + 1)).unwrap();
         let bytes: Vec<u8> = (0..random.below(300)).map(|_| random.below(256) as u8).collect();

@@ -3,13 +3,12 @@
 use crate::engine::small;
 use crate::processes::{GUARD, Process, drivers, floe, http, on_driver, temp_dir};
 use floe::{BusyReason, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError};
+use floe_checker::random::Random;
 use floe_tests::ports::free_ports;
-use floe_tests::random::Random;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 use tempfile::TempDir;
 
 /// A file system of its own that can be filled or made read-only. Needs root.

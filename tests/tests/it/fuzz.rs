@@ -1,8 +1,8 @@
 //! Every reader of foreign bytes, with examples that are damaged at random: what libFuzzer does better, on any
 //! toolchain and for a few seconds. The same functions as in `fuzz/`.
 
+use floe_checker::random::Random;
 use floe_tests::fuzz::{TARGETS, Target};
-use floe_tests::random::Random;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const ROUNDS: u64 = 4_000;

@@ -14,7 +14,7 @@ use crate::full_disk::Mount;
 use crate::processes::{GUARD, floe, temp_dir};
 use floe::testing::Cluster;
 use floe::{Admin, CheckOptions, FindingKind, NodeId};
-use floe_tests::random::Random;
+use floe_checker::random::Random;
 use std::fmt::Debug;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -126,7 +126,7 @@ fn a_node_that_an_earlier_release_has_shut_out_is_let_in_again_with_its_data() {
     let mut bytes = fs::read(&file).unwrap();
     bytes[16] = 1;
     let (body, crc) = bytes.split_last_chunk_mut::<4>().unwrap();
-    *crc = floe::codec::checksum(body).to_le_bytes();
+    *crc = floe_core::protocol::codec::checksum(body).to_le_bytes();
     fs::write(file, bytes).unwrap();
     let notice = site.join("a2", &at[1], &at[0]).await_line("takes no part");
     assert!(notice.contains("`--recheck`"), "{notice}");

@@ -3,15 +3,16 @@
 use crate::commands::node;
 use crate::many_clients::next_answers;
 use crate::processes::{GUARD, start_cluster, temp_dir};
-use floe::held_views::VIEWS_MAX;
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
 use floe::testing::Cluster;
 use floe::{BusyReason, Bytes, Client, ReadError, ScanOptions, TransactError};
+use floe_core::views::held_views::VIEWS_MAX;
 use floe_shard::{Answer, PeerBatch, PeerMessage, Request};
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -196,7 +197,7 @@ fn a_first_page_that_finds_no_room_holds_no_view() {
     let scan =
         |id| PeerMessage::Request { id, origin: floe::NodeId(0), remaining_ns, request: request.clone() };
     let batch = PeerBatch { messages: (1..=400).map(scan).collect(), ..PeerBatch::default() };
-    lazy.write_all(&floe::codec::encode(&batch).parts.concat()).unwrap();
+    lazy.write_all(&floe_core::protocol::codec::encode(&batch).parts.concat()).unwrap();
     // The client takes no answers for a while, so most pages are refused.
     std::thread::sleep(Duration::from_secs(1));
     let (mut answers, mut pages) = (0, 0);

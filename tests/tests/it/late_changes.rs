@@ -3,10 +3,11 @@
 use crate::elastic::{address, await_cluster, await_rest, join, small};
 use crate::processes::{GUARD, temp_dir};
 
-use floe::codec::{self, FrameKind, HEADER_LEN};
-use floe::control::ControlMessage;
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe::{Balance, Client, Config, Engine, NodeState, RangePin, ShardId};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::{FrameKind, HEADER_LEN};
+use floe_core::protocol::control::ControlMessage;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;

@@ -2,9 +2,9 @@
 //! one or an older copy, and what is said then leads back to three full replicas.
 
 use crate::processes::{GUARD, Process, floe, temp_dir};
-use floe::boot::BootRecord;
 use floe::remote::{ask_status, ask_to_forget_store};
 use floe::{Client, NodeId, ScanOptions};
+use floe_core::boot_record::BootRecord;
 use floe_tests::ports::free_ports;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

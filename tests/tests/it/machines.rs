@@ -2,13 +2,14 @@
 
 use crate::elastic::{address, await_rest, small};
 use crate::processes::{GUARD, temp_dir};
-use floe::codec::{self, HEADER_LEN};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Split, Task};
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
     Answer, Bytes, Client, Consistency, Engine, EngineBuilder, KeyRange, NodeId, ReadError, ScanOptions,
     ShardId, VALUE_BYTES_MAX, WriteError,
 };
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::{CommandHead, PeerBatch, PeerMessage, Request, Stamp};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

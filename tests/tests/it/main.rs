@@ -1,11 +1,9 @@
-//! The integration tests, one binary: named scenarios and a budgeted swarm of seeds in the simulator, and
-//! what can be counted about the source code.
+//! The tests of real nodes, in one binary.
 
 #![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
 
 mod answers;
 mod api;
-mod check_history;
 mod checks;
 mod cold_reads;
 mod command_line;
@@ -22,7 +20,6 @@ mod drivers;
 mod elastic;
 mod elastic_commands;
 mod engine;
-mod farewell;
 mod file_faults;
 mod files;
 mod fit;
@@ -43,14 +40,10 @@ mod lost_nodes;
 mod lost_store;
 mod machines;
 mod many_clients;
-mod many_groups;
 mod may_stop;
-mod members;
 mod merges;
-mod missed_voters;
 mod names;
 mod node_process;
-mod old_streams;
 mod other_store;
 mod packages;
 mod planned_stops;
@@ -62,17 +55,12 @@ mod released;
 mod remote;
 mod scale;
 mod scans;
-mod scenarios;
 mod sessions;
 mod slow_network;
 mod splits;
 mod stalled_journal;
-mod stalls;
-mod swarm;
-mod tidy;
 mod tls;
 mod transactions;
-mod trials;
 mod tuning;
 mod upgrade;
 mod watching;

@@ -3,8 +3,9 @@
 use crate::elastic::address;
 use crate::processes::{GUARD, Process, drivers, floe, temp_dir};
 use crate::remote::{cluster_with, greeted};
-use floe::codec::{self, HEADER_LEN};
 use floe::{BusyReason, Client, Consistency, NodeId, Query, ShardId};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::HEADER_LEN;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::{Answer, Refusal, Request};
 use std::fs;

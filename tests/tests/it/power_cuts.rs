@@ -5,8 +5,8 @@ use crate::process_faults::{TABLES, await_agreement};
 use crate::processes::{GUARD, Process, floe};
 
 use floe::{BusyReason, Client, Consistency, ScanOptions, WriteError};
+use floe_checker::random::Random;
 use floe_tests::ports::free_ports;
-use floe_tests::random::Random;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};

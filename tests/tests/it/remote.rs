@@ -1,13 +1,13 @@
 //! Clients in other processes, or so it seems to the nodes: over real sockets, with what can go wrong there.
 
 use crate::processes::{GUARD, floe, start_cluster};
-use floe::codec::{Info, encode_info};
 use floe::remote::{ask_status, connect_to_administer};
 use floe::testing::Cluster;
 use floe::transport::{Hello, HelloReply};
 use floe::{
     Client, EngineBuilder, NodeId, ScanOptions, ShardId, UnknownReason, WriteBatch, WriteError, WriteOutcome,
 };
+use floe_core::protocol::codec::{Info, encode_info};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
@@ -160,7 +160,7 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
     client.put_blocking("key", "value").unwrap();
     let frame = |messages| {
         let batch = floe_shard::peer::PeerBatch { messages, ..Default::default() };
-        floe::codec::encode(&batch).parts.concat()
+        floe_core::protocol::codec::encode(&batch).parts.concat()
     };
     let beat =
         floe_shard::peer::PeerBatch { beat: Some(floe_shard::peer::Beat::of(1)), ..Default::default() };
@@ -176,7 +176,7 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
     let mut spoiled = good.clone();
     *spoiled.last_mut().unwrap() ^= 1;
     let bad = [
-        floe::codec::encode(&beat).parts.concat(),
+        floe_core::protocol::codec::encode(&beat).parts.concat(),
         frame(vec![floe_shard::peer::PeerMessage::Raft { shard, epoch, message: vote }]),
         frame(vec![floe_shard::peer::PeerMessage::Answer {
             id: 1,
@@ -207,7 +207,12 @@ fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
     // A client is counted a moment after its hello is accepted, and before it is answered.
     for mut socket in &held {
         socket
-            .write_all(&floe::codec::encode_info(&floe::codec::Info::AskMap { known: 0 }).unwrap())
+            .write_all(
+                &floe_core::protocol::codec::encode_info(&floe_core::protocol::codec::Info::AskMap {
+                    known: 0,
+                })
+                .unwrap(),
+            )
             .unwrap();
         socket.read_exact(&mut [0]).unwrap();
     }
@@ -256,7 +261,7 @@ fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
     let mut cluster = cluster(1);
     let mut socket = greeted(cluster.address(1));
     let stops = thread::spawn(move || cluster.stop(1));
-    let farewell = floe::control::ControlMessage::Farewell.encode().unwrap();
+    let farewell = floe_core::protocol::control::ControlMessage::Farewell.encode().unwrap();
     let mut said = vec![0; farewell.len()];
     socket.read_exact(&mut said).expect("it says something before it closes the connection");
     assert_eq!(said, farewell);

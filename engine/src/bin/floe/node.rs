@@ -3,9 +3,8 @@
 use crate::output;
 use crate::signals::StopSignals;
 use clap::Args;
-use floe::boot_record::BootRecord;
-use floe::config_file;
-use floe::{Config, Engine, Settings, StartReport};
+use floe::{Config, Engine, Settings, StartReport, config_file};
+use floe_core::boot_record::BootRecord;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use floe::offline::{DirectorySurvey, survey_directory};
-use floe::wal::{Finding, Survey};
+use floe_wal::{Finding, Survey};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,7 +1,7 @@
 //! Decides by their sums which replicas of a shard are right.
 
 use super::{Finding, FindingKind};
-use crate::control::check::{Contents, ReplicaSum, Verdict};
+use floe_core::protocol::control::check::{Contents, ReplicaSum, Verdict};
 use std::collections::BTreeMap;
 
 /// What the sums of one shard say.

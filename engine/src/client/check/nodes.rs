@@ -1,9 +1,9 @@
 //! Takes the steps of a check to many nodes at once.
 
 use crate::client::{Backend, Client};
-use crate::clock;
-use crate::control::check::{CheckReply, CheckStep};
 use crate::error::ClusterError;
+use floe_core::protocol::control::check::{CheckReply, CheckStep};
+use floe_os::clock;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

@@ -1,13 +1,14 @@
 //! What a remote client's caller has asked, and what it gets in the end.
 
-use crate::access::completions::Completions;
-use crate::access::mailbox::{Recipient, Slot};
-use crate::codec::{PlainAnswer, PlainRequest, check_protocol};
-use crate::control::transaction::{TransactionRequest, TransactionResult, result_of};
-use crate::control::{CONTROL_VERSION, ControlError, MetaResult};
-use crate::meta::MetaRequest;
-use crate::seam::Misrouted;
+use crate::mailbox::Recipient;
+use crate::mailbox::completions::Completions;
 use bytes::Bytes;
+use floe_core::placement::MetaRequest;
+use floe_core::protocol::codec::{PlainAnswer, PlainRequest, check_protocol};
+use floe_core::protocol::control::{CONTROL_VERSION, ControlError, MetaResult};
+use floe_core::protocol::transaction::{TransactionRequest, TransactionResult, result_of};
+use floe_core::routing::slot::Slot;
+use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
 use floe_shard::{Answer, NodeId, Refusal, Request, ShardId};
 use std::sync::Arc;

@@ -5,14 +5,14 @@ use super::identity::Expected;
 use super::link::{ConnectError, no_answer};
 use crate::client::cluster::misfit;
 use crate::client::{Backend, Client};
-use crate::codec::{Info, MapInfo, NodeStatus};
 use crate::config::DriverKind;
-use crate::control::check::{CheckReply, CheckStep};
-use crate::control::transaction::{HeldCheckpoints, LockedKey};
-use crate::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
 use crate::error::ClusterError;
-use crate::meta::{ClusterStatus, ClusterVersion, MetaRequest, Reply, StuckOrder};
 use crate::tls::{Keyring, Tls, TlsStatus};
+use floe_core::placement::{ClusterStatus, ClusterVersion, MetaRequest, Reply, StuckOrder};
+use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
+use floe_core::protocol::control::check::{CheckReply, CheckStep};
+use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
+use floe_core::protocol::transaction::{HeldCheckpoints, LockedKey};
 use floe_shard::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +94,7 @@ impl Connector {
     pub fn ask_tls(&self, endpoint: &str, limit: Duration) -> Result<Option<TlsStatus>, ConnectError> {
         let reply = self.ask_node(endpoint, ControlRequest::Tls, limit)?;
         let Ok(ControlReply::Tls(status)) = reply else { return Err(no_answer(endpoint)) };
-        Ok(status.map(|(status, trust)| TlsStatus { trust, ..status }))
+        Ok(status.map(TlsStatus::of))
     }
 
     /// Asks one node which keys stay locked in the shards that it leads. It names those that the role may read, and one

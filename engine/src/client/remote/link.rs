@@ -2,14 +2,15 @@
 
 use super::Connector;
 use super::map_pages::MapPages;
-use crate::access::frames::{BUFFER_BYTES, Frame, FrameReader};
-use crate::codec::{self, Info, MapInfo, NodeStatus};
-use crate::control::listing::{Listing, Lookup};
-use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
-use crate::meta::recovery::GIVEN_UP;
+use crate::session::frames::{BUFFER_BYTES, Frame, FrameReader};
 use crate::tls::{Cipher, TlsError};
 use crate::transport::{self, Channel, DialError, Hello, HelloKind, RefusalCode};
 use bytes::Bytes;
+use floe_core::placement::recovery::GIVEN_UP;
+use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
+use floe_core::protocol::control::listing::{Listing, Lookup};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::{codec, v5};
 use floe_shard::NodeId;
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use std::io::{self, Write};
@@ -181,7 +182,7 @@ impl<'a> Conversation<'a> {
             };
             return Ok(reply);
         }
-        let Some(message) = legacy::encode(message, NodeId(0)) else {
+        let Some(message) = v5::encode(message, NodeId(0)) else {
             return Ok(Err(ControlError::Unsupported));
         };
         self.send(Some(
@@ -191,7 +192,7 @@ impl<'a> Conversation<'a> {
             && let Some(first) = batch.messages.into_iter().next()
             && let Some(PeerMessage::Answer { answer, .. }) = first.into_message()
         {
-            return Ok(legacy::decode_reply(&request, &answer));
+            return Ok(v5::decode_reply(&request, &answer));
         }
         Err(no_answer(self.endpoint))
     }

@@ -3,9 +3,9 @@
 //! One page is under way at a time, for the call that has waited longest. It ends the wait of every call whose key it
 //! covers. A page stays within one gap of the client's map, so no range is fetched twice.
 
-use crate::access::mailbox::Slot;
-use crate::access::routing_table::Position;
-use crate::control::listing::Lookup;
+use floe_core::protocol::control::listing::Lookup;
+use floe_core::routing::routing_table::Position;
+use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;
 use floe_shard::{KeyRange, ShardMap};
 use std::collections::VecDeque;

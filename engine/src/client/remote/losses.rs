@@ -1,4 +1,4 @@
-//! How a client keeps away from lost nodes that serve on (`meta/recovery/losses.rs`).
+//! How a client keeps away from lost nodes that serve on (`placement/recovery/losses.rs`).
 //!
 //! A node's reply to a hello says when its last recovery was. If that is news, the client asks for the list of lost
 //! nodes before it uses the connection. A connector, its clones and their clients share the later list.
@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 
 use super::Connector;
 use super::link::Conversation;
-use crate::control::{ControlReply, ControlRequest};
-use crate::meta::recovery::{Losses, given_up};
 use crate::transport::{self, Hello};
+use floe_core::placement::recovery::{Losses, given_up};
+use floe_core::protocol::control::{ControlReply, ControlRequest};
 
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 

@@ -2,8 +2,8 @@
 //! that was asked for. It then replaces the shards that it overlaps.
 
 use super::link::MISFIT;
-use crate::control::listing::{Page, span_of};
 use bytes::Bytes;
+use floe_core::protocol::control::listing::{Page, span_of};
 use floe_shard::Descriptor;
 
 /// How often pages are asked for again, because they no longer fit their successor.

@@ -2,10 +2,10 @@
 
 use super::{ConnectError, Connector};
 use crate::client::Client;
-use crate::codec::{MapInfo, NodeStatus};
-use crate::control::{Notice, SettingStatus};
 use crate::error::ClusterError;
-use crate::meta::ClusterStatus;
+use floe_core::placement::ClusterStatus;
+use floe_core::protocol::codec::{MapInfo, NodeStatus};
+use floe_core::protocol::control::{Notice, SettingStatus};
 use floe_shard::NodeId;
 use std::time::Duration;
 

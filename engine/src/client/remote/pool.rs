@@ -7,8 +7,8 @@
 //! - A node that has left the cluster is forgotten. An endpoint is kept as a last resort, since its name may lead to
 //!   another node later.
 
-use crate::access::routing_table::Position;
-use crate::control::listing::Members;
+use floe_core::protocol::control::listing::Members;
+use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
 use floe_shard::{NodeId, ShardId};
 use std::collections::VecDeque;

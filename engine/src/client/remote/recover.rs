@@ -1,4 +1,4 @@
-//! The operator's side of a recovery: it asks each survivor what `meta/recovery.rs` says.
+//! The operator's side of a recovery: it asks each survivor what `placement/recovery.rs` says.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::Connector;
 use crate::client::cluster::misfit;
-use crate::clock;
-use crate::control::{ControlError, ControlReply, ControlRequest};
 use crate::error::ClusterError;
-use crate::key_text::escape;
-use crate::meta::recovery::{
+use floe_core::key_text::escape;
+use floe_core::placement::recovery::{
     Recoverer, RecoveryOptions, RecoveryPlan, RecoveryReply, RecoveryRequest, Step, Survey, SurveyPage,
 };
+use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest};
+use floe_os::clock;
 
 /// How long a node may take for one request, and a lost one to show that it runs.
 const ASK_LIMIT: Duration = Duration::from_secs(20);

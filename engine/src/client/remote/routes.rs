@@ -7,14 +7,15 @@ use super::link::{MISFIT, is_turned_away};
 use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
 use super::slab::Slab;
-use crate::access::completions::Places;
-use crate::access::frames::Outgoing;
-use crate::access::routing_table::Position;
-use crate::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
-use crate::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
-use crate::control::transaction::{Failure, TransactionMessage};
-use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
+use crate::mailbox::completions::Places;
+use crate::session::frames::Outgoing;
 use bytes::Bytes;
+use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
+use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::transaction::{Failure, TransactionMessage};
+use floe_core::protocol::v5;
+use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, Refusal, UnknownReason};
@@ -179,7 +180,7 @@ impl Table {
                     let message = ControlMessage::Request { id, remaining_ns, request };
                     match link.has_pages {
                         true => out.encoded.push(message.encode()),
-                        false => out.messages.extend(legacy::encode(message, origin)),
+                        false => out.messages.extend(v5::encode(message, origin)),
                     }
                 }
             }
@@ -307,7 +308,7 @@ impl Table {
     fn on_message(&mut self, at: usize, message: PeerMessage) -> Option<Done> {
         let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.shard().is_none());
         if !self.links[at].has_pages
-            && let Some(control) = legacy::decode(&message, is_meta)
+            && let Some(control) = v5::decode(&message, is_meta)
         {
             return self.on_control(at, control);
         }

@@ -2,10 +2,10 @@
 //! second one has split many times, so the last two lie beyond the first page.
 
 use super::*;
-use crate::codec::{FRAME_BYTES_MAX, Info};
-use crate::control::listing::PAGE_BYTES;
 use crate::transport::{self, Hello};
 use crate::{Client, Config, Engine, ScanOptions, WriteBatch, WriteError};
+use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info};
+use floe_core::protocol::control::listing::PAGE_BYTES;
 use floe_shard::{Epoch, KEY_BYTES_MAX, NodeId, ShardId};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};

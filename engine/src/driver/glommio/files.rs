@@ -3,10 +3,10 @@
 use super::super::background::{FULL_PAUSE, NameChange, disk_error, make_dirs};
 use super::super::direct::{self, PROBE_LEN, Verdict};
 use crate::open_files;
-use crate::seam::disk::{BLOCK, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, Recipe};
 use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use ::glommio::timer::sleep;
+use floe_wal::disk::{BLOCK, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, Recipe};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! Where tasks of one core leave what the core's loop is to take, and how they wake it.
 
 use super::super::links::ConnectionId;
-use crate::seam::Input;
+use floe_core::seam::Input;
 use std::cell::{Cell, RefCell};
 use std::task::Waker;
 

@@ -8,10 +8,10 @@ use super::super::assembler::{Assembler, Landing};
 use super::super::links::{ConnectionId, Link, Opened};
 use super::super::send_queue::SendQueue;
 use super::{Proactor, Work};
-use crate::access::frames::FrameError;
-use crate::seam::OutFrame;
-use crate::sys;
+use crate::session::frames::FrameError;
 use bytes::Bytes;
+use floe_core::seam::OutFrame;
+use floe_os::sys;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, OwnedFd};
@@ -94,7 +94,7 @@ impl Connection {
         &mut self,
         landing: Landing,
         result: io::Result<usize>,
-        each: &mut impl FnMut(crate::codec::FrameKind, Bytes),
+        each: &mut impl FnMut(floe_core::protocol::codec::FrameKind, Bytes),
     ) -> Result<(), ConnectionError> {
         let got = match result {
             Ok(0) => return Err(ConnectionError::Closed),

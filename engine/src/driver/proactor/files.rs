@@ -6,12 +6,12 @@
 use super::super::background::{Background, FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
 use super::super::direct;
 use super::{Proactor, Work};
-use crate::clock;
 use crate::open_files;
-use crate::seam::disk::{
+use floe_os::clock;
+use floe_raft::Nanos;
+use floe_wal::disk::{
     BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, Recipe,
 };
-use floe_raft::Nanos;
 use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
 use std::fs::File;

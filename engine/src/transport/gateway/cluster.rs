@@ -1,13 +1,14 @@
 //! What a node says about its cluster by itself, and what it asks the placement driver on a client's behalf.
 
 use super::{Gateway, Permit, Sessions};
-use crate::access::change;
-use crate::access::mailbox::{Control, Slot, Wait};
-use crate::clock;
-use crate::control::listing::Listing;
-use crate::control::{ControlError, MetaResult, Notice};
-use crate::meta::recovery::Losses;
-use crate::meta::{Balance, Change, MemberState, MetaRequest, Reply};
+use crate::dispatch::change;
+use crate::mailbox::Control;
+use floe_core::placement::recovery::Losses;
+use floe_core::placement::{Balance, Change, MemberState, MetaRequest, Reply};
+use floe_core::protocol::control::listing::Listing;
+use floe_core::protocol::control::{ControlError, MetaResult, Notice};
+use floe_core::routing::slot::{Slot, Wait};
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,6 +145,6 @@ impl Gateway {
             ),
             _ => return None,
         };
-        Some(Notice { waits: false, text })
+        Some(Notice::new(false, text))
     }
 }

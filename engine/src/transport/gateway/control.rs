@@ -2,12 +2,12 @@
 
 use super::requests::REMAINING_MAX_NS;
 use super::{Permit, Visit};
-use crate::access::dispatch::RequestSink;
-use crate::access::mailbox::Slot;
-use crate::clock;
-use crate::control::transaction::{FOR_NODES, Failure, TransactionMessage, TransactionRequest};
-use crate::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use crate::meta::{Change, MetaRequest};
+use crate::dispatch::RequestSink;
+use floe_core::placement::{Change, MetaRequest};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::transaction::{FOR_NODES, Failure, TransactionMessage, TransactionRequest};
+use floe_core::routing::slot::Slot;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::Answer;
 use floe_shard::transaction::LeaderRequest;
@@ -99,7 +99,7 @@ impl Visit {
         let reply = match request {
             ControlRequest::Notice => Ok(ControlReply::Notice(gateway.notice())),
             ControlRequest::Tls => {
-                Ok(ControlReply::Tls(gateway.tls_status().map(|it| (it.clone(), it.trust))))
+                Ok(ControlReply::Tls(gateway.tls_status().map(|status| status.into_info())))
             }
             ControlRequest::Driver => Ok(ControlReply::Driver(gateway.shared.driver)),
             ControlRequest::Checkpoints => {

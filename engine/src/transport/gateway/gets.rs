@@ -9,11 +9,11 @@
 
 use super::requests::{Follows, Plain, Taken};
 use super::{Gateway, Visit};
-use crate::access::read_cell::{Open, ReadCells};
-use crate::access::session::{Session, Ticket};
-use crate::clock;
-use crate::codec::PlainRequest;
+use crate::session::{Session, Ticket};
 use bytes::Bytes;
+use floe_core::protocol::codec::PlainRequest;
+use floe_core::views::read_cell::{Open, ReadCells};
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 use floe_shard::request::Versioned;

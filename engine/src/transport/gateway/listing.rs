@@ -2,8 +2,8 @@
 //! (`control/listing.rs`). Older ones get it whole, as long as it fits into a frame.
 
 use super::{Gateway, Visit};
-use crate::codec::{FRAME_BYTES_MAX, Info, MapInfo, NodeStatus, ReplicaStatus, encode_info};
-use crate::control::listing::{LEADERS_MAX, Listing, Lookup, Members, PAGE_BYTES, Page};
+use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info, MapInfo, NodeStatus, ReplicaStatus, encode_info};
+use floe_core::protocol::control::listing::{LEADERS_MAX, Listing, Lookup, Members, PAGE_BYTES, Page};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -174,8 +174,8 @@ pub(super) fn status_frame(status: NodeStatus) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::frames::{Frame, FrameReader};
-    use crate::control::ControlMessage;
+    use crate::session::frames::{Frame, FrameReader};
+    use floe_core::protocol::control::ControlMessage;
 
     fn frames_in(mut bytes: &[u8]) -> Vec<Frame> {
         let (mut reader, mut buffer, mut frames) = (FrameReader::default(), vec![0; 1 << 20], Vec::new());

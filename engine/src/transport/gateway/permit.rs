@@ -14,13 +14,13 @@
 //! | join, swap of registries | a node's certificate, which is good for nothing else here |
 //! | anything else | `admin` on all keys |
 
-use crate::access::routing_table::RoutingTable;
-use crate::codec::PlainRequest;
-use crate::control::transaction::{HolderRequest, Transact, TransactionRequest};
-use crate::key_text::escape;
-use crate::meta::{Change, MetaRequest};
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
+use floe_core::key_text::escape;
+use floe_core::placement::{Change, MetaRequest};
+use floe_core::protocol::codec::PlainRequest;
+use floe_core::protocol::transaction::{HolderRequest, Transact, TransactionRequest};
+use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::command::{Batch, EffectView};
 use floe_shard::request::{Query, Refusal, Request};
 use floe_shard::transaction::{LeaderRequest, Span};

@@ -4,22 +4,24 @@
 //! posted by itself. Requests that change something reach their core in the order in which they came.
 
 use super::{Gateway, Visit};
-use crate::access::dispatch::{self, RequestSink};
-use crate::access::frames::Frame;
-use crate::access::held_views;
-use crate::access::mailbox::Slot;
-use crate::access::page_size::PAGE_BYTES_MAX;
-use crate::access::routed_request::{RoutedRequest, RoutingKey};
-use crate::access::routing_table::RoutingTable;
-use crate::access::session::{Session, Ticket};
-use crate::access::transaction::UNAWAITED_NS;
-use crate::access::writes::COMMAND_BYTES_MAX;
-use crate::clock;
-use crate::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
-use crate::control::transaction::{TransactionRequest, TransactionResult, refuse_step};
-use crate::control::{MetaResult, legacy};
-use crate::meta::MetaRequest;
+use crate::dispatch;
+use crate::dispatch::RequestSink;
+use crate::session::frames::Frame;
+use crate::session::{Session, Ticket};
 use crate::transport::Hello;
+use floe_core::placement::MetaRequest;
+use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
+use floe_core::protocol::control::MetaResult;
+use floe_core::protocol::transaction::{TransactionRequest, TransactionResult, refuse_step};
+use floe_core::protocol::v5;
+use floe_core::routing::port::UNAWAITED_NS;
+use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
+use floe_core::routing::routing_table::RoutingTable;
+use floe_core::routing::slot::Slot;
+use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
+use floe_core::views::held_views;
+use floe_core::views::page_size::PAGE_BYTES_MAX;
+use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Answer, Query, Refusal, Request, Rest};
@@ -121,7 +123,7 @@ impl Visit {
         for message in messages {
             let (id, remaining_ns, request) = match message {
                 ClientMessage::Request { id, remaining_ns, request, payload }
-                    if payload.len() <= COMMAND_BYTES_MAX =>
+                    if payload.len() <= SHARED_COMMAND_BYTES_MAX =>
                 {
                     let (bytes, is_get) =
                         (&body[payload.clone()], matches!(request, PlainRequest::Get { .. }));
@@ -157,7 +159,7 @@ impl Visit {
 
     /// Serves a request by itself.
     fn on_request(&mut self, id: u64, request: Request, deadline: Nanos) {
-        let Some(control) = legacy::decode_request(&request) else {
+        let Some(control) = v5::decode_request(&request) else {
             return match self.take(id, request, deadline) {
                 Ok(taken) => self.gateway.post(&self.session, taken),
                 Err(answer) => self.session.answer(id, answer),
@@ -166,9 +168,10 @@ impl Visit {
         let session = Arc::clone(&self.session);
         match (session.begin_control(id, request.size()), control) {
             (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
-            (Ok(ticket), Err(error)) => session.finish(ticket, legacy::encode_reply(Err(error))),
-            (Ok(ticket), Ok(control)) => self
-                .serve(control, deadline, move |reply| session.finish(ticket, legacy::encode_reply(reply))),
+            (Ok(ticket), Err(error)) => session.finish(ticket, v5::encode_reply(Err(error))),
+            (Ok(ticket), Ok(control)) => {
+                self.serve(control, deadline, move |reply| session.finish(ticket, v5::encode_reply(reply)))
+            }
         }
     }
 

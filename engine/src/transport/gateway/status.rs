@@ -1,13 +1,14 @@
 //! A node's status: that of its cores and replicas, and the faults of the node itself.
 
 use super::Gateway;
-use crate::access::mailbox::{Control, Mailbox};
-use crate::clock;
-use crate::codec::{CoreStatus, NodeStatus, ReplicaStatus};
-use crate::control::Notice;
-use crate::metrics::{self, CoreMetrics};
+use crate::mailbox::{Control, Mailbox};
 use crate::open_files;
 use crate::tls::TlsStatus;
+use floe_core::metrics;
+use floe_core::metrics::CoreMetrics;
+use floe_core::protocol::codec::{CoreStatus, NodeStatus, ReplicaStatus};
+use floe_core::protocol::control::Notice;
+use floe_os::clock;
 use floe_shard::{ReplicaPlace, ReplicaRole, ShardId, ShardStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +22,7 @@ impl Gateway {
     /// What the node's operator should know: why its peers keep it out, or what it has no replicas for.
     pub(crate) fn notice(&self) -> Option<Notice> {
         let said = |why| format!("node {} takes no part: {why}", self.node.0);
-        let kept_out = self.stores.exclusion(self.node).map(|why| Notice { waits: true, text: said(why) });
+        let kept_out = self.stores.exclusion(self.node).map(|why| Notice::new(true, said(why)));
         kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
     }
 

@@ -2,11 +2,10 @@
 
 use super::requests::{Follows, PARK_NS, Plain, unmended};
 use super::{Gateway, Visit};
-use crate::access::dispatch::Rerouter;
-use crate::access::mailbox::Recipient;
-use crate::access::session::{Session, Ticket};
-use crate::access::writes::{WRITES_MAX, Writes};
-use crate::seam::Misrouted;
+use crate::mailbox::writes::{WRITES_MAX, Writes};
+use crate::mailbox::{Recipient, Rerouter};
+use crate::session::{Session, Ticket};
+use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
 use floe_shard::Answer;
 use std::sync::{Arc, Weak};

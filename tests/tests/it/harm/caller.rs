@@ -5,7 +5,7 @@ use crate::processes::{GUARD, temp_dir};
 use floe::{
     Bytes, Client, Consistency, Engine, KeyRange, ReadError, Row, ScanOptions, Snapshot, WriteBatch, backup,
 };
-use floe_tests::random::Random;
+use floe_checker::random::Random;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

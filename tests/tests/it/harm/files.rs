@@ -1,7 +1,7 @@
 //! What happens to a node's files, and which of them may be there at the end.
 
 use floe::NodeStatus;
-use floe_tests::random::Random;
+use floe_checker::random::Random;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -131,7 +131,9 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
         .count();
     let trees = fs::read_dir(dir.join("store")).unwrap().flatten().filter(|it| it.path().is_dir()).count();
     left.retain(|file| match Kind::of(file) {
-        Kind::Table | Kind::List => trees > saved || !is_needed(dir, file),
+        Kind::Table => trees > saved || !is_listed(&dir.join(file)),
+        // A tree keeps its former lists until its next compaction.
+        Kind::List => trees > saved,
         Kind::Snapshot => true,
         Kind::Log | Kind::BootRecord | Kind::Note => {
             file.extension().is_some_and(|it| it != "seg" && it != "floe")
@@ -144,9 +146,7 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
     }
 }
 
-/// Whether a file of the store is a note, or one that its tree's list names.
-fn is_needed(dir: &Path, file: &Path) -> bool {
-    let tree = PathBuf::from_iter(file.iter().take(2));
-    let needed = floe::store::files_of_tree(&dir.join(&tree)).unwrap_or_default();
-    file == tree || file.ends_with("identities") || needed.iter().any(|name| tree.join(name) == file)
+fn is_listed(table: &Path) -> bool {
+    let listed = floe_store::tables_of_tree(table.ancestors().nth(2).unwrap()).unwrap_or_default();
+    listed.iter().any(|number| table.ends_with(number.to_string()))
 }

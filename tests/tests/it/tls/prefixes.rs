@@ -2,9 +2,9 @@
 
 use super::{Ca, connect};
 use crate::machines::Tally;
-use floe::held_views::VIEWS_MAX;
 use floe::machine::Machines;
 use floe::{Engine, KeyRange, ScanOptions, WriteError};
+use floe_core::views::held_views::VIEWS_MAX;
 use std::sync::Arc;
 
 #[test]

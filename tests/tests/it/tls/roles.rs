@@ -6,17 +6,18 @@ use crate::elastic::{address, await_rest, drain, small};
 use crate::machines::Tally;
 use crate::processes::GUARD;
 use crate::splits::Plain;
-use floe::codec::{self, HEADER_LEN};
-use floe::control::transaction::{Failure, TransactionMessage, TransactionRequest};
-use floe::control::{ControlError, ControlMessage, ControlReply, ControlRequest, legacy};
 use floe::machine::Machines;
-use floe::meta::{Change, MetaRequest, NodeInfo, Reply};
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
+use floe_core::placement::{Change, MetaRequest, NodeInfo, Reply};
+use floe_core::protocol::codec::HEADER_LEN;
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionRequest};
+use floe_core::protocol::{codec, v5};
 use floe_shard::transaction::{Cleanup, LeaderRequest, Step};
 use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};
@@ -218,12 +219,12 @@ fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlRe
     let asked = ControlRequest::Meta(question.clone());
     let request =
         ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
-    match codec::decode(exchange(engine, files, &frame_of(legacy::encode(request, NodeId(0)).unwrap())))
+    match codec::decode(exchange(engine, files, &frame_of(v5::encode(request, NodeId(0)).unwrap())))
         .unwrap()
         .messages
         .remove(0)
     {
-        PeerMessage::Answer { answer, .. } => legacy::decode_reply(&asked, &answer),
+        PeerMessage::Answer { answer, .. } => v5::decode_reply(&asked, &answer),
         other => panic!("{other:?}"),
     }
 }
@@ -247,8 +248,8 @@ fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
             Ok(ControlReply::Meta(Reply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
             other => panic!("{other:?}"),
         };
-    let is_gone = |(_, registry): &(_, floe::meta::Registry)| {
-        registry.nodes[2].standing == floe::meta::MemberState::Gone
+    let is_gone = |(_, registry): &(_, floe_core::placement::Registry)| {
+        registry.nodes[2].standing == floe_core::placement::MemberState::Gone
     };
     let registry = eventually(|| holds(node_infos(&files[2], Vec::new()), is_gone)).1;
     let moved = NodeInfo { labels: vec!["told=so".into()], ..registry.nodes[1].node_info.clone() };
@@ -263,7 +264,7 @@ fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
     let reader = ca.client("reader", Some("read:a/"));
     let senders = [(&reader, false), (&files[2], false), (&files[1], true), (&admin, true)];
     for (recovered_at, (files, is_believed)) in (1..).zip(senders) {
-        let losses = Box::new(floe::meta::recovery::Losses { recovered_at, nodes: [9].into() });
+        let losses = Box::new(floe_core::placement::recovery::Losses { recovered_at, nodes: [9].into() });
         let request = ControlRequest::Losses(losses.clone());
         let frame = ControlMessage::Request { id: 1, remaining_ns: 0, request }.encode().unwrap();
         let known = ControlReply::Losses(if is_believed { losses } else { Box::default() });

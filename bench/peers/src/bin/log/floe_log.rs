@@ -2,10 +2,11 @@
 
 use crate::work::{BATCH, GROUPS, LOG_BYTES_MAX, Latencies, Outcome, Work};
 use floe::driver::LogDisk;
-use floe::seam::disk::DiskCalls;
-use floe::wal::{FrameSeq, Record, Recovered, Recovery, ShardState, Wal, WalConfig};
-use floe::{Bytes, ShardId, clock};
+use floe::{Bytes, ShardId};
+use floe_os::clock;
 use floe_raft::{Entry, EntryKind, HardState, Mark, Nanos, ReplicaId};
+use floe_wal::disk::DiskCalls;
+use floe_wal::{FrameSeq, Record, Recovered, Recovery, ShardState, Wal, WalConfig};
 use std::collections::VecDeque;
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! The work on raft-engine. Its writes block, so each writer thread puts all of its groups into one synced batch.
 
 use crate::work::{BATCH, GROUPS, LOG_BYTES_MAX, Latencies, Outcome, Work};
-use floe::clock;
+use floe_os::clock;
 use floe_raft::Nanos;
 use protobuf::well_known_types::BytesValue;
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};

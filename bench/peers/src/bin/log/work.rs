@@ -1,7 +1,7 @@
 //! The work of both logs: each Raft group appends a batch of entries, waits until it is durable, and appends the next.
 
 use bytes::Bytes;
-use floe::clock;
+use floe_os::clock;
 use floe_raft::Nanos;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;

@@ -1,10 +1,10 @@
 use super::*;
-use crate::access::dispatch::Rerouter;
-use crate::access::mailbox::Slot;
 use crate::client::remote::Remote;
 use crate::client::remote::call::PlainCall;
-use crate::codec::PlainRequest;
+use crate::mailbox::Rerouter;
 use crate::transport::RefusalCode;
+use floe_core::protocol::codec::PlainRequest;
+use floe_core::routing::slot::Slot;
 use floe_shard::request::{Consistency, Request};
 use std::sync::Weak;
 

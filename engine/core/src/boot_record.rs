@@ -1,0 +1,337 @@
+//! The boot record: to which node a data directory belongs, and which WAL streams it has.
+//!
+//! One small file, `node.floe`, replaced atomically at each start (temporary name, rename, directory
+//! sync). Core 0 reads and writes it before any core recovers, and once more when every core has
+//! settled. Layout, little-endian:
+//!
+//! ```text
+//! +-----------+---------+---------+-----------+------------+------------+-------------+-------------+
+//! | magic  8  | ver. 4  | flags 4 | cluster 16| node 8     | dir id 16  | boot epoch 8| sets 4      |
+//! +-----------+---------+---------+-----------+------------+------------+-------------+-------------+
+//! | members 4 | shards 4 | replication 4 | per set: first stream 4, cores 2, 0 2  ...               |
+//! +-----------+----------+---------------+----------------------------------------------------------+
+//! | per member: node 8  ...                                             | CRC-32C of all before  4  |
+//! +---------------------------------------------------------------------+---------------------------+
+//! ```
+//! Only a cluster that was founded with `boundaries` has version 3. They follow the members, each behind a u32 length.
+//!
+//!
+//! Flag bit 0 means *settled once*: every bootstrap shard is in the log. From then on a missing stream is a lost disk,
+//! never a new node. Bits 1 and 2 are the [`Stage`]. Older builds write 0 there, and found the cluster at their first
+//! start; so 0 is `Founded`. Bit 3 says that a release with splits made the directory; older builds ignore it. Bit 4
+//! says that no release before 0.4 has run on it; those clear the bit.
+
+use crate::key_text::escape;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use crc_fast::{CrcAlgorithm, checksum};
+use floe_shard::{Descriptor, NodeId, pre_split};
+use std::fmt;
+
+const MAGIC: &[u8; 8] = b"FLOENODE";
+const VERSION: u32 = 2;
+const VERSION_WITH_BOUNDARIES: u32 = 3;
+const FLAG_SETTLED: u32 = 1;
+const STAGE_SHIFT: u32 = 1;
+const FLAG_KNEW_SPLITS: u32 = 1 << 3;
+const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
+
+/// The streams of one core count. The stream of core `i` is `first + i`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamSet {
+    /// Id of core 0's stream; ids are never reused.
+    pub first: u32,
+    /// How many.
+    pub cores: u16,
+}
+
+impl StreamSet {
+    /// Ids of the set's streams.
+    pub fn ids(&self) -> impl Iterator<Item = u32> + use<> {
+        let first = self.first;
+        (0..u32::from(self.cores)).map(move |core| first + core)
+    }
+}
+
+/// A cluster's number as settings have it: in decimal if it fits there, else in hexadecimal.
+pub fn cluster_text(number: u128) -> String {
+    if i64::try_from(number).is_ok() { number.to_string() } else { format!("{number:#x}") }
+}
+
+/// The most shards that a cluster begins with. Every node makes all their descriptors at each start.
+pub const FIRST_SHARDS_MAX: u32 = 200_000;
+
+/// The settings that the shards of a new cluster are made from. They never change, because others would found other
+/// shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Founding {
+    /// All nodes, ascending.
+    pub members: Vec<NodeId>,
+    /// How many shards.
+    pub shards: u32,
+    /// Replicas of each shard.
+    pub replication: u32,
+    /// The first keys of all shards but the first, ascending. Without any, the key space is cut evenly.
+    pub boundaries: Vec<Vec<u8>>,
+}
+
+impl Founding {
+    /// The first shards.
+    pub fn descriptors(&self) -> Vec<Descriptor> {
+        let mut shards = pre_split(&self.members, self.shards, self.replication as usize);
+        for (at, key) in (1..shards.len()).zip(&self.boundaries) {
+            shards[at].range.start = key.clone().into();
+            shards[at - 1].range.end = key.clone().into();
+        }
+        shards
+    }
+
+    /// The boundaries as the record holds them.
+    pub(crate) fn boundary_bytes(&self) -> impl Iterator<Item = u8> {
+        self.boundaries
+            .iter()
+            .flat_map(|key| (key.len() as u32).to_le_bytes().into_iter().chain(key.iter().copied()))
+    }
+}
+
+impl fmt::Display for Founding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { members, shards, replication, boundaries } = self;
+        let members: Vec<String> = members.iter().map(NodeId::to_string).collect();
+        write!(f, "members {}, {shards} shards, {replication} replicas of each", members.join(" "))?;
+        let keys = Vec::from_iter(boundaries.iter().map(|key| escape(key)));
+        if keys.is_empty() { Ok(()) } else { write!(f, ", boundaries \"{}\"", keys.join(",")) }
+    }
+}
+
+/// How far a node is with the founding of its cluster (`founding.rs`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+#[repr(u32)]
+pub enum Stage {
+    /// The node creates its part of the first shards, or has done so.
+    Founded = 0,
+    /// The node's directory was empty, and nothing is decided yet.
+    New = 1,
+    /// All other nodes had founded nothing either. So this node may found its shards, however late it does.
+    Ready = 2,
+    /// The node's directory was empty when the cluster existed already. So the node never creates shards by itself.
+    Joined = 3,
+}
+
+impl Stage {
+    fn of_flags(flags: u32) -> Self {
+        match flags >> STAGE_SHIFT & 3 {
+            0 => Self::Founded,
+            1 => Self::New,
+            2 => Self::Ready,
+            _ => Self::Joined,
+        }
+    }
+
+    /// Whether the stage can still change.
+    pub fn is_open(self) -> bool {
+        matches!(self, Self::New | Self::Ready)
+    }
+}
+
+/// What the file says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BootRecord {
+    /// The cluster it belongs to.
+    pub cluster: u128,
+    /// The node it belongs to.
+    pub node: NodeId,
+    /// The settings that its shards were made from.
+    pub founding: Founding,
+    /// How far the node is with making them.
+    pub stage: Stage,
+    /// The directory id. It is drawn at the first start, and every segment of the log carries it.
+    pub store_uuid: u128,
+    /// Raised at every start; higher than any stream's, and durable before anything is sent.
+    pub boot_epoch: u64,
+    /// Whether all bootstrap shards are in the log.
+    pub settled: bool,
+    /// Whether the directory is known to have been made by a release with splits.
+    pub knew_splits: bool,
+    /// Only releases with a cluster version have run on the directory.
+    pub knew_versions: bool,
+    /// Oldest first; the last one is in use, the others await their removal.
+    pub sets: Vec<StreamSet>,
+}
+
+impl BootRecord {
+    /// The set in use.
+    pub fn current(&self) -> StreamSet {
+        *self.sets.last().expect("a record has at least one set: both ways to make one add it")
+    }
+
+    /// Sets of other core counts that may still hold something.
+    pub fn old_sets(&self) -> &[StreamSet] {
+        &self.sets[..self.sets.len() - 1]
+    }
+
+    /// The file's bytes.
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(128);
+        out.put_slice(MAGIC);
+        out.put_u32_le(if self.founding.boundaries.is_empty() { VERSION } else { VERSION_WITH_BOUNDARIES });
+        let flags = if self.settled { FLAG_SETTLED } else { 0 }
+            | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
+            | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 };
+        out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
+        out.put_u128_le(self.cluster);
+        out.put_u64_le(self.node.0);
+        out.put_u128_le(self.store_uuid);
+        out.put_u64_le(self.boot_epoch);
+        out.put_u32_le(u32::try_from(self.sets.len()).expect("sets are dropped at each settling"));
+        let Founding { members, shards, replication, .. } = &self.founding;
+        out.put_u32_le(u32::try_from(members.len()).expect("each member is in the configuration"));
+        out.put_u32_le(*shards);
+        out.put_u32_le(*replication);
+        for set in &self.sets {
+            out.put_u32_le(set.first);
+            out.put_u16_le(set.cores);
+            out.put_u16_le(0);
+        }
+        members.iter().for_each(|member| out.put_u64_le(member.0));
+        out.extend(self.founding.boundary_bytes());
+        out.put_u32_le(crc(&out));
+        out.freeze()
+    }
+
+    /// Reads a file's bytes. Never panics.
+    ///
+    /// # Errors
+    /// Says what is wrong with them.
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        const FIXED: usize = 8 + 4 + 4 + 16 + 8 + 16 + 8 + 4 + 4 + 4 + 4;
+        if bytes.len() < FIXED + 4 || !bytes.starts_with(MAGIC) {
+            return Err("it is not a Floe boot record".into());
+        }
+        let (body, mut tail) = bytes.split_at(bytes.len() - 4);
+        if tail.get_u32_le() != crc(body) {
+            return Err("its checksum is wrong".into());
+        }
+        let mut rest = &body[8..];
+        let version = rest.get_u32_le();
+        if ![VERSION, VERSION_WITH_BOUNDARIES].contains(&version) {
+            return Err(format!(
+                "its format version is {version}; this build knows {VERSION} and {VERSION_WITH_BOUNDARIES}"
+            ));
+        }
+        let flags = rest.get_u32_le();
+        let (settled, stage) = (flags & FLAG_SETTLED != 0, Stage::of_flags(flags));
+        let (cluster, node) = (rest.get_u128_le(), NodeId(rest.get_u64_le()));
+        let (store_uuid, boot_epoch) = (rest.get_u128_le(), rest.get_u64_le());
+        let (count, members) = (rest.get_u32_le() as usize, rest.get_u32_le() as usize);
+        let (shards, replication) = (rest.get_u32_le(), rest.get_u32_le());
+        let left = rest.len().checked_sub((count + members) * 8);
+        if count == 0 || left.is_none_or(|left| (left == 0) != (version == VERSION)) {
+            return Err(format!(
+                "it claims {count} stream sets and {members} members in {} bytes",
+                rest.len()
+            ));
+        }
+        let mut sets = Vec::with_capacity(count);
+        for _ in 0..count {
+            sets.push(StreamSet { first: rest.get_u32_le(), cores: rest.get_u16_le() });
+            rest.advance(2);
+        }
+        let members = (0..members).map(|_| NodeId(rest.get_u64_le())).collect();
+        let mut boundaries = Vec::new();
+        while !rest.is_empty() {
+            let key = rest.try_get_u32_le().ok().and_then(|len| rest.split_off(..len as usize));
+            boundaries.push(key.ok_or("it ends within a boundary")?.to_vec());
+        }
+        let founding = Founding { members, shards, replication, boundaries };
+        let knew_splits = flags & FLAG_KNEW_SPLITS != 0;
+        let knew_versions = flags & FLAG_KNEW_VERSIONS != 0;
+        Ok(Self {
+            cluster,
+            node,
+            founding,
+            stage,
+            store_uuid,
+            boot_epoch,
+            settled,
+            knew_splits,
+            knew_versions,
+            sets,
+        })
+    }
+}
+
+fn crc(bytes: &[u8]) -> u32 {
+    u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("a CRC-32 has 32 bits")
+}
+
+/// Directory of a stream below `wal/`.
+pub fn stream_name(stream: u32) -> String {
+    format!("{stream:08x}")
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn record() -> BootRecord {
+        BootRecord {
+            cluster: 7,
+            node: NodeId(3),
+            founding: Founding {
+                members: [3, 4, 7].map(NodeId).to_vec(),
+                shards: 8,
+                replication: 2,
+                boundaries: Vec::new(),
+            },
+            stage: Stage::Joined,
+            store_uuid: 9,
+            boot_epoch: 4,
+            settled: true,
+            knew_splits: true,
+            knew_versions: true,
+            sets: vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 4 }],
+        }
+    }
+
+    #[test]
+    fn a_record_survives_its_encoding() {
+        for stage in [Stage::Founded, Stage::New, Stage::Ready, Stage::Joined] {
+            for settled in [false, true] {
+                let record = BootRecord { stage, settled, ..record() };
+                assert_eq!(BootRecord::decode(&record.encode()), Ok(record));
+            }
+        }
+    }
+
+    /// The record as older builds write it, which found the cluster at their first start: node 3 of 1 to 3 in cluster
+    /// 7.
+    #[test]
+    fn a_record_without_a_stage_is_of_a_node_that_has_founded() {
+        for settled in [0, 1] {
+            let mut bytes = b"FLOENODE".to_vec();
+            bytes.extend([2, settled].map(u32::to_le_bytes).concat());
+            bytes.extend([7_u128.to_le_bytes().to_vec(), 3_u64.to_le_bytes().to_vec()].concat());
+            bytes.extend([9_u128.to_le_bytes().to_vec(), 1_u64.to_le_bytes().to_vec()].concat());
+            // Stream sets, members, shards, replicas of each; the set: stream 1, one core.
+            bytes.extend([1, 3, 8, 3, 1, 1].map(u32::to_le_bytes).concat());
+            bytes.extend([1, 2, 3].map(u64::to_le_bytes).concat());
+            bytes.extend(crc(&bytes).to_le_bytes());
+            let record = BootRecord::decode(&bytes).unwrap();
+            assert_eq!((record.stage, record.settled), (Stage::Founded, settled == 1));
+            assert_eq!(record.encode(), bytes);
+        }
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_is_noticed() {
+        let bytes = record().encode();
+        for bit in 0..bytes.len() * 8 {
+            let mut bad = bytes.to_vec();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert!(BootRecord::decode(&bad).is_err(), "bit {bit}");
+        }
+        for len in 0..bytes.len() {
+            assert!(BootRecord::decode(&bytes[..len]).is_err(), "cut at {len}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Keys as text, in commands, files, settings, certificates and messages. `\t`, `\n`, `\r`, `\\` and `\xNN` stand for
+//! bytes.
+
+use floe_shard::KEY_BYTES_MAX;
+
+/// Writes bytes as text. Tabs, line ends, backslashes, control characters and invalid UTF-8 become escapes.
+pub fn escape(bytes: &[u8]) -> String {
+    let mut out = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c {
+                '\t' => out.push_str("\\t"),
+                '\n' => out.push_str("\\n"),
+                '\r' => out.push_str("\\r"),
+                '\\' => out.push_str("\\\\"),
+                c if c.is_control() => {
+                    c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| escape_byte(&mut out, byte));
+                }
+                c => out.push(c),
+            }
+        }
+        chunk.invalid().iter().for_each(|&byte| escape_byte(&mut out, byte));
+    }
+    out
+}
+
+/// A row as a line of an export or a backup, its end included.
+pub fn tsv_line(key: &[u8], value: &[u8]) -> String {
+    // At a file's beginning, this character would be dropped as a byte-order mark.
+    match key.strip_prefix("\u{feff}".as_bytes()) {
+        Some(rest) => format!("\\xef\\xbb\\xbf{}\t{}\n", escape(rest), escape(value)),
+        None => format!("{}\t{}\n", escape(key), escape(value)),
+    }
+}
+
+fn escape_byte(out: &mut String, byte: u8) {
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    out.extend(['\\', 'x', digit(byte >> 4), digit(byte & 15)]);
+}
+
+/// The inverse of [`escape`].
+///
+/// # Errors
+/// If the text has a backslash that begins no escape.
+pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text.iter();
+    while let Some(&byte) = rest.next() {
+        if byte != b'\\' {
+            out.push(byte);
+            continue;
+        }
+        out.push(match rest.next() {
+            Some(b't') => b'\t',
+            Some(b'n') => b'\n',
+            Some(b'r') => b'\r',
+            Some(b'\\') => b'\\',
+            Some(b'x') => {
+                let mut digit = || char::from(*rest.next()?).to_digit(16);
+                let (high, low) =
+                    digit().zip(digit()).ok_or("it has a \\x without two hexadecimal digits")?;
+                (high * 16 + low) as u8
+            }
+            _ => return Err("it has a backslash that begins no escape (\\t, \\n, \\r, \\\\, \\xNN)".into()),
+        });
+    }
+    Ok(out)
+}
+
+/// The key that a text stands for; `None` if it has no byte, too many, or a backslash that begins no escape.
+pub fn parse(text: &str) -> Option<Vec<u8>> {
+    unescape(text.as_bytes()).ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()))
+}

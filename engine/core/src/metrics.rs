@@ -1,0 +1,350 @@
+//! The figures that a core counts. Only the core writes them, and any thread may read them. No decision uses them.
+
+use crate::protocol::control::Notice;
+use crate::protocol::transaction::LockedKey;
+pub use floe_os::latency::Latency;
+use floe_os::latency::new_histogram;
+use floe_shard::{NodeId, ShardId};
+use hdrhistogram::Histogram;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// The kind of a number: a counter only grows, a gauge also falls.
+macro_rules! is_gauge {
+    (counter) => {
+        false
+    };
+    ($gauge:ident) => {
+        true
+    };
+}
+
+/// A node's number from those of two cores. `highest` is a gauge that isn't added up.
+macro_rules! combined {
+    (highest, $one:expr, $other:expr) => {
+        $one.max($other)
+    };
+    ($kind:ident, $one:expr, $other:expr) => {
+        $one.wrapping_add($other)
+    };
+}
+
+macro_rules! numbers {
+    (
+        released { $($(#[doc = $doc:literal])* $kind:ident $name:ident,)* }
+        added { $($(#[doc = $added_doc:literal])* $added_kind:ident $added:ident,)* }
+    ) => {
+        /// One core's numbers: counters, which only grow, and gauges.
+        #[derive(Default)]
+        pub struct CoreMetrics {
+            $($(#[doc = $doc])* pub $name: AtomicU64,)*
+            /// Nanoseconds from request to answer, as the core sees it.
+            pub request_latency: Latency,
+            /// Nanoseconds from the issue of a WAL write to its completion.
+            pub wal_write_latency: Latency,
+            /// How long the core's turns took.
+            pub turn_lengths: TurnLengths,
+            /// The leading node of each shard, as far as this core knows it.
+            pub leaders: Mutex<BTreeMap<ShardId, Option<NodeId>>>,
+            /// Why the core has failed, if it has.
+            pub failure: OnceLock<String>,
+            /// What the node's operator should know while the node has no replicas. Core 0 writes it.
+            pub notice: Mutex<Option<Notice>>,
+        }
+
+        /// A core's numbers that were added after release 0.2.0. [`CoreMetrics`] dereferences to them.
+        #[derive(Default)]
+        #[non_exhaustive]
+        pub struct AddedMetrics {
+            $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
+            /// Rises with every change of [`CoreMetrics::leaders`].
+            pub leader_changes: AtomicU64,
+            /// The last replicas that were found damaged, each with the reason.
+            #[doc(hidden)]
+            pub damage: Mutex<Vec<(ShardId, String)>>,
+            /// Keys that stay locked in the shards that the core leads.
+            #[doc(hidden)]
+            pub locked_keys: Mutex<Vec<LockedKey>>,
+        }
+
+        totals! { $($(#[doc = $doc])* $kind $name,)* $($(#[doc = $added_doc])* $added_kind $added,)* }
+    };
+}
+
+/// Programs may build a [`CoreMetrics`] by a literal, so it can't get new fields. The new ones are therefore kept in
+/// the private part of one of its fields.
+impl Deref for CoreMetrics {
+    type Target = AddedMetrics;
+
+    fn deref(&self) -> &AddedMetrics {
+        &self.turn_lengths.added
+    }
+}
+
+macro_rules! totals {
+    ($($(#[doc = $doc:literal])* $kind:ident $name:ident,)*) => {
+        /// The numbers of all cores of a node added up at one moment.
+        #[derive(Clone, Debug)]
+        #[non_exhaustive]
+        pub struct Metrics {
+            $($(#[doc = $doc])* pub $name: u64,)*
+            /// Nanoseconds from request to answer, as the cores see it.
+            pub request_latency: Histogram<u64>,
+            /// Nanoseconds from the issue of a WAL write to its completion.
+            pub wal_write_latency: Histogram<u64>,
+            /// Nanoseconds that the durable store kept a core with a command, of one command in 61; empty with
+            /// another store.
+            pub apply_latency: Histogram<u64>,
+            /// How long each core's turns took, in order of the cores.
+            pub turn_lengths: Vec<TurnsCounted>,
+        }
+
+        impl Metrics {
+            /// Every number with its name and its meaning.
+            pub fn counters(&self) -> Vec<(&'static str, &'static str, u64)> {
+                vec![$((stringify!($name), concat!($($doc),*).trim_ascii(), self.$name),)*]
+            }
+
+            /// Whether the number with this name in [`Self::counters`] can fall again. The number's meaning is accepted
+            /// in place of its name, but its wording may change between releases.
+            pub fn is_gauge(name: &str) -> bool {
+                $(is_gauge!($kind) && [stringify!($name), concat!($($doc),*).trim_ascii()].contains(&name))||*
+            }
+
+            /// Adds the cores up.
+            pub fn sum<'a>(cores: impl IntoIterator<Item = &'a CoreMetrics>) -> Self {
+                let mut sum = Self {
+                    $($name: 0,)*
+                    request_latency: new_histogram(),
+                    wal_write_latency: new_histogram(),
+                    apply_latency: new_histogram(),
+                    turn_lengths: Vec::new(),
+                };
+                for core in cores {
+                    $(sum.$name = combined!($kind, sum.$name, core.$name.load(Ordering::Relaxed));)*
+                    core.request_latency.add_to(&mut sum.request_latency);
+                    core.wal_write_latency.add_to(&mut sum.wal_write_latency);
+                    sum.turn_lengths.push(core.turn_lengths.read());
+                }
+                sum
+            }
+        }
+    };
+}
+
+numbers! {
+    released {
+        /// Requests accepted from this node's clients.
+        counter requests,
+        /// Requests under way now.
+        gauge requests_pending,
+        /// Requests refused because a bound was reached.
+        counter busy,
+        /// Requests forwarded to another node.
+        counter forwarded,
+        /// Commands proposed to the replicas that lead here.
+        counter proposals,
+        /// Entries that became committed on this node's replicas.
+        counter commits,
+        /// Entries applied to this node's state machines.
+        counter applied,
+        /// Replicas that are stalled: they apply nothing although entries are committed, or can't go on before a
+        /// restart.
+        gauge replicas_standing,
+        /// Elections that replicas of this node began.
+        counter elections,
+        /// Elections that replicas of this node began because their leader asked them to, to stop its node or to spread
+        /// leaders.
+        counter hand_overs,
+        /// Snapshots that replicas of this node installed from their leaders, because they had fallen behind the log.
+        counter dumps_installed,
+        /// Flushes put off by a second because tables waited for compaction.
+        counter flushes_postponed,
+        /// Linearizable reads served.
+        counter reads,
+        /// ReadIndex rounds that confirmed linearizable reads.
+        counter read_rounds,
+        /// How often a core stopped leading because its log's disk didn't answer.
+        counter wal_stuck,
+        /// WAL frames written: each is one synced write.
+        counter wal_writes,
+        /// Bytes of WAL frames written.
+        counter wal_bytes,
+        /// Log entries in WAL frames written.
+        counter wal_entries,
+        /// Bytes that wait for their WAL write.
+        gauge wal_queued_bytes,
+        /// Bytes that the disk of the data directory has left.
+        gauge disk_free_bytes,
+        /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
+        /// accepted.
+        gauge disk_full,
+        /// Bytes of the log's segment files.
+        gauge wal_disk_bytes,
+        /// Bytes of shards' logs in memory.
+        gauge log_memory_bytes,
+        /// Bytes in memory that aren't in tables yet, or that readers of an older state still hold.
+        gauge write_buffer_bytes,
+        /// Frames sent to peers.
+        counter frames_sent,
+        /// Bytes of frames sent to peers.
+        counter bytes_sent,
+        /// Frames received from peers.
+        counter frames_received,
+        /// Raft messages that were refused because no working replica sends them: one of the peers is faulty.
+        counter messages_refused,
+        /// Answers to forwarded requests that were refused because they don't fit the request: one of the peers is
+        /// faulty.
+        counter answers_refused,
+        /// Frames dropped because a peer's send queue was full.
+        counter frames_dropped,
+        /// How often a file or connection had to wait because this process had no file descriptor left.
+        counter descriptors_lacked,
+        /// Turns that the cores have made.
+        counter turns,
+    }
+    added {
+        /// Times that a core of another node sent no heartbeat for a minimum election timeout, or stopped asking for
+        /// support.
+        counter support_lapses,
+        /// Epochs of other cores' support. One begins when a core starts, or has voted against a leader of this node.
+        counter support_epochs,
+        /// Shards that are led here and have heartbeats of their own: somebody waits for their followers, or a member
+        /// runs an older release.
+        gauge groups_retrying,
+        /// Shards that are led here and have a follower that is still to be brought up to date.
+        gauge groups_settling,
+        /// Cores that leave leading to other nodes, since their disk, write buffer or log stays full.
+        gauge cores_unfit,
+        /// Replicas with a damaged or missing file, or with wrong rows. They count as stalled, too.
+        gauge replicas_damaged,
+        /// Damaged replicas that a leader's snapshot has replaced.
+        counter replicas_repaired,
+        /// Bytes in memory of the results that shards keep of exactly-once writes.
+        gauge session_bytes,
+        /// Times that a replica here took part in a comparison of its shard's rows, by the scrub or by `floe check`.
+        counter replicas_checked,
+        /// Replicas whose rows differed from others at the last comparison, and that aren't being replaced.
+        gauge replicas_differing,
+        /// Transactions and batches across shards that this node has committed as their coordinator.
+        counter transaction_commits,
+        /// Commits whose conditions failed, and reads of transactions that found an earlier read changed.
+        counter transaction_conflicts,
+        /// Parts of transactions that hold locks in the shards that are led here.
+        gauge prepared_parts,
+        /// The age of the oldest of these parts, in steps of about 100 ms.
+        highest oldest_lock_age_milliseconds,
+        /// Bytes of prepared parts and commit records, in all replicas.
+        gauge lock_table_bytes,
+        /// Requests that wait for a lock, or for a snapshot's pause.
+        gauge requests_blocked,
+    }
+}
+
+/// Upper bounds of the buckets in which turns are counted, in nanoseconds. One more bucket holds longer ones. For
+/// comparison: by the defaults a leader should be heard every 30 ms, and is replaced after 150 to 300 ms.
+pub const TURN_BOUNDS_NS: [u64; 9] = [
+    100_000,
+    1_000_000,
+    3_000_000,
+    10_000_000,
+    30_000_000,
+    100_000_000,
+    150_000_000,
+    300_000_000,
+    1_000_000_000,
+];
+const TURN_BUCKETS: usize = TURN_BOUNDS_NS.len() + 1;
+
+/// A histogram of how long a core's turns took. A turn is one iteration of the core's event loop, during which it takes
+/// no new input. The buckets are fixed, so that readers can subtract one reading from another.
+#[derive(Default)]
+pub struct TurnLengths {
+    counts: [AtomicU64; TURN_BUCKETS],
+    sum_ns: AtomicU64,
+    /// Unrelated to turns; see the `Deref` of [`CoreMetrics`].
+    added: AddedMetrics,
+}
+
+// It was released with this trait. Its methods never reach the mutex in `added`.
+impl std::panic::RefUnwindSafe for TurnLengths {}
+
+/// A reading of [`TurnLengths`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TurnsCounted {
+    /// Number of turns per bucket: no longer than its bound in [`TURN_BOUNDS_NS`], and longer than the bound before.
+    /// The last bucket has no bound.
+    pub counts: [u64; TURN_BUCKETS],
+    /// How long all of them took, in nanoseconds.
+    pub sum_ns: u64,
+}
+
+impl TurnLengths {
+    /// Counts a turn. Only the core may call this.
+    pub fn record(&self, ns: u64) {
+        add(&self.counts[TURN_BOUNDS_NS.partition_point(|&bound| bound < ns)], 1);
+        add(&self.sum_ns, ns);
+    }
+
+    /// Returns the current counts.
+    pub fn read(&self) -> TurnsCounted {
+        let counts = self.counts.each_ref().map(|count| count.load(Ordering::Relaxed));
+        TurnsCounted { counts, sum_ns: self.sum_ns.load(Ordering::Relaxed) }
+    }
+}
+
+impl CoreMetrics {
+    /// Locks `leaders` for a change. It is counted under the lock, so whoever sees the count also finds the change.
+    pub(crate) fn change_leaders(&self) -> MutexGuard<'_, BTreeMap<ShardId, Option<NodeId>>> {
+        let leaders = self.leaders.lock();
+        self.leader_changes.fetch_add(1, Ordering::Release);
+        leaders
+    }
+}
+
+/// Adds to a counter that only this core writes.
+pub fn add(counter: &AtomicU64, by: u64) {
+    counter.store(counter.load(Ordering::Relaxed) + by, Ordering::Relaxed);
+}
+
+/// Sets a counter that only this core writes.
+pub fn set(counter: &AtomicU64, to: u64) {
+    counter.store(to, Ordering::Relaxed);
+}
+
+/// The notice for the operator of the node with these cores; `None` if the node has replicas.
+#[doc(hidden)]
+pub fn notice(cores: &[Arc<CoreMetrics>]) -> Option<Notice> {
+    let has_none = cores.iter().all(|core| core.leaders.lock().is_empty());
+    cores.first().filter(|_| has_none)?.notice.lock().clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gauge_is_known_by_its_name_and_by_its_meaning() {
+        for (name, meaning, _) in Metrics::sum([]).counters() {
+            assert_eq!(Metrics::is_gauge(name), Metrics::is_gauge(meaning), "{name}");
+        }
+        assert!(Metrics::is_gauge("requests_pending") && !Metrics::is_gauge("requests"));
+    }
+
+    #[test]
+    fn a_turn_as_long_as_a_bound_is_counted_below_it_and_a_longer_one_above() {
+        for (at, bound) in TURN_BOUNDS_NS.into_iter().enumerate() {
+            let lengths = TurnLengths::default();
+            lengths.record(bound);
+            lengths.record(bound + 1);
+            let mut counted = TurnsCounted { sum_ns: 2 * bound + 1, ..TurnsCounted::default() };
+            (counted.counts[at], counted.counts[at + 1]) = (1, 1);
+            assert_eq!(lengths.read(), counted);
+        }
+        assert!(TURN_BOUNDS_NS.is_sorted());
+    }
+}

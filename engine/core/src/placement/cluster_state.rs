@@ -1,0 +1,456 @@
+//! What the threads of one node share about their cluster. Cores look at the cluster state regularly, so nobody is
+//! woken.
+//!
+//! It also notes which release each peer runs, because older ones can't apply every entry. The first release would skip
+//! a command of version 2, so a leader accepts none before it knows that its followers are newer. A shard gets its
+//! first `Expiry` entry only when all nodes know that kind (`all_know_expiry`). From then on the shard's session table
+//! itself shows that they do.
+
+use super::meta_request::{NodeInfo, ShardReport};
+use super::recovery::NodeRecovery;
+use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
+use super::status::ClusterStatus;
+use super::version::{self, ClusterVersion, Releases};
+use crate::boot_record::{BootRecord, Founding, Stage};
+use bytes::Bytes;
+use floe_raft::{Bug, Nanos, ReplicaId};
+use floe_shard::{Descriptor, NodeId, ShardId};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What a node's configuration says.
+#[derive(Clone, Debug)]
+pub struct ClusterStateSetup {
+    /// The cluster's number.
+    pub cluster: u128,
+    /// The settings that the first shards were made from.
+    pub founding: Founding,
+    /// This node. Its directory id and its boot epoch follow when it has booted.
+    pub node_info: NodeInfo,
+    /// The nodes in `members`, with their addresses.
+    pub listed: BTreeMap<NodeId, String>,
+    /// The kind of the shards' state machine.
+    pub machine: String,
+    /// Whether that machine can split.
+    pub can_split: bool,
+    /// Whether it can merge.
+    pub can_merge: bool,
+    /// Whether it has files.
+    pub has_files: bool,
+    /// The node's release. Only the simulator has another one than the newest.
+    pub release: ClusterVersion,
+    /// The setting `finish_upgrade_alone`.
+    pub finishes_alone: bool,
+    /// The settings of the cluster, if this node becomes its first placement driver.
+    pub policy: Policy,
+    /// Time between two reports. While something moves it is a tenth of this.
+    pub interval_ns: Nanos,
+}
+
+/// A node's shared view of its cluster: its copy of the registry, its peers, and the news between its cores and the
+/// placement driver.
+#[derive(Debug)]
+pub struct ClusterState {
+    pub setup: ClusterStateSetup,
+    pins: Mutex<Pins>,
+}
+
+/// The part of the cluster state that is behind its lock.
+#[derive(Debug, Default)]
+pub struct Pins {
+    pub node_info: NodeInfo,
+    pub registry: Option<Arc<Registry>>,
+    /// What the placement driver said last, and when.
+    pub status: Option<(Nanos, ClusterStatus)>,
+    pub placement_term: u64,
+    /// Somebody waits for the next reply of the placement driver.
+    pub wants_news: bool,
+    /// From the first shard's core to the meta shard's: the descriptor to found that with.
+    pub founders: Option<Descriptor>,
+    /// From the cores: what the placement driver is yet to be told.
+    pub untold: BTreeMap<ShardId, ShardReport>,
+    /// From each core: when it last looked at its replicas, and how many it had.
+    pub cores: BTreeMap<u16, (Nanos, u64)>,
+    /// To the cores: descriptors that may have removed replicas of this node.
+    pub newer: BTreeMap<ShardId, Descriptor>,
+    /// The nodes that the meta shard's core is connected to.
+    pub connected: BTreeSet<NodeId>,
+    /// Since when each other member has been without such a connection.
+    pub absent: BTreeMap<NodeId, Nanos>,
+    /// The release with which each node has connected last.
+    releases: BTreeMap<NodeId, ClusterVersion>,
+    /// No release before 0.4 has run on the node's directory.
+    knew_versions: bool,
+    /// The node's shards may have been founded by a release without splits.
+    may_be_taken_over: bool,
+    /// Shards whose voters here don't exist.
+    pub missed: BTreeMap<ShardId, Missed>,
+    /// Node infos that nodes have shown this one themselves. They count until the registry knows of the same start.
+    pub(super) shown: BTreeMap<u64, NodeInfo>,
+    /// Where others say that nodes are. Such a node is asked there for its node info.
+    pub hearsay: BTreeSet<(NodeId, String)>,
+    /// The boot epoch with which each peer has connected last.
+    starts: BTreeMap<u64, u64>,
+    /// This node runs on an older copy of its directory, so it doesn't show its node info.
+    pub is_older_copy: bool,
+    /// The plan of the last recovery, and the survey that the cores are asked for.
+    pub recovery: NodeRecovery,
+}
+
+impl Pins {
+    /// The nodes that run a release without splits and without a meta shard.
+    pub fn older(&self) -> impl Iterator<Item = NodeId> {
+        self.releases.keys().copied().filter(|node| self.is_older(*node))
+    }
+
+    pub fn is_older(&self, node: NodeId) -> bool {
+        self.release_of(node) == ClusterVersion::V0_1
+    }
+
+    fn release_of(&self, node: NodeId) -> ClusterVersion {
+        self.releases.get(&node).copied().unwrap_or(ClusterVersion::UNKNOWN)
+    }
+}
+
+/// A shard whose voter on this node doesn't exist.
+#[derive(Debug)]
+pub struct Missed {
+    /// The shard's first key.
+    pub start: Bytes,
+    /// Since when no replica here is known to have that key.
+    pub since: Nanos,
+    /// The shard's replica on this node, as the directory listed it when the placement driver heard from this data
+    /// directory.
+    pub listed: Option<ReplicaId>,
+}
+
+impl ClusterState {
+    /// A cluster state with the copy of the registry that the node has kept.
+    pub fn new(setup: ClusterStateSetup, copy: Option<Registry>) -> Arc<Self> {
+        let pins =
+            Pins { node_info: setup.node_info.clone(), registry: copy.map(Arc::new), ..Pins::default() };
+        Arc::new(Self { setup, pins: Mutex::new(pins) })
+    }
+
+    pub fn pins(&self) -> MutexGuard<'_, Pins> {
+        self.pins.lock()
+    }
+
+    /// Completes the node's info.
+    pub(crate) fn on_boot(&self, record: &BootRecord) {
+        self.pins().may_be_taken_over =
+            record.settled && !record.knew_splits || record.stage == Stage::Joined;
+        self.pins().knew_versions = record.knew_versions;
+        let node_info = &mut self.pins().node_info;
+        (node_info.store, node_info.boot_epoch) = (record.store_uuid, record.boot_epoch);
+    }
+
+    /// A peer has connected.
+    pub fn on_hello(&self, node: NodeId, release: ClusterVersion) {
+        self.pins().releases.insert(node, release);
+    }
+
+    /// The cluster's version, or a lower one while the node's copy of the registry is old or missing.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.registry().map_or(ClusterVersion::V0_1, |registry| registry.cluster_version())
+    }
+
+    /// Whether every node that may get a replica applies [`Expiry`](floe_shard::Expiry) entries.
+    pub(crate) fn all_know_expiry(&self) -> bool {
+        self.cluster_version() >= ClusterVersion::V0_3
+            || self.releases().maybe_before(ClusterVersion::V0_3).is_none()
+    }
+
+    /// Says why the shards' state machine takes no transactions.
+    pub fn check_machine(&self) -> Result<(), String> {
+        version::check_machine(&self.setup.machine)
+    }
+
+    /// Names a connected node that runs a release without transactions.
+    pub fn check_none_is_outdated(&self) -> Result<(), String> {
+        let pins = self.pins();
+        let connected = Releases(pins.connected.iter().map(|&node| (node, pins.release_of(node))).collect());
+        let Some(node) = connected.surely_before(ClusterVersion::V0_3) else { return Ok(()) };
+        Err(format!("node {node} runs an older release: upgrade it, then run `floe enable transactions`"))
+    }
+
+    /// Says why a node of this release can't take part.
+    pub fn check_takes(&self, release: ClusterVersion) -> Result<(), String> {
+        self.registry().map_or(Ok(()), |registry| registry.check_takes(release))
+    }
+
+    /// What the other nodes that may get a replica have told this process.
+    pub(crate) fn releases(&self) -> Releases {
+        let pins = self.pins();
+        let mut nodes = BTreeSet::from_iter(self.setup.listed.keys().chain(&pins.connected).copied());
+        for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
+            let node = NodeId(node_info.node);
+            // An evicted node can be admitted over the connection that it has, without another hello.
+            let is_out = *standing == MemberState::Gone
+                || *standing == MemberState::Evicted && !pins.connected.contains(&node);
+            _ = if is_out { nodes.remove(&node) } else { nodes.insert(node) };
+        }
+        nodes.remove(&NodeId(pins.node_info.node));
+        Releases(nodes.into_iter().map(|node| (node, pins.release_of(node))).collect())
+    }
+
+    /// A peer has passed all checks with this boot epoch. A node info of another start may be that of a copy.
+    pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
+        let mut pins = self.pins();
+        pins.starts.insert(node.0, boot_epoch);
+        pins.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
+    }
+
+    /// The random identity of the cluster: the directory id of its first placement driver. A lone founder knows it at
+    /// once. Founders from a list of members learn it with the first registry, and have 0 until then.
+    pub fn origin(&self) -> u128 {
+        let pins = self.pins();
+        match &pins.registry {
+            Some(registry) => registry.origin,
+            None if self.setup.founding.members == [NodeId(pins.node_info.node)] => pins.node_info.store,
+            None => 0,
+        }
+    }
+
+    /// The members that aren't known to apply commands of version 2, and whether each is known not to.
+    pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
+        let (members, pins) = (self.members(), self.pins());
+        let noted = |is_so: &dyn Fn(&Registry) -> bool| pins.registry.as_deref().is_some_and(is_so);
+        let is_out = |node: &NodeId| {
+            noted(&|it| it.node(node.0).is_some_and(|record| record.standing == MemberState::Evicted))
+        };
+        let is_current = |node: &NodeId| {
+            pins.release_of(*node) >= ClusterVersion::V0_2 || noted(&|it| it.can_split.contains_key(&node.0))
+        };
+        let others = members.into_keys().filter(|node| node.0 != pins.node_info.node && !is_out(node));
+        others
+            .map(|node| (node, pins.is_older(node)))
+            .filter(|(node, is_older)| *is_older || !is_current(node))
+            .collect()
+    }
+
+    /// The node's copy of the registry.
+    pub fn registry(&self) -> Option<Arc<Registry>> {
+        self.pins().registry.clone()
+    }
+
+    /// What the placement driver has said of the cluster, unless it hasn't been heard for five intervals.
+    pub fn status(&self, now: Nanos) -> Option<ClusterStatus> {
+        let (at, status) = self.pins().status.clone()?;
+        (now < at + 5 * self.setup.interval_ns).then_some(status)
+    }
+
+    /// Why this node is cut off from its cluster: it is gone, or it hears neither a peer nor the meta shard.
+    pub fn isolation(&self, now: Nanos) -> Option<String> {
+        let NodeInfo { node, address, .. } = self.pins().node_info.clone();
+        if let Some(why) = self.why_lost() {
+            return Some(why);
+        } else if self.is_gone(NodeId(node)) {
+            return Some(format!("node {node} was drained and is no member any more: stop it for good"));
+        }
+        let has_peer = self.pins().connected.iter().any(|other| other.0 != node);
+        (!has_peer && self.members().len() > 1 && self.status(now).is_none()).then(|| {
+            format!(
+                "node {node} is connected to no other node: do they run, and do they reach it at {address}? The setting \
+                 `advertise` changes that address"
+            )
+        })
+    }
+
+    /// A machine that has lost its directory joins as a new node, and nothing tells it its old number. So while a node
+    /// is new or empty, it names any earlier node that has replicas and that it has never met.
+    pub fn unmet_predecessor(&self) -> Option<String> {
+        let pins = self.pins();
+        let (me, is_new) = (pins.node_info.node, pins.node_info.boot_epoch == 1);
+        if self.setup.founding.members.contains(&NodeId(me)) {
+            return None;
+        }
+        let Some((_, status)) = &pins.status else {
+            return is_new.then(|| format!("node {me} has joined, and is yet to hear from the meta shard"));
+        };
+        let mut earlier = status.nodes.iter().filter(|it| it.node < me && it.replicas > 0);
+        let node = earlier.find(|it| !pins.starts.contains_key(&it.node))?.node;
+        (is_new || status.node(me).is_none_or(|it| it.replicas == 0)).then(|| {
+            format!(
+                "node {me} is new, and shards still count on node {node}, which it has never met. If that node has \
+                 lost its directory, run `floe drain {node}`"
+            )
+        })
+    }
+
+    /// Notes the nodes that the meta shard's core is connected to.
+    pub(crate) fn note_connected(&self, now: Nanos, connected: BTreeSet<NodeId>) {
+        let (members, mut pins) = (self.members(), self.pins());
+        let absent =
+            members.into_keys().filter(|node| node.0 != pins.node_info.node && !connected.contains(node));
+        pins.absent = absent.map(|node| (node, pins.absent.get(&node).copied().unwrap_or(now))).collect();
+        pins.connected = connected;
+    }
+
+    /// Time until the next report.
+    pub(crate) fn pause_ns(&self) -> Nanos {
+        let pins = self.pins();
+        let is_settled = pins.status.as_ref().is_none_or(|(_, status)| status.is_settled);
+        let is_calm = is_settled && pins.registry.as_ref().is_some_and(|registry| !registry.is_busy());
+        self.setup.interval_ns / if is_calm { 1 } else { 10 }
+    }
+
+    /// Takes a committed registry, if it is a newer one of this node's cluster.
+    pub fn offer(&self, offered: Registry) {
+        let mut pins = self.pins();
+        let is_wanted = match &pins.registry {
+            Some(known) => {
+                (offered.origin == known.origin || Bug::ForeignRegistryTaken.is_planted())
+                    && offered.version > known.version
+                    && pins.recovery.admits(known, &offered)
+            }
+            None => {
+                let has_room = |record: &NodeRecord| !record.has_other_store(pins.node_info.store);
+                let is_member = offered.owner_of(pins.node_info.store).is_some()
+                    || self.setup.listed.len() > 1 && offered.node(pins.node_info.node).is_some_and(has_room);
+                is_member
+                    && offered.cluster == self.setup.cluster
+                    && offered.founding().as_ref() == Some(&self.setup.founding)
+            }
+        };
+        if is_wanted {
+            if let Some(known) = pins.registry.take() {
+                pins.recovery.on_registry(self.setup.node_info.node, &known, &offered);
+            }
+            pins.registry = Some(Arc::new(offered));
+        }
+    }
+
+    /// What this node shows others, so that all find together without the meta shard. Its own node info comes last.
+    pub fn show(&self) -> (Vec<NodeInfo>, Option<Registry>) {
+        let pins = self.pins();
+        let node_infos = pins.shown.values().chain([&pins.node_info]).filter(|_| !pins.is_older_copy);
+        (node_infos.cloned().collect(), pins.registry.as_deref().cloned())
+    }
+
+    /// Takes what another node shows.
+    ///
+    /// A node info may be that of a copy of a directory, whose boot epoch can be any. So only a node's own word counts,
+    /// the last one wins, and none counts against a start that is connected.
+    pub fn see(&self, mut node_infos: Vec<NodeInfo>, copy: Option<Registry>) {
+        copy.into_iter().for_each(|copy| self.offer(copy));
+        let Some(registry) = self.registry() else { return };
+        let is_member = |node_info: &NodeInfo| {
+            registry.node(node_info.node).is_some_and(|it| it.node_info.store == node_info.store)
+        };
+        let Some(node_info) = node_infos.pop().filter(is_member) else { return };
+        let mut pins = self.pins();
+        pins.hearsay.extend(node_infos.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
+        let has_rival = pins.connected.contains(&NodeId(node_info.node))
+            && pins.starts.get(&node_info.node).is_some_and(|connected| *connected != node_info.boot_epoch);
+        if !has_rival {
+            pins.shown.insert(node_info.node, node_info);
+        }
+    }
+
+    /// The addresses at which this node swaps node infos in this round. `seeds` finds those to join at, if it has any.
+    pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
+        let (setup, connected) = (&self.setup, self.pins().connected.clone());
+        let hearsay = std::mem::take(&mut self.pins().hearsay);
+        // Until the registry has this node's address, a peer may have it for only some of its connections.
+        let NodeInfo { node: me, address, .. } = self.pins().node_info.clone();
+        let has_moved = self.record_of(NodeId(me)).is_some_and(|it| it.node_info.address != address);
+        // Nodes in `members` know each other.
+        let is_apart = |node| {
+            (has_moved || !connected.contains(&node))
+                && !setup.listed.contains_key(&node)
+                && node.0 != setup.node_info.node
+        };
+        let members = self.members();
+        let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
+        let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
+        if let Some(seeds) = seeds.filter(|_| !addresses.is_empty() || self.registry().is_none()) {
+            // Others may know where those are now.
+            addresses.extend(seeds());
+            addresses.extend(members.values().nth(round % members.len().max(1)).cloned());
+        }
+        addresses
+    }
+
+    /// All nodes that aren't gone, with their addresses. An address in `members` counts more than any other.
+    pub fn members(&self) -> BTreeMap<NodeId, String> {
+        let (pins, mut members) = (self.pins(), self.setup.listed.clone());
+        members.entry(NodeId(pins.node_info.node)).or_insert_with(|| pins.node_info.address.clone());
+        for NodeRecord { node_info, standing } in pins.registry.iter().flat_map(|registry| &registry.nodes) {
+            let newest = pins
+                .shown
+                .get(&node_info.node)
+                .filter(|shown| shown.store == node_info.store && shown.boot_epoch > node_info.boot_epoch);
+            members
+                .entry(NodeId(node_info.node))
+                .or_insert_with(|| newest.unwrap_or(node_info).address.clone());
+            if *standing == MemberState::Gone {
+                members.remove(&NodeId(node_info.node));
+            }
+        }
+        members.retain(|node, _| !pins.recovery.bars(*node));
+        members
+    }
+
+    /// What the node's copy of the registry says of a node. One that a recovery has barred is gone.
+    pub fn record_of(&self, node: NodeId) -> Option<NodeRecord> {
+        let record = self.registry()?.node(node.0)?.clone();
+        Some(if self.pins().recovery.bars(node) {
+            NodeRecord { standing: MemberState::Gone, ..record }
+        } else {
+            record
+        })
+    }
+
+    /// Has this node's copy of the registry accept another directory id under a number, without the meta shard. A newer
+    /// registry ends that.
+    pub fn forget_store(&self, node: NodeId) {
+        if let Some(registry) = &mut self.pins().registry
+            && let Ok(record) = Arc::make_mut(registry).node_mut(node.0)
+        {
+            (record.node_info.store, record.node_info.boot_epoch) = (0, 0);
+        }
+    }
+
+    /// The registry that a cluster begins with, if this node is its first placement driver.
+    pub fn first_registry(&self) -> Registry {
+        let ClusterStateSetup { cluster, founding, listed, machine, policy, .. } = self.setup.clone();
+        let own = self.pins().node_info.clone();
+        let record = |node: &NodeId| {
+            let address = listed.get(node).cloned().unwrap_or_default();
+            let node_info = if node.0 == own.node {
+                own.clone()
+            } else {
+                NodeInfo { node: node.0, address, ..NodeInfo::default() }
+            };
+            NodeRecord { node_info, standing: MemberState::Active }
+        };
+        let is_taken_over = self.pins().may_be_taken_over;
+        let policy = if is_taken_over { policy.taken_over() } else { policy };
+        let is_new =
+            !is_taken_over && self.pins().knew_versions && self.setup.release == ClusterVersion::NEWEST;
+        let mut with_splits = self.pins().releases.clone();
+        with_splits.retain(|_, release| *release >= ClusterVersion::V0_2);
+        let mut registry = Registry {
+            is_new,
+            transactions: if is_taken_over { Transactions::Off } else { Transactions::Wanted },
+            origin: own.store,
+            cluster,
+            founding: (
+                founding.members.iter().map(|node| node.0).collect(),
+                founding.shards,
+                founding.replication,
+            ),
+            machine,
+            next_shard: u64::from(founding.shards) + 1,
+            nodes: founding.members.iter().map(record).collect(),
+            boundaries: founding.boundaries,
+            // A founder may be lost before its first report.
+            can_split: with_splits.keys().map(|node| (node.0, self.setup.can_split)).collect(),
+            ..Registry::empty(policy)
+        };
+        registry.maybe_raise(&self.releases(), self.setup.finishes_alone);
+        registry
+    }
+}

@@ -1,0 +1,65 @@
+//! Keeps a shard's voters on nodes that share few labels. A node's first label is its *zone*.
+//!
+//! Founders place their first replicas by node number, because each start must find the same shards without knowing
+//! the others' labels. So labels are mended in every mode, unless the operator has chosen `off`.
+
+use super::{Host, Need, Planner, record};
+use crate::placement::directory::Listing;
+use crate::placement::registry::{Balance, MoveRecord};
+use crate::placement::status::NodeState;
+use std::collections::BTreeMap;
+
+impl Planner<'_> {
+    /// The move that parts two voters. Without one, a zone that needlessly holds a majority is a hindrance.
+    pub(super) fn mend_labels(&self, shard: &Listing) -> Need {
+        let is_off = self.balance(shard) == Balance::Off && !self.registry.policy.balance_after_split;
+        let silent = shard.voters().find(|&node| !self.is_up(node));
+        if !is_off
+            && silent.is_none()
+            && let Some(record) = self.part(shard)
+        {
+            return Some(Ok(record));
+        }
+        let (zone, id) = (self.needless_majority(shard)?, shard.shard());
+        let outlook = match silent {
+            _ if is_off => "`floe balance --mode repair-only` spreads the voters of all such shards".into(),
+            Some(node) => format!("Its voters are spread once node {node} is back"),
+            None => format!("`floe explain {id}` says why no other node takes a replica"),
+        };
+        Some(Err(format!(
+            "{zone} holds a majority of shard {id}, although there are enough zones. {outlook}"
+        )))
+    }
+
+    fn part(&self, shard: &Listing) -> Option<MoveRecord> {
+        let pairs = self.voters(shard).filter_map(|from| {
+            let before = Some(self.crowding(shard, Some(from), from)).filter(|&crowding| crowding > 0)?;
+            let to = self.target(shard, Some(from))?;
+            Some((before.saturating_sub(self.crowding(shard, Some(from), to)), from, to))
+        });
+        let (_, from, to) =
+            pairs.filter(|(gain, ..)| *gain > 0).max_by_key(|(gain, from, _)| (*gain, from.load))?;
+        let reason = format!("node {} shares a label with another of its voters", from.node());
+        Some(record(shard, Some(from), Some(to), reason))
+    }
+
+    /// The zone with most of the shard's voters, if the nodes that are up would let it survive the loss of any zone.
+    fn needless_majority(&self, shard: &Listing) -> Option<&str> {
+        let voters = shard.voters().count();
+        let minority = voters.saturating_sub(1) / 2;
+        let (zone, _) =
+            count_by_zone(self.voters(shard)).into_iter().find(|(_, count)| 2 * count > voters)?;
+        let is_able =
+            |host: &&Host| host.state() == NodeState::Up && self.lacking_label(shard, host).is_none();
+        let places = count_by_zone(self.hosts.values().filter(is_able)).into_values();
+        (places.map(|nodes| nodes.min(minority)).sum::<usize>() >= voters).then_some(zone)
+    }
+}
+
+fn count_by_zone<'a, 'b: 'a>(hosts: impl Iterator<Item = &'a Host<'b>>) -> BTreeMap<&'b str, usize> {
+    let mut counts = BTreeMap::new();
+    for zone in hosts.filter_map(|host| host.record.node_info.labels.first()) {
+        *counts.entry(zone.as_str()).or_default() += 1;
+    }
+    counts
+}

@@ -1,0 +1,129 @@
+//! The planner's view of the cluster, for operators.
+
+use super::{CONCERNS, EVEN_PART, Host, Planner};
+use crate::placement::directory::Listing;
+use crate::placement::registry::{Balance, MoveRecord};
+use crate::placement::status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, mebibytes};
+use crate::placement::sweep::{Circumstances, Sweep};
+
+impl Planner<'_> {
+    /// Takes the sweep's next look. Returns the cluster's status, and the moves that may begin now.
+    pub fn survey(self, placement_driver: u64, sweep: &mut Sweep) -> (ClusterStatus, Vec<MoveRecord>) {
+        let (registry, directory) = (self.registry, self.directory);
+        let all_are_led = directory.are_all_led(|node| self.is_up(node));
+        let shards = sweep.begin(directory, self.circumstances());
+        for shard in shards.range(1..).filter_map(|&shard| directory.get(shard)) {
+            let up = shard.voters().filter(|&node| self.is_up(node)).count();
+            sweep.note_short(shard.shard(), up < self.voters_wanted(shard));
+        }
+        let nodes = self.hosts.values().map(|host| self.row(host)).collect();
+        let moves: Vec<_> = registry.moves.iter().map(|record| self.show(record)).collect();
+        let plan = self.plan(shards.into_iter());
+        let (hindered, hindrance) = plan.hindrance.unzip();
+        let has_found_moves = !plan.moves.is_empty() || !plan.waiting.is_empty();
+        // Planned moves may never reach the registry.
+        let planned = plan.moves.iter().map(|record| record.shard);
+        sweep.end(directory, hindered.into_iter().chain(planned).chain(plan.waiting), has_found_moves);
+        let status = ClusterStatus {
+            meta_leader: placement_driver,
+            meta_voters: directory.get(0).into_iter().flat_map(Listing::voters).collect(),
+            policy: registry.policy.clone(),
+            nodes,
+            splits_pending: registry.splits_pending(),
+            pins: registry.pins.clone(),
+            is_settled: all_are_led
+                && registry.splits_pending() == 0
+                && moves.is_empty()
+                && !has_found_moves
+                && sweep.is_through(),
+            moves,
+            shards: directory.count_of_users(),
+            next_shard: registry.next_shard,
+            under_replicated: sweep.under_replicated(),
+            hindrance: hindrance.unwrap_or_default(),
+            version: registry.cluster_version(),
+        };
+        (status, plan.moves)
+    }
+
+    fn circumstances(&self) -> Circumstances {
+        Circumstances {
+            policy: self.registry.policy.clone(),
+            pins: self.registry.pins.clone(),
+            nodes: self.hosts.values().map(|host| (host.record.standing, host.health.state)).collect(),
+            directory_version: self.directory.version(),
+        }
+    }
+
+    fn row(&self, host: &Host) -> ClusterNode {
+        let holding = self.directory.holding(host.node());
+        ClusterNode {
+            node: host.node(),
+            address: host.record.node_info.address.clone(),
+            labels: host.record.node_info.labels.clone(),
+            state: host.state(),
+            replicas: holding.replicas(),
+            leads: holding.leads,
+            bytes: holding.bytes,
+        }
+    }
+
+    pub fn show(&self, record: &MoveRecord) -> MoveStatus {
+        let MoveRecord { shard, from, to, reason, .. } = record.clone();
+        let (bytes, percent) = self.directory.get(shard).map_or((0, 0), |shard| (shard.bytes, shard.percent));
+        MoveStatus { shard, from, to, bytes, percent, reason }
+    }
+
+    pub fn explain(&self, shard: &Listing) -> Explanation {
+        let moving = self.registry.move_of(shard.shard()).map(|record| self.show(record));
+        let line = |host: &Host| {
+            let labels: String =
+                host.record.node_info.labels.iter().map(|label| format!(", {label}")).collect();
+            let fit = self.objection(shard, host.node()).unwrap_or_else(|| "could take a replica".into());
+            format!("node {} ({}{labels}, load {}) {fit}", host.node(), host.state(), mebibytes(host.load))
+        };
+        Explanation {
+            start: shard.descriptor.range.start.to_vec(),
+            end: shard.descriptor.range.end.to_vec(),
+            pin: self.pin(shard).cloned(),
+            epoch: shard.descriptor.epoch.membership,
+            voters: shard.voters().collect(),
+            leader: self.leader(shard).map(Host::node),
+            bytes: shard.bytes,
+            verdict: moving.as_ref().map_or_else(|| self.verdict(shard), MoveStatus::to_string),
+            moving,
+            nodes: self.hosts.values().filter(|host| host.state() != NodeState::Gone).map(line).collect(),
+        }
+    }
+
+    fn verdict(&self, shard: &Listing) -> String {
+        let silent = shard.voters().find(|&node| !self.is_up(node));
+        match (CONCERNS.into_iter().find_map(|concern| self.need(shard, concern)), silent) {
+            _ if self.registry.cancelled_splits().any(|(parent, _)| parent.0 == shard.shard()) => {
+                "the shard's split is being cancelled".into()
+            }
+            _ if self.ordered.contains(&shard.shard()) => "the shard is being split".into(),
+            (Some(Ok(record)), _) => format!("when it has its turn, {}", self.show(&record)),
+            (Some(Err(hindrance)), _) => hindrance,
+            (None, Some(node)) if self.balance(shard) > Balance::Off => {
+                format!("the shard stays until node {node} is back, or counts as dead")
+            }
+            _ if self.balance(shard) < Balance::Full => {
+                format!("the shard stays, because the cluster's balance is {}", self.balance(shard))
+            }
+            _ if shard.is_meta() => {
+                "the meta shard stays: it has as many voters as the cluster allows".into()
+            }
+            _ if !self.knows_loads => {
+                "the shard stays until the leaders have told the sizes of all shards".into()
+            }
+            _ => format!(
+                "the shard stays. It would move to a node that shares fewer labels with its other voters. It would \
+                 also move to one that shares no more, that it hasn't left within ten minutes, and whose load is \
+                 lower by {} and by {} %",
+                mebibytes(2 * self.weight(shard)),
+                100 / EVEN_PART
+            ),
+        }
+    }
+}

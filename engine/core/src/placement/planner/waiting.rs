@@ -1,0 +1,107 @@
+//! What each order waits for. An order that only waits for its turn, or for another order, is left out.
+
+use super::{Concern, Host, Planner};
+use crate::key_text::escape;
+use crate::placement::directory::Listing;
+use crate::placement::registry::{MemberState, MoveRecord, SplitRecord};
+use crate::placement::stalls::Waiting;
+use crate::placement::status::Order;
+use crate::placement::sweep::SLICE;
+
+impl Planner<'_> {
+    /// O(orders), and O(slice × nodes) for each node that leaves.
+    pub fn waiting(&self) -> Vec<Waiting> {
+        let moves = self.registry.moves.iter().map(|record| self.waiting_move(record));
+        let splits = self.registry.splits.iter().map(|record| self.waiting_split(record));
+        let nodes = self.hosts.values().filter_map(|host| self.waiting_node(host));
+        moves.chain(splits).chain(self.waiting_cuts()).chain(nodes).collect()
+    }
+
+    /// Why a shard can carry out no order.
+    fn obstacle(&self, shard: u64) -> Option<String> {
+        match self.directory.get(shard) {
+            None => Some(format!("no node has reported shard {shard}")),
+            Some(known) if self.leader(known).is_none() => {
+                Some(format!("shard {shard} has no leader that reports, and needs a majority of its nodes"))
+            }
+            Some(_) if self.directory.stored(shard).is_none() => {
+                Some(format!("the meta shard hasn't stored the members of shard {shard}"))
+            }
+            Some(_) => None,
+        }
+    }
+
+    fn waiting_move(&self, record: &MoveRecord) -> Waiting {
+        let shard = self.directory.get(record.shard);
+        let mut nodes = record.to.into_iter().chain(shard.into_iter().flat_map(Listing::voters));
+        let silent = nodes.find(|&node| !self.is_up(node)).map(|node| format!("node {node} doesn't report"));
+        let why = self.obstacle(record.shard).or(silent);
+        let why = why.as_deref().unwrap_or("its leader takes no next step: see that node's log");
+        Waiting {
+            order: Order::Move(record.shard),
+            progress: shard.map_or([0; 2], |it| [it.descriptor.epoch.membership, it.percent.into()]),
+            text: format!("{}; {why}{}", self.show(record), way_out(record.shard, !record.is_given_up)),
+        }
+    }
+
+    fn waiting_split(&self, record: &SplitRecord) -> Waiting {
+        let SplitRecord { shard, range_epoch, child, .. } = *record;
+        let has_split = self.directory.get(shard).is_some_and(|it| it.descriptor.epoch.range > range_epoch);
+        let why = self.obstacle(shard).or_else(|| self.obstacle(child).filter(|_| has_split));
+        let why = why.as_deref().unwrap_or("its leader doesn't carry it out: see that node's log");
+        let what = if record.is_cancelled() { "cancelled split" } else { "split" };
+        let way_out = way_out(shard, !record.is_cancelled() && !has_split);
+        Waiting {
+            order: Order::Split(shard),
+            progress: [child, has_split.into()],
+            text: format!("the {what} of shard {shard}; {why}{way_out}"),
+        }
+    }
+
+    fn waiting_cuts(&self) -> Option<Waiting> {
+        let mut to_cut = self.registry.shards_to_cut(self.directory).map(Listing::shard).peekable();
+        let first = to_cut.peek().copied();
+        let (shard, why) = match self.registry.check_abilities() {
+            Err(why) if !self.registry.cuts.is_empty() => (first, why),
+            _ => to_cut
+                .filter(|shard| !self.ordered.contains(shard))
+                .find_map(|shard| Some((Some(shard), self.obstacle(shard)?)))?,
+        };
+        let way_out = shard.map(|shard| way_out(shard, true)).unwrap_or_default();
+        let text = format!("a split that was asked for; {why}{way_out}");
+        Some(Waiting { order: Order::Boundaries, progress: [0; 2], text })
+    }
+
+    fn waiting_node(&self, host: &Host) -> Option<Waiting> {
+        let node = host.node();
+        let (what, undo) = match host.record.standing {
+            MemberState::Draining => ("drain", format!("floe drain {node} --cancel")),
+            MemberState::Evicting => ("eviction", format!("floe admit {node}")),
+            MemberState::Active | MemberState::Evicted | MemberState::Gone => return None,
+        };
+        let holding = self.directory.holding(node);
+        let left = &holding.shards;
+        let hindrance = |&shard: &u64| self.need(self.directory.get(shard)?, Concern::Drain)?.err();
+        let why = match self.directory.first_gap() {
+            _ if host.record.standing == MemberState::Evicting && holding.replicas() > 0 => {
+                format!("it is still a member of shards: run `floe evict {node}` again")
+            }
+            // Shards that can't leave are the first ones sooner or later.
+            _ if !left.is_empty() => {
+                left.iter().take(SLICE).filter(|shard| !self.ordered.contains(shard)).find_map(hindrance)?
+            }
+            Some(key) => format!("no node has reported the shard that begins at \"{}\"", escape(key)),
+            None if !self.directory.is_complete() => self.obstacle(0)?,
+            None => self.is_up(node).then(|| "it still has replicas that were removed".into())?,
+        };
+        Some(Waiting {
+            order: Order::Leave(node),
+            progress: [left.len() as u64, 0],
+            text: format!("the {what} of node {node}; {why}. `{undo}` ends it"),
+        })
+    }
+}
+
+fn way_out(shard: u64, can_be_cancelled: bool) -> String {
+    if can_be_cancelled { format!(". `floe cancel {shard}` ends it") } else { String::new() }
+}

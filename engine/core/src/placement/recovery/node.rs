@@ -1,0 +1,124 @@
+//! A survivor's side of a recovery. No request waits: the thread that saves the node's notes, and the cores, find
+//! their work in the cluster state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use floe_raft::{Bug, Nanos};
+use floe_shard::NodeId;
+
+use super::{Losses, Plan, RecoveryReply, RecoveryRequest, Survey, SurveyPage};
+use crate::placement::ClusterState;
+
+/// A page ends with the replica that brings it to about so many bytes.
+const PAGE_BYTES: usize = 1 << 20;
+const RIVAL: &str = "another recovery is under way: let it end, and run this one again";
+
+/// What a node has of recoveries.
+#[derive(Debug, Default)]
+pub struct NodeRecovery {
+    /// The newest durable plan.
+    pub stored: Option<Arc<Plan>>,
+    unsaved: Option<Arc<Plan>>,
+    /// The survey under way, and the cores that have added to it.
+    survey: Option<(SurveyPage, Survey, BTreeSet<u16>)>,
+    pub(super) losses: Losses,
+    /// This node knows that it is lost.
+    pub(super) is_lost: bool,
+}
+
+impl NodeRecovery {
+    pub fn bars(&self, node: NodeId) -> bool {
+        self.losses.nodes.contains(&node.0) && !Bug::LostNodesNotBarred.is_planted()
+    }
+
+    /// The survey that waits for this core, with the plan that it is to carry out first.
+    pub fn work_for(&self, core: u16) -> Option<(u64, Option<Arc<Plan>>)> {
+        let (asked, ..) = self.survey.as_ref().filter(|(.., cores)| !cores.contains(&core))?;
+        let is_meant =
+            |plan: &Arc<Plan>| asked.carries_out == Some(plan.number) || Bug::PlanNotAwaited.is_planted();
+        Some((asked.round, self.stored.clone().filter(is_meant)))
+    }
+
+    /// Takes a core's part of a survey.
+    pub fn add(&mut self, round: u64, core: u16, part: Survey) {
+        if let Some((_, survey, cores)) = self.survey.as_mut().filter(|(asked, ..)| asked.round == round) {
+            cores.insert(core);
+            survey.connected.extend(part.connected);
+            survey.replicas.extend(part.replicas);
+            survey.tombstones.extend(part.tombstones);
+        }
+    }
+}
+
+impl ClusterState {
+    /// Answers an operator who recovers the cluster. The node has so many `cores`.
+    ///
+    /// # Errors
+    /// Another operator has come in between.
+    pub fn serve_recovery(&self, request: RecoveryRequest, cores: u16) -> Result<RecoveryReply, String> {
+        match request {
+            RecoveryRequest::Survey(page) => self.survey(page, cores),
+            RecoveryRequest::Store(plan) => {
+                let NodeRecovery { stored, unsaved, .. } = &mut self.pins().recovery;
+                if stored.as_deref() == Some(&plan) {
+                    return Ok(RecoveryReply::Stored);
+                } else if stored.as_ref().is_some_and(|stored| stored.number >= plan.number) {
+                    return Err(RIVAL.into());
+                }
+                unsaved.get_or_insert_with(|| plan.into());
+                Ok(RecoveryReply::NotYet)
+            }
+        }
+    }
+
+    fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryReply, String> {
+        let (members, mut pins) = (self.members(), self.pins());
+        let Some((_, survey, done)) =
+            pins.recovery.survey.as_ref().filter(|(asked, ..)| asked.round == page.round)
+        else {
+            if page.skipped > 0 {
+                return Err(RIVAL.into());
+            }
+            pins.recovery.survey = Some((page, Survey::default(), BTreeSet::new()));
+            return Ok(RecoveryReply::NotYet);
+        };
+        if done.len() < cores.into() || pins.recovery.unsaved.is_some() {
+            return Ok(RecoveryReply::NotYet);
+        }
+        let (rest, mut bytes) = (survey.replicas.get(page.skipped as usize..).unwrap_or_default(), 0);
+        let last = rest.iter().position(|it| {
+            bytes += 256
+                + it.descriptor.len()
+                + it.parts.iter().map(|(key, primary)| 16 + key.len() + primary.len()).sum::<usize>();
+            bytes >= PAGE_BYTES
+        });
+        if let Some(last) = last {
+            return Ok(RecoveryReply::Survey(
+                Survey { replicas: rest[..=last].to_vec(), ..Survey::default() }.into(),
+                false,
+            ));
+        }
+        let survey = Survey {
+            node: pins.node_info.node,
+            registry: pins.registry.as_deref().cloned(),
+            members: members.into_iter().map(|(node, address)| (node.0, address)).collect(),
+            plan: pins.recovery.stored.as_deref().cloned().unwrap_or_default(),
+            replicas: rest.to_vec(),
+            ..pins.recovery.survey.take().expect("it was just read").1
+        };
+        Ok(RecoveryReply::Survey(survey.into(), true))
+    }
+
+    /// The plan that waits to be made durable.
+    pub fn unsaved_plan(&self) -> Option<Arc<Plan>> {
+        self.pins().recovery.unsaved.clone()
+    }
+
+    /// A plan is durable: it was just saved, at this time of the wall clock; or a start has found it, and `wall` is 0.
+    pub fn on_plan_saved(&self, plan: Arc<Plan>, wall: Nanos) {
+        let recovery = &mut self.pins().recovery;
+        recovery.losses.add(&plan, wall);
+        (recovery.stored, recovery.unsaved, recovery.survey) = (Some(plan), None, None);
+    }
+}

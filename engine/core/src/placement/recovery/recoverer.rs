@@ -1,0 +1,293 @@
+//! [`Recoverer`]: decides the next step of a recovery from the survivors' surveys alone. So a run may end anywhere, and
+//! another one goes on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use floe_raft::{Bug, ReplicaId};
+use floe_shard::ownership::{Piece, RecoveryOrder, Release, Salvage, Seizure, Service};
+use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
+
+use super::assessment::RecoveryPlan;
+use super::census::{Census, Shard};
+use super::remnant::Remnant;
+use super::{Plan, Survey};
+use crate::placement::registry::{MemberState, Registry};
+
+/// How far a recovery jumps ahead, at least: in shard ids, in versions, and in terms, epochs and replica ids.
+const AHEAD: [u64; 3] = [50_000, VERSIONS_AHEAD, 1_000_000];
+pub(super) const VERSIONS_AHEAD: u64 = 1_000_000_000_000;
+/// A plan takes no further order once it has about so many bytes.
+const PLAN_BYTES: usize = 2 << 20;
+
+/// What `Connector::recover` is to do.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RecoveryOptions {
+    /// The nodes that are lost for good.
+    pub lost: Vec<u64>,
+    /// The first keys of those [missing](RecoveryPlan::missing) ranges that are to begin anew, without rows.
+    pub found_empty: Vec<Vec<u8>>,
+}
+
+impl RecoveryOptions {
+    /// These nodes are lost, and no range is founded empty.
+    pub fn lost(nodes: impl IntoIterator<Item = u64>) -> Self {
+        Self { lost: nodes.into_iter().collect(), found_empty: Vec::new() }
+    }
+}
+
+/// What to do before the next survey.
+#[derive(Debug)]
+pub enum Step {
+    /// Store this on every survivor.
+    Store(Box<Plan>),
+    /// The next survey carries out the plan with this number.
+    CarryOut(u64),
+    /// Nothing, for this reason.
+    Wait(String),
+    /// The recovery is over.
+    Done,
+}
+
+/// One run of a recovery.
+#[derive(Debug)]
+pub struct Recoverer {
+    options: RecoveryOptions,
+    carried_out: u64,
+    /// What the last survey would have ordered.
+    wanted: Option<Plan>,
+}
+
+fn newest_registry(surveys: &[Survey]) -> Result<&Registry, String> {
+    let newest = surveys.iter().filter_map(|it| it.registry.as_ref()).max_by_key(|it| it.version);
+    newest.ok_or_else(|| {
+        "no survivor has a copy of the cluster's registry: the cluster never had a meta shard".into()
+    })
+}
+
+impl Recoverer {
+    /// A run that has done nothing yet.
+    pub fn new(options: RecoveryOptions) -> Self {
+        Self { options, carried_out: 0, wanted: None }
+    }
+
+    fn lost(&self, surveys: &[Survey]) -> BTreeSet<u64> {
+        surveys.iter().flat_map(|it| &it.plan.lost).chain(&self.options.lost).copied().collect()
+    }
+
+    /// The survivors that are missing among these surveys, with the addresses that are known of each.
+    pub fn unsurveyed(&self, surveys: &[Survey]) -> BTreeMap<u64, BTreeSet<String>> {
+        let (lost, registry, mut missing) =
+            (self.lost(surveys), newest_registry(surveys).ok(), BTreeMap::<_, BTreeSet<_>>::new());
+        for (node, address) in surveys.iter().flat_map(|it| &it.members) {
+            let standing = registry.and_then(|it| it.node(*node)).map(|record| record.standing);
+            let is_out =
+                lost.contains(node) || matches!(standing, Some(MemberState::Evicted | MemberState::Gone));
+            if !is_out && surveys.iter().all(|it| it.node != *node) {
+                missing.entry(*node).or_default().insert(address.clone());
+            }
+        }
+        missing
+    }
+
+    /// What is left to recover.
+    ///
+    /// # Errors
+    /// The options don't fit the cluster.
+    pub fn assess(&self, surveys: &[Survey]) -> Result<RecoveryPlan, String> {
+        let (census, registry, lost) = (Census::new(surveys)?, newest_registry(surveys)?, self.lost(surveys));
+        let voters = surveys.iter().flat_map(|it| &it.replicas).flat_map(|it| it.voters.iter().flatten());
+        let hosts = BTreeSet::from_iter(voters.map(|(_, node)| *node));
+        let is_barred = |node: &u64| surveys.iter().any(|it| it.plan.lost.contains(node));
+        match hosts
+            .symmetric_difference(&lost)
+            .find(|node| **node > 0 && registry.node(**node).is_none() && !is_barred(node))
+        {
+            Some(node) if lost.contains(node) => {
+                Err(format!("there is no node {node}; `floe status` shows the cluster's nodes"))
+            }
+            Some(node) => Err(format!(
+                "node {node} has replicas, and no survivor knows its address: name it as an endpoint, or as lost"
+            )),
+            None => Ok(RecoveryPlan::of(&census, surveys, lost.iter().all(is_barred))),
+        }
+    }
+
+    /// Takes the surveys of all survivors.
+    ///
+    /// # Errors
+    /// They make no sense.
+    pub fn next(&mut self, surveys: &[Survey]) -> Result<Step, String> {
+        let (registry, lost, wanted) = (newest_registry(surveys)?, self.lost(surveys), self.wanted.take());
+        let stored =
+            surveys.iter().map(|it| &it.plan).max_by_key(|plan| plan.number).expect("one has a registry");
+        let mut links = surveys.iter().flat_map(|it| it.connected.iter().map(|other| (it.node, other)));
+        if let Some((node, other)) = links.find(|(_, other)| lost.contains(other)) {
+            return Ok(Step::Wait(format!(
+                "node {other} is still connected to node {node}: a lost node must be off"
+            )));
+        }
+        let mut plan = Plan {
+            number: stored.number + 1,
+            lost: lost.into_iter().collect(),
+            orders: Vec::new(),
+            ..stored.clone()
+        };
+        if stored.lost != plan.lost
+            || surveys.iter().any(|it| it.plan != *stored)
+            || self.carried_out == stored.number
+        {
+            return Ok(Step::Store(plan.into()));
+        } else if !stored.orders.is_empty() {
+            self.carried_out = stored.number;
+            return Ok(Step::CarryOut(stored.number));
+        }
+        let census = Census::new(surveys)?;
+        let emptiest = surveys.iter().min_by_key(|it| (it.replicas.len(), it.node)).map_or(0, |it| it.node);
+        let hindrance = Orders::new(&census, registry, &mut plan).make(&self.options, emptiest);
+        let uninformed =
+            surveys.iter().find(|it| it.registry.as_ref().is_none_or(|it| stored.amended(it).is_some()));
+        Ok(
+            match hindrance
+                .or(uninformed.map(|it| format!("node {} hasn't heard from the meta shard", it.node)))
+            {
+                Some(why) if plan.orders.is_empty() => Step::Wait(why),
+                _ if wanted.as_ref().is_none_or(|wanted| wanted.orders != plan.orders) => {
+                    self.wanted = Some(plan);
+                    Step::Wait("the shards still change".into())
+                }
+                _ if plan.orders.is_empty() => Step::Done,
+                _ => Step::Store(plan.into()),
+            },
+        )
+    }
+}
+
+/// Fills a plan.
+struct Orders<'a> {
+    census: &'a Census<'a>,
+    registry: &'a Registry,
+    plan: &'a mut Plan,
+    bytes: usize,
+    next_shard: u64,
+    version: u64,
+    floor: u64,
+}
+
+impl<'a> Orders<'a> {
+    fn new(census: &'a Census, registry: &'a Registry, plan: &'a mut Plan) -> Self {
+        let mut highest = census.highest;
+        highest[0] = highest[0].max(registry.next_shard).max(plan.next_shard);
+        // Round numbers stay the same while healthy shards go on.
+        let [next_shard, version, floor] =
+            [0, 1, 2].map(|at| (highest[at] + AHEAD[at]).next_multiple_of(AHEAD[at]));
+        let version = if Bug::VersionsReused.is_planted() { 0 } else { version };
+        Self { census, registry, plan, bytes: 0, next_shard, version, floor }
+    }
+
+    /// Adds the orders that are due. Returns what the others wait for.
+    fn make(mut self, options: &RecoveryOptions, emptiest: u64) -> Option<String> {
+        let (census, meta) = (self.census, self.census.shards.get(&0));
+        if meta.is_none_or(|meta| !meta.has_majority) {
+            let version = self.plan.registry.as_ref().map_or(0, |(_, it)| *it).max(self.registry.version)
+                + VERSIONS_AHEAD;
+            (self.plan.registry, self.plan.next_shard) =
+                (Some((self.registry.clone(), version)), self.next_shard);
+        }
+        // A seizure may destroy the replica that a salvage copies from.
+        self.salvage();
+        if !census.remnants.is_empty() || census.shards.values().any(Shard::is_new) {
+            return Some("new shards are being saved".into());
+        }
+        if meta.is_none() {
+            self.found(emptiest, 0, KeyRange::all(), 1);
+        }
+        // A lease without a majority ends by itself.
+        for shard in census.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
+            let (replica, last, through) =
+                (shard.best.replica, shard.best.last, census.trusted_through(shard.best, &shard.descriptor));
+            self.add(
+                shard.node,
+                shard.descriptor.shard,
+                &shard.descriptor.range,
+                RecoveryOrder::Seize(Seizure { replica, last, through, floor: self.floor }),
+            );
+        }
+        let unsettled = census.shards.iter().find(|(_, it)| !it.is_settled()).map(|(id, _)| *id);
+        if let Some(shard) = unsettled.or(meta.is_none().then_some(0)) {
+            return Some(format!("shard {shard} has no leader yet, or is changing"));
+        }
+        census.shards.values().filter(|it| census.needs_release(it)).for_each(|shard| self.release(shard));
+        for range in census.unowned(&KeyRange::all()) {
+            if options.found_empty.iter().any(|start| *start == range.start) {
+                let shard = self.new_shard();
+                self.found(emptiest, shard, range, self.floor);
+            }
+        }
+        None
+    }
+
+    fn add(&mut self, node: u64, shard: ShardId, range: &KeyRange, order: RecoveryOrder) {
+        if self.bytes < PLAN_BYTES {
+            self.bytes += 128 + range.start.len() + range.end.len();
+            self.plan.orders.push((node, shard.0, order));
+        }
+    }
+
+    fn new_shard(&mut self) -> u64 {
+        self.next_shard += 1;
+        self.plan.next_shard = self.next_shard;
+        self.next_shard - 1
+    }
+
+    /// Orders a copy of the ranges that each replica would lose first when it replays its log.
+    fn salvage(&mut self) {
+        let (mut remnants, mut first) = (Vec::from_iter(&self.census.remnants), BTreeMap::new());
+        remnants.retain(|it| !it.ends_one_of(&self.census.remnants));
+        remnants.sort_by_key(|it| it.through);
+        for &Remnant { node, shard, report, ref range, through, .. } in remnants {
+            if *first.entry((node, shard)).or_insert(through) == through {
+                let id = self.new_shard();
+                let new = self.sole(node, id, range.clone(), self.floor);
+                let salvage = Salvage { replica: report.replica, through, descriptor: new.encode() };
+                self.add(node, ShardId(shard), range, RecoveryOrder::Salvage(salvage));
+            }
+        }
+    }
+
+    fn found(&mut self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) {
+        let descriptor = self.sole(node, shard, range, range_epoch);
+        self.add(node, descriptor.shard, &descriptor.range, RecoveryOrder::Found(descriptor.encode()));
+    }
+
+    /// A new shard with one voter.
+    fn sole(&self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) -> Descriptor {
+        let replica = ReplicaId::new(self.floor).expect("it is far above 0");
+        Descriptor {
+            shard: ShardId(shard),
+            range,
+            epoch: Epoch { range: range_epoch, membership: self.floor },
+            replicas: [ReplicaPlace { replica, node: NodeId(node), role: ReplicaRole::Voter }].into(),
+            next_replica_id: self.floor + 1,
+            feature_level: 0,
+        }
+    }
+
+    fn release(&mut self, shard: &Shard) {
+        let Descriptor { shard: own, range: whole, epoch, .. } = &shard.descriptor;
+        let pieces = Vec::from_iter(shard.pieces.iter().cloned().map(|KeyRange { start, end }| {
+            let right = self.census.owner_of(&end).filter(|it| !self.census.needs_release(it));
+            let end_epoch = right.map_or(self.floor, |it| {
+                it.descriptor.epoch.range - u64::from(it.best.ownership.service == Service::Frozen)
+            });
+            Piece {
+                shard: if start == whole.start { own.0 } else { self.new_shard() },
+                range: (start, end),
+                end_epoch,
+            }
+        }));
+        let release =
+            Release { held_epoch: epoch.range, range_epoch: self.floor, version: self.version, pieces };
+        self.add(shard.node, *own, whole, RecoveryOrder::Release(release));
+    }
+}

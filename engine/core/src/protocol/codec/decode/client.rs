@@ -1,0 +1,114 @@
+//! Decodes a batch between a client and a node. It is checked as any other, but its plain requests and answers
+//! (`codec/plain.rs`) stay small.
+
+use super::{Columns, Result, consistency_of, take};
+use crate::protocol::codec::plain::{PlainAnswer, PlainRequest};
+use crate::protocol::codec::wire::{ArchivedWireAnswer, ArchivedWireMessage, ArchivedWireRequest};
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::ShardId;
+use floe_shard::peer::PeerMessage;
+use floe_shard::request::Versioned;
+use std::ops::Range;
+
+/// A batch from a client or for one. It should hold only requests or only answers; the receiver checks that.
+pub struct ClientBatch {
+    /// The frame's body.
+    pub body: Bytes,
+    pub messages: Vec<ClientMessage>,
+    /// Whether it has a heartbeat of groups or the answer to one, as only cores send them.
+    pub has_heartbeat: bool,
+}
+
+/// A message of a [`ClientBatch`].
+#[derive(Debug)]
+pub enum ClientMessage {
+    /// A plain request. Its payload lies at this place in the body.
+    Request {
+        id: u64,
+        remaining_ns: Nanos,
+        request: PlainRequest,
+        payload: Range<usize>,
+    },
+    Answer {
+        id: u64,
+        answer: PlainAnswer,
+    },
+    Other(Box<PeerMessage>),
+}
+
+impl ClientMessage {
+    /// The message, unless it is a plain request.
+    pub fn into_message(self) -> Option<PeerMessage> {
+        match self {
+            Self::Request { .. } => None,
+            Self::Answer { id, answer } => Some(PeerMessage::Answer { id, answer: answer.into() }),
+            Self::Other(message) => Some(*message),
+        }
+    }
+}
+
+/// Decodes a body whose checksum was checked.
+///
+/// # Errors
+/// Names the first thing that is wrong; the connection it came from should be closed.
+pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
+    let mut columns = Columns::of(&body)?;
+    let meta = columns.meta;
+    let mut messages = Vec::with_capacity(meta.messages.len());
+    for row in meta.messages.iter() {
+        messages.push(columns.client_message(row)?);
+    }
+    columns.check_used_up()?;
+    let has_heartbeat = meta.beat.is_some() || meta.beat_reply.is_some();
+    Ok(ClientBatch { body, messages, has_heartbeat })
+}
+
+impl Columns<'_> {
+    #[inline]
+    fn client_message(&mut self, row: &ArchivedWireMessage) -> Result<ClientMessage> {
+        match row {
+            ArchivedWireMessage::Request { id, remaining_ns, request, .. } => {
+                if let Some(request) = plain_request(request) {
+                    let len = take(&self.meta.lens, &mut self.len_at, 1)?[0].to_native();
+                    let (id, remaining_ns) = (id.to_native(), remaining_ns.to_native());
+                    let payload = self.place(len as usize)?;
+                    return Ok(ClientMessage::Request { id, remaining_ns, request, payload });
+                }
+            }
+            ArchivedWireMessage::Answer { id, answer } => {
+                if let Some(answer) = self.plain_answer(answer)? {
+                    return Ok(ClientMessage::Answer { id: id.to_native(), answer });
+                }
+            }
+            _ => {}
+        }
+        Ok(ClientMessage::Other(Box::new(self.message(row)?)))
+    }
+
+    #[inline]
+    fn plain_answer(&mut self, answer: &ArchivedWireAnswer) -> Result<Option<PlainAnswer>> {
+        Ok(Some(match answer {
+            ArchivedWireAnswer::Written { version } => PlainAnswer::Written { version: version.to_native() },
+            ArchivedWireAnswer::NoValue => PlainAnswer::Value(None),
+            ArchivedWireAnswer::Value { version } => {
+                PlainAnswer::Value(Some(Versioned { version: version.to_native(), value: self.payload()? }))
+            }
+            _ => return Ok(None),
+        }))
+    }
+}
+
+/// No request to the meta shard is plain: up to protocol 5, control requests travel as such.
+fn plain_request(request: &ArchivedWireRequest) -> Option<PlainRequest> {
+    let request = match request {
+        ArchivedWireRequest::Write { shard } => PlainRequest::Write { shard: ShardId(shard.to_native()) },
+        ArchivedWireRequest::Get { shard, range_epoch, consistency } => PlainRequest::Get {
+            shard: ShardId(shard.to_native()),
+            range_epoch: range_epoch.to_native(),
+            consistency: consistency_of(consistency),
+        },
+        _ => return None,
+    };
+    (request.shard() != ShardId::META).then_some(request)
+}

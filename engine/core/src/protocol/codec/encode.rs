@@ -1,0 +1,544 @@
+//! Encodes messages into the parts of a frame.
+//!
+//! An [`Encoder`] takes one message at a time, and keeps no reference to it. Its rows and columns are archived when the
+//! frame ends. Its payloads are gathered apart, since the length of the metadata before them isn't known until then.
+
+use super::wire::*;
+use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, HEADER_LEN, KIND_BATCH, PROLOGUE_LEN, write_header};
+use crate::protocol::codec::OutFrame;
+use bytes::Bytes;
+use floe_raft::{Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
+use floe_shard::descriptor::Descriptor;
+use floe_shard::peer::{Beat, BeatReply, GroupQuiet, PeerBatch, PeerMessage};
+use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Rest, ViewId};
+use floe_shard::{Epoch, ShardId};
+use floe_wal::Gather;
+use std::time::Duration;
+
+/// Encodes a batch, normally as one frame. A batch over [`FRAME_BYTES_MAX`] becomes several frames, back to back and in
+/// order. A single message over that bound is left out, with an error in the node's output.
+///
+/// Entries of an append must be contiguous from `prev.index + 1`, with terms that don't go back and
+/// don't exceed the message's: the receiver refuses anything else.
+pub fn encode(batch: &PeerBatch) -> OutFrame {
+    let rows = batch.messages.len();
+    let mut encoder = Encoder { payloads: Gather::expecting(rows * ROW_BYTES), ..Encoder::default() };
+    encoder.meta.messages.reserve_exact(rows);
+    encoder.push_batch(batch);
+    encoder.finish()
+}
+
+/// Bytes of a frame's body that its messages and heartbeats may take.
+const ROOM_BYTES: usize = FRAME_BYTES_MAX - PROLOGUE_LEN - ROOT_BYTES;
+/// After a frame with more metadata than this, an encoder gives back the memory of its columns.
+const KEPT_BYTES_MAX: usize = 128 << 10;
+const BEAT_BYTES: usize = 120;
+const BEAT_ROW_BYTES: usize = 64;
+/// The most metadata that an entry takes: kind, version, length and a term run of its own, rounded up for alignment.
+const ENTRY_BYTES: usize = 24;
+const ITEM_BYTES: usize = 32;
+
+/// An upper bound of a message's encoded bytes.
+fn message_bytes(message: &PeerMessage) -> usize {
+    let payload = |len: usize| len + ITEM_BYTES;
+    let descriptor = |d: &Descriptor| {
+        payload(d.range.start.len()) + payload(d.range.end.len()) + ITEM_BYTES * d.replicas.len()
+    };
+    let extra = match message {
+        PeerMessage::Raft { message, .. } => match &message.body {
+            Body::Append { entries, .. } => entries_bytes(Entries::of(entries)),
+            Body::InstallSnapshot { membership: m, .. } => {
+                let lists = [&m.voters, &m.voters_outgoing, &m.learners, &m.learners_next];
+                ITEM_BYTES + 8 * lists.iter().map(|list| list.len()).sum::<usize>()
+            }
+            _ => 0,
+        },
+        PeerMessage::DumpOffer { .. } | PeerMessage::DumpPull { .. } => 0,
+        PeerMessage::Placement { descriptor: d, .. } => descriptor(d),
+        PeerMessage::DumpChunk { data, .. } => payload(data.len()),
+        PeerMessage::Request { request, .. } => payload(request.size()) + ITEM_BYTES,
+        PeerMessage::Answer { answer, .. } => match answer {
+            Answer::Value(Some(value)) => payload(value.value.len()),
+            Answer::Rows { rows, .. } => {
+                let row = |row: &floe_shard::request::Row| row.key.len() + row.value.value.len();
+                rows.iter().map(|r| row(r) + 2 * ITEM_BYTES).sum()
+            }
+            Answer::Refused(
+                Refusal::WrongEpoch { descriptor: d } | Refusal::OutOfRange { descriptor: d },
+            ) => descriptor(d),
+            Answer::Refused(
+                Refusal::BadCommand { reason }
+                | Refusal::Unavailable { reason }
+                | Refusal::BadChange { reason }
+                | Refusal::Denied { reason },
+            ) => payload(reason.len()),
+            _ => 0,
+        },
+    };
+    ROW_BYTES + ITEM_BYTES + extra
+}
+
+fn entries_bytes(entries: Entries<'_>) -> usize {
+    entries.iter().map(|entry| padded(entry.data.len()) + ENTRY_BYTES).sum()
+}
+
+fn padded(len: usize) -> usize {
+    len.next_multiple_of(8)
+}
+
+/// Converts a length that `make_room` has bounded.
+fn narrow(len: usize) -> u32 {
+    u32::try_from(len).expect("bounded by FRAME_BYTES_MAX when the frame was planned")
+}
+
+/// Frames in the making. It can be reused, and then allocates only what leaves with a frame.
+#[derive(Default)]
+pub struct Encoder {
+    /// The metadata and the payloads of the open frame.
+    meta: WireBatch,
+    payloads: Gather,
+    /// An upper bound of the bytes that they take.
+    planned_bytes: usize,
+    /// The frames that were full.
+    ended: OutFrame,
+}
+
+impl Encoder {
+    /// Whether nothing was added since the last [`Encoder::finish`].
+    pub(crate) fn is_empty(&self) -> bool {
+        self.planned_bytes == 0 && self.ended.parts.is_empty()
+    }
+
+    /// Adds a batch. Only one batch before each [`Encoder::finish`] may have heartbeats or answers to them.
+    pub(crate) fn push_batch(&mut self, batch: &PeerBatch) {
+        if let Some(beat) = &batch.beat
+            && self.make_room(BEAT_BYTES + (beat.groups.len() + beat.quiet.len()) * BEAT_ROW_BYTES)
+        {
+            self.meta.beat = Some(wire_beat(beat));
+        }
+        if let Some(reply) = &batch.beat_reply
+            && self.make_room(BEAT_BYTES + reply.groups.len() * BEAT_ROW_BYTES)
+        {
+            self.meta.beat_reply = Some(wire_beat_reply(reply));
+        }
+        batch.messages.iter().for_each(|message| self.push(message));
+    }
+
+    /// Adds a message.
+    pub(crate) fn push(&mut self, message: &PeerMessage) {
+        if self.make_room(message_bytes(message)) {
+            let row = self.message(message);
+            self.meta.messages.push(row);
+        }
+    }
+
+    /// Adds an append. The receiver can't tell that its entries were borrowed.
+    pub(crate) fn push_append(&mut self, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
+        let LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp, .. } = append;
+        if self.make_room(ROW_BYTES + ITEM_BYTES + entries_bytes(entries)) {
+            let body = self.append(prev, commit, held_by_all, entries, stamp);
+            self.meta.messages.push(raft_row(route(shard, from, to), epoch, term, body));
+        }
+    }
+
+    /// Returns all that was added, as one frame or several. The encoder is empty then.
+    pub(crate) fn finish(&mut self) -> OutFrame {
+        self.end_frame();
+        std::mem::take(&mut self.ended)
+    }
+
+    /// Ends the open frame if so many more bytes don't fit. Returns whether they fit into any frame.
+    fn make_room(&mut self, bytes: usize) -> bool {
+        if bytes > ROOM_BYTES {
+            tracing::error!(bytes, "a message over the frame limit is not sent");
+            return false;
+        }
+        if self.planned_bytes + bytes > ROOM_BYTES {
+            self.end_frame();
+        }
+        self.planned_bytes += bytes;
+        true
+    }
+
+    fn end_frame(&mut self) {
+        let meta = &self.meta;
+        let rows = meta.messages.len() * ROW_BYTES + ROOT_BYTES;
+        let columns = meta.lens.len() * 8 + meta.run_terms.len() * 12 + meta.entry_kinds.len() * 2;
+        let mut head =
+            Vec::with_capacity(rows + columns + 256 + self.payloads.copied_len().min(COPY_BYTES_MAX));
+        head.resize(HEADER_LEN + PROLOGUE_LEN, 0);
+        let mut head = rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(meta, head)
+            .unwrap_or_else(|never| match never {});
+        let meta_len = narrow(head.len() - HEADER_LEN - PROLOGUE_LEN);
+        let payload_len = narrow(meta.lens.iter().map(|&len| padded(len as usize)).sum());
+        head[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
+        head[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&payload_len.to_le_bytes());
+        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        digest.update(&head[HEADER_LEN..]);
+        self.payloads.for_each_slice(|slice| digest.update(slice));
+        write_header(&mut head[..HEADER_LEN], KIND_BATCH, meta_len, payload_len, digest.finalize() as u32);
+        self.payloads.move_behind(head, &mut self.ended.parts);
+        match meta_len as usize > KEPT_BYTES_MAX {
+            true => self.meta = WireBatch::default(),
+            false => self.meta.clear(),
+        }
+        self.planned_bytes = 0;
+    }
+
+    #[inline]
+    fn shared(&mut self, bytes: &Bytes) {
+        self.meta.lens.push(narrow(bytes.len()));
+        self.payloads.put_payload(bytes, COPY_BYTES_MAX);
+    }
+
+    fn text(&mut self, text: &str) {
+        self.meta.lens.push(narrow(text.len()));
+        self.payloads.put(text.as_bytes());
+        self.payloads.pad(text.len());
+    }
+
+    fn message(&mut self, message: &PeerMessage) -> WireMessage {
+        match message {
+            PeerMessage::Raft { shard, epoch, message } => raft_row(
+                route(*shard, message.from, message.to),
+                *epoch,
+                message.term,
+                self.body(&message.body),
+            ),
+            PeerMessage::DumpOffer { shard, from, to, term, generation, mark, len } => {
+                WireMessage::DumpOffer {
+                    route: route(*shard, *from, *to),
+                    term: *term,
+                    generation: *generation,
+                    mark: wire_mark(*mark),
+                    len: *len,
+                }
+            }
+            PeerMessage::DumpPull { shard, from, to, generation, offset, len } => WireMessage::DumpPull {
+                route: route(*shard, *from, *to),
+                generation: *generation,
+                offset: *offset,
+                len: *len,
+            },
+            PeerMessage::DumpChunk { shard, from, to, generation, offset, data } => {
+                self.shared(data);
+                WireMessage::DumpChunk {
+                    route: route(*shard, *from, *to),
+                    generation: *generation,
+                    offset: *offset,
+                }
+            }
+            PeerMessage::Placement { shard, from, to, descriptor } => WireMessage::Placement {
+                route: route(*shard, *from, *to),
+                descriptor: self.descriptor(descriptor),
+            },
+            PeerMessage::Request { id, origin, remaining_ns, request } => WireMessage::Request {
+                id: *id,
+                origin: origin.0,
+                remaining_ns: *remaining_ns,
+                request: self.request(request),
+            },
+            PeerMessage::Answer { id, answer } => {
+                WireMessage::Answer { id: *id, answer: self.answer(answer) }
+            }
+        }
+    }
+
+    fn body(&mut self, body: &Body) -> WireBody {
+        match body {
+            Body::PreVote { last } => WireBody::PreVote { last: wire_mark(*last) },
+            Body::PreVoteReply { granted } => WireBody::PreVoteReply { granted: *granted },
+            Body::Vote { last, transfer } => WireBody::Vote { last: wire_mark(*last), transfer: *transfer },
+            Body::VoteReply { granted } => WireBody::VoteReply { granted: *granted },
+            Body::Append { prev, commit, held_by_all, entries, stamp } => {
+                self.append(*prev, *commit, *held_by_all, Entries::of(entries), *stamp)
+            }
+            Body::AppendAccepted { matched, stamp } => {
+                WireBody::AppendAccepted { matched: *matched, stamp: follower_stamp(*stamp) }
+            }
+            Body::AppendRejected { prev, hint, stamp } => WireBody::AppendRejected {
+                prev: wire_mark(*prev),
+                hint: wire_mark(*hint),
+                stamp: follower_stamp(*stamp),
+            },
+            Body::Heartbeat { commit, read_round, stamp } => {
+                WireBody::Heartbeat { commit: *commit, read_round: *read_round, stamp: leader_stamp(*stamp) }
+            }
+            Body::Quiesce { last } => WireBody::Quiesce { last: wire_mark(*last) },
+            Body::HeartbeatReply { read_round, stamp } => {
+                WireBody::HeartbeatReply { read_round: *read_round, stamp: follower_stamp(*stamp) }
+            }
+            Body::TimeoutNow => WireBody::TimeoutNow,
+            Body::ReadIndex { context } => WireBody::ReadIndex { context: *context },
+            Body::ReadIndexReply { context, index } => {
+                WireBody::ReadIndexReply { context: *context, index: *index }
+            }
+            Body::AppendRefused { matched, stamp } => {
+                WireBody::AppendRefused { matched: *matched, stamp: follower_stamp(*stamp) }
+            }
+            Body::ReadIndexRefused { context } => WireBody::ReadIndexRefused { context: *context },
+            Body::InstallSnapshot { mark, membership, stamp } => WireBody::InstallSnapshot {
+                mark: wire_mark(*mark),
+                lists: self.membership(membership),
+                auto_leave: membership.auto_leave,
+                stamp: leader_stamp(*stamp),
+            },
+        }
+    }
+
+    fn append(
+        &mut self,
+        prev: Mark,
+        commit: u64,
+        held_by_all: u64,
+        entries: Entries<'_>,
+        stamp: LeaderStamp,
+    ) -> WireBody {
+        let (mut runs, mut term) = (0, None);
+        for (entry, index) in entries.iter().zip(prev.index.wrapping_add(1)..) {
+            debug_assert_eq!(entry.mark.index, index, "entries of an append are contiguous");
+            let meta = &mut self.meta;
+            if term != Some(entry.mark.term) {
+                term = Some(entry.mark.term);
+                meta.run_terms.push(entry.mark.term);
+                meta.run_counts.push(0);
+                runs += 1;
+            }
+            if let Some(count) = meta.run_counts.last_mut() {
+                *count += 1;
+            }
+            meta.entry_kinds.push(entry.kind as u8);
+            meta.entry_versions.push(entry.version);
+            self.shared(&entry.data);
+        }
+        let (prev, entries, stamp) = (wire_mark(prev), narrow(entries.len()), leader_stamp(stamp));
+        WireBody::Append { prev, commit, held_by_all, entries, runs, stamp }
+    }
+
+    fn membership(&mut self, membership: &Membership) -> [u32; 4] {
+        [&membership.voters, &membership.voters_outgoing, &membership.learners, &membership.learners_next]
+            .map(|list| {
+                self.meta.members.extend(list.iter().map(|id| id.get()));
+                narrow(list.len())
+            })
+    }
+
+    fn request(&mut self, request: &Request) -> WireRequest {
+        match request {
+            Request::Write { shard, command } => {
+                self.shared(command);
+                WireRequest::Write { shard: shard.0 }
+            }
+            Request::Read { shard, range_epoch, query, consistency } => {
+                let (shard, range_epoch, consistency) =
+                    (shard.0, *range_epoch, wire_consistency(*consistency));
+                if let Some((key, payload)) = query.as_custom() {
+                    self.shared(key);
+                    self.shared(payload);
+                    return WireRequest::Query { shard, range_epoch, consistency };
+                }
+                match query {
+                    Query::Get { key } => {
+                        self.shared(key);
+                        WireRequest::Get { shard, range_epoch, consistency }
+                    }
+                    Query::Scan { start, end, limit, bytes_max, reverse, view } => {
+                        self.shared(start);
+                        self.shared(end);
+                        WireRequest::Scan {
+                            shard,
+                            range_epoch,
+                            consistency,
+                            limit: *limit,
+                            bytes_max: *bytes_max,
+                            reverse: *reverse,
+                            view: wire_view(*view),
+                        }
+                    }
+                }
+            }
+            Request::TransferLeadership { shard, to } => {
+                WireRequest::TransferLeadership { shard: shard.0, to: to.0 }
+            }
+            Request::ChangeMembers { shard, changes, force } => {
+                let numbers = changes.iter().flat_map(|change| [change.node.0, change.to as u64]);
+                self.meta.members.extend(numbers);
+                WireRequest::ChangeMembers { shard: shard.0, changes: narrow(changes.len()), force: *force }
+            }
+        }
+    }
+
+    fn answer(&mut self, answer: &Answer) -> WireAnswer {
+        match answer {
+            Answer::Written { version } => WireAnswer::Written { version: *version },
+            Answer::ConditionFailed { condition } => WireAnswer::ConditionFailed { condition: *condition },
+            Answer::Value(None) => WireAnswer::NoValue,
+            Answer::Value(Some(value)) => {
+                self.shared(&value.value);
+                WireAnswer::Value { version: value.version }
+            }
+            Answer::Rows { rows, rest } => {
+                for row in rows {
+                    self.shared(&row.key);
+                    self.shared(&row.value.value);
+                    self.meta.row_versions.push(row.value.version);
+                }
+                let view = match rest {
+                    Rest::Held(view) => Some(*view),
+                    Rest::Nothing | Rest::More | Rest::In(_) => None,
+                };
+                let more = *rest != Rest::Nothing;
+                WireAnswer::Rows { rows: narrow(rows.len()), more, view: wire_view(view) }
+            }
+            Answer::Done => WireAnswer::Done,
+            Answer::Refused(refusal) => self.refusal(refusal),
+            Answer::Unknown(reason) => WireAnswer::Unknown { reason: *reason as u8 },
+        }
+    }
+
+    fn refusal(&mut self, refusal: &Refusal) -> WireAnswer {
+        match refusal {
+            Refusal::Busy(reason) => WireAnswer::Busy { reason: *reason as u8 },
+            Refusal::NotLeader { leader } => WireAnswer::NotLeader { leader: leader.map(|node| node.0) },
+            Refusal::WrongEpoch { descriptor } => {
+                WireAnswer::WrongEpoch { descriptor: self.descriptor(descriptor) }
+            }
+            Refusal::OutOfRange { descriptor } => {
+                WireAnswer::OutOfRange { descriptor: self.descriptor(descriptor) }
+            }
+            Refusal::NoSuchShard { shard } => WireAnswer::NoSuchShard { shard: shard.0 },
+            Refusal::BadCommand { reason } => {
+                self.text(reason);
+                WireAnswer::BadCommand
+            }
+            Refusal::Overwritten => WireAnswer::Overwritten,
+            Refusal::DeadlinePassed => WireAnswer::DeadlinePassed,
+            Refusal::Unavailable { reason } => {
+                self.text(reason);
+                WireAnswer::Unavailable
+            }
+            Refusal::NotAMember { node } => WireAnswer::NotAMember { node: node.0 },
+            Refusal::TooStale { age } => {
+                WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
+            }
+            Refusal::Forgotten { horizon } => WireAnswer::Forgotten { horizon: *horizon },
+            Refusal::Denied { reason } => {
+                self.text(reason);
+                WireAnswer::Denied
+            }
+            Refusal::Locked { leader } => WireAnswer::Locked { leader: leader.map(|node| node.0) },
+            Refusal::Aborted => WireAnswer::Aborted,
+            Refusal::ViewGone => WireAnswer::ViewGone,
+            Refusal::BadChange { reason } => {
+                self.text(reason);
+                WireAnswer::BadChange
+            }
+            other => {
+                // A later version of the shard crate has added this refusal. Like every refusal, it says that the
+                // request had no effect.
+                tracing::error!(?other, "a refusal without an encoding is sent as 'unavailable'");
+                self.text("refused for a reason that this version can't send");
+                WireAnswer::Unavailable
+            }
+        }
+    }
+
+    fn descriptor(&mut self, descriptor: &Descriptor) -> WireDescriptor {
+        self.shared(&descriptor.range.start);
+        self.shared(&descriptor.range.end);
+        for place in &*descriptor.replicas {
+            self.meta.place_replicas.push(place.replica.get());
+            self.meta.place_nodes.push(place.node.0);
+            self.meta.place_roles.push(place.role as u8);
+        }
+        WireDescriptor {
+            shard: descriptor.shard.0,
+            epoch_range: descriptor.epoch.range,
+            epoch_membership: descriptor.epoch.membership,
+            next_replica_id: descriptor.next_replica_id,
+            feature_level: descriptor.feature_level,
+            places: narrow(descriptor.replicas.len()),
+        }
+    }
+}
+
+fn raft_row(route: WireRoute, epoch: Epoch, term: u64, body: WireBody) -> WireMessage {
+    WireMessage::Raft { route, epoch_range: epoch.range, epoch_membership: epoch.membership, term, body }
+}
+
+fn route(shard: ShardId, from: ReplicaId, to: ReplicaId) -> WireRoute {
+    WireRoute { shard: shard.0, from: from.get(), to: to.get() }
+}
+
+fn wire_mark(mark: Mark) -> WireMark {
+    WireMark { term: mark.term, index: mark.index }
+}
+
+fn wire_view(view: Option<ViewId>) -> WireView {
+    let (node, number) = view.map_or((0, 0), |view| (view.node.0, view.number));
+    WireView { node, number }
+}
+
+pub(super) fn wire_consistency(consistency: Consistency) -> WireConsistency {
+    match consistency {
+        Consistency::Linearizable => WireConsistency::Linearizable,
+        Consistency::LinearizableLocal => WireConsistency::LinearizableLocal,
+        Consistency::ANY_AGE => WireConsistency::Stale { max_ns: u64::MAX },
+        Consistency::Stale { max } => WireConsistency::Stale { max_ns: narrow_duration(max) },
+    }
+}
+
+/// The duration in nanoseconds, but at most `u64::MAX - 1` (584 years), since `u64::MAX` has a meaning of its own.
+fn narrow_duration(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).map_or(u64::MAX - 1, |ns| ns.min(u64::MAX - 1))
+}
+
+fn leader_stamp(stamp: LeaderStamp) -> WireLeaderStamp {
+    WireLeaderStamp { sent_at_ns: stamp.sent_at_ns, echo: stamp.echo }
+}
+
+fn follower_stamp(stamp: FollowerStamp) -> WireFollowerStamp {
+    WireFollowerStamp { echo_ns: stamp.echo_ns, promise_ns: stamp.promise_ns, stamp: stamp.stamp }
+}
+
+fn wire_beat(beat: &Beat) -> WireBeat {
+    let rows = &beat.groups;
+    WireBeat {
+        boot_epoch: beat.boot_epoch,
+        shards: rows.iter().map(|row| row.shard.0).collect(),
+        from: rows.iter().map(|row| row.from.get()).collect(),
+        to: rows.iter().map(|row| row.to.get()).collect(),
+        terms: rows.iter().map(|row| row.term).collect(),
+        commits: rows.iter().map(|row| row.commit).collect(),
+        read_rounds: rows.iter().map(|row| row.read_round).collect(),
+        sent_at_ns: rows.iter().map(|row| row.stamp.sent_at_ns).collect(),
+        echoes: rows.iter().map(|row| row.stamp.echo).collect(),
+        quiet: wire_quiet(&beat.quiet),
+    }
+}
+
+fn wire_quiet(rows: &[GroupQuiet]) -> WireQuiet {
+    WireQuiet {
+        shards: rows.iter().map(|row| row.shard.0).collect(),
+        from: rows.iter().map(|row| row.from.get()).collect(),
+        to: rows.iter().map(|row| row.to.get()).collect(),
+        terms: rows.iter().map(|row| row.term).collect(),
+        last_terms: rows.iter().map(|row| row.last.term).collect(),
+        last_indices: rows.iter().map(|row| row.last.index).collect(),
+    }
+}
+
+fn wire_beat_reply(reply: &BeatReply) -> WireBeatReply {
+    let rows = &reply.groups;
+    WireBeatReply {
+        boot_epoch: reply.boot_epoch,
+        shards: rows.iter().map(|row| row.shard.0).collect(),
+        from: rows.iter().map(|row| row.from.get()).collect(),
+        to: rows.iter().map(|row| row.to.get()).collect(),
+        terms: rows.iter().map(|row| row.term).collect(),
+        read_rounds: rows.iter().map(|row| row.read_round).collect(),
+        echo_ns: rows.iter().map(|row| row.stamp.echo_ns).collect(),
+        promise_ns: rows.iter().map(|row| row.stamp.promise_ns).collect(),
+        stamps: rows.iter().map(|row| row.stamp.stamp).collect(),
+    }
+}

@@ -1,0 +1,169 @@
+//! Plain requests and answers: gets, writes, and their usual answers. They make up most frames between a client and a
+//! node.
+//!
+//! On the wire they are rows of a batch like any other. In memory they take a third of a
+//! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no buffer of their own.
+
+use super::encode::wire_consistency;
+use super::wire::{ROOT_BYTES, ROW_BYTES, WireAnswer, WireBatch, WireMessage, WireRequest};
+use super::{COPY_BYTES_MAX, HEADER_LEN, KIND_BATCH, PROLOGUE_LEN, write_header};
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::ShardId;
+use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
+
+/// A frame ends when it has this many bytes.
+const FRAME_BYTES: usize = 1 << 20;
+/// The most room that is reserved for a frame's payloads before they are there.
+const RESERVED_BYTES_MAX: usize = 128 << 10;
+
+/// A get without its key, or a write without its command. Those bytes are the request's payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlainRequest {
+    Get { shard: ShardId, range_epoch: u64, consistency: Consistency },
+    Write { shard: ShardId },
+}
+
+impl PlainRequest {
+    pub fn shard(self) -> ShardId {
+        let (Self::Get { shard, .. } | Self::Write { shard }) = self;
+        shard
+    }
+
+    /// The whole request.
+    pub fn with(self, payload: Bytes) -> Request {
+        match self {
+            Self::Get { shard, range_epoch, consistency } => {
+                Request::Read { shard, range_epoch, query: Query::Get { key: payload }, consistency }
+            }
+            Self::Write { shard } => Request::Write { shard, command: payload },
+        }
+    }
+
+    /// The [`Request::size`] of a plain request with this payload.
+    pub fn size(payload: &[u8]) -> usize {
+        size_of::<Request>() + payload.len()
+    }
+}
+
+/// The answer to a plain request that has succeeded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PlainAnswer {
+    Written { version: u64 },
+    Value(Option<Versioned>),
+}
+
+impl From<PlainAnswer> for Answer {
+    fn from(answer: PlainAnswer) -> Self {
+        match answer {
+            PlainAnswer::Written { version } => Self::Written { version },
+            PlainAnswer::Value(value) => Self::Value(value),
+        }
+    }
+}
+
+/// Encodes plain requests or answers into frames, one by one. It copies each payload once, so payloads must be shorter
+/// than [`COPY_BYTES_MAX`].
+#[derive(Default)]
+pub struct PlainFrames {
+    /// The parts of the frames that are complete.
+    parts: Vec<Bytes>,
+    /// The rows of the open frame, and the lengths of their payloads.
+    rows: Vec<WireMessage>,
+    lens: Vec<u32>,
+    payloads: Vec<u8>,
+    /// Messages in all frames.
+    len: usize,
+}
+
+impl PlainFrames {
+    /// How many messages there are.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Makes room for more messages, whose payloads have about `bytes` each.
+    pub fn reserve(&mut self, messages: usize, bytes: usize) {
+        let messages = messages.min(FRAME_BYTES / ROW_BYTES);
+        self.rows.reserve(messages);
+        if (1..COPY_BYTES_MAX).contains(&bytes) {
+            self.lens.reserve(messages);
+            self.payloads.reserve((messages * bytes.next_multiple_of(8)).min(RESERVED_BYTES_MAX));
+        }
+    }
+
+    /// Adds a client's request.
+    pub fn request(&mut self, id: u64, remaining_ns: Nanos, request: PlainRequest, payload: &[u8]) {
+        let request = match request {
+            PlainRequest::Get { shard, range_epoch, consistency } => {
+                WireRequest::Get { shard: shard.0, range_epoch, consistency: wire_consistency(consistency) }
+            }
+            PlainRequest::Write { shard } => WireRequest::Write { shard: shard.0 },
+        };
+        self.push(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
+    }
+
+    /// Adds the answer to a write.
+    pub fn written(&mut self, id: u64, version: u64) {
+        self.push(WireMessage::Answer { id, answer: WireAnswer::Written { version } }, None);
+    }
+
+    /// Adds the answer to a get.
+    pub fn value(&mut self, id: u64, found: Option<&Versioned>) {
+        let answer = found.map_or(WireAnswer::NoValue, |found| WireAnswer::Value { version: found.version });
+        self.push(WireMessage::Answer { id, answer }, found.map(|found| &found.value[..]));
+    }
+
+    #[inline]
+    fn push(&mut self, row: WireMessage, payload: Option<&[u8]>) {
+        self.rows.push(row);
+        self.len += 1;
+        if let Some(payload) = payload {
+            assert!(payload.len() < COPY_BYTES_MAX, "a payload of {} bytes isn't plain", payload.len());
+            self.lens.push(payload.len() as u32);
+            self.payloads.extend_from_slice(payload);
+            self.payloads.resize(self.payloads.len().next_multiple_of(8), 0);
+        }
+        if self.rows.len() * ROW_BYTES + self.payloads.len() >= FRAME_BYTES {
+            self.end_frame();
+        }
+    }
+
+    /// The parts of all frames, to be written back to back.
+    pub fn finish(mut self) -> Vec<Bytes> {
+        self.end_frame();
+        self.parts
+    }
+
+    fn end_frame(&mut self) {
+        if self.rows.is_empty() {
+            return;
+        }
+        let (messages, lens) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.lens));
+        let (meta, payloads) = (WireBatch { messages, lens, ..WireBatch::default() }, &mut self.payloads);
+        let meta_at = HEADER_LEN + PROLOGUE_LEN;
+        let mut head = Vec::with_capacity(meta_at + meta.messages.len() * (ROW_BYTES + 4) + 8 + ROOT_BYTES);
+        head.resize(meta_at, 0);
+        let mut head = rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(&meta, head)
+            .unwrap_or_else(|never| match never {});
+        // Both are little more than `FRAME_BYTES` at most.
+        let (meta_len, payload_len) = ((head.len() - meta_at) as u32, payloads.len() as u32);
+        head[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
+        head[HEADER_LEN + 4..meta_at].copy_from_slice(&payload_len.to_le_bytes());
+        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        digest.update(&head[HEADER_LEN..]);
+        digest.update(payloads);
+        write_header(&mut head[..HEADER_LEN], KIND_BATCH, meta_len, payload_len, digest.finalize() as u32);
+        self.parts.push(head.into());
+        if !payloads.is_empty() {
+            self.parts.push(std::mem::take(payloads).into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,83 @@
+use super::*;
+use crate::protocol::codec::{ClientMessage, decode_client_batch, encode, parse_client_header};
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::{NodeId, Refusal};
+use rkyv::util::AlignedVec;
+use std::time::Duration;
+
+/// Adds the plain message with this number, and returns it in its general form.
+fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
+    let (shard, payload) = (ShardId(id + 1), Bytes::from(vec![id as u8; id as usize % 300]));
+    let consistency = Consistency::Stale { max: Duration::from_nanos(id) };
+    let request = match id % 5 {
+        0 => PlainRequest::Get { shard, range_epoch: 2 * id, consistency },
+        1 => PlainRequest::Write { shard },
+        2 => {
+            frames.written(id, 3 * id);
+            return PeerMessage::Answer { id, answer: Answer::Written { version: 3 * id } };
+        }
+        kind => {
+            let found = (kind == 3).then_some(Versioned { version: 4 * id, value: payload });
+            frames.value(id, found.as_ref());
+            return PeerMessage::Answer { id, answer: Answer::Value(found) };
+        }
+    };
+    frames.request(id, 5 * id, request, &payload);
+    PeerMessage::Request { id, origin: NodeId(0), remaining_ns: 5 * id, request: request.with(payload) }
+}
+
+/// The messages of each frame, and how many of all were plain.
+fn decoded(mut bytes: &[u8]) -> (Vec<Vec<PeerMessage>>, usize) {
+    let (mut frames, mut plain) = (Vec::new(), 0);
+    while let Some((header, rest)) = bytes.split_first_chunk() {
+        let (head, mut body) = (parse_client_header(header).unwrap().0, AlignedVec::<16>::new());
+        body.extend_from_slice(&rest[..head.body_len()]);
+        bytes = &rest[head.body_len()..];
+        crate::protocol::codec::check_body(&head, &body).unwrap();
+        let batch = decode_client_batch(Bytes::from_owner(body)).unwrap();
+        plain += batch.messages.iter().filter(|message| !matches!(message, ClientMessage::Other(_))).count();
+        let general = |message| match message {
+            ClientMessage::Request { id, remaining_ns, request, payload } => {
+                let request = request.with(batch.body.slice(payload));
+                PeerMessage::Request { id, origin: NodeId(0), remaining_ns, request }
+            }
+            other => other.into_message().unwrap(),
+        };
+        frames.push(batch.messages.into_iter().map(general).collect());
+    }
+    (frames, plain)
+}
+
+fn encoded(messages: &[PeerMessage]) -> Vec<u8> {
+    encode(&PeerBatch { messages: messages.to_vec(), ..PeerBatch::default() }).parts.concat()
+}
+
+#[test]
+fn plain_messages_have_the_bytes_of_any_other_batch() {
+    for ids in [0..1, 1..2, 2..3, 3..4, 4..5, 0..400] {
+        let mut frames = PlainFrames::default();
+        let messages = Vec::from_iter(ids.clone().map(|id| add(&mut frames, id)));
+        assert!(frames.finish().concat() == encoded(&messages), "{ids:?}");
+    }
+    assert!(PlainFrames::default().finish().is_empty());
+}
+
+#[test]
+fn many_plain_messages_become_several_frames_in_their_order() {
+    let mut frames = PlainFrames::default();
+    let messages = Vec::from_iter((0..12_000).map(|id| add(&mut frames, id)));
+    let (frames, plain) = decoded(&frames.finish().concat());
+    assert_eq!((frames.len(), plain), (3, messages.len()));
+    assert!(frames.concat() == messages);
+}
+
+#[test]
+fn other_messages_keep_their_payloads_between_plain_ones() {
+    let mut messages = Vec::from_iter((0..20).map(|id| add(&mut PlainFrames::default(), id)));
+    let refused = Answer::Refused(Refusal::Unavailable { reason: "why".into() });
+    messages.insert(3, PeerMessage::Answer { id: 30, answer: refused });
+    let get = PlainRequest::Get { shard: ShardId::META, range_epoch: 1, consistency: Consistency::ANY_AGE };
+    let request = get.with("control".into());
+    messages.insert(9, PeerMessage::Request { id: 31, origin: NodeId(0), remaining_ns: 1, request });
+    assert_eq!(decoded(&encoded(&messages)), (vec![messages], 20));
+}

@@ -1,0 +1,176 @@
+//! Heartbeats between cores and their answers: frames of kind 4, each one rkyv archive. The archived layouts are part
+//! of protocol 6.
+
+use super::{CodecError, FrameKind, OutFrame, decode_archive, encode_archive};
+use floe_raft::ReplicaId;
+use floe_shard::support::{Boot, Heartbeat, HeartbeatAnswer, RELEASES_MAX, Release, SupportMessage};
+use floe_shard::{Fitness, ShardId};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// The first protocol version with support between cores.
+pub const SUPPORT_VERSION: u16 = 6;
+
+#[derive(Archive, Serialize, Deserialize)]
+struct WireSupport {
+    boot: WireBoot,
+    heartbeat: Option<WireHeartbeat>,
+    answer: Option<WireAnswer>,
+}
+
+#[derive(Archive, Serialize, Deserialize)]
+struct WireBoot {
+    epoch: u64,
+    nonce: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize)]
+struct WireHeartbeat {
+    sent_at: u64,
+    asks: bool,
+    /// It lies in what was padding in protocol 6, whose nodes ignore it, and write 0.
+    fitness: u8,
+    pause_ns: u32,
+    releases: Vec<WireRelease>,
+}
+
+const _: () =
+    assert!(std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12, "`fitness` moves no field");
+
+#[derive(Archive, Serialize, Deserialize)]
+struct WireAnswer {
+    to: WireBoot,
+    sent_at: u64,
+    epoch: u64,
+    promise_ns: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize)]
+struct WireRelease {
+    shard: u64,
+    from: u64,
+    to: u64,
+    term: u64,
+}
+
+/// Encodes one frame.
+pub fn encode_support(message: &SupportMessage) -> OutFrame {
+    let boot = |Boot { epoch, nonce }| WireBoot { epoch, nonce };
+    let release = |Release { shard, from, to, term }| WireRelease {
+        shard: shard.0,
+        from: from.get(),
+        to: to.get(),
+        term,
+    };
+    let heartbeat = |it: &Heartbeat| WireHeartbeat {
+        sent_at: it.sent_at,
+        asks: it.asks,
+        fitness: it.fitness as u8,
+        pause_ns: it.pause_ns,
+        releases: it.releases.iter().copied().map(release).collect(),
+    };
+    let answer = |HeartbeatAnswer { to, sent_at, epoch, promise_ns }| WireAnswer {
+        to: boot(to),
+        sent_at,
+        epoch,
+        promise_ns,
+    };
+    let wire = WireSupport {
+        boot: boot(message.boot),
+        heartbeat: message.heartbeat.as_ref().map(heartbeat),
+        answer: message.answer.map(answer),
+    };
+    let frame = encode_archive(FrameKind::Support, &wire).expect("a heartbeat has few releases");
+    OutFrame { parts: vec![frame.into()] }
+}
+
+/// Decodes a body whose checksum was checked.
+///
+/// # Errors
+/// Names what is wrong; the connection that it came from should be closed.
+pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
+    let wire: WireSupport = decode_archive(body)?;
+    let boot = |WireBoot { epoch, nonce }| Boot { epoch, nonce };
+    let replica = |id| ReplicaId::new(id).ok_or(CodecError::Inconsistent("a release names replica 0"));
+    let release = |WireRelease { shard, from, to, term }| {
+        Ok::<_, CodecError>(Release { shard: ShardId(shard), from: replica(from)?, to: replica(to)?, term })
+    };
+    let heartbeat = |WireHeartbeat { sent_at, asks, fitness, pause_ns, releases }| {
+        if releases.len() > RELEASES_MAX {
+            return Err(CodecError::Inconsistent("a heartbeat has too many releases"));
+        }
+        Ok(Heartbeat {
+            sent_at,
+            asks,
+            fitness: match fitness {
+                0 => Fitness::Fit,
+                1 => Fitness::Congested,
+                2 => Fitness::DiskShort,
+                3 => Fitness::DiskFull,
+                _ => Fitness::Unavailable,
+            },
+            pause_ns,
+            releases: releases.into_iter().map(release).collect::<Result<_, _>>()?,
+        })
+    };
+    let answer = |WireAnswer { to, sent_at, epoch, promise_ns }| HeartbeatAnswer {
+        to: boot(to),
+        sent_at,
+        epoch,
+        promise_ns,
+    };
+    Ok(SupportMessage {
+        boot: boot(wire.boot),
+        heartbeat: wire.heartbeat.map(heartbeat).transpose()?,
+        answer: wire.answer.map(answer),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::codec::HEADER_LEN;
+    use rkyv::util::AlignedVec;
+
+    fn body(releases: usize) -> (SupportMessage, AlignedVec) {
+        let [from, to] = [1, 2].map(|id| ReplicaId::new(id).unwrap());
+        let releases = vec![Release { shard: ShardId(3), from, to, term: 4 }; releases];
+        let message = SupportMessage {
+            boot: Boot { epoch: 5, nonce: 6 },
+            heartbeat: Some(Heartbeat {
+                sent_at: 7,
+                asks: true,
+                fitness: Fitness::DiskShort,
+                pause_ns: 13,
+                releases,
+            }),
+            answer: Some(HeartbeatAnswer {
+                to: Boot { epoch: 8, nonce: 9 },
+                sent_at: 10,
+                epoch: 11,
+                promise_ns: 12,
+            }),
+        };
+        let mut body = AlignedVec::new();
+        body.extend_from_slice(&encode_support(&message).parts[0][HEADER_LEN..]);
+        (message, body)
+    }
+
+    #[test]
+    fn a_message_comes_back_as_sent_unless_it_has_too_many_releases() {
+        let (message, encoded) = body(RELEASES_MAX);
+        assert_eq!(decode_support(&encoded), Ok(message));
+        assert!(decode_support(&body(RELEASES_MAX + 1).1).is_err());
+    }
+
+    #[test]
+    fn a_changed_or_cut_body_is_refused_or_says_something_else() {
+        let (message, whole) = body(2);
+        assert!((0..whole.len()).all(|len| decode_support(&whole[..len]).is_err()));
+        let changed = (0..whole.len()).filter(|&at| {
+            let mut body = whole.clone();
+            body[at] ^= 1;
+            decode_support(&body).as_ref() != Ok(&message)
+        });
+        assert!(changed.count() > whole.len() * 3 / 4, "all but padding counts");
+    }
+}

@@ -1,0 +1,467 @@
+//! The hellos that both ends of a connection exchange before the first frame.
+//!
+//! ```text
+//! hello, 80 bytes, little-endian        reply and last word, 256 bytes
+//!  0  magic "FLOEHELO"     8             0  magic "FLOEREPL"              8
+//!  8  protocol min, max    2 + 2         8  code, 0 = accepted            2
+//! 12  core, cores          2 + 2        10  length of the text            2
+//! 16  target core          2            12  the sender's hello           80
+//! 18  kind                 1            92  text, padded with 0         160
+//! 19  for rows, postscript 1                or, if accepted: origin      16
+//! 20  start                4                and the last recovery         8
+//! 24  node                 8           252  CRC-32C of 0..252             4
+//! 32  cluster             16           postscript, 36 bytes
+//! 48  directory id        16             0  magic "FLOEPOST"              8
+//! 64  boot epoch           8             8  origin                       16
+//! 72  known start          4            24  target node                   8
+//! 76  CRC-32C of 0..76     4            32  CRC-32C of 0..32              4
+//! ```
+//!
+//! A *client* (kind 1) may connect to any node. It has no node id, directory id, or boot epoch (all 0), and may leave
+//! the cluster open (0): the reply names it. Its connection stays with the node's
+//! gateway. `for rows` is 1 if the client comes to read and write rows. It is 0
+//! in commands that administer the cluster, and in clients of older builds.
+//!
+//! An address says nothing about who answers there. So from protocol version 6 on, a node that connects names the node
+//! that it means, and both ends name their *origin*: the random identity of their cluster ([`ClusterState::origin`]).
+//! Older builds read exactly 80 bytes, so a core only offers this *postscript*, by byte 19. The acceptor asks for it
+//! with a reply of code 65535, and checks it before it judges anything else. A client finds the origin in the reply.
+//!
+//! [`ClusterState::origin`]: crate::placement::ClusterState::origin
+//!
+//! A node never changes its data directory, and never goes back to an older copy of it. To check this, each end tells a
+//! number of its own last start, and the other's last start that it knows. Both compare what they are told with what
+//! they have noted (`incarnations.rs`).
+//!
+//! If both nodes tell their starts (older builds say 0), the one that connects has the last word: it sends a reply like
+//! the acceptor's. So both logs have the reason of a refusal, whichever end refuses, and a connection counts only when
+//! both ends have agreed.
+
+use crate::placement::ClusterVersion;
+use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};
+use crate::protocol::incarnations::Objection;
+use floe_raft::Bug;
+use floe_shard::NodeId;
+
+/// Bytes of a hello.
+pub const HELLO_LEN: usize = 80;
+/// Bytes of a reply to a hello.
+pub const REPLY_LEN: usize = 256;
+/// A node that claims more cores than this isn't believed, because other nodes connect to each of them.
+const CORES_MAX: u16 = 1024;
+const HELLO_MAGIC: [u8; 8] = *b"FLOEHELO";
+const REPLY_MAGIC: [u8; 8] = *b"FLOEREPL";
+const POSTSCRIPT_MAGIC: [u8; 8] = *b"FLOEPOST";
+const POSTSCRIPT_LEN: usize = 36;
+const CODE_GO_ON: u16 = u16::MAX;
+const REPLY_HELLO_AT: usize = 12;
+const TEXT_AT: usize = REPLY_HELLO_AT + HELLO_LEN;
+const TEXT_LEN: usize = 160;
+
+const _: () = assert!(TEXT_AT + TEXT_LEN + 4 == REPLY_LEN, "the reply is drawn at the top of this file");
+
+/// Whether a core or a client sends a hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum HelloKind {
+    /// A core of a node.
+    Core = 0,
+    /// A client.
+    Client = 1,
+}
+
+/// What the two ends of a new connection tell each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// Oldest protocol version the sender speaks.
+    pub protocol_min: u16,
+    /// Newest protocol version the sender speaks.
+    pub protocol_max: u16,
+    /// Core or client.
+    pub kind: HelloKind,
+    /// The cluster.
+    pub cluster: u128,
+    /// The sender's node.
+    pub node: NodeId,
+    /// The sender's directory id.
+    pub store_uuid: u128,
+    /// The sender's core.
+    pub core: u16,
+    /// How many cores the sender's node has.
+    pub cores: u16,
+    /// The receiver's core.
+    pub target_core: u16,
+    /// Boot epoch of the sender's node.
+    pub boot_epoch: u64,
+    /// A number drawn at the start of the sender's node; 0 = it tells none.
+    pub start: u32,
+    /// The number of the receiver's last start that the sender has noted; 0 = none.
+    pub known: u32,
+    /// Whether a client is known to come to read and write rows.
+    pub for_rows: bool,
+    /// Whether a core sends a postscript if it is asked to.
+    pub has_postscript: bool,
+    /// The identity of the sender's cluster; 0 = it tells none. It travels in the postscript, or in the reply.
+    pub origin: u128,
+    /// The node that the sender means; 0 = it tells none. It travels in the postscript.
+    pub target: NodeId,
+    /// When the last recovery began that the sender knows of; 0 = it tells none. It travels in the reply.
+    pub recovered_at: u64,
+}
+
+/// Why a hello was turned down. The number is part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u16)]
+pub enum RefusalCode {
+    /// The nodes belong to different clusters.
+    WrongCluster = 1,
+    /// No protocol version in common.
+    Version = 2,
+    /// The acceptor doesn't know the sender's node id.
+    UnknownNode = 3,
+    /// The sender claims the acceptor's own node id.
+    OwnNode = 4,
+    /// The acceptor has no such core.
+    NoSuchCore = 5,
+    /// Another node, or the acceptor itself, has the sender's directory id: a copied data directory.
+    DuplicateStore = 6,
+    /// The sender has the higher node id: it should be the one that accepts.
+    WrongDirection = 7,
+    /// The acceptor is stopping, is lost, or can't note the sender's directory id.
+    NotReady = 8,
+    /// The acceptor serves as many clients as it may.
+    ManyClients = 9,
+    /// The sender's node had another directory id before: its disk was lost, or its directory is the wrong one.
+    OtherStore = 10,
+    /// The sender's node runs on an older copy of its directory.
+    OlderCopy = 11,
+    /// The node that refuses runs on an older copy of its own directory.
+    OwnOlderCopy = 12,
+    /// Another node or core was expected at the other end.
+    Misfit = 13,
+    /// The sender has come without TLS, or its certificate isn't that of who it says it is.
+    Tls = 14,
+}
+
+impl RefusalCode {
+    fn from_u16(code: u16) -> Option<Self> {
+        Some(match code {
+            1 => Self::WrongCluster,
+            2 => Self::Version,
+            3 => Self::UnknownNode,
+            4 => Self::OwnNode,
+            5 => Self::NoSuchCore,
+            6 => Self::DuplicateStore,
+            7 => Self::WrongDirection,
+            8 => Self::NotReady,
+            9 => Self::ManyClients,
+            10 => Self::OtherStore,
+            11 => Self::OlderCopy,
+            12 => Self::OwnOlderCopy,
+            13 => Self::Misfit,
+            14 => Self::Tls,
+            _ => return None,
+        })
+    }
+}
+
+/// The answer to a hello.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HelloReply {
+    /// Frames may follow. The hello is that of the node that replies.
+    Accepted(Hello),
+    /// The postscript that the hello has offered is to follow. Another reply answers both.
+    GoOn,
+    /// The connection is closed after this.
+    Refused {
+        /// Why.
+        code: RefusalCode,
+        /// The reason in words; at most 160 bytes are sent.
+        text: String,
+    },
+}
+
+/// Why bytes are not a hello or a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HelloError {
+    /// The bytes belong to another protocol.
+    #[error("not a floe hello")]
+    Magic,
+    /// The bytes are damaged.
+    #[error("a hello with a wrong checksum")]
+    Checksum,
+    /// A field has a value that makes no sense.
+    #[error("a hello with an invalid {0}")]
+    Field(&'static str),
+}
+
+/// Who this node is, for its hellos; known in full when its boot record is durable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HelloIdentity {
+    /// The cluster.
+    pub cluster: u128,
+    /// This node.
+    pub node: NodeId,
+    /// Its directory id.
+    pub store_uuid: u128,
+    /// Higher at every start.
+    pub boot_epoch: u64,
+    /// Its cores.
+    pub cores: u16,
+}
+
+impl HelloIdentity {
+    /// The hello of one of its cores to a core of another node.
+    pub fn hello(&self, core: u16, target_core: u16) -> Hello {
+        Hello {
+            protocol_min: PROTOCOL_VERSION_MIN,
+            protocol_max: PROTOCOL_VERSION,
+            kind: HelloKind::Core,
+            cluster: self.cluster,
+            node: self.node,
+            store_uuid: self.store_uuid,
+            core,
+            cores: self.cores,
+            target_core,
+            boot_epoch: self.boot_epoch,
+            start: 0,
+            known: 0,
+            for_rows: false,
+            has_postscript: false,
+            origin: 0,
+            target: NodeId(0),
+            recovered_at: 0,
+        }
+    }
+}
+
+impl Hello {
+    /// Whether the sender knows splits, and the meta shard as it is since then.
+    pub fn knows_splits(&self) -> bool {
+        self.protocol_max >= 4
+    }
+
+    /// Whether the sender takes control requests in frames of their own.
+    pub fn has_control_frames(&self) -> bool {
+        self.protocol_max >= crate::protocol::control::CONTROL_VERSION
+    }
+
+    /// The sender's release.
+    pub fn release(&self) -> ClusterVersion {
+        ClusterVersion::of_protocol(self.protocol_max)
+    }
+
+    /// The code under which the sender can read a refusal that is about TLS.
+    pub fn code_for_tls(&self) -> RefusalCode {
+        if self.protocol_max >= 5 { RefusalCode::Tls } else { RefusalCode::Version }
+    }
+
+    /// The hello of a client; `cluster` 0 = whichever answers.
+    pub fn of_client(cluster: u128) -> Self {
+        Self {
+            protocol_min: PROTOCOL_VERSION_MIN,
+            protocol_max: PROTOCOL_VERSION,
+            kind: HelloKind::Client,
+            cluster,
+            node: NodeId(0),
+            store_uuid: 0,
+            core: 0,
+            cores: 1,
+            target_core: 0,
+            boot_epoch: 0,
+            start: 0,
+            known: 0,
+            for_rows: false,
+            has_postscript: false,
+            origin: 0,
+            target: NodeId(0),
+            recovered_at: 0,
+        }
+    }
+
+    /// Whether the sender tells its origin as soon as it knows that.
+    pub fn knows_origins(&self) -> bool {
+        self.protocol_max >= 6
+    }
+
+    /// Whether the sender of this hello is of the cluster of `own`, and means that node, as far as both tell. Nothing
+    /// else that it says may be believed or judged before this.
+    ///
+    /// # Errors
+    /// Why the two aren't meant to meet.
+    pub fn check_meant_for(&self, own: &Self) -> Result<(), Objection> {
+        let are_known = self.origin != 0 && own.origin != 0;
+        if are_known && self.origin != own.origin && !Bug::OriginNotChecked.is_planted() {
+            let text = format!(
+                "{} of cluster {:032x} has met {} of another cluster, {:032x}: is the address right?",
+                self.node, self.origin, own.node, own.origin
+            );
+            return Err((RefusalCode::WrongCluster, text));
+        }
+        if ![NodeId(0), own.node].contains(&self.target) && !Bug::IdentityByAddress.is_planted() {
+            let text = format!("{} answers at this address, and not {}", own.node, self.target);
+            return Err((RefusalCode::Misfit, text));
+        }
+        Ok(())
+    }
+
+    pub fn postscript(&self) -> [u8; POSTSCRIPT_LEN] {
+        let mut out = [0; POSTSCRIPT_LEN];
+        out[..8].copy_from_slice(&POSTSCRIPT_MAGIC);
+        out[8..24].copy_from_slice(&self.origin.to_le_bytes());
+        out[24..32].copy_from_slice(&self.target.0.to_le_bytes());
+        let crc = checksum(&out[..32]);
+        out[32..].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    pub fn with_postscript(self, bytes: &[u8; POSTSCRIPT_LEN]) -> Result<Self, HelloError> {
+        if bytes[..8] != POSTSCRIPT_MAGIC {
+            return Err(HelloError::Magic);
+        }
+        if field(bytes, 32) != checksum(&bytes[..32]).to_le_bytes() {
+            return Err(HelloError::Checksum);
+        }
+        let (origin, target) = (u128::from_le_bytes(field(bytes, 8)), u64::from_le_bytes(field(bytes, 24)));
+        Ok(Self { origin, target: NodeId(target), ..self })
+    }
+
+    /// Whether the node that connects has the last word.
+    pub fn has_last_word(&self, other: &Self) -> bool {
+        self.start != 0 && other.start != 0
+    }
+
+    /// The newest protocol version that both sides speak.
+    pub fn common_version(&self, other: &Self) -> Option<u16> {
+        let newest = self.protocol_max.min(other.protocol_max);
+        (newest >= self.protocol_min.max(other.protocol_min)).then_some(newest)
+    }
+
+    /// Its bytes.
+    pub fn encode(&self) -> [u8; HELLO_LEN] {
+        let mut out = [0; HELLO_LEN];
+        out[..8].copy_from_slice(&HELLO_MAGIC);
+        out[8..10].copy_from_slice(&self.protocol_min.to_le_bytes());
+        out[10..12].copy_from_slice(&self.protocol_max.to_le_bytes());
+        out[12..14].copy_from_slice(&self.core.to_le_bytes());
+        out[14..16].copy_from_slice(&self.cores.to_le_bytes());
+        out[16..18].copy_from_slice(&self.target_core.to_le_bytes());
+        out[18] = self.kind as u8;
+        out[19] = u8::from(self.for_rows || self.has_postscript);
+        out[20..24].copy_from_slice(&self.start.to_le_bytes());
+        out[24..32].copy_from_slice(&self.node.0.to_le_bytes());
+        out[32..48].copy_from_slice(&self.cluster.to_le_bytes());
+        out[48..64].copy_from_slice(&self.store_uuid.to_le_bytes());
+        out[64..72].copy_from_slice(&self.boot_epoch.to_le_bytes());
+        out[72..76].copy_from_slice(&self.known.to_le_bytes());
+        let crc = checksum(&out[..76]);
+        out[76..].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// Reads a hello.
+    ///
+    /// # Errors
+    /// If these are not the bytes of one.
+    pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<Self, HelloError> {
+        if bytes[..8] != HELLO_MAGIC {
+            return Err(HelloError::Magic);
+        }
+        if field(bytes, 76) != checksum(&bytes[..76]).to_le_bytes() {
+            return Err(HelloError::Checksum);
+        }
+        let hello = Self {
+            protocol_min: u16::from_le_bytes(field(bytes, 8)),
+            protocol_max: u16::from_le_bytes(field(bytes, 10)),
+            core: u16::from_le_bytes(field(bytes, 12)),
+            cores: u16::from_le_bytes(field(bytes, 14)),
+            target_core: u16::from_le_bytes(field(bytes, 16)),
+            kind: match bytes[18] {
+                0 => HelloKind::Core,
+                1 => HelloKind::Client,
+                _ => return Err(HelloError::Field("kind")),
+            },
+            node: NodeId(u64::from_le_bytes(field(bytes, 24))),
+            cluster: u128::from_le_bytes(field(bytes, 32)),
+            store_uuid: u128::from_le_bytes(field(bytes, 48)),
+            boot_epoch: u64::from_le_bytes(field(bytes, 64)),
+            start: u32::from_le_bytes(field(bytes, 20)),
+            known: u32::from_le_bytes(field(bytes, 72)),
+            for_rows: bytes[19] != 0 && bytes[18] == HelloKind::Client as u8,
+            has_postscript: bytes[19] != 0 && bytes[18] == HelloKind::Core as u8,
+            origin: 0,
+            target: NodeId(0),
+            recovered_at: 0,
+        };
+        if hello.protocol_min > hello.protocol_max {
+            return Err(HelloError::Field("protocol version range"));
+        }
+        if hello.core >= hello.cores || hello.cores > CORES_MAX {
+            return Err(HelloError::Field("core"));
+        }
+        if (hello.node.0 == 0) != (hello.kind == HelloKind::Client) {
+            return Err(HelloError::Field("node id"));
+        }
+        Ok(hello)
+    }
+}
+
+/// `N` bytes at `at`; both are constants of the layout.
+fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    let mut out = [0; N];
+    out.copy_from_slice(&bytes[at..at + N]);
+    out
+}
+
+impl HelloReply {
+    /// Its bytes; a text that is too long is cut.
+    pub fn encode(&self) -> [u8; REPLY_LEN] {
+        let mut out = [0; REPLY_LEN];
+        out[..8].copy_from_slice(&REPLY_MAGIC);
+        match self {
+            Self::Accepted(hello) => {
+                out[REPLY_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
+                out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
+                out[TEXT_AT + 16..TEXT_AT + 24].copy_from_slice(&hello.recovered_at.to_le_bytes());
+            }
+            Self::GoOn => out[8..10].copy_from_slice(&CODE_GO_ON.to_le_bytes()),
+            Self::Refused { code, text } => {
+                let text = &text.as_bytes()[..text.floor_char_boundary(TEXT_LEN)];
+                out[8..10].copy_from_slice(&(*code as u16).to_le_bytes());
+                out[10..12].copy_from_slice(&(text.len() as u16).to_le_bytes());
+                out[TEXT_AT..TEXT_AT + text.len()].copy_from_slice(text);
+            }
+        }
+        let crc = checksum(&out[..REPLY_LEN - 4]);
+        out[REPLY_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// Reads a reply.
+    ///
+    /// # Errors
+    /// If these are not the bytes of one.
+    pub fn parse(bytes: &[u8; REPLY_LEN]) -> Result<Self, HelloError> {
+        if bytes[..8] != REPLY_MAGIC {
+            return Err(HelloError::Magic);
+        }
+        if field(bytes, REPLY_LEN - 4) != checksum(&bytes[..REPLY_LEN - 4]).to_le_bytes() {
+            return Err(HelloError::Checksum);
+        }
+        let code = u16::from_le_bytes(field(bytes, 8));
+        if code == 0 {
+            let origin = u128::from_le_bytes(field(bytes, TEXT_AT));
+            let recovered_at = u64::from_le_bytes(field(bytes, TEXT_AT + 16));
+            let hello = Hello::parse(&field(bytes, REPLY_HELLO_AT))?;
+            return Ok(Self::Accepted(Hello { origin, recovered_at, ..hello }));
+        }
+        if code == CODE_GO_ON {
+            return Ok(Self::GoOn);
+        }
+        let code = RefusalCode::from_u16(code).ok_or(HelloError::Field("refusal code"))?;
+        let len = usize::from(u16::from_le_bytes(field(bytes, 10)));
+        let text = bytes[TEXT_AT..TEXT_AT + TEXT_LEN].get(..len);
+        let text = text.ok_or(HelloError::Field("length of the text"))?;
+        Ok(Self::Refused { code, text: String::from_utf8_lossy(text).into_owned() })
+    }
+}

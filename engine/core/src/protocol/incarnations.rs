@@ -1,0 +1,417 @@
+//! What a node has noted of its peers and of itself, and which peers it therefore refuses. The rule is plain data and
+//! functions, which the simulator runs, too. `PeerStores` keeps it on a disk.
+//!
+//! Two things must never come back under a node's number, because its replicas would have forgotten votes and
+//! acknowledged entries: an empty directory, and an older copy of the node's own.
+//! - *Another directory.* Every new data directory draws a directory id. Peers note the first one that a node comes
+//!   with.
+//! - *An older copy.* Each start of a node draws a number and notes it before anybody is told. Peers note the last one
+//!   that they were told, and repeat it in their hellos. A node that is reminded of a start that it doesn't know of
+//!   runs on a copy from before that start, however often the copy itself has been started since. Peers also refuse a
+//!   boot epoch that is lower than the one they know, or the same one with another number; that needs no word of the
+//!   node itself.
+//!
+//! A node that has learned that it runs on an older copy notes that too, and stays away from all peers. Builds before
+//! protocol version 6 also noted that of a sound node which had got another node's address. So an operator may have
+//! their verdict dropped ([`PeerIncarnations::recheck`]), and the peers judge anew.
+//!
+//! Two things aren't noticed. One is a copy that was taken while the node ran, and put back before it was started
+//! again. The other concerns a peer that hasn't been connected since the copy was taken: it accepts the copy until
+//! another peer objects.
+//!
+//! ```text
+//! +----------+--------+---------+---------+----------+
+//! | magic  8 | ver. 4 | peers 4 | flags 4 | starts 4 |
+//! +----------+--------+---------+---------+----------+------------------------------+
+//! | per peer: node 8, directory id 16, last start's boot epoch 8, its number 4  ... |
+//! +---------------------------------------------------+-----------------------------+
+//! | per start of this node, oldest first: number 4 ... | CRC-32C of all before    4 |
+//! +----------------------------------------------------+----------------------------+
+//! ```
+//!
+//! Little-endian. Flag bit 0: this directory is an older copy. Bit 1: a peer that meant this very node has shown that.
+//! Version 1 had no flags, no starts, and of a peer only node and directory id.
+
+use crate::placement::{MemberState, NodeRecord};
+use crate::protocol::codec::checksum;
+use crate::protocol::hello::{Hello, RefusalCode};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use floe_raft::{Planted, is_planted};
+use floe_shard::NodeId;
+use std::collections::BTreeMap;
+
+pub const MAGIC: &[u8; 8] = b"FLOEPEER";
+const VERSION: u32 = 2;
+const FLAG_OLDER_COPY: u32 = 1;
+const FLAG_CERTAIN: u32 = 2;
+const PEER_LEN_1: usize = 8 + 16;
+const PEER_LEN: usize = PEER_LEN_1 + 8 + 4;
+/// Starts that are remembered. If there were more, an unknown start may just be a forgotten one.
+const STARTS_MAX: usize = 1 << 16;
+
+/// What is noted of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Peer {
+    store: u128,
+    /// Boot epoch of the peer's last start that was noted; 0 = none was.
+    boot_epoch: u64,
+    /// The number of that start; 0 = it told none.
+    start: u32,
+}
+
+/// The directory id and last start of each peer, and this node's own starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerIncarnations {
+    peers: BTreeMap<NodeId, Peer>,
+    /// Numbers of this node's own starts that peers may have been told, oldest first.
+    starts: Vec<u32>,
+    is_older_copy: bool,
+    /// That verdict can't stem from a mistaken address.
+    is_certain: bool,
+}
+
+/// Why there is no connection, in words of at most 160 bytes, which is what a reply can hold.
+pub type Objection = (RefusalCode, String);
+
+impl PeerIncarnations {
+    /// Takes in the number of this node's start under way. **Must:** be durable before a hello has it.
+    pub fn begin(&mut self, start: u32) {
+        if self.starts.last() != Some(&start) {
+            self.starts.push(start);
+            let too_many = self.starts.len().saturating_sub(STARTS_MAX);
+            self.starts.drain(..too_many);
+        }
+    }
+
+    /// Whether this start was taken in.
+    pub fn has_begun(&self, start: u32) -> bool {
+        self.starts.last() == Some(&start)
+    }
+
+    /// Whether one of this node's starts had the number.
+    pub fn knows(&self, start: u32) -> bool {
+        self.starts.contains(&start)
+    }
+
+    /// Adds to a hello to `peer` the number of this start, and the peer's last start that is known here.
+    pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
+        let known = self.peers.get(&peer).map_or(0, |peer| peer.start);
+        Hello { start: self.starts.last().copied().unwrap_or(0), known, ..hello }
+    }
+
+    /// Whether there may be a connection with the node whose hello is `peer`; `own` is this node's hello.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
+        let (node, store) = (peer.node, peer.store_uuid);
+        if self.is_older_copy {
+            return Err(self.verdict(own.node));
+        }
+        let is_its = |(owner, its): &(&NodeId, &Peer)| its.store == store && **owner != node;
+        let owner = self.peers.iter().find(is_its).map(|(owner, _)| *owner);
+        if let Some(owner) = owner.or((store == own.store_uuid).then_some(own.node)) {
+            let text = format!("store {store:032x} is that of {owner}: was a data directory copied?");
+            return Err((RefusalCode::DuplicateStore, text));
+        }
+        let Some(before) = self.peers.get(&node) else { return Ok(()) };
+        if before.store != store {
+            return Err(other_store(node));
+        }
+        if is_planted(Planted::OlderCopyTaken) {
+            return Ok(());
+        }
+        let is_another = before.start != 0 && peer.start != 0 && before.start != peer.start;
+        if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_another) {
+            return Err(older_copy(RefusalCode::OlderCopy, node));
+        }
+        let has_all = self.starts.len() < STARTS_MAX;
+        if peer.known != 0 && has_all && !self.knows(peer.known) {
+            return Err(own_copy(own.node));
+        }
+        Ok(())
+    }
+
+    /// Notes a peer that is connected. **Must:** be durable before the connection counts.
+    pub fn note(&mut self, peer: &Hello) {
+        let Hello { node, store_uuid: store, boot_epoch, start, known, .. } = *peer;
+        let before = self.peers.insert(node, Peer { store, boot_epoch, start });
+        // A node that makes its list anew learns from its peers which of its own starts they know.
+        if before.is_none() && known != 0 && !self.knows(known) {
+            self.starts.insert(0, known);
+        }
+    }
+
+    pub fn knows_store_of(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
+    }
+
+    /// Forgets a peer's directory id and starts.
+    pub fn forget(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+    }
+
+    /// This node runs on an older copy of its directory.
+    pub fn give_up(&mut self) {
+        (self.is_older_copy, self.is_certain) = (true, true);
+    }
+
+    /// Drops an earlier build's verdict that this node runs on an older copy. Returns whether there was one.
+    pub fn recheck(&mut self) -> bool {
+        !self.is_certain && std::mem::take(&mut self.is_older_copy)
+    }
+
+    /// What `own`, which has given up, says of itself.
+    pub fn verdict(&self, own: NodeId) -> Objection {
+        if self.is_certain || !self.is_older_copy {
+            return own_copy(own);
+        }
+        let text = format!(
+            "an earlier release took {own} for an older copy, maybe just for its address. Start it with `--recheck` \
+             while the other nodes run"
+        );
+        (RefusalCode::OwnOlderCopy, text)
+    }
+
+    /// Whether this node is known to run on an older copy of its directory.
+    pub fn is_older_copy(&self) -> bool {
+        self.is_older_copy
+    }
+
+    /// The bytes of the file.
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(28 + PEER_LEN * self.peers.len() + 4 * self.starts.len());
+        out.put_slice(MAGIC);
+        out.put_u32_le(VERSION);
+        out.put_u32_le(u32::try_from(self.peers.len()).expect("each peer is in the configuration"));
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        out.put_u32_le(flag(self.is_older_copy, FLAG_OLDER_COPY) | flag(self.is_certain, FLAG_CERTAIN));
+        out.put_u32_le(u32::try_from(self.starts.len()).expect("bounded by `begin`"));
+        for (node, peer) in &self.peers {
+            out.put_u64_le(node.0);
+            out.put_u128_le(peer.store);
+            out.put_u64_le(peer.boot_epoch);
+            out.put_u32_le(peer.start);
+        }
+        self.starts.iter().for_each(|start| out.put_u32_le(*start));
+        out.put_u32_le(checksum(&out));
+        out.freeze()
+    }
+
+    /// Reads the file.
+    ///
+    /// # Errors
+    /// Why it can't be used.
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let Some((body, mut crc_read)) = bytes.split_last_chunk::<4>().map(|(body, crc)| (body, &crc[..]))
+        else {
+            return Err("it is cut off".into());
+        };
+        if !body.starts_with(MAGIC) || crc_read.get_u32_le() != checksum(body) || body.len() < 16 {
+            return Err("it is damaged, or no list of Floe's".into());
+        }
+        let mut rest = &body[MAGIC.len()..];
+        let (version, peers) = (rest.get_u32_le(), rest.get_u32_le() as usize);
+        let (flags, starts, peer_len) = match version {
+            1 => (0, 0, PEER_LEN_1),
+            VERSION if rest.len() >= 8 => (rest.get_u32_le(), rest.get_u32_le() as usize, PEER_LEN),
+            _ => return Err(format!("its format version is {version}; this build knows {VERSION}")),
+        };
+        if rest.len() != peers * peer_len + starts * 4 {
+            return Err(format!("it claims {peers} peers and {starts} starts in {} bytes", rest.len()));
+        }
+        let mut peer = || {
+            let (node, store) = (NodeId(rest.get_u64_le()), rest.get_u128_le());
+            let (boot_epoch, start) =
+                if version == 1 { (0, 0) } else { (rest.get_u64_le(), rest.get_u32_le()) };
+            (node, Peer { store, boot_epoch, start })
+        };
+        let peers = (0..peers).map(|_| peer()).collect();
+        let starts = (0..starts).map(|_| rest.get_u32_le()).collect();
+        Ok(Self {
+            peers,
+            starts,
+            is_older_copy: flags & FLAG_OLDER_COPY != 0,
+            is_certain: flags & FLAG_CERTAIN != 0,
+        })
+    }
+}
+
+/// Whether the registry lets a peer connect. It also knows peers that this node has never met.
+///
+/// # Errors
+/// Why not.
+pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Objection> {
+    let Hello { node, store_uuid, boot_epoch, .. } = *peer;
+    match () {
+        () if record.standing == MemberState::Gone => Err((
+            RefusalCode::UnknownNode,
+            format!("{node} was drained, or given up as lost. To join anew it needs an empty directory"),
+        )),
+        () if record.has_other_store(store_uuid) => Err(other_store(node)),
+        () if record.has_later_start(store_uuid, boot_epoch) => Err(older_copy(RefusalCode::OlderCopy, node)),
+        () => Ok(()),
+    }
+}
+
+fn other_store(node: NodeId) -> Objection {
+    let number = node.0;
+    let text = format!(
+        "{node} has another store than before, and forgot its votes. Restore the old one; if it is lost: `floe evict \
+         {number}`, then `floe admit {number}`"
+    );
+    (RefusalCode::OtherStore, text)
+}
+
+fn own_copy(own: NodeId) -> Objection {
+    older_copy(RefusalCode::OwnOlderCopy, own)
+}
+
+fn older_copy(code: RefusalCode, node: NodeId) -> Objection {
+    let number = node.0;
+    let text = format!(
+        "{node} runs on an older copy of its directory, and forgot votes. `floe evict {number}`, empty its `dir`, start it, \
+         `floe admit {number}`"
+    );
+    (code, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::hello::HelloIdentity;
+
+    /// A node: its peer incarnations, and how often it was started.
+    #[derive(Clone)]
+    struct Node {
+        id: u64,
+        boots: u64,
+        incarnations: PeerIncarnations,
+    }
+
+    impl Node {
+        fn new(id: u64) -> Self {
+            Self { id, boots: 0, incarnations: PeerIncarnations::default() }
+        }
+
+        fn start(&mut self, number: u32) {
+            self.boots += 1;
+            self.incarnations.begin(number);
+        }
+
+        fn hello(&self, to: &Self) -> Hello {
+            let own = HelloIdentity {
+                cluster: 1,
+                node: NodeId(self.id),
+                store_uuid: 100 + u128::from(self.id),
+                boot_epoch: self.boots,
+                cores: 1,
+            };
+            self.incarnations.introduce(own.hello(0, 0), NodeId(to.id))
+        }
+    }
+
+    /// Both ends judge, and note each other if neither objects; else who is said to run on an older copy.
+    fn connect(one: &mut Node, other: &mut Node) -> Option<u64> {
+        let (from_one, from_other) = (one.hello(other), other.hello(one));
+        let verdicts = [
+            one.incarnations.judge(&from_one, &from_other),
+            other.incarnations.judge(&from_other, &from_one),
+        ];
+        for (verdict, (judge, judged)) in verdicts.into_iter().zip([(one.id, other.id), (other.id, one.id)]) {
+            match verdict {
+                Ok(()) => {}
+                Err((RefusalCode::OwnOlderCopy, _)) => return Some(judge),
+                Err((RefusalCode::OlderCopy, _)) => return Some(judged),
+                Err(other) => panic!("{other:?}"),
+            }
+        }
+        one.incarnations.note(&from_other);
+        other.incarnations.note(&from_one);
+        None
+    }
+
+    #[test]
+    fn an_older_copy_is_refused_however_often_it_is_started() {
+        let (mut first, mut second) = (Node::new(1), Node::new(2));
+        first.start(11);
+        for number in [21, 22, 23] {
+            second.start(number);
+            assert_eq!(connect(&mut first, &mut second), None, "a restart is none");
+            assert_eq!(connect(&mut first, &mut second), None, "nor is a connection of another core");
+        }
+        let copy = second.clone();
+        second.start(24);
+        second.start(25);
+        assert_eq!(connect(&mut first, &mut second), None);
+        for starts in 1..6 {
+            let mut restored = copy.clone();
+            (0..starts).for_each(|number| restored.start(90 + number));
+            assert_eq!(connect(&mut first, &mut restored), Some(2), "started {starts} times");
+        }
+        assert_eq!(connect(&mut first, &mut second), None, "the right directory is taken back");
+        second.start(26);
+        assert_eq!(connect(&mut first, &mut second), None);
+    }
+
+    #[test]
+    fn who_knows_that_it_is_an_older_copy_stays_away_from_all() {
+        let (mut first, mut second, mut third) = (Node::new(1), Node::new(2), Node::new(3));
+        [&mut first, &mut second, &mut third].into_iter().for_each(|node| node.start(node.id as u32));
+        second.incarnations.give_up();
+        second.incarnations = PeerIncarnations::decode(&second.incarnations.encode()).unwrap();
+        second.start(22);
+        assert_eq!([connect(&mut first, &mut second), connect(&mut second, &mut third)], [Some(2); 2]);
+    }
+
+    #[test]
+    fn a_node_that_made_its_list_anew_is_no_copy() {
+        let (mut first, mut second) = (Node::new(1), Node::new(2));
+        first.start(11);
+        second.start(21);
+        assert_eq!(connect(&mut first, &mut second), None);
+        second.incarnations = PeerIncarnations::default();
+        for number in [22, 23] {
+            second.start(number);
+            // Its peer is told, and the connection breaks before that notes it.
+            let hello = first.hello(&second);
+            assert_eq!(second.incarnations.judge(&second.hello(&first), &hello), Ok(()));
+            second.incarnations.note(&hello);
+        }
+        assert_eq!(connect(&mut first, &mut second), None);
+    }
+
+    #[test]
+    fn a_node_of_an_older_build_tells_its_boot_epoch_alone() {
+        let (mut first, mut second) = (Node::new(1), Node::new(2));
+        first.start(11);
+        let connect = |first: &mut Node, second: &mut Node| {
+            second.incarnations = PeerIncarnations::default();
+            connect(first, second)
+        };
+        second.boots = 5;
+        assert_eq!([connect(&mut first, &mut second), connect(&mut first, &mut second)], [None; 2]);
+        second.boots = 4;
+        assert_eq!(connect(&mut first, &mut second), Some(2));
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_is_noticed() {
+        let mut incarnations = PeerIncarnations::default();
+        [3, 5, 7].into_iter().for_each(|start| incarnations.begin(start));
+        let (mut one, mut other) = (Node::new(1), Node::new(7));
+        one.start(9);
+        other.boots = u64::MAX;
+        incarnations.note(&one.hello(&other));
+        incarnations.note(&other.hello(&one));
+        let bytes = incarnations.encode();
+        assert_eq!(PeerIncarnations::decode(&bytes), Ok(incarnations));
+        for bit in 0..bytes.len() * 8 {
+            let mut bad = bytes.to_vec();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert!(PeerIncarnations::decode(&bad).is_err(), "bit {bit}");
+        }
+        (0..bytes.len())
+            .for_each(|len| assert!(PeerIncarnations::decode(&bytes[..len]).is_err(), "cut at {len}"));
+    }
+}

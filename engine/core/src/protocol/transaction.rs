@@ -1,0 +1,296 @@
+//! The messages of transactions and of snapshots across shards. Many share one control frame. Their archived layouts
+//! are part of protocol 6.
+//!
+//! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes.
+
+use crate::protocol::codec::{busy_reason, unknown_reason};
+use crate::protocol::control::ControlMessage;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::ownership::MergeRequest;
+use floe_shard::transaction::{Cleanup, LeaderReply, LeaderRequest, Part, STEP_VERSION, SmallBytes, Span};
+use floe_shard::{Answer, BusyReason, CommandHead, Descriptor, NodeId, Refusal, ShardId, UnknownReason};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A frame takes no further message once it has this many bytes.
+const FRAME_BYTES: usize = 1 << 20;
+/// What a message counts for besides its keys and values.
+const MESSAGE_BYTES: usize = 128;
+
+pub const FOR_NODES: &str = "only a node may send the steps of a commit or of a snapshot";
+
+/// A shard, and the range epoch by which it was chosen.
+pub type Route = (u64, u64);
+
+/// A batch on any keys.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Transact {
+    pub batch: Part,
+    /// The shard with this key decides.
+    pub primary: SmallBytes,
+    /// The fields of the caller's `Stamp`, if the batch is exactly-once.
+    pub stamp: Option<(u128, u64, u64)>,
+}
+
+/// What a node is asked about the views that it holds.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum HolderRequest {
+    /// Lets go of this snapshot's views.
+    Release(u128),
+    /// Which checkpoints has this backup? They count as used.
+    ListCheckpoints(u128),
+    /// Drops these checkpoints of a backup; `None` = all.
+    DropCheckpoints(u128, Option<Vec<u64>>),
+}
+
+/// What a transaction or a snapshot asks. All but `Transact` may be repeated.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum TransactionRequest {
+    /// The node that is asked coordinates the commit.
+    Transact(Transact),
+    /// The node that is asked takes a snapshot. With a backup's id, its views become checkpoints.
+    Snapshot { spans: Vec<Span>, backup: Option<u128> },
+    /// For a shard's leader.
+    Leader(Route, LeaderRequest),
+    /// For this node.
+    Holder(u64, HolderRequest),
+}
+
+/// A shard's state that a node holds for a snapshot.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct HeldView {
+    pub shard: u64,
+    /// The shard's range.
+    pub span: Span,
+    /// The last log entry in the state.
+    pub index: u64,
+    pub node: u64,
+    /// The view's number on that node.
+    pub number: u64,
+}
+
+/// The reply to a [`TransactionRequest`] that hasn't failed.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum TransactionReply {
+    /// Committed, applied, or released.
+    Done,
+    /// The condition with this number doesn't hold.
+    ConditionFailed(u32),
+    Leader(LeaderReply),
+    /// To a `Resume` whose pause was unbroken.
+    View(HeldView),
+    /// A snapshot's id, and its views in order of their keys.
+    Snapshot(u128, Vec<HeldView>),
+    /// The number of each checkpoint, and whether it is durable.
+    Checkpoints(Vec<(u64, bool)>),
+}
+
+/// Why a request has no reply. Most variants stand for the [`Refusal`] of their name. Only after `Unknown` may the
+/// request have had an effect.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    Busy(u8),
+    NotLeader(Option<u64>),
+    WrongEpoch(Bytes),
+    NoSuchShard(u64),
+    Locked,
+    Aborted,
+    Forgotten(u64),
+    DeadlinePassed,
+    Unavailable(String),
+    Denied(String),
+    /// It will never be taken.
+    Refused(String),
+    /// The cluster takes no transactions yet. No other node would.
+    Disabled(String),
+    Unknown(u8),
+}
+
+/// What comes of a [`TransactionRequest`].
+pub type TransactionResult = Result<TransactionReply, Failure>;
+
+/// A request with its sender's number for it and the time that it has left, or what came of one.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum TransactionMessage {
+    Request(u64, Nanos, TransactionRequest),
+    Reply(u64, TransactionResult),
+}
+
+/// A key that stays locked.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockedKey {
+    /// The key, or the start of a range.
+    pub key: Bytes,
+    /// The shard that has it.
+    pub shard: u64,
+    /// The shard that must say whether the transaction has committed.
+    pub waits_for: u64,
+    /// For how long it has been locked, at least.
+    pub age: std::time::Duration,
+}
+
+/// What a node keeps on its disk for a backup that isn't finished.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HeldCheckpoints {
+    /// How many checkpoints there are. Each is the state of one shard.
+    pub count: u64,
+    /// The time since the backup asked for them, or since the node started. A backup that runs asks every few seconds.
+    pub unused_for: std::time::Duration,
+    /// When the node drops them, unless the backup goes on.
+    pub dropped_in: std::time::Duration,
+}
+
+impl TransactionRequest {
+    /// The shard whose core deals with it.
+    pub fn shard(&self) -> ShardId {
+        if let Self::Leader((shard, _), _) = self { ShardId(*shard) } else { ShardId::META }
+    }
+
+    /// Whether no backpressure may refuse it.
+    pub fn frees(&self) -> bool {
+        matches!(self, Self::Leader(_, request) if request.frees())
+    }
+
+    /// What it counts for in byte budgets.
+    pub fn size(&self) -> usize {
+        MESSAGE_BYTES
+            + match self {
+                Self::Transact(Transact { batch, primary, .. }) => batch.size() + primary.len(),
+                Self::Snapshot { spans, .. } | Self::Leader(_, LeaderRequest::Pause { spans, .. }) => {
+                    spans.iter().map(Span::size).sum()
+                }
+                Self::Leader(_, LeaderRequest::Read { span, .. }) => span.size(),
+                Self::Leader(_, LeaderRequest::Cleanup(Cleanup::CheckStatus { primary, .. })) => {
+                    primary.len()
+                }
+                Self::Leader(_, LeaderRequest::Cleanup(Cleanup::Forget(ids))) => size_of_val(&ids[..]),
+                Self::Holder(_, HolderRequest::DropCheckpoints(_, Some(numbers))) => {
+                    size_of_val(&numbers[..])
+                }
+                Self::Leader(
+                    _,
+                    LeaderRequest::Merge(MergeRequest::MayAbsorb(bytes, _) | MergeRequest::Absorb(bytes)),
+                ) => bytes.len(),
+                Self::Leader(..) | Self::Holder(..) => 0,
+            }
+    }
+}
+
+impl TransactionReply {
+    /// Bytes of its rows or lists; 0 if it has none.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Leader(LeaderReply::Page(page)) => page.size(),
+            Self::View(view) => view.span.size(),
+            Self::Snapshot(_, views) => views.iter().map(|view| 32 + view.span.size()).sum(),
+            Self::Checkpoints(all) => size_of_val(&all[..]),
+            Self::Done | Self::ConditionFailed(_) | Self::Leader(_) => 0,
+        }
+    }
+}
+
+/// What the answer to a command, or the end of a request's routing, means to a transaction.
+///
+/// # Errors
+/// The answer is a refusal, or leaves the outcome unknown.
+pub fn result_of(answer: Answer) -> TransactionResult {
+    match answer {
+        Answer::Written { .. } | Answer::Done => Ok(TransactionReply::Done),
+        Answer::ConditionFailed { condition } => Ok(TransactionReply::ConditionFailed(condition)),
+        Answer::Refused(refusal) => Err(refusal.into()),
+        Answer::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
+        Answer::Value(_) | Answer::Rows { .. } => Err(Failure::MISFIT),
+    }
+}
+
+/// Refuses a client's command that is a step of a commit. With one, it could abort a part of another's transaction.
+pub fn refuse_step(command: &[u8]) -> Result<(), Refusal> {
+    match CommandHead::version_of(command) {
+        STEP_VERSION => Err(Refusal::BadCommand { reason: FOR_NODES.into() }),
+        _ => Ok(()),
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Busy(reason) => Self::busy(reason),
+            Refusal::NotLeader { leader } => Self::NotLeader(leader.map(|node| node.0)),
+            Refusal::Overwritten => Self::NotLeader(None),
+            Refusal::WrongEpoch { descriptor } => Self::WrongEpoch(descriptor.encode()),
+            Refusal::NoSuchShard { shard } => Self::NoSuchShard(shard.0),
+            Refusal::Locked { .. } => Self::Locked,
+            Refusal::Aborted => Self::Aborted,
+            Refusal::Forgotten { horizon } => Self::Forgotten(horizon),
+            Refusal::DeadlinePassed => Self::DeadlinePassed,
+            Refusal::Unavailable { reason } => Self::Unavailable(reason),
+            Refusal::Denied { reason } => Self::Denied(reason),
+            Refusal::BadCommand { reason } => Self::Refused(reason),
+            other => Self::Refused(format!("{other:?}")),
+        }
+    }
+}
+
+impl Failure {
+    /// A reply of another kind than its request has.
+    pub const MISFIT: Self = Self::Unknown(UnknownReason::BadAnswer as u8);
+
+    pub fn busy(reason: BusyReason) -> Self {
+        Self::Busy(reason as u8)
+    }
+
+    /// Whether the request has missed the shard's leader, and may find it in a moment.
+    pub(crate) fn is_of_routing(&self) -> bool {
+        matches!(self, Self::NotLeader(_) | Self::WrongEpoch(_) | Self::NoSuchShard(_))
+    }
+
+    /// The answer that means the same, for routing and for callers' errors.
+    pub fn into_answer(self) -> Answer {
+        Answer::Refused(match self {
+            Self::Busy(reason) => Refusal::Busy(busy_reason(reason).unwrap_or(BusyReason::Requests)),
+            Self::NotLeader(leader) => Refusal::NotLeader { leader: leader.map(NodeId) },
+            Self::WrongEpoch(descriptor) => match Descriptor::decode(&descriptor) {
+                Ok(descriptor) => Refusal::WrongEpoch { descriptor: Box::new(descriptor) },
+                Err(_) => return Answer::Unknown(UnknownReason::BadAnswer),
+            },
+            Self::NoSuchShard(shard) => Refusal::NoSuchShard { shard: ShardId(shard) },
+            Self::Locked => Refusal::Locked { leader: None },
+            Self::Aborted => Refusal::Aborted,
+            Self::Forgotten(horizon) => Refusal::Forgotten { horizon },
+            Self::DeadlinePassed => Refusal::DeadlinePassed,
+            Self::Unavailable(reason) | Self::Disabled(reason) => Refusal::Unavailable { reason },
+            Self::Denied(reason) => Refusal::Denied { reason },
+            Self::Refused(reason) => Refusal::BadCommand { reason },
+            Self::Unknown(reason) => {
+                return Answer::Unknown(unknown_reason(reason).unwrap_or(UnknownReason::BadAnswer));
+            }
+        })
+    }
+}
+
+impl TransactionMessage {
+    /// What it counts for in byte budgets.
+    pub(crate) fn size(&self) -> usize {
+        match self {
+            Self::Request(_, _, request) => request.size(),
+            Self::Reply(_, Err(Failure::WrongEpoch(descriptor))) => MESSAGE_BYTES + descriptor.len(),
+            Self::Reply(_, reply) => MESSAGE_BYTES + reply.as_ref().map_or(0, TransactionReply::size),
+        }
+    }
+
+    /// Groups messages so that each group fits a frame.
+    pub fn group(messages: Vec<Self>) -> impl Iterator<Item = ControlMessage> {
+        let mut messages = messages.into_iter();
+        std::iter::from_fn(move || {
+            let mut bytes = 0;
+            let is_last = |message: &Self| {
+                bytes += message.size();
+                bytes >= FRAME_BYTES
+            };
+            let count = messages.as_slice().iter().position(is_last).map_or(messages.len(), |at| at + 1);
+            (count > 0).then(|| ControlMessage::Transactions(messages.by_ref().take(count).collect()))
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! Control messages as they travel up to protocol 5: as a get of shard 0, and as its value. No other file knows this
+//! encoding. It is used only with older peers and clients.
+//!
+//! | request | range epoch | key | value of the answer |
+//! |---|---|---|---|
+//! | notice | 0 | empty | the text; its version is 2 if the node waits, else 1 |
+//! | TLS | 0 | `floetls1` | `floetls1`, an archived `CertificateInfo` |
+//! | tune | 0 | `floetun1`, an archived `Tune` | `floetun1`, an archived `Result` of settings |
+//! | meta | 1 | `floemet2`, an archived `MetaRequest` | `floemet2`, an archived `Result` of a `Reply` |
+//! | founding | as a notice, between cores, with a reserved id | | the stage's word; its version is the checksum |
+//! | ranges | as a meta request, with a reserved id | | |
+//!
+//! A farewell is an answer with the id [`ALL_OTHERS`]. A node answers a key that it doesn't know with its notice. The
+//! first release answers that there is no such shard.
+
+use crate::boot_record::Stage;
+use crate::placement;
+use crate::placement::{MetaRequest, Reply, pack_behind, unpack_behind};
+use crate::protocol::control::{
+    CertificateInfo, ControlError, ControlMessage, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
+};
+use bytes::Bytes;
+use floe_shard::peer::{ALL_OTHERS, PeerMessage};
+use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Versioned};
+use floe_shard::{NodeId, ShardId};
+use rkyv::Archived;
+
+const TLS: &[u8] = b"floetls1";
+const TUNE: &[u8] = b"floetun1";
+/// The range epoch of the meta shard. A read of shard 0 under epoch 0 asks a node about itself.
+const META_EPOCH: u64 = 1;
+const FOUNDING_ID: u64 = u64::MAX - 1;
+const RANGES_ID: u64 = u64::MAX - 3;
+/// How an older placement driver refuses a request of a later release.
+const UNSUPPORTED: &str = "the meta shard's leader doesn't know this question: upgrade its node";
+const STAGES: [(Stage, &str); 4] =
+    [(Stage::New, "new"), (Stage::Ready, "ready"), (Stage::Founded, "founded"), (Stage::Joined, "founded")];
+
+const _: () = assert!(
+    size_of::<Archived<Tune>>() == 12
+        && size_of::<Archived<SettingStatus>>() == 36
+        && size_of::<Archived<CertificateInfo>>() == 56,
+    "the archived layout is the wire format"
+);
+
+/// The message that stands for `message` from `origin`; `None` if older nodes don't know it.
+pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
+    Some(match message {
+        ControlMessage::Request { id, remaining_ns, request } => {
+            let (id, range_epoch, key) = match request {
+                ControlRequest::Notice => (id, 0, Bytes::new()),
+                ControlRequest::Tls => (id, 0, TLS.into()),
+                ControlRequest::Tune(tune) => (id, 0, pack_behind(TUNE, &tune)),
+                ControlRequest::Meta(request) => (id, META_EPOCH, placement::pack(&request)),
+                ControlRequest::Founding => (FOUNDING_ID, 0, Bytes::new()),
+                ControlRequest::Ranges(after) => {
+                    (RANGES_ID, META_EPOCH, placement::pack(&MetaRequest::Ranges(after)))
+                }
+                _ => return None,
+            };
+            let consistency = if range_epoch == 0 { Consistency::ANY_AGE } else { Consistency::Linearizable };
+            let request =
+                Request::Read { shard: ShardId::META, range_epoch, query: Query::Get { key }, consistency };
+            PeerMessage::Request { id, origin, remaining_ns, request }
+        }
+        ControlMessage::Reply(id, reply) => PeerMessage::Answer { id, answer: encode_reply(reply) },
+        ControlMessage::Farewell => {
+            let (id, answer) = farewell();
+            PeerMessage::Answer { id, answer }
+        }
+        ControlMessage::Lookup(_)
+        | ControlMessage::Listing(_)
+        | ControlMessage::Transactions(_)
+        | ControlMessage::Repair(_) => {
+            return None;
+        }
+    })
+}
+
+/// The id and the answer that stand for a farewell.
+pub fn farewell() -> (u64, Answer) {
+    (ALL_OTHERS, Answer::Refused(Refusal::NotLeader { leader: None }))
+}
+
+/// The control message that a message of an older node stands for, if any. `is_meta` says whether the receiver has
+/// given an id to a meta request.
+pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Option<ControlMessage> {
+    match *message {
+        PeerMessage::Request { id, remaining_ns, ref request, .. } => {
+            let request = match decode_request(request)?.ok()? {
+                ControlRequest::Notice => ControlRequest::Founding,
+                request => request,
+            };
+            Some(ControlMessage::Request { id, remaining_ns, request })
+        }
+        PeerMessage::Answer { id: ALL_OTHERS, .. } => Some(ControlMessage::Farewell),
+        PeerMessage::Answer { id, ref answer } => {
+            let asked = match id {
+                FOUNDING_ID => ControlRequest::Founding,
+                RANGES_ID => ControlRequest::Ranges(0),
+                _ => is_meta(id).then_some(ControlRequest::Meta(MetaRequest::Status))?,
+            };
+            Some(ControlMessage::Reply(id, decode_reply(&asked, answer)))
+        }
+        _ => None,
+    }
+}
+
+/// The control request that a client's request stands for; `None` if it is one to a shard.
+pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, ControlError>> {
+    let known = match request {
+        _ if request.shard() != ShardId::META => return None,
+        Request::Read { range_epoch: META_EPOCH, query: Query::Get { key }, .. } => placement::unpack(key)
+            .map(|request| match request {
+                MetaRequest::Ranges(after) => ControlRequest::Ranges(after),
+                request => ControlRequest::Meta(request),
+            }),
+        Request::Read { query: Query::Get { key }, .. } if key == TLS => Some(ControlRequest::Tls),
+        Request::Read { query: Query::Get { key }, .. } if key.starts_with(TUNE) => {
+            unpack_behind(TUNE, key).map(ControlRequest::Tune)
+        }
+        _ => Some(ControlRequest::Notice),
+    };
+    Some(known.ok_or(ControlError::Unsupported))
+}
+
+/// The answer that stands for a reply.
+pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
+    let value = |version, value| Answer::Value(Some(Versioned { version, value }));
+    let meta = |reply: Result<Reply, String>| value(1, placement::pack(&reply));
+    match reply {
+        Ok(ControlReply::Notice(Some(Notice { waits, text }))) => value(1 + u64::from(waits), text.into()),
+        Ok(ControlReply::Tls(Some((status, _)))) => value(1, pack_behind(TLS, &status)),
+        Ok(ControlReply::Tune(settings)) => value(1, pack_behind(TUNE, &settings)),
+        Ok(ControlReply::Meta(reply)) => meta(Ok(reply)),
+        Ok(ControlReply::Founding(stage, digest)) => {
+            let word = STAGES.iter().find(|(known, _)| *known == stage).map_or("", |(_, word)| word);
+            value(digest.unwrap_or(0), word.into())
+        }
+        Ok(ControlReply::Ranges(told, descriptors)) => meta(Ok(Reply::Ranges(told, descriptors))),
+        Ok(_) => Answer::Value(None),
+        Err(ControlError::Refused(reason)) => meta(Err(reason)),
+        Err(ControlError::Unsupported) => meta(Err(UNSUPPORTED.into())),
+        Err(ControlError::Denied(reason)) => Answer::Refused(Refusal::Denied { reason }),
+        Err(ControlError::Unanswered(reason)) => Answer::Refused(Refusal::Unavailable { reason }),
+        Err(error) => Answer::Refused(error.for_routing().unwrap_or(Refusal::DeadlinePassed)),
+    }
+}
+
+/// The reply that an answer stands for. Only the kind of `asked` counts.
+pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlReply, ControlError> {
+    let said = match (asked, answer) {
+        (_, Answer::Value(said)) => said.as_ref(),
+        (ControlRequest::Founding, Answer::Refused(Refusal::NoSuchShard { .. })) => {
+            // The first release founds at its first start.
+            return Ok(ControlReply::Founding(Stage::Founded, None));
+        }
+        (ControlRequest::Meta(_), _) | (_, Answer::Refused(Refusal::Denied { .. })) => {
+            return Err(ControlError::of_routing(answer.clone()));
+        }
+        _ => None,
+    };
+    let value = said.map_or(&[][..], |said| &said.value);
+    let reply = match asked {
+        ControlRequest::Notice => Some(ControlReply::Notice(said.map(|said| Notice {
+            waits: said.version > 1,
+            text: String::from_utf8_lossy(value).into_owned(),
+        }))),
+        ControlRequest::Tls => {
+            Some(ControlReply::Tls(unpack_behind(TLS, value).zip(Some(Default::default()))))
+        }
+        ControlRequest::Tune(_) => unpack_behind(TUNE, value).map(ControlReply::Tune),
+        ControlRequest::Founding => {
+            let stage = STAGES.iter().find(|(_, word)| word.as_bytes() == value);
+            stage.map(|(stage, _)| ControlReply::Founding(*stage, said.map(|said| said.version)))
+        }
+        ControlRequest::Ranges(_) => match placement::unpack::<Result<Reply, String>>(value) {
+            Some(Ok(Reply::Ranges(told, descriptors))) => Some(ControlReply::Ranges(told, descriptors)),
+            _ => None,
+        },
+        ControlRequest::Meta(_) => match placement::unpack::<Result<Reply, String>>(value) {
+            Some(Err(reason)) if reason != UNSUPPORTED => return Err(ControlError::Refused(reason)),
+            Some(reply) => reply.ok().map(ControlReply::Meta),
+            None => return Err(ControlError::NoMetaShard),
+        },
+        _ => None,
+    };
+    reply.ok_or(ControlError::Unsupported)
+}

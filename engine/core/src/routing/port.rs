@@ -1,0 +1,117 @@
+//! [`Port`]: what async code reaches of the world, in a node and in the simulator.
+
+use super::routing_table::{Position, RoutingTable};
+use super::slot::Wait;
+use crate::protocol::transaction::{
+    Failure, Route, TransactionReply, TransactionRequest, TransactionResult, result_of,
+};
+use floe_raft::Nanos;
+use floe_shard::transaction::LeaderRequest;
+use floe_shard::{Descriptor, Request};
+
+pub const MS: Nanos = 1_000_000;
+/// How long a request may take for which nobody waits.
+pub const UNAWAITED_NS: Nanos = 5_000 * MS;
+
+/// The world, as transactions see it. Requests are sent at once, and are answered by their deadlines.
+pub trait Port: Send + Sync {
+    /// The time that deadlines go by.
+    fn now(&self) -> Nanos;
+    /// The time that numbers exactly-once writes.
+    fn wall(&self) -> u64;
+    /// A random number.
+    fn random(&self) -> u64;
+    /// Is answered after this long.
+    fn sleep(&self, ns: Nanos) -> Wait;
+    /// The map to route by.
+    fn routing_table(&self) -> &RoutingTable;
+    /// Has the map learn the range at a position, if it doesn't fill its gaps by itself.
+    fn look_up(&self, position: Position, deadline: Nanos) -> Wait;
+    /// Sends one copy of a write.
+    fn send(&self, request: Request, deadline: Nanos) -> Wait;
+    /// Sends any other request.
+    fn ask(&self, request: TransactionRequest, deadline: Nanos) -> Wait<TransactionResult>;
+}
+
+impl dyn Port + '_ {
+    pub fn random_id(&self) -> u128 {
+        u128::from(self.random()) << 64 | u128::from(self.random())
+    }
+
+    pub fn ask_leader(
+        &self,
+        route: Route,
+        request: LeaderRequest,
+        deadline: Nanos,
+    ) -> Wait<TransactionResult> {
+        self.ask(TransactionRequest::Leader(route, request), deadline)
+    }
+
+    /// Has `send` ask the shard at a position, again and again until that finds the shard's leader.
+    pub async fn route<F: Future<Output = TransactionResult>>(
+        &self,
+        position: &Position,
+        deadline: Nanos,
+        mut send: impl FnMut(&Descriptor) -> F,
+    ) -> Result<(Route, TransactionReply), Failure> {
+        let mut backoff = Backoff::default();
+        loop {
+            let sent = {
+                let map = self.routing_table().map();
+                position.entry_in(&map).filter(|it| it.epoch.range > 0).map(|it| (route_of(it), send(it)))
+            };
+            match sent {
+                None => drop(result_of(self.look_up(position.clone(), deadline).await)?),
+                Some((route, sent)) => match sent.await {
+                    Err(Failure::WrongEpoch(newer)) => self.routing_table().learn_encoded(&[newer.into()]),
+                    Err(Failure::NoSuchShard(_)) => drop(self.look_up(position.clone(), deadline)),
+                    Err(failure) if failure.is_of_routing() => {}
+                    result => return Ok((route, result?)),
+                },
+            }
+            backoff.wait(self, deadline).await?;
+        }
+    }
+}
+
+pub(crate) fn route_of(descriptor: &Descriptor) -> Route {
+    (descriptor.shard.0, descriptor.epoch.range)
+}
+
+/// Random pauses, so that those who have met don't meet again.
+pub struct Backoff {
+    /// The longest pause after each try, in milliseconds. After the last it begins anew.
+    longest_ms: &'static [u64],
+    tries: usize,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self { longest_ms: &[1, 2, 4, 8, 16, 32, 32, 32, 32, 32, 32, 32, 32], tries: 0 }
+    }
+}
+
+impl Backoff {
+    /// A call whose deadline is near takes no longer pause than this.
+    const SHORT_NS: Nanos = 32 * MS;
+
+    /// Long pauses thin a crowd out. Short ones follow, so that those who have lost often get their turn.
+    pub(crate) fn for_conflicts() -> Self {
+        Self {
+            longest_ms: &[8, 256, 512, 16, 16, 16, 16, 16, 16, 16, 16, 8, 8, 8, 8, 8, 8, 8, 8, 8, 8],
+            tries: 0,
+        }
+    }
+
+    /// # Errors
+    /// No time would be left after the pause.
+    pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Result<(), Failure> {
+        let longest = self.longest_ms[self.tries % self.longest_ms.len()] * MS;
+        let pause = port.random() % longest.min(Self::SHORT_NS.max(deadline.saturating_sub(port.now()) / 2));
+        self.tries += 1;
+        if port.now() + pause >= deadline {
+            return Err(Failure::DeadlinePassed);
+        }
+        result_of(port.sleep(pause).await).map(drop)
+    }
+}

@@ -1,0 +1,135 @@
+//! The *checkpoints* that a node holds for a backup: views of shards that outlast restarts, moves and splits. This is
+//! the list of them. `engine/checkpoint_files.rs` makes them durable.
+//!
+//! A node holds those of one backup. A backup that runs asks for the list every few seconds, so one that hasn't for a
+//! while has ended, and gives way to the next.
+
+use crate::protocol::transaction::HeldCheckpoints;
+use floe_raft::Nanos;
+use floe_shard::StateView;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const MINUTE: Nanos = 60_000_000_000;
+/// Checkpoints that weren't used for this long give way to another backup's.
+const RUNNING_NS: Nanos = MINUTE;
+/// Checkpoints that weren't used for this long are dropped.
+const UNUSED_NS_MAX: Nanos = 60 * MINUTE;
+
+/// A node's checkpoints.
+#[derive(Default)]
+pub struct Checkpoints(Mutex<List>);
+
+#[derive(Default)]
+struct List {
+    backup: u128,
+    used_at: Nanos,
+    /// By the numbers of their views; `None` = not durable yet.
+    states: BTreeMap<u64, Option<StateView>>,
+    /// Those whose files are to be removed.
+    dropped: Vec<(u64, Option<StateView>)>,
+}
+
+impl List {
+    fn drop_all(&mut self) {
+        self.dropped.extend(std::mem::take(&mut self.states));
+    }
+}
+
+impl Checkpoints {
+    /// Lists a checkpoint that is about to be saved.
+    ///
+    /// # Errors
+    /// Another backup runs.
+    pub fn begin(&self, now: Nanos, backup: u128, number: u64) -> Result<(), String> {
+        let mut list = self.0.lock();
+        if list.backup != backup && !list.states.is_empty() {
+            if now < list.used_at + RUNNING_NS {
+                return Err(
+                    "another backup is under way: let it finish, or wait for a minute after it was stopped"
+                        .into(),
+                );
+            }
+            list.drop_all();
+        }
+        (list.backup, list.used_at) = (backup, now);
+        list.states.insert(number, None);
+        Ok(())
+    }
+
+    /// A checkpoint is durable. Returns false if it was dropped meanwhile.
+    pub fn serve(&self, number: u64, state: StateView) -> bool {
+        self.0.lock().states.get_mut(&number).map(|place| *place = Some(state)).is_some()
+    }
+
+    pub(crate) fn get(&self, now: Nanos, number: u64) -> Option<StateView> {
+        let mut list = self.0.lock();
+        list.states.get(&number)?.clone().inspect(|_| list.used_at = now)
+    }
+
+    /// The backup's checkpoints, and whether each is durable.
+    pub(crate) fn list(&self, now: Nanos, backup: u128) -> Vec<(u64, bool)> {
+        let mut list = self.0.lock();
+        if list.backup != backup {
+            return Vec::new();
+        }
+        list.used_at = now;
+        list.states.iter().map(|(number, state)| (*number, state.is_some())).collect()
+    }
+
+    /// What operators see. That doesn't count as a use.
+    pub fn held(&self, now: Nanos) -> Option<HeldCheckpoints> {
+        let list = self.0.lock();
+        (!list.states.is_empty()).then(|| HeldCheckpoints {
+            count: list.states.len() as u64,
+            unused_for: Duration::from_nanos(now.saturating_sub(list.used_at)),
+            dropped_in: Duration::from_nanos((list.used_at + UNUSED_NS_MAX).saturating_sub(now)),
+        })
+    }
+
+    /// Drops some of a backup's checkpoints; `None` = all.
+    pub fn release(&self, backup: u128, numbers: Option<&[u64]>) {
+        let list = &mut *self.0.lock();
+        match numbers {
+            _ if list.backup != backup => {}
+            Some(numbers) => {
+                list.dropped.extend(numbers.iter().filter_map(|it| list.states.remove_entry(it)))
+            }
+            None => list.drop_all(),
+        }
+    }
+
+    /// Takes out those that are to be removed. That is all of them if nobody uses them, or if the disk runs short.
+    pub(crate) fn take_dropped(&self, now: Nanos, is_disk_short: bool) -> Vec<(u64, Option<StateView>)> {
+        let mut list = self.0.lock();
+        if !list.states.is_empty() && (is_disk_short || now >= list.used_at + UNUSED_NS_MAX) {
+            let why =
+                if is_disk_short { "the disk is nearly full" } else { "nobody has read them for an hour" };
+            tracing::warn!("a backup's checkpoints are dropped: {why}");
+            list.drop_all();
+        }
+        std::mem::take(&mut list.dropped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoints_give_way_only_when_their_backup_has_ended_or_the_disk_is_short() {
+        let (all, dropped) =
+            (Checkpoints::default(), |numbers: &[u64]| Vec::from_iter(numbers.iter().map(|it| (*it, None))));
+        all.begin(0, 1, 10).unwrap();
+        assert_eq!(all.list(RUNNING_NS, 1), [(10, false)]);
+        assert!(all.begin(2 * RUNNING_NS - 1, 2, 20).unwrap_err().contains("another backup"));
+        all.release(2, None);
+        assert_eq!(all.take_dropped(UNUSED_NS_MAX, false), []);
+        all.begin(UNUSED_NS_MAX, 2, 20).unwrap();
+        assert_eq!(all.take_dropped(UNUSED_NS_MAX, false), dropped(&[10]));
+        assert_eq!(all.take_dropped(2 * UNUSED_NS_MAX, false), dropped(&[20]));
+        all.begin(2 * UNUSED_NS_MAX, 3, 30).unwrap();
+        assert_eq!(all.take_dropped(2 * UNUSED_NS_MAX, true), dropped(&[30]));
+    }
+}

@@ -1,0 +1,267 @@
+//! States of shards that this node holds for scans that take more than one page, so that all pages of a shard are of
+//! one view.
+//!
+//! The core or caller's thread that reads a first page holds the state that it has read. The answer names this state
+//! ([`ViewId`]). Any thread of this node can then read later pages from it, without a lease and whoever leads the shard
+//! by then. Other nodes and remote clients send their requests for later pages here.
+//!
+//! A state is released with the last page, and at the latest [`HELD_NS_MAX`] after it was taken, because it keeps in
+//! memory what writers have replaced since. Writers come first: while they are refused because the write buffer is
+//! full, no state is held.
+//!
+//! The views of a snapshot across shards count as one, and outlast their last pages. A backup's are [`Checkpoints`].
+//!
+//! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
+
+use super::checkpoints::Checkpoints;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, Rest};
+use floe_shard::{NodeId, ShardId, StateView, ViewId};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+
+/// States held at once, by all scans on this node together. One more scan is refused as busy when it needs a second
+/// page.
+pub const VIEWS_MAX: usize = 256;
+/// How long a state is held at most.
+pub const HELD_NS_MAX: Nanos = 30_000_000_000;
+
+/// The request that releases a scan's view, wherever that is held. It asks for the last page, that of an empty range.
+pub fn release(shard: ShardId, range_epoch: u64, view: ViewId) -> Request {
+    let [start, end] = [const { Bytes::from_static(b"\0") }; 2];
+    let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
+    Request::Read { shard, range_epoch, query, consistency: Consistency::Linearizable }
+}
+
+/// The states that a node holds.
+pub struct HeldViews {
+    node: NodeId,
+    held: Mutex<ViewTable>,
+    pub checkpoints: Checkpoints,
+}
+
+#[derive(Default)]
+struct ViewTable {
+    /// The states by number, which is also the order of their age. Each has the time at which it was taken.
+    states: BTreeMap<u64, (Nanos, StateView)>,
+    /// When each snapshot got its first view here, and the numbers of its views.
+    snapshots: BTreeMap<u128, (Nanos, Vec<u64>)>,
+    of_snapshots: BTreeMap<u64, StateView>,
+    last: u64,
+    /// Released states that aren't freed yet.
+    gone: Vec<StateView>,
+}
+
+impl HeldViews {
+    /// Begins without a state. Each boot of a node needs another `seed`, so that views of earlier boots are known to be
+    /// gone.
+    pub fn new(node: NodeId, seed: u64) -> Self {
+        // The seed is the upper half of a number, and the lower half counts. No view has the number 0.
+        let last = (seed << 32).max(1 << 32);
+        Self {
+            node,
+            held: Mutex::new(ViewTable { last, ..ViewTable::default() }),
+            checkpoints: Checkpoints::default(),
+        }
+    }
+
+    /// The node that holds these states.
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Finishes an answer that was read here. If the scan goes on, the state that was read is held, and the answer
+    /// names it. `of` is the view that the page was read from, or `None` for a first page. The view is released after
+    /// its last page.
+    pub fn hold_rest(&self, now: Nanos, of: Option<ViewId>, answer: Answer) -> Answer {
+        let Answer::Rows { rows, rest } = answer else { return answer };
+        let rest = match (rest, of) {
+            (Rest::In(_), Some(view)) => Rest::Held(view),
+            (Rest::In(state), None) => match self.hold(now, state) {
+                Some(view) => Rest::Held(view),
+                None => return Answer::Refused(Refusal::Busy(BusyReason::Views)),
+            },
+            (rest, of) => {
+                if let Some(view) = of {
+                    self.let_go(view);
+                }
+                rest
+            }
+        };
+        Answer::Rows { rows, rest }
+    }
+
+    fn hold(&self, now: Nanos, state: StateView) -> Option<ViewId> {
+        let mut held = self.held.lock();
+        held.expire(now);
+        if held.is_full() {
+            return None;
+        }
+        held.last += 1;
+        let number = held.last;
+        held.states.insert(number, (now, state));
+        Some(ViewId { node: self.node, number })
+    }
+
+    /// Holds one of a snapshot's views, and returns its number; `None` = too many are held.
+    pub(crate) fn hold_for(&self, now: Nanos, snapshot: u128, state: StateView) -> Option<u64> {
+        let (number, mut held) = (self.new_number(), self.held.lock());
+        if held.is_full() && !held.snapshots.contains_key(&snapshot) {
+            return None;
+        }
+        held.snapshots.entry(snapshot).or_insert((now, Vec::new())).1.push(number);
+        held.of_snapshots.insert(number, state);
+        Some(number)
+    }
+
+    pub(crate) fn new_number(&self) -> u64 {
+        let mut held = self.held.lock();
+        held.last += 1;
+        held.last
+    }
+
+    pub(crate) fn release_snapshot(&self, snapshot: u128) {
+        self.held.lock().release_snapshots(|id, _| id == snapshot);
+    }
+
+    /// A state that is held here.
+    pub fn get(&self, now: Nanos, view: ViewId) -> Option<StateView> {
+        let mut held = self.held.lock();
+        held.expire(now);
+        let state = held
+            .states
+            .get(&view.number)
+            .map(|(_, state)| state)
+            .or_else(|| held.of_snapshots.get(&view.number));
+        state.cloned().or_else(|| self.checkpoints.get(now, view.number)).filter(|_| view.node == self.node)
+    }
+
+    /// Reads a later page of a scan on this thread, from a view that is held here.
+    pub fn read(&self, now: Nanos, view: ViewId, query: &Query) -> Answer {
+        let Some(state) = self.get(now, view) else { return Answer::Refused(Refusal::ViewGone) };
+        match state.read(query) {
+            Ok(answer) => self.hold_rest(now, Some(view), answer),
+            Err(reason) => Answer::Refused(Refusal::Unavailable { reason }),
+        }
+    }
+
+    /// Releases a view.
+    pub fn let_go(&self, view: ViewId) {
+        let mut held = self.held.lock();
+        if view.node == self.node
+            && let Some((_, state)) = held.states.remove(&view.number)
+        {
+            held.gone.push(state);
+        }
+    }
+
+    /// Releases all views.
+    pub fn let_all_go(&self) {
+        let mut held = self.held.lock();
+        held.release_snapshots(|_, _| true);
+        let states = std::mem::take(&mut held.states);
+        held.gone.extend(states.into_values().map(|(_, state)| state));
+    }
+
+    /// Takes out the states that are to be freed: those released since the last call, and those that are too old.
+    pub fn take_gone(&self, now: Nanos) -> Vec<StateView> {
+        let mut held = self.held.lock();
+        held.expire(now);
+        held.release_snapshots(|_, since| now.saturating_sub(since) > HELD_NS_MAX);
+        std::mem::take(&mut held.gone)
+    }
+}
+
+impl ViewTable {
+    fn is_full(&self) -> bool {
+        self.states.len() + self.snapshots.len() >= VIEWS_MAX
+    }
+
+    fn release_snapshots(&mut self, is_over: impl Fn(u128, Nanos) -> bool) {
+        for (_, (_, numbers)) in self.snapshots.extract_if(.., |id, (since, _)| is_over(*id, *since)) {
+            self.gone.extend(numbers.iter().filter_map(|number| self.of_snapshots.remove(number)));
+        }
+    }
+
+    fn expire(&mut self, now: Nanos) {
+        while let Some(oldest) = self.states.first_entry()
+            && now.saturating_sub(oldest.get().0) > HELD_NS_MAX
+        {
+            let (_, state) = oldest.remove();
+            self.gone.push(state);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{KeyRange, MemoryStore, StateMachine};
+
+    fn state() -> StateView {
+        StateView { view: MemoryStore::new().view().expect("it has views"), range: KeyRange::all() }
+    }
+
+    fn page(rest: Rest) -> Answer {
+        Answer::Rows { rows: Vec::new(), rest }
+    }
+
+    fn hold(views: &HeldViews, now: Nanos) -> Option<ViewId> {
+        match views.hold_rest(now, None, page(Rest::In(state()))) {
+            Answer::Rows { rest: Rest::Held(view), .. } => Some(view),
+            Answer::Refused(Refusal::Busy(BusyReason::Views)) => None,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_state_is_held_until_the_last_page() {
+        let views = HeldViews::new(NodeId(3), 1);
+        let view = hold(&views, 1).expect("there is room");
+        let next = views.hold_rest(2, Some(view), page(Rest::In(state())));
+        assert_eq!(next, page(Rest::Held(view)), "the same view for all pages");
+        assert!(views.get(2, view).is_some() && views.take_gone(2).is_empty());
+        assert_eq!(views.hold_rest(3, Some(view), page(Rest::Nothing)), page(Rest::Nothing));
+        assert!(views.get(3, view).is_none());
+        assert_eq!(views.take_gone(3).len(), 1, "it is handed out to be freed, once");
+        assert!(views.take_gone(3).is_empty());
+    }
+
+    #[test]
+    fn states_are_bounded_in_number_and_age() {
+        let views = HeldViews::new(NodeId(3), 1);
+        let all: Vec<_> =
+            (0..VIEWS_MAX as u64).map(|now| hold(&views, now).expect("there is room")).collect();
+        assert_eq!(hold(&views, VIEWS_MAX as u64), None);
+        assert!(views.get(HELD_NS_MAX, all[0]).is_some());
+        assert!(views.get(HELD_NS_MAX + 1, all[0]).is_none() && views.get(HELD_NS_MAX + 1, all[1]).is_some());
+        assert!(hold(&views, HELD_NS_MAX + 1).is_some(), "there is room again");
+        assert_eq!(views.take_gone(2 * HELD_NS_MAX).len(), VIEWS_MAX);
+    }
+
+    #[test]
+    fn writers_who_need_the_memory_get_it() {
+        let views = HeldViews::new(NodeId(3), 1);
+        let view = hold(&views, 1).expect("there is room");
+        views.let_all_go();
+        assert!(views.get(1, view).is_none());
+        assert_eq!(views.take_gone(1).len(), 1, "it is handed out to be freed");
+        assert!(hold(&views, 1).is_some_and(|next| next > view), "no number comes twice");
+    }
+
+    #[test]
+    fn a_view_of_another_node_or_boot_is_gone() {
+        let (before, after) = (HeldViews::new(NodeId(3), 1), HeldViews::new(NodeId(3), 2));
+        let view = hold(&before, 1).expect("there is room");
+        hold(&after, 1).expect("there is room");
+        let (start, end) = (Bytes::new(), Bytes::new());
+        let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
+        assert_eq!(after.read(1, view, &query), Answer::Refused(Refusal::ViewGone));
+        assert_eq!(
+            before.read(1, ViewId { node: NodeId(4), ..view }, &query),
+            Answer::Refused(Refusal::ViewGone)
+        );
+        assert!(matches!(before.read(1, view, &query), Answer::Rows { .. }));
+    }
+}

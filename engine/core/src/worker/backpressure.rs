@@ -1,0 +1,140 @@
+//! Backpressure: keeps a core within its limits of disk space, memory and log size. Near a limit, the core refuses
+//! proposals that would take more, and flushes the replicas that hold the most.
+
+use crate::worker::WorkerConfig;
+use floe_os::space::Fill;
+use floe_raft::Nanos;
+use floe_shard::state_machine::Pressure;
+use floe_shard::{BusyReason, Fitness, MultiRaft, ShardId};
+use floe_wal::{Wal, WalSettings};
+use std::sync::atomic::Ordering;
+
+/// How often the largest replica is flushed on a disk that is nearly full, so that deleted rows leave the tables.
+const SHORT_FLUSH_NS: Nanos = 1_000_000_000;
+/// How often the core looks after shards that nobody writes to.
+const ROUND_NS: Nanos = 5_000_000_000;
+/// Shards that one turn looks at. So a round over very many takes longer, and costs no more per second.
+const LOOKS_MAX: usize = 16;
+
+/// A round over a core's shards that is under way.
+#[derive(Default)]
+struct Round {
+    last: Option<ShardId>,
+    /// The size of the states so far.
+    bytes: u64,
+}
+
+/// Whether the disk has no space for new segments. Only freed ones can be used next.
+pub(crate) fn lacks_segments(config: &WorkerConfig, wal: &Wal) -> bool {
+    wal.is_tight() || config.disk.fill() == Fill::Full
+}
+
+/// Tells the replicas which proposals to refuse. Cheap: once per turn.
+pub(crate) fn refuse_proposals(config: &WorkerConfig, wal: &mut Wal, multi: &mut MultiRaft) {
+    let disk = config.disk.fill();
+    let memory_is_full = multi.pressure() == Pressure::Full;
+    let log_is_long = wal.bytes_in_use() > config.wal.bytes_max.saturating_mul(4);
+    let reasons = [
+        (lacks_segments(config, wal), BusyReason::DiskFull),
+        (memory_is_full, BusyReason::WriteBuffer),
+        (log_is_long, BusyReason::LogSpace),
+    ];
+    let full = reasons.into_iter().find_map(|(is_so, reason)| is_so.then_some(reason));
+    multi.refuse_proposals(full);
+    multi.refuse_growth(disk > Fill::Roomy);
+    wal.save_room(disk > Fill::Roomy);
+}
+
+/// Tells the operator when the core begins or ceases to leave leading to others.
+pub(crate) fn report_fitness(config: &WorkerConfig, multi: &MultiRaft) {
+    let (core, fitness) = (config.me, multi.liveness().fitness);
+    let unfit = u64::from(fitness != Fitness::Fit);
+    match fitness {
+        _ if config.metrics.cores_unfit.swap(unfit, Ordering::Relaxed) == unfit => {}
+        Fitness::Fit => {
+            tracing::info!(%core, "this core takes writes again, and gets its share of leaderships")
+        }
+        _ => {
+            tracing::warn!(%core, ?fitness, "this core keeps refusing writes: it stops leading if other nodes do better")
+        }
+    }
+}
+
+/// Decides when shards are flushed to free space.
+pub(crate) struct Backpressure {
+    /// On a disk that is nearly full: when to flush next.
+    flush_at: Nanos,
+    /// When the next round over all shards begins.
+    round_at: Nanos,
+    round: Option<Round>,
+    /// If the log has more bytes than this, the shards that keep its oldest segment are flushed or copied forward.
+    log_bytes_max: u64,
+}
+
+impl Backpressure {
+    pub(crate) fn new(now: Nanos, log_bytes_max: u64) -> Self {
+        Self { flush_at: now, round_at: now, round: None, log_bytes_max }
+    }
+
+    /// The settings have changed. The next round works out how long the log may be.
+    pub(crate) fn on_tune(&mut self, now: Nanos) {
+        self.round_at = now;
+    }
+
+    /// Flushes shards whose logs or memory take too much. On a disk that is nearly full, everything that can be removed
+    /// is.
+    pub(crate) fn free_space(
+        &mut self,
+        now: Nanos,
+        config: &WorkerConfig,
+        wal: &mut Wal,
+        multi: &mut MultiRaft,
+    ) {
+        let is_short = config.disk.fill() > Fill::Roomy;
+        if let Some((shard, bytes)) = (now >= self.round_at).then(|| multi.take_out_of_room()).flatten() {
+            tracing::error!(%shard, bytes, "a replica can't catch up: this disk has no room for its snapshot");
+        }
+        self.sweep(now, config, wal, multi);
+        let log_bytes_max = match () {
+            () if lacks_segments(config, wal) => 0,
+            () if is_short => 2 * config.wal.segment_bytes_max,
+            () => self.log_bytes_max,
+        };
+        multi.free_bases(&wal.bases_due(log_bytes_max));
+        multi.maybe_flush_deleted();
+        multi.set_disk_room(config.disk.room_for_snapshots());
+        let pressure = multi.pressure();
+        if pressure > Pressure::None || is_short && now >= self.flush_at {
+            self.flush_at = now + SHORT_FLUSH_NS;
+            multi.flush_largest();
+        }
+        if pressure == Pressure::Full {
+            config.cells.views.let_all_go();
+        }
+    }
+
+    /// Goes on with the round over all shards, and renews their views. Otherwise the view of a shard that nobody writes
+    /// to would for ever keep memory and tables that were flushed or merged since.
+    fn sweep(&mut self, now: Nanos, config: &WorkerConfig, wal: &Wal, multi: &MultiRaft) {
+        let WalSettings { bytes_max, segment_bytes_min, .. } = config.wal;
+        if now >= self.round_at {
+            self.round_at = now + ROUND_NS;
+            self.round.get_or_insert_default();
+            if !wal.is_at_rest(now) {
+                self.log_bytes_max = bytes_max;
+            }
+        }
+        let Some(mut round) = self.round.take() else { return };
+        let next = Vec::from_iter(multi.statuses_after(round.last, LOOKS_MAX));
+        for status in &next {
+            round = Round { last: Some(status.shard), bytes: round.bytes + status.size_bytes };
+            config.cells.refresh(status.shard, multi);
+        }
+        if next.len() == LOOKS_MAX {
+            self.round = Some(round);
+        } else if wal.is_at_rest(now) {
+            // At rest the log may have twice the size of its shards' states at most.
+            self.log_bytes_max = (2 * round.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Reads, checks, raises and rewrites the boot record ([`BootRecord`]), one disk call after the other.
+//!
+//! Each start raises the boot epoch. Then `start.rs` reads the log streams, and `settle.rs` removes those of older core
+//! counts. Once a node has settled, a missing stream means a lost disk, never a new node.
+
+use crate::boot_record::{BootRecord, Founding, Stage, StreamSet, cluster_text, stream_name};
+use floe_raft::{Planted, is_planted};
+use floe_shard::NodeId;
+use floe_wal::WITHOUT_IT;
+use floe_wal::disk::{
+    DirEntry, DiskCall, DiskCalls, DiskDone, DiskError, DiskErrorKind, DiskResult, OpId, OpOwner,
+};
+
+const FILE: &str = "node.floe";
+const FILE_NEW: &str = "node.floe.new";
+const FILE_LEN_MAX: usize = 64 << 10;
+
+/// The node that opens the directory, by its configuration.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// The cluster it must belong to.
+    pub cluster: u128,
+    /// The node it must belong to.
+    pub node: NodeId,
+    /// The settings that the node's shards must have been made from.
+    pub founding: Founding,
+    /// Cores it is opened with.
+    pub cores: u16,
+    /// The directory id, if the data directory is new.
+    pub new_store_uuid: u128,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    ListRoot,
+    ListTrees,
+    ReadRecord,
+    ListWal,
+    Save,
+    Rename,
+    Sync,
+    Done,
+}
+
+/// Reads, checks, raises and rewrites the boot record; run by core 0.
+pub struct Boot {
+    identity: Identity,
+    step: Step,
+    record: Option<BootRecord>,
+}
+
+impl Boot {
+    /// Begins a start.
+    pub fn new(identity: Identity, calls: &mut DiskCalls) -> Self {
+        let mut boot = Self { identity, step: Step::ListRoot, record: None };
+        boot.issue(Step::ListRoot, DiskCall::List { dir: "".into() }, calls);
+        boot
+    }
+
+    /// Rewrites the record once every core has settled: old sets are forgotten.
+    pub fn settle(record: &BootRecord, calls: &mut DiskCalls) -> Self {
+        Self::rewrite(BootRecord { settled: true, sets: vec![record.current()], ..record.clone() }, calls)
+    }
+
+    /// Replaces the boot record on the disk by this one.
+    pub fn rewrite(record: BootRecord, calls: &mut DiskCalls) -> Self {
+        let identity = Identity {
+            cluster: record.cluster,
+            node: record.node,
+            founding: record.founding.clone(),
+            cores: record.current().cores,
+            new_store_uuid: record.store_uuid,
+        };
+        let mut boot = Self { identity, step: Step::Save, record: Some(record) };
+        boot.save(calls);
+        boot
+    }
+
+    /// Takes a call's outcome. `Some` = the record is durable.
+    ///
+    /// # Errors
+    /// The directory can't be used: a sentence that says why and what to do.
+    pub fn on_disk(
+        &mut self,
+        result: DiskResult,
+        calls: &mut DiskCalls,
+    ) -> Result<Option<BootRecord>, String> {
+        let done = result.map_err(|error| self.explain(&error))?;
+        match (self.step, done) {
+            (Step::ListRoot, DiskDone::Listed(entries)) => self.on_root(&entries, calls)?,
+            // Opening the store makes its directory. Only the directory's contents are data.
+            (Step::ListTrees, DiskDone::Listed(trees)) if trees.is_empty() => self.begin(calls),
+            (Step::ListTrees, DiskDone::Listed(_)) => return Err(lost("store")),
+            (Step::ReadRecord, DiskDone::Read(bytes)) => {
+                let record =
+                    BootRecord::decode(&bytes).map_err(|why| format!("{FILE} can't be used: {why}"))?;
+                self.check(&record)?;
+                self.record = Some(record);
+                self.issue(Step::ListWal, DiskCall::List { dir: "wal".into() }, calls);
+            }
+            (Step::ListWal, DiskDone::Listed(entries)) => {
+                let record = self.record.take().expect("read in the step before");
+                Self::check_streams(&record, |name| entries.iter().any(|entry| entry.name == name))?;
+                self.record = Some(self.raise(record));
+                self.save(calls);
+            }
+            (Step::Save, DiskDone::Saved(_)) => {
+                let call = DiskCall::Rename { from: FILE_NEW.into(), to: FILE.into() };
+                self.issue(Step::Rename, call, calls);
+            }
+            (Step::Rename, DiskDone::Done) => {
+                self.issue(Step::Sync, DiskCall::SyncDir { dir: "".into() }, calls)
+            }
+            (Step::Sync, DiskDone::Done) => {
+                self.step = Step::Done;
+                return Ok(self.record.take());
+            }
+            (step, done) => panic!("boot step {step:?} got {done:?}"),
+        }
+        Ok(None)
+    }
+
+    /// A directory without a boot record belongs to a new node only if it holds no data. Otherwise a disk is lost or
+    /// isn't mounted.
+    fn on_root(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) -> Result<(), String> {
+        let has_dir = |name: &str| entries.iter().any(|entry| entry.is_dir && entry.name == name);
+        if entries.iter().any(|entry| entry.name == FILE) {
+            let call = DiskCall::Read { path: FILE.into(), offset: 0, len: FILE_LEN_MAX };
+            self.issue(Step::ReadRecord, call, calls);
+        } else if let Some(dir) = ["wal", "dump"].into_iter().find(|dir| has_dir(dir)) {
+            return Err(lost(dir));
+        } else if has_dir("store") {
+            self.issue(Step::ListTrees, DiskCall::List { dir: "store".into() }, calls);
+        } else {
+            self.begin(calls);
+        }
+        Ok(())
+    }
+
+    /// A new node's first start.
+    fn begin(&mut self, calls: &mut DiskCalls) {
+        self.record = Some(self.fresh());
+        self.save(calls);
+    }
+
+    fn issue(&mut self, step: Step, call: DiskCall, calls: &mut DiskCalls) {
+        self.step = step;
+        calls.push((OpId { owner: OpOwner::Boot, number: step as u64 }, call));
+    }
+
+    fn save(&mut self, calls: &mut DiskCalls) {
+        let bytes = self.record.as_ref().expect("set before it is saved").encode();
+        self.issue(
+            Step::Save,
+            DiskCall::Save { path: FILE_NEW.into(), data: Box::new(bytes), is_long: false },
+            calls,
+        );
+    }
+
+    fn fresh(&self) -> BootRecord {
+        let Identity { cluster, node, founding, cores, new_store_uuid: store_uuid } = self.identity.clone();
+        let sets = vec![StreamSet { first: 1, cores }];
+        // The only node of a cluster has nobody to ask.
+        let founds = founding.members.len() == 1 || is_planted(Planted::FoundedBeside);
+        let stage = match () {
+            () if !founding.members.contains(&node) => Stage::Joined,
+            () if founds => Stage::Founded,
+            () => Stage::New,
+        };
+        BootRecord {
+            cluster,
+            node,
+            founding,
+            stage,
+            store_uuid,
+            boot_epoch: 1,
+            settled: false,
+            knew_splits: true,
+            knew_versions: true,
+            sets,
+        }
+    }
+
+    fn raise(&self, mut record: BootRecord) -> BootRecord {
+        record.boot_epoch += 1;
+        // `check` has refused a changed founding, unless nothing was made from the old one.
+        record.founding = self.identity.founding.clone();
+        let current = record.current();
+        if current.cores != self.identity.cores {
+            let first = current.first + u32::from(current.cores);
+            record.sets.push(StreamSet { first, cores: self.identity.cores });
+        }
+        record
+    }
+
+    fn check(&self, record: &BootRecord) -> Result<(), String> {
+        if record.cluster != self.identity.cluster {
+            return Err(format!(
+                "node.floe says that this directory belongs to cluster {}, not {}: check `cluster` and `dir` in the \
+                 configuration",
+                cluster_text(record.cluster),
+                cluster_text(self.identity.cluster)
+            ));
+        }
+        if record.node != self.identity.node {
+            return Err(format!(
+                "node.floe says that this directory belongs to node {}, not {}: check `node` and `dir` in the \
+                 configuration",
+                record.node.0, self.identity.node.0
+            ));
+        }
+        if record.founding != self.identity.founding && record.stage != Stage::New {
+            return Err(format!(
+                "this directory was founded with {}, but the configuration says {}. Put the old values back: a \
+                 cluster's founders and its shards don't change. Addresses may change. Further nodes come with \
+                 `floe node --join`. `floe evict` and \
+                 `floe admit` change which nodes have a shard's replicas",
+                record.founding, self.identity.founding
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that every stream is there that could hold data. Before the first settling a stream may not have been
+    /// made yet.
+    fn check_streams(record: &BootRecord, exists: impl Fn(&str) -> bool) -> Result<(), String> {
+        let needed = match record.old_sets() {
+            [] if record.settled => vec![record.current()],
+            old if record.settled => vec![old[0]],
+            _ => vec![],
+        };
+        for stream in needed.iter().flat_map(StreamSet::ids) {
+            let name = stream_name(stream);
+            if !exists(&name) {
+                return Err(format!(
+                    "the log stream wal/{name} is missing: a disk is lost or not mounted. Mount it. {WITHOUT_IT}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn explain(&self, error: &DiskError) -> String {
+        let hint = match error.kind {
+            DiskErrorKind::Full => "; free some space",
+            DiskErrorKind::ReadOnly => "; make it writable for this user",
+            DiskErrorKind::NotFound | DiskErrorKind::Io => "",
+        };
+        format!("can't open the data directory: {error}{hint}")
+    }
+}
+
+fn lost(dir: &str) -> String {
+    format!(
+        "{FILE} is missing but `{dir}` is there: part of this node's data is lost or not mounted. Restore it. {WITHOUT_IT}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::boot_record::tests::record;
+
+    fn boot(change: impl Fn(&mut Identity)) -> Boot {
+        let BootRecord { cluster, node, founding, store_uuid: new_store_uuid, .. } = record();
+        let mut identity = Identity { cluster, node, founding, cores: 4, new_store_uuid };
+        change(&mut identity);
+        Boot::new(identity, &mut DiskCalls::default())
+    }
+
+    /// A directory with these directories and files below.
+    fn listed(names: &[&str]) -> DiskResult {
+        let entry = |name: &&str| DirEntry { name: name.to_string(), len: 0, is_dir: !name.contains('.') };
+        Ok(DiskDone::Listed(names.iter().map(entry).collect()))
+    }
+
+    #[test]
+    fn data_without_a_boot_record_is_no_new_node() {
+        for dir in ["wal", "dump"] {
+            let error = boot(|_| {}).on_disk(listed(&["LOCK.", dir]), &mut DiskCalls::default()).unwrap_err();
+            assert!(error.contains(&format!("`{dir}` is there")) && error.contains("stay down"), "{error}");
+        }
+        let boot_with = |trees: &[&str]| {
+            let (mut boot, mut calls) = (boot(|_| {}), DiskCalls::default());
+            boot.on_disk(listed(&["store"]), &mut calls)?;
+            assert!(matches!(&calls[..], [(_, DiskCall::List { dir })] if &**dir == "store"), "{calls:?}");
+            calls.clear();
+            boot.on_disk(listed(trees), &mut calls)?;
+            assert!(matches!(&calls[..], [(_, DiskCall::Save { .. })]), "{calls:?}");
+            Ok::<_, String>(())
+        };
+        boot_with(&[]).expect("a store that was just opened holds no tree");
+        let error = boot_with(&["t1"]).unwrap_err();
+        assert!(error.contains("`store` is there"), "{error}");
+    }
+
+    /// The error of a start with a changed configuration, if it is refused.
+    fn refusal(change: impl Fn(&mut Identity)) -> Option<String> {
+        refusal_of(&record(), change)
+    }
+
+    fn refusal_of(record: &BootRecord, change: impl Fn(&mut Identity)) -> Option<String> {
+        let (mut boot, mut calls) = (boot(change), DiskCalls::default());
+        boot.on_disk(listed(&[FILE]), &mut calls).expect("a boot record is there");
+        boot.on_disk(Ok(DiskDone::Read(record.encode())), &mut calls).err()
+    }
+
+    #[test]
+    fn another_list_of_members_or_other_shards_are_refused() {
+        assert_eq!(refusal(|_| {}), None);
+        assert_eq!(refusal(|identity| identity.cores = 1), None, "cores may change");
+        let changes: [fn(&mut Founding); 4] = [
+            |founding| founding.members.push(NodeId(8)),
+            |founding| {
+                founding.members.pop();
+            },
+            |founding| founding.shards += 1,
+            |founding| founding.replication += 1,
+        ];
+        for change in changes {
+            let error = refusal(|identity| change(&mut identity.founding)).expect("another founding");
+            assert!(error.contains("founded with members n3 n4 n7, 8 shards, 2 replicas"), "{error}");
+            let new = BootRecord { stage: Stage::New, ..record() };
+            assert_eq!(
+                refusal_of(&new, |identity| change(&mut identity.founding)),
+                None,
+                "nothing is founded"
+            );
+        }
+    }
+}

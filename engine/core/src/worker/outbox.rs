@@ -1,0 +1,167 @@
+//! What a core has for its peers, until the end of the turn makes frames of it.
+//!
+//! A message is encoded as soon as it is sent, because the entries of an append are only lent. Heartbeats and the
+//! messages of elections wait as they are: they get a frame of their own, which overtakes the others.
+
+use crate::protocol::codec::{Encoder, OutFrame};
+use crate::protocol::control::ControlMessage;
+use crate::protocol::transaction::TransactionMessage;
+use crate::protocol::{codec, v5};
+use crate::worker::connections::Connections;
+use floe_raft::LentAppend;
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::{Answer, CoreAddr, Epoch, NodeId, ShardId};
+use std::collections::BTreeMap;
+
+/// Encoders that are kept for their buffers.
+const SPARE_MAX: usize = 8;
+
+/// The messages that wait, by peer.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    waiting: BTreeMap<CoreAddr, Waiting>,
+    spare: Vec<Encoder>,
+}
+
+/// What waits for one peer.
+#[derive(Default)]
+struct Waiting {
+    /// Heartbeats, their answers, and the messages of elections.
+    unencoded: PeerBatch,
+    /// All other messages.
+    encoder: Encoder,
+    /// One of those says that a request was done, or may have been.
+    tells_an_outcome: bool,
+    transactions: Vec<TransactionMessage>,
+    controls: Vec<ControlMessage>,
+}
+
+impl Waiting {
+    fn push(&mut self, message: PeerMessage) {
+        if matches!(&message, PeerMessage::Raft { message, .. } if message.body.is_of_election()) {
+            return self.unencoded.messages.push(message);
+        }
+        self.tells_an_outcome |=
+            matches!(&message, PeerMessage::Answer { answer, .. } if !matches!(answer, Answer::Refused(_)));
+        self.encoder.push(&message);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.unencoded.is_empty()
+            && self.encoder.is_empty()
+            && self.transactions.is_empty()
+            && self.controls.is_empty()
+    }
+
+    /// Makes the frames, and leaves the encoder empty.
+    fn flush(&mut self, is_silent: bool, peer: CoreAddr, send: &mut impl FnMut(CoreAddr, OutFrame, bool)) {
+        let urgent = self.unencoded.take_urgent();
+        if !urgent.is_empty() || is_silent {
+            send(peer, codec::encode(&urgent), true);
+        }
+        self.encoder.push_batch(&self.unencoded);
+        if !self.encoder.is_empty() {
+            send(peer, self.encoder.finish(), false);
+        }
+        for message in
+            TransactionMessage::group(std::mem::take(&mut self.transactions)).chain(self.controls.drain(..))
+        {
+            match message.encode() {
+                Some(frame) => send(peer, OutFrame { parts: vec![frame.into()] }, false),
+                None => tracing::error!(%peer, "a control message doesn't fit into a frame, and is dropped"),
+            }
+        }
+    }
+}
+
+impl Outbox {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    fn of(&mut self, peer: CoreAddr) -> &mut Waiting {
+        let begin = || Waiting { encoder: self.spare.pop().unwrap_or_default(), ..Waiting::default() };
+        self.waiting.entry(peer).or_insert_with(begin)
+    }
+
+    pub(crate) fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
+        self.of(peer).push(message);
+    }
+
+    pub(crate) fn send_append(
+        &mut self,
+        peer: CoreAddr,
+        shard: ShardId,
+        epoch: Epoch,
+        append: LentAppend<'_>,
+    ) {
+        self.of(peer).encoder.push_append(shard, epoch, append);
+    }
+
+    pub(crate) fn send_control(&mut self, peer: CoreAddr, message: ControlMessage) {
+        self.of(peer).controls.push(message);
+    }
+
+    pub(crate) fn send_transaction(&mut self, peer: CoreAddr, message: TransactionMessage) {
+        self.of(peer).transactions.push(message);
+    }
+
+    /// Adds a batch. Even an empty one makes a frame if the peer is owed a sign of life.
+    pub(crate) fn send_batch(&mut self, peer: CoreAddr, batch: PeerBatch) {
+        let waiting = self.of(peer);
+        let into = &mut waiting.unencoded;
+        assert!(into.beat.is_none() || batch.beat.is_none(), "one heartbeat per peer and turn");
+        assert!(
+            into.beat_reply.is_none() || batch.beat_reply.is_none(),
+            "one heartbeat reply per peer and turn"
+        );
+        into.beat = into.beat.take().or(batch.beat);
+        into.beat_reply = into.beat_reply.take().or(batch.beat_reply);
+        batch.messages.into_iter().for_each(|message| waiting.push(message));
+    }
+
+    /// Drops everything for a peer.
+    pub(crate) fn forget(&mut self, peer: CoreAddr) {
+        self.waiting.remove(&peer);
+    }
+
+    /// Drops a farewell that hasn't left yet.
+    pub(crate) fn withdraw_farewell(&mut self, peer: CoreAddr) {
+        if let Some(waiting) = self.waiting.get_mut(&peer) {
+            waiting.controls.retain(|message| *message != ControlMessage::Farewell);
+        }
+    }
+
+    /// Makes the frames: one per peer, a second one for messages that must not wait behind the rest, and one per
+    /// control message. `send` is told whether a frame is of the second kind.
+    pub(crate) fn flush(
+        &mut self,
+        me: NodeId,
+        connections: &mut Connections,
+        mut send: impl FnMut(CoreAddr, OutFrame, bool),
+    ) {
+        let mut later_farewells = Vec::new();
+        while let Some((peer, mut waiting)) = self.waiting.pop_first() {
+            let is_silent = waiting.is_empty();
+            if !connections.is_up(peer) || is_silent && !connections.is_owed(peer) {
+                continue;
+            }
+            connections.said(peer);
+            // The driver may drop the frame with these answers. The farewell would then say that they were refusals.
+            if waiting.tells_an_outcome && waiting.controls.contains(&ControlMessage::Farewell) {
+                waiting.controls.retain(|message| *message != ControlMessage::Farewell);
+                later_farewells.push(peer);
+            }
+            if !connections.has_control_frames(peer) {
+                waiting.transactions.clear();
+                let messages = waiting.controls.drain(..).filter_map(|message| v5::encode(message, me));
+                messages.for_each(|message| waiting.encoder.push(&message));
+            }
+            waiting.flush(is_silent, peer, &mut send);
+            if self.spare.len() < SPARE_MAX {
+                self.spare.push(waiting.encoder);
+            }
+        }
+        later_farewells.into_iter().for_each(|peer| self.send_control(peer, ControlMessage::Farewell));
+    }
+}

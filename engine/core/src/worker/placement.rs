@@ -1,0 +1,227 @@
+//! Meta requests to the placement driver, on the core that owns the meta shard.
+//!
+//! An operator's meta request waits for a linearizable read, so a deposed placement driver doesn't answer it. If the
+//! meta request changes the registry, the change is proposed and the meta request is parked. It is answered when it
+//! finds nothing left to change.
+//!
+//! A report is answered without such a read, so that the meta shard can stay quiet. A deposed placement driver can only
+//! tell a node what was committed once, and nothing that it proposes is committed.
+
+use crate::key_text::escape;
+use crate::placement::{
+    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaRequest, PlacementDriver,
+    Registry, Reply,
+};
+use crate::protocol::control::ControlError;
+use crate::seam::{Chore, Effects};
+
+use crate::worker::core::Core;
+use crate::worker::requests::{NOBODY, Task};
+
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, RequestId, Row};
+use floe_shard::{Descriptor, KeyRange, MultiRaft, ShardId, StateView, WriteBatch};
+
+const REGISTRY_KEY: &[u8] = b"registry";
+/// The meta shard never splits.
+const RANGE_EPOCH: u64 = 1;
+
+impl Core {
+    /// Hands a meta request to the placement driver, or has the meta shard's replica say where that is.
+    pub(crate) fn try_meta(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        request: &MetaRequest,
+        effects: &mut Effects,
+    ) {
+        let leads = self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader());
+        if leads && matches!(request, MetaRequest::Report(_)) {
+            return self.ask_placement_driver(now, id, effects);
+        }
+        let (query, consistency) = (Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable);
+        let read = Request::Read { shard: ShardId::META, range_epoch: RANGE_EPOCH, query, consistency };
+        if let Err(answer) = self.multi.submit(now, id, read) {
+            self.on_answer(now, id, answer, None, effects);
+        }
+    }
+
+    /// Has the placement driver on this core answer a meta request, or parks the request.
+    pub(crate) fn ask_placement_driver(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
+        let Some(Task::Meta(request)) = self.requests.get_mut(id).map(|it| it.task.clone()) else { return };
+        match self.placement_reply(now, &request) {
+            Some(reply) => self.finish_meta(id, reply.map_err(ControlError::Refused), effects),
+            None => self.park(id),
+        }
+        effects
+            .chores
+            .extend(self.placement_driver.iter_mut().flat_map(|it| it.take_merges()).map(Chore::Merge));
+    }
+
+    /// `None` = ask again in a moment.
+    fn placement_reply(&mut self, now: Nanos, meta_request: &MetaRequest) -> Option<Result<Reply, String>> {
+        let (cluster_state, multi) = (self.config.cluster_state.as_ref()?, &mut self.multi);
+        let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
+        let state = multi.view(ShardId::META)?;
+        // While another write is under way, a draft's condition would probably fail.
+        let may_write = status.applied == status.last;
+        let (registry, version) =
+            match committed_registry(now, &state, cluster_state, may_write.then_some(&mut *multi)) {
+                Ok(found) => found?,
+                Err(why) => return Some(Err(why)),
+            };
+        cluster_state.offer(registry.clone());
+        self.placement_driver.take_if(|placement_driver| placement_driver.term != status.term);
+        let (me, interval_ns) = (self.config.me.node.0, cluster_state.setup.interval_ns);
+        if self.placement_driver.is_none() {
+            let kept = rows(&state, KeyRange::prefix(KEPT_PREFIX.into()));
+            let (stored, kept) = match directory(&state).and_then(|stored| Ok((stored, kept?))) {
+                Ok(stored) => stored,
+                Err(why) => return Some(Err(format!("the meta shard's directory can't be read: {why}"))),
+            };
+            // Nobody else knows the ranges of shards whose nodes are all down.
+            self.config.cells.routing_table.learn(&stored);
+            let new = self.placement_driver.insert(PlacementDriver::new(
+                now,
+                me,
+                status.term,
+                interval_ns,
+                stored.into_iter(),
+            ));
+            kept.iter().for_each(|row| new.load_kept(&row.key));
+            new.has_files = cluster_state.setup.has_files;
+            new.finishes_alone = cluster_state.setup.finishes_alone;
+        }
+        let placement_driver = self.placement_driver.as_mut()?;
+        placement_driver.releases = cluster_state.releases();
+        let needs_reports = matches!(
+            meta_request,
+            MetaRequest::Status
+                | MetaRequest::Explain(_)
+                | MetaRequest::Plan
+                | MetaRequest::Split(_)
+                | MetaRequest::SplitAt(..)
+                | MetaRequest::Merge(..)
+                | MetaRequest::AutomaticAmong(_)
+                | MetaRequest::Change(Change::Move { .. } | Change::Pin(_))
+                | MetaRequest::ChangeAt(_, Change::Move { .. } | Change::Pin(_) | Change::Cancel(_))
+                | MetaRequest::ChangeAt(_, Change::FinishUpgrade)
+        );
+        let awaits_commit = matches!(meta_request, MetaRequest::MakeAutomatic(_)) && !may_write;
+        if needs_reports && !placement_driver.is_informed(now, &registry) || awaits_commit {
+            return None;
+        }
+        let mut draft = registry.clone();
+        let reply = placement_driver.answer(now, meta_request, &mut draft);
+        let has_changed = reply.is_ok() && draft != registry;
+        if has_changed && may_write {
+            write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, version))
+                .unwrap_or_else(|why| placement_driver.on_write_error(why));
+        }
+        if may_write {
+            placement_driver.store_directory(|rows| write(now, multi, rows));
+        }
+        (!has_changed || matches!(meta_request, MetaRequest::Report(_)))
+            .then_some(reply)
+            .filter(|reply| *reply != Ok(Reply::NotYet))
+    }
+}
+
+/// The registry and the version of its row. `None` = it is yet to be written, or to be amended for a recovery. That is
+/// proposed if there is a `writer`.
+fn committed_registry(
+    now: Nanos,
+    state: &StateView,
+    cluster_state: &ClusterState,
+    writer: Option<&mut MultiRaft>,
+) -> Result<Option<(Registry, u64)>, String> {
+    let stored = state
+        .view
+        .get(REGISTRY_KEY)
+        .map_err(|why| format!("the meta shard's registry can't be read: {why}"))?;
+    let (plan, mut condition) = (cluster_state.pins().recovery.stored.clone(), WriteBatch::new());
+    let due = match stored {
+        None => {
+            condition.if_absent(REGISTRY_KEY);
+            plan.and_then(|plan| plan.first_registry()).unwrap_or_else(|| cluster_state.first_registry())
+        }
+        Some(row) => {
+            let registry = Registry::decode(&row.value)
+                .ok_or("a later release wrote the registry: upgrade the meta shard's leader")?;
+            let Some(amended) = plan.and_then(|plan| plan.amended(&registry)) else {
+                return Ok(Some((registry, row.version)));
+            };
+            condition.if_version(REGISTRY_KEY, row.version);
+            amended
+        }
+    };
+    if let Some(Err(why)) = writer.map(|multi| write_registry(now, multi, due, &mut condition)) {
+        tracing::warn!("the meta shard's registry isn't written: {why}");
+    }
+    Ok(None)
+}
+
+fn rows(state: &StateView, KeyRange { start, end }: KeyRange) -> Result<Vec<Row>, String> {
+    let query = Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view: None };
+    let Answer::Rows { rows, .. } = state.read(&query)? else { return Err("a scan brought no rows".into()) };
+    Ok(rows)
+}
+
+/// The rows of the directory. A row that holds no descriptor is left out: its shard's leader reports it again.
+fn directory(state: &StateView) -> Result<Vec<Descriptor>, String> {
+    let rows = rows(state, KeyRange { start: DIRECTORY_START.into(), end: DIRECTORY_END.into() })?;
+    let decode = |row: &Row| {
+        let key = escape(&row.key);
+        Descriptor::decode(&row.value.value)
+            .inspect_err(|error| tracing::warn!("the row \"{key}\" of the meta shard is left out: {error}"))
+            .ok()
+    };
+    Ok(rows.iter().filter_map(decode).collect())
+}
+
+fn write_registry(
+    now: Nanos,
+    multi: &mut MultiRaft,
+    mut draft: Registry,
+    condition: &mut WriteBatch,
+) -> Result<(), String> {
+    draft.version += 1;
+    write(now, multi, condition.put(REGISTRY_KEY, draft.encode()))
+}
+
+/// Proposes a write. Once it has entered the log, it is committed or this term ends.
+fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
+    let command = floe_shard::encode(batch, RANGE_EPOCH).map_err(|error| error.to_string())?;
+    let submitted = multi.submit(now, NOBODY, Request::Write { shard: ShardId::META, command });
+    submitted.map_err(|answer| match answer {
+        Answer::Refused(Refusal::Busy(reason)) => reason.to_string(),
+        Answer::Refused(Refusal::Unavailable { reason }) => reason,
+        other => format!("{other:?}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::state_machine::{QueryResult, View};
+    use floe_shard::{KeyRange, Versioned};
+    use std::sync::Arc;
+
+    struct Unreadable;
+
+    impl View for Unreadable {
+        fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
+            Err("a table is damaged".into())
+        }
+
+        fn read(&self, _: &Query, _: &KeyRange) -> Result<QueryResult, String> {
+            Err("a table is damaged".into())
+        }
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_read_does_not_count_as_empty() {
+        let state = StateView { view: Arc::new(Unreadable), range: KeyRange::all() };
+        assert_eq!(directory(&state), Err("a table is damaged".into()));
+    }
+}

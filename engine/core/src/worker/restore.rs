@@ -1,0 +1,223 @@
+//! Makes a running core from what was found at start: opens the core's log, and restores each shard's replica.
+
+use crate::boot_record::{BootRecord, stream_name};
+use crate::metrics::set;
+use crate::seam::{Effects, Event, Failure, StartReport};
+use crate::tuning::{CoreTuning, FRAMES_IN_FLIGHT_MAX};
+use crate::worker::WorkerConfig;
+use crate::worker::backpressure::Backpressure;
+use crate::worker::connections::Connections;
+use crate::worker::core::{Core, HOUSEKEEPING_NS, patience};
+use crate::worker::disk_watch::DiskWatch;
+use crate::worker::founding::{self, Founders};
+use crate::worker::promise::{DurablePromise, wanted_promise_ns};
+use crate::worker::requests::Requests;
+use crate::worker::settle::Settling;
+use crate::worker::snapshots::{Snapshots, snapshot_path};
+use crate::worker::start::{FoundAtStart, FoundShard};
+use bytes::Bytes;
+use floe_os::open_files;
+use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
+use floe_shard::output::{Output, ShardState};
+use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_with};
+use floe_wal::{Record, Wal, WalConfig, WalSettings};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+impl Core {
+    /// Opens the log after its recovered end, and restores the replicas.
+    ///
+    /// # Errors
+    /// The log is damaged, or the directory is of another kind of machine.
+    pub fn new(
+        now: Nanos,
+        config: &WorkerConfig,
+        seed: u64,
+        record: &Arc<BootRecord>,
+        found: FoundAtStart,
+        effects: &mut Effects,
+    ) -> Result<Self, Failure> {
+        let stream = record.current().first + u32::from(config.me.core);
+        let wal_config = wal_config(&config.wal, record, stream);
+        let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
+        // What `config` lacks comes with the first `Input::Tune`.
+        wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
+        let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
+        // One stuck key must not stop the core's other shards.
+        multi.limit_blocked(config.requests_max / 2);
+        let promise =
+            DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
+        let report = report(record, &found);
+        for (&shard, &lowest_replica) in &found.tombstones {
+            let own = found.own.as_ref().and_then(|own| own.tombstones.get(&shard));
+            if own.is_none_or(|&own| own < lowest_replica) {
+                wal.append(Record::ShardTombstone { shard, lowest_replica });
+            }
+            multi.forbid(shard, lowest_replica);
+        }
+        let known: std::collections::BTreeSet<ShardId> =
+            found.shards.iter().map(|found| found.state.shard).collect();
+        for shard in found.shards {
+            restore(now, config, shard, &mut multi)?;
+        }
+        set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
+        let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
+        founding::found(now, config, record, &mut multi, is_known);
+        tracing::info!(
+            core = %config.me, shards = report.shards, frames = report.frames, bytes = report.bytes,
+            torn_bytes = report.torn_bytes, rehomed = report.rehomed, boot_epoch = report.boot_epoch,
+            "recovered"
+        );
+        config
+            .metrics
+            .change_leaders()
+            .extend(multi.shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
+        effects.events.push(Event::Started(report));
+        Ok(Self {
+            config: config.clone(),
+            wal,
+            multi,
+            snapshots: Snapshots::default(),
+            requests: Requests::new(),
+            parked: Vec::new(),
+            members_found: BTreeMap::new(),
+            connections: Connections::new(config.shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS),
+            held: VecDeque::new(),
+            founders: Founders::new(now, record.clone()),
+            agent: Default::default(),
+            placement_driver: None,
+            settled_at: None,
+            settling: Settling::new(record.clone()),
+            disk_watch: DiskWatch::new(patience(config)),
+            promise,
+            housekeeping_at: now,
+            backpressure: Backpressure::new(now, config.wal.bytes_max),
+            stopping: None,
+            output: Output::default(),
+            outbox: Default::default(),
+            expired: Vec::new(),
+            latencies: Vec::new(),
+        })
+    }
+}
+
+fn wal_config(settings: &WalSettings, record: &BootRecord, stream: u32) -> WalConfig {
+    WalConfig {
+        dir: format!("wal/{}", stream_name(stream)).into(),
+        stream,
+        store_uuid: record.store_uuid,
+        boot_epoch: record.boot_epoch,
+        segment_bytes_min: settings.segment_bytes_min,
+        segment_bytes_max: settings.segment_bytes_max,
+        frames_in_flight: FRAMES_IN_FLIGHT_MAX,
+        frame_bytes_max: settings.frame_bytes_max,
+        spares: settings.spares,
+        seal_idle_ns: CoreTuning::default().seal_after_ns,
+    }
+}
+
+fn report(record: &BootRecord, found: &FoundAtStart) -> StartReport {
+    let (frames, bytes, torn_bytes) = found.replayed;
+    let shards = || found.shards.iter().filter(|found| found.state.shard != ShardId::META);
+    StartReport {
+        shards: shards().count(),
+        frames,
+        bytes,
+        torn_bytes,
+        rehomed: shards().filter(|found| found.moved).count(),
+        boot_epoch: record.boot_epoch,
+        store_uuid: record.store_uuid,
+    }
+}
+
+/// Drops the log entries that the machine's own files hold already. A crash between a flush and its record leaves such
+/// entries. The last of them, `to`, was in the log before it was applied, so it must still be there. Returns whether it
+/// is.
+fn skip_applied(state: &mut ShardState, to: Mark) -> bool {
+    if to != state.flushed {
+        let Some(at) = state.entries.iter().position(|entry| entry.mark == to) else { return false };
+        state.entries.drain(..=at);
+        state.flushed = to;
+    }
+    true
+}
+
+/// Why a replica's state isn't restored.
+enum Unrestored {
+    /// A file of this replica is to blame. The node goes on without the state.
+    Lost(String),
+    /// The node can't start.
+    Fatal(Failure),
+}
+
+/// Restores the machine from the snapshot that the log names, and returns the session table.
+fn restore_state(
+    state: &mut ShardState,
+    snapshot: Result<Bytes, String>,
+    machine: &mut dyn StateMachine,
+) -> Result<Results, Unrestored> {
+    let path = snapshot_path(state.shard, state.replica, state.generation);
+    let lost = |why: String| Unrestored::Lost(format!("{path}: {why}"));
+    let (head, mut results, body) =
+        open_dump_with(&snapshot.map_err(lost)?).map_err(|error| lost(error.to_string()))?;
+    // After a crash, the log may go on from files that are ahead of their snapshot.
+    let fits = |mark: Mark| mark == state.flushed || machine.has_files() && mark.index < state.flushed.index;
+    if head.shard != state.shard || !fits(head.mark) {
+        return Err(lost(format!(
+            "it holds {} at {}, but the log says {} at {}",
+            head.shard, head.mark, state.shard, state.flushed
+        )));
+    }
+    if head.mark == state.flushed {
+        // The log's record of a flush only names the snapshot, which has the descriptor of that time.
+        state.descriptor = head.descriptor.encode();
+    }
+    let lacked = open_files::lacked_here();
+    machine.restore(&body).map_err(|error| match kinds::unreadable(&body, machine.kind_name()) {
+        Some(why) => Unrestored::Fatal(Failure::Boot(format!("{path}: {error}; {why}"))),
+        None if open_files::lacked_here() > lacked => Unrestored::Fatal(Failure::Disk(error.to_string())),
+        None => Unrestored::Lost(error.to_string()),
+    })?;
+    let newer = machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed));
+    let found = newer.as_ref().unwrap_or(&head);
+    if let Some(flushed) = machine.newer_results().filter(|_| found.mark != head.mark) {
+        results = Results::decode(&flushed)
+            .ok_or_else(|| lost("the results in its machine's files are damaged".into()))?;
+    }
+    if !skip_applied(state, found.mark) {
+        return Err(lost(format!(
+            "the files that it names are at {}, but the log says {}",
+            found.mark, state.flushed
+        )));
+    }
+    state.descriptor = found.descriptor.encode();
+    Ok(results)
+}
+
+/// Adds the replica. If its snapshot, the machine's own files and the log don't fit together, its state is lost.
+///
+/// # Errors
+/// The log is damaged, another kind of machine has written the snapshot, or no file can be opened.
+fn restore(
+    now: Nanos,
+    config: &WorkerConfig,
+    found: FoundShard,
+    multi: &mut MultiRaft,
+) -> Result<(), Failure> {
+    let FoundShard { mut state, dump: snapshot, moved } = found;
+    let (shard, mut machine) = (state.shard, config.machine(state.shard));
+    let restored = snapshot.map(|snapshot| restore_state(&mut state, snapshot, &mut *machine)).transpose();
+    let no_membership =
+        |entry: &&Entry| entry.kind == EntryKind::Membership && Membership::decode(&entry.data).is_none();
+    if let Some(entry) = state.entries.iter().find(no_membership) {
+        let why = format!("shard {}: entry {} holds no sound membership", state.shard, entry.mark);
+        return Err(Failure::Corrupt(why));
+    }
+    multi.restore(now, state, machine, moved);
+    match restored {
+        Ok(results) => multi.restore_results(shard, results.unwrap_or_default()),
+        Err(Unrestored::Lost(reason)) => multi.note_lost_state(shard, reason),
+        Err(Unrestored::Fatal(failure)) => return Err(failure),
+    }
+    Ok(())
+}

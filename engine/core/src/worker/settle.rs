@@ -1,0 +1,175 @@
+//! Removes the streams of older core counts after a start.
+//!
+//! First, every core writes all that it found into its own stream. When that is durable, the boot record forgets the
+//! old streams. Only then are their files removed. So a crash at any moment leaves either the old streams or new ones
+//! with the same contents. If files of forgotten streams are left, the next start removes them.
+
+use crate::boot_record::{BootRecord, stream_name};
+use crate::seam::Failure;
+use crate::worker::boot::Boot;
+use floe_raft::{Planted, is_planted};
+use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Boot calls with numbers above this one list or remove files of old streams.
+const REMOVALS: u64 = 1 << 32;
+/// The directory that holds the streams' directories.
+const LOGS: &str = "wal";
+
+/// The settling of a node. Core 0 runs it, and the other cores report to core 0.
+pub struct Settling {
+    record: Arc<BootRecord>,
+    waiting_for: usize,
+    boot: Option<Boot>,
+    next: u64,
+    /// Directories that are being listed.
+    listings: BTreeMap<u64, String>,
+}
+
+impl Settling {
+    /// Waits for all cores of the node.
+    pub fn new(record: Arc<BootRecord>) -> Self {
+        let cores = usize::from(record.current().cores);
+        let waiting_for = if is_planted(Planted::SettledEarly) { 1 } else { cores };
+        Self { record, waiting_for, boot: None, next: REMOVALS, listings: BTreeMap::new() }
+    }
+
+    /// Notes that one more core has settled.
+    pub fn core_settled(&mut self, calls: &mut DiskCalls) {
+        if is_planted(Planted::SettledEarly) && self.waiting_for == 0 {
+            return;
+        }
+        assert!(self.waiting_for > 0, "a core settles once per start");
+        self.waiting_for -= 1;
+        if self.waiting_for > 0 {
+            return;
+        }
+        if self.record.settled && self.record.old_sets().is_empty() {
+            self.list(LOGS.to_owned(), calls);
+        } else {
+            self.boot = Some(Boot::settle(&self.record, calls));
+        }
+    }
+
+    /// Takes a call's outcome.
+    ///
+    /// # Errors
+    /// The boot record can't be rewritten. A full disk is no error: the record stays as it is, and the next start
+    /// settles. Files that can't be removed are no error either.
+    pub fn on_disk(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
+        if let Some(error) = result.as_ref().err().filter(|error| error.kind == DiskErrorKind::Full) {
+            tracing::warn!(%error, "the disk is full: old streams of the log are kept until the next start");
+            self.boot = None;
+            return Ok(());
+        }
+        if let Some(boot) = self.boot.as_mut().filter(|_| number < REMOVALS) {
+            if boot.on_disk(result, calls).map_err(Failure::Boot)?.is_some() {
+                self.boot = None;
+                self.list(LOGS.to_owned(), calls);
+            }
+        } else if let (Some(dir), Ok(DiskDone::Listed(entries))) = (self.listings.remove(&number), result) {
+            for entry in entries {
+                let path = format!("{dir}/{}", entry.name);
+                if dir != LOGS {
+                    self.issue(DiskCall::Remove { path: path.into() }, calls);
+                } else if self.is_old_stream(&entry.name) {
+                    self.list(path, calls);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, dir: String, calls: &mut DiskCalls) {
+        let number = self.issue(DiskCall::List { dir: dir.as_str().into() }, calls);
+        self.listings.insert(number, dir);
+    }
+
+    /// Whether a directory belongs to a stream older than those in use.
+    fn is_old_stream(&self, name: &str) -> bool {
+        let stream = u32::from_str_radix(name, 16).ok().filter(|stream| stream_name(*stream) == name);
+        stream.is_some_and(|stream| stream < self.record.current().first)
+    }
+
+    fn issue(&mut self, call: DiskCall, calls: &mut DiskCalls) -> u64 {
+        self.next += 1;
+        calls.push((OpId { owner: OpOwner::Boot, number: self.next }, call));
+        self.next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::boot_record::{Founding, Stage, StreamSet};
+    use floe_shard::NodeId;
+    use floe_wal::disk::{DirEntry, DiskError};
+
+    /// One core runs on stream 3, and has settled.
+    fn settled(old: Option<StreamSet>, calls: &mut DiskCalls) -> Settling {
+        let record = BootRecord {
+            cluster: 7,
+            node: NodeId(3),
+            founding: Founding {
+                members: vec![NodeId(3)],
+                shards: 1,
+                replication: 1,
+                boundaries: Vec::new(),
+            },
+            stage: Stage::Founded,
+            store_uuid: 9,
+            boot_epoch: 4,
+            settled: true,
+            knew_splits: true,
+            knew_versions: true,
+            sets: old.into_iter().chain([StreamSet { first: 3, cores: 1 }]).collect(),
+        };
+        let mut settling = Settling::new(Arc::new(record));
+        settling.core_settled(calls);
+        settling
+    }
+
+    fn settling(calls: &mut DiskCalls) -> Settling {
+        let settling = settled(Some(StreamSet { first: 1, cores: 2 }), calls);
+        assert_eq!(calls.len(), 1, "the boot record is saved");
+        settling
+    }
+
+    #[test]
+    fn what_a_crash_left_of_old_streams_goes_with_the_next_start() {
+        let mut calls = DiskCalls::default();
+        let mut settling = settled(None, &mut calls);
+        let mut answer = |names: &[&str]| {
+            let (op, _) = calls.pop().expect("it is asked for");
+            let entry = |name: &&str| DirEntry { name: name.to_string(), len: 0, is_dir: true };
+            let entries = names.iter().map(entry).collect();
+            settling.on_disk(op.number, Ok(DiskDone::Listed(entries)), &mut calls).expect("no error");
+            format!("{:?}", calls.iter().map(|(_, call)| call).collect::<Vec<_>>())
+        };
+        let own_and_foreign = ["00000003", "00000004", "1", "notes"];
+        assert_eq!(answer(&[&own_and_foreign[..], &["00000002"]].concat()), "[List wal/00000002]");
+        assert_eq!(answer(&["a.seg"]), "[Remove wal/00000002/a.seg]");
+    }
+
+    fn failed(kind: DiskErrorKind) -> DiskResult {
+        Err(DiskError { kind, message: "saving node.floe.new".into() })
+    }
+
+    #[test]
+    fn a_full_disk_after_the_start_stops_no_core_and_removes_nothing() {
+        let mut calls = DiskCalls::default();
+        let mut settling = settling(&mut calls);
+        calls.clear();
+        assert_eq!(settling.on_disk(0, failed(DiskErrorKind::Full), &mut calls), Ok(()));
+        assert!(calls.is_empty(), "nothing is removed while the record still names the old streams");
+    }
+
+    #[test]
+    fn any_other_failure_to_save_the_boot_record_is_named() {
+        let mut calls = DiskCalls::default();
+        let mut settling = settling(&mut calls);
+        let failure = settling.on_disk(0, failed(DiskErrorKind::Io), &mut calls).unwrap_err();
+        assert!(failure.to_string().contains("node.floe.new"), "{failure}");
+    }
+}

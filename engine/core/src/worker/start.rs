@@ -1,0 +1,375 @@
+//! Finds a core's replicas at start. Every stream that may hold some of the core's shards is recovered. For each shard
+//! the newest replica's newest history wins, and the snapshot that it names is read. A replica that any stream knows to
+//! be destroyed counts in none of them.
+//!
+//! Snapshot files that no history names are removed, before a new snapshot can get the same name. Nothing else is
+//! written here.
+
+use crate::boot_record::{BootRecord, StreamSet, stream_name};
+use crate::seam::Failure;
+use crate::worker::snapshots::{SNAPSHOT_DIR, snapshot_name, snapshot_path, snapshot_shard};
+use bytes::Bytes;
+use floe_raft::{Planted, is_planted};
+use floe_shard::ShardId;
+use floe_shard::output::ShardState;
+use floe_wal::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskResult, OpId, OpOwner};
+use floe_wal::{Recovered, Recovery, RecoveryError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Reads of a snapshot that must fail before it counts as damaged.
+const READ_TRIES: u8 = 3;
+
+/// One shard as the disk has it.
+pub struct FoundShard {
+    /// The shard's state in the log.
+    pub state: ShardState,
+    /// The snapshot that the log names, if it names one; or why it can't be read.
+    pub dump: Option<Result<Bytes, String>>,
+    /// Whether the state comes from another stream than this core's.
+    pub moved: bool,
+}
+
+/// Everything that a core found.
+pub struct FoundAtStart {
+    /// In order of id.
+    pub shards: Vec<FoundShard>,
+    /// This core's own stream, if it has one already.
+    pub own: Option<Recovered>,
+    /// Lowest replica accepted of each shard that was destroyed here and has no replica now.
+    pub tombstones: BTreeMap<ShardId, u64>,
+    /// Largest lease promise that any stream knows of.
+    pub promise_ns: u64,
+    /// Frames and bytes replayed, and bytes of torn tails.
+    pub replayed: (u64, u64, u64),
+}
+
+/// A call about snapshots in flight.
+#[derive(Clone, Copy)]
+enum Load {
+    /// Lists the snapshots.
+    List,
+    /// Reads a snapshot of `len` bytes, that of the shard `found[at]`.
+    Dump { at: usize, len: usize, tries: u8 },
+    /// Removes a snapshot that no log names.
+    Stray,
+}
+
+/// A core's start in progress.
+pub struct Start {
+    core: u16,
+    cores: u16,
+    own_stream: u32,
+    running: BTreeMap<u32, Recovery>,
+    recovered: BTreeMap<u32, Recovered>,
+    found: Vec<FoundShard>,
+    loads: BTreeMap<u64, Load>,
+    next: u64,
+}
+
+impl Start {
+    /// Begins to read. Every core reads all streams of older sets, and its own stream of the current set.
+    pub fn new(core: u16, cores: u16, record: &Arc<BootRecord>, calls: &mut DiskCalls) -> Self {
+        let own_stream = record.current().first + u32::from(core);
+        let mut streams: Vec<u32> = record.old_sets().iter().flat_map(StreamSet::ids).collect();
+        streams.push(own_stream);
+        let running = streams
+            .into_iter()
+            .map(|stream| {
+                let dir = format!("wal/{}", stream_name(stream)).into();
+                (stream, Recovery::new(dir, stream, record.store_uuid, calls))
+            })
+            .collect();
+        Self {
+            core,
+            cores,
+            own_stream,
+            running,
+            recovered: BTreeMap::new(),
+            found: Vec::new(),
+            loads: BTreeMap::new(),
+            next: 0,
+        }
+    }
+
+    /// Takes a call's outcome. `Some` = everything is read.
+    ///
+    /// # Errors
+    /// A stream is damaged, or it or the directory of snapshots can't be read.
+    pub fn on_disk(
+        &mut self,
+        op: OpId,
+        result: DiskResult,
+        calls: &mut DiskCalls,
+    ) -> Result<Option<FoundAtStart>, Failure> {
+        match op.owner {
+            OpOwner::Recovery(stream) => self.on_recovery(stream, op.number, result, calls)?,
+            _ => self.on_snapshot(op.number, result, calls)?,
+        }
+        let reading_streams = !self.running.is_empty();
+        Ok((!reading_streams && self.loads.is_empty()).then(|| self.finish()))
+    }
+
+    fn on_recovery(
+        &mut self,
+        stream: u32,
+        number: u64,
+        result: DiskResult,
+        calls: &mut DiskCalls,
+    ) -> Result<(), Failure> {
+        let recovery = self.running.get_mut(&stream).expect("a completion names a running recovery");
+        if let Some(recovered) = recovery.on_disk(number, result, calls).map_err(|error| explain(&error))? {
+            self.running.remove(&stream);
+            self.recovered.insert(stream, recovered);
+            if self.running.is_empty() {
+                self.choose();
+                self.issue(Load::List, DiskCall::List { dir: SNAPSHOT_DIR.into() }, calls);
+            }
+        }
+        Ok(())
+    }
+
+    /// Picks each shard's newest replica, and of that replica the history with the highest home epoch. A replica that
+    /// any stream knows to be destroyed doesn't count. An older stream may still hold it, since old streams stay until
+    /// all cores have settled.
+    fn choose(&mut self) {
+        let lowest = self.lowest();
+        let mut best: BTreeMap<ShardId, FoundShard> = BTreeMap::new();
+        for (&stream, recovered) in &self.recovered {
+            for (&shard, state) in &recovered.shards {
+                let Some(&lowest) = lowest.get(&shard) else { continue };
+                let age = |state: &ShardState| (state.replica, state.home_epoch);
+                let newer = best.get(&shard).is_none_or(|found| {
+                    if is_planted(Planted::HomeEpochIgnored) && stream != self.own_stream {
+                        return state.replica > found.state.replica;
+                    }
+                    age(state) > age(&found.state)
+                });
+                if state.replica.get() >= lowest && newer {
+                    let state = ShardState { lowest_replica: lowest, ..state.clone() };
+                    best.insert(shard, FoundShard { state, dump: None, moved: stream != self.own_stream });
+                }
+            }
+        }
+        self.found = best.into_values().collect();
+    }
+
+    /// The lowest replica that may still live, for each of this core's shards. If streams differ, the highest number
+    /// counts.
+    fn lowest(&self) -> BTreeMap<ShardId, u64> {
+        let mut all = BTreeMap::new();
+        for recovered in self.recovered.values() {
+            let of_states = recovered.shards.iter().map(|(&shard, state)| (shard, state.lowest_replica));
+            let of_tombstones = recovered.tombstones.iter().map(|(&shard, &lowest)| (shard, lowest));
+            let of_tombstones = of_tombstones.filter(|_| !is_planted(Planted::TombstoneIgnored));
+            for (shard, lowest) in of_states.chain(of_tombstones) {
+                if shard.core(self.cores) == self.core {
+                    let known = all.entry(shard).or_insert(lowest);
+                    *known = lowest.max(*known);
+                }
+            }
+        }
+        all
+    }
+
+    fn on_snapshot(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
+        let load = self.loads.remove(&number).expect("a completion names a call in flight");
+        match (load, result) {
+            (Load::List, Ok(DiskDone::Listed(entries))) => self.load_snapshots(&entries, calls),
+            (Load::List, Err(error)) => {
+                return Err(Failure::Disk(format!("the snapshots can't be listed: {error}")));
+            }
+            (Load::Dump { at, .. }, Ok(DiskDone::Read(bytes))) => self.found[at].dump = Some(Ok(bytes)),
+            (Load::Dump { at, len, tries }, Err(_)) if tries < READ_TRIES => {
+                self.read(at, len, tries + 1, calls)
+            }
+            (Load::Dump { at, .. }, Err(error)) => {
+                self.found[at].dump = Some(Err(format!("it can't be read: {error}")))
+            }
+            (Load::Stray, Ok(DiskDone::Done)) => {}
+            (Load::Stray, Err(error)) => tracing::warn!(%error, "a stray snapshot can't be removed"),
+            (_, other) => panic!("a call about snapshots was answered by {other:?}"),
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, at: usize, len: usize, tries: u8, calls: &mut DiskCalls) {
+        let state = &self.found[at].state;
+        let path = snapshot_path(state.shard, state.replica, state.generation);
+        self.issue(Load::Dump { at, len, tries }, DiskCall::Read { path, offset: 0, len }, calls);
+    }
+
+    fn load_snapshots(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) {
+        let mut named = BTreeMap::new();
+        for (at, found) in self.found.iter().enumerate().filter(|(_, found)| found.state.generation > 0) {
+            let state = &found.state;
+            named.insert(snapshot_name(state.shard, state.replica, state.generation), at);
+        }
+        for entry in entries {
+            match named.remove(&entry.name) {
+                Some(at) => {
+                    let len = usize::try_from(entry.len).expect("files fit the address space");
+                    self.read(at, len, 1, calls);
+                }
+                None if is_planted(Planted::StrayDumpsKept) => {}
+                None if snapshot_shard(&entry.name)
+                    .is_some_and(|shard| shard.core(self.cores) == self.core) =>
+                {
+                    let path = format!("{SNAPSHOT_DIR}/{}", entry.name).into();
+                    self.issue(Load::Stray, DiskCall::Remove { path }, calls);
+                }
+                None => {}
+            }
+        }
+        named.into_values().for_each(|at| self.found[at].dump = Some(Err("the file is missing".into())));
+    }
+
+    fn issue(&mut self, load: Load, call: DiskCall, calls: &mut DiskCalls) {
+        self.next += 1;
+        self.loads.insert(self.next, load);
+        calls.push((OpId { owner: OpOwner::Store, number: self.next }, call));
+    }
+
+    fn finish(&mut self) -> FoundAtStart {
+        let mut tombstones = self.lowest();
+        for found in &self.found {
+            tombstones.remove(&found.state.shard);
+        }
+        let mut all = FoundAtStart {
+            shards: std::mem::take(&mut self.found),
+            own: self.recovered.remove(&self.own_stream),
+            tombstones,
+            promise_ns: 0,
+            replayed: (0, 0, 0),
+        };
+        for recovered in self.recovered.values().chain(&all.own) {
+            let (frames, bytes, torn) = all.replayed;
+            all.replayed = (frames + recovered.frames, bytes + recovered.bytes, torn + recovered.torn_bytes);
+        }
+        let older = self.recovered.values().filter(|_| !is_planted(Planted::OldStreamPromiseForgotten));
+        all.promise_ns = older.chain(&all.own).map(|recovered| recovered.promise_ns).max().unwrap_or(0);
+        all
+    }
+}
+
+fn explain(error: &RecoveryError) -> Failure {
+    match error {
+        RecoveryError::Disk(error) => Failure::Disk(format!("the log can't be read: {error}")),
+        other => Failure::Corrupt(other.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_raft::{HardState, Mark, ReplicaId};
+    use floe_wal::StreamEnd;
+
+    const SHARD: ShardId = ShardId(4);
+    /// The core's own stream, of the newest set. Lower numbers belong to older sets.
+    const OWN: u32 = 9;
+
+    /// A stream that holds the shard's state, given by replica and home epoch, or its tombstone, given by the lowest
+    /// replica.
+    fn stream(live: Option<(u64, u64)>, tombstone: Option<u64>) -> Recovered {
+        let state = live.map(|(replica, home_epoch)| ShardState {
+            shard: SHARD,
+            replica: ReplicaId::new(replica).unwrap(),
+            home_epoch,
+            descriptor: Bytes::new(),
+            hard_state: HardState::default(),
+            flushed: Mark::ZERO,
+            generation: 0,
+            entries: Vec::new(),
+            lowest_replica: replica,
+        });
+        Recovered {
+            shards: state.map(|state| (SHARD, state)).into_iter().collect(),
+            tombstones: tombstone.map(|lowest| (SHARD, lowest)).into_iter().collect(),
+            promise_ns: 0,
+            boot_epoch: 1,
+            end: StreamEnd::START,
+            seq_next: 1,
+            segments: Default::default(),
+            frames: 0,
+            bytes: 0,
+            torn_bytes: 0,
+        }
+    }
+
+    /// The chosen state, as its replica, its home epoch and whether it has to move, and the tombstone that stays.
+    fn chosen(streams: &[(u32, Recovered)]) -> (Option<(u64, u64, bool)>, Option<u64>) {
+        let mut start = Start {
+            core: 0,
+            cores: 1,
+            own_stream: OWN,
+            running: BTreeMap::new(),
+            recovered: streams.iter().cloned().collect(),
+            found: Vec::new(),
+            loads: BTreeMap::new(),
+            next: 0,
+        };
+        start.choose();
+        let all = start.finish();
+        let found = all.shards.first().map(|found| {
+            let ShardState { replica, home_epoch, .. } = found.state;
+            (replica.get(), home_epoch, found.moved)
+        });
+        (found, all.tombstones.get(&SHARD).copied())
+    }
+
+    #[test]
+    fn a_history_that_has_moved_wins_over_the_one_that_it_came_from() {
+        let old = stream(Some((3, 1)), None);
+        assert_eq!(chosen(&[(1, old.clone())]), (Some((3, 1, true)), None));
+        let moved = stream(Some((3, 2)), None);
+        assert_eq!(chosen(&[(1, old), (OWN, moved)]), (Some((3, 2, false)), None));
+    }
+
+    #[test]
+    fn a_replica_that_was_destroyed_after_its_move_does_not_come_back() {
+        let (live, gone) = (stream(Some((3, 1)), None), stream(None, Some(4)));
+        assert_eq!(chosen(&[(1, live.clone()), (OWN, gone.clone())]), (None, Some(4)));
+        // The tombstone counts in an old stream, too.
+        assert_eq!(chosen(&[(1, live), (2, gone), (OWN, stream(None, None))]), (None, Some(4)));
+    }
+
+    #[test]
+    fn a_successor_wins_over_the_destroyed_replica_of_an_old_stream() {
+        for home_epoch in [1, 2, 7] {
+            let old = stream(Some((3, home_epoch)), None);
+            assert_eq!(chosen(&[(1, old), (OWN, stream(Some((5, 1)), None))]), (Some((5, 1, false)), None));
+        }
+    }
+
+    #[test]
+    fn a_tombstone_does_not_concern_the_successor() {
+        let gone = stream(None, Some(4));
+        assert_eq!(
+            chosen(&[(1, gone.clone()), (OWN, stream(Some((5, 1)), None))]),
+            (Some((5, 1, false)), None)
+        );
+        // That holds even if the successor has to move first.
+        assert_eq!(
+            chosen(&[(1, gone), (2, stream(Some((5, 1)), None)), (OWN, stream(None, None))]),
+            (Some((5, 1, true)), None)
+        );
+    }
+
+    #[test]
+    fn a_core_keeps_the_tombstones_of_its_own_shards_alone() {
+        let streams = BTreeMap::from([(1, stream(None, Some(4)))]);
+        let at = |core| Start {
+            core,
+            cores: 2,
+            own_stream: OWN,
+            running: BTreeMap::new(),
+            recovered: streams.clone(),
+            found: Vec::new(),
+            loads: BTreeMap::new(),
+            next: 0,
+        };
+        let kept = |core| at(core).finish().tombstones.contains_key(&SHARD);
+        assert_eq!([0, 1].map(kept), [0, 1].map(|core| SHARD.core(2) == core));
+    }
+}

@@ -1,0 +1,71 @@
+//! The file descriptors of this process, and what happens when none is left.
+
+use crate::clock;
+use floe_raft::Nanos;
+use std::cell::Cell;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Pause before a call that found no descriptor is tried again.
+pub const PAUSE: Duration = Duration::from_millis(50);
+/// Descriptors count as lacking for this long after a call has found none. Calls that wait try again more often than
+/// that.
+const LACKING_NS: Nanos = 1_000_000_000;
+/// Advice that ends the messages about missing descriptors.
+pub const REMEDY: &str = "; raise the limit of open files (`ulimit -n`, LimitNOFILE= in a systemd unit, --ulimit \
+                                 nofile= for a container)";
+
+/// How often a call found no descriptor, in this process.
+static LACKED: AtomicU64 = AtomicU64::new(0);
+/// When a call last found none.
+static LACKED_AT: AtomicU64 = AtomicU64::new(0);
+thread_local! {
+    /// How often a call of this thread found no descriptor.
+    static LACKED_HERE: Cell<u64> = const { Cell::new(0) };
+}
+
+/// The advice to append to an error that means "too many open files"; empty for any other error. It also counts such
+/// errors, for [`lacked_here`] and [`are_lacking`].
+pub fn note(error: &io::Error) -> &'static str {
+    if !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) {
+        return "";
+    }
+    LACKED_HERE.set(LACKED_HERE.get() + 1);
+    LACKED.fetch_add(1, Ordering::Relaxed);
+    let now = clock::now();
+    if now.saturating_sub(LACKED_AT.swap(now, Ordering::Relaxed)) > LACKING_NS {
+        tracing::error!(%error, "no file descriptor is left: files and connections wait for one{REMEDY}");
+    }
+    REMEDY
+}
+
+/// How often a call of this thread found no descriptor.
+pub fn lacked_here() -> u64 {
+    LACKED_HERE.get()
+}
+
+/// How often a call found no descriptor, in this process.
+pub fn lacked() -> u64 {
+    LACKED.load(Ordering::Relaxed)
+}
+
+/// Whether a call in this process has run out of file descriptors within the last second.
+pub fn are_lacking() -> bool {
+    lacked() > 0 && clock::now().saturating_sub(LACKED_AT.load(Ordering::Relaxed)) < LACKING_NS
+}
+
+/// Repeats `attempt` while it fails for lack of file descriptors, until `is_over` returns true. `attempt` must pass its
+/// errors to [`note`].
+pub fn patiently<T, E>(
+    is_over: impl Fn() -> bool,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    loop {
+        let before = lacked_here();
+        match attempt() {
+            Err(_) if lacked_here() > before && !is_over() => std::thread::sleep(PAUSE),
+            done => return done,
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! System calls that std doesn't offer. They go through rustix; only those that it lacks are unsafe.
+//! So is the use of instructions that a processor may lack.
+
+#![allow(unsafe_code)]
+
+#[cfg(target_arch = "x86_64")]
+mod crc64;
+pub mod poll;
+
+use bytes::Bytes;
+use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sockopt};
+use rustix::process::{Resource, Rlimit, getrlimit};
+use rustix::thread::CpuSet;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::path::Path;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+/// Parts that one `sendmsg` takes; the kernel's bound is 1024.
+pub const PARTS_MAX: usize = 256;
+
+/// A connection counts as dead after this long without an acknowledgement of sent bytes. Without this limit,
+/// retransmission backs off for minutes after a partition.
+const SEND_TIMEOUT_MS: u32 = 5_000;
+/// Largest TCP segment, above the size of Ethernet's packets. Linux never shrinks a window below four of the receiver's
+/// segments.
+const SEGMENT_BYTES_MAX: libc::c_int = 16 << 10;
+/// While this many bytes of a connection haven't left yet, the kernel takes no more of them, because nothing can
+/// overtake bytes in its queue. At 100 Mbit/s they take 10 ms.
+const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEPALIVE_PROBES: u32 = 3;
+
+fn check(result: libc::c_int) -> io::Result<libc::c_int> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+/// CRC-64/NVME.
+#[inline]
+pub fn crc64(bytes: &[u8]) -> u64 {
+    #[cfg(target_arch = "x86_64")]
+    if crc64::LENGTHS.contains(&bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
+        // SAFETY: the processor has the one feature that the function enables.
+        return unsafe { crc64::checksum(bytes) };
+    }
+    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes)
+}
+
+/// Sends parts back to back without waiting; returns how many bytes went, at least 1.
+///
+/// # Errors
+/// `WouldBlock` if nothing can be sent now.
+pub fn send_parts<'a>(socket: BorrowedFd<'_>, parts: impl Iterator<Item = &'a Bytes>) -> io::Result<usize> {
+    let slots: Vec<_> = parts.take(PARTS_MAX).map(|part| IoSlice::new(part)).collect();
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    Ok(rustix::net::sendmsg(socket, &slots, &mut SendAncillaryBuffer::default(), flags)?)
+}
+
+/// Shuts a connection down in both directions. Whoever waits on the socket wakes up.
+pub fn shutdown(socket: BorrowedFd<'_>) {
+    // An error means that the connection is already gone.
+    let _ = rustix::net::shutdown(socket, Shutdown::Both);
+}
+
+/// Makes dead connections be noticed within seconds, and keeps what is urgent from waiting in the kernel's queue.
+pub fn watch_connection(socket: BorrowedFd<'_>) -> io::Result<()> {
+    sockopt::set_tcp_user_timeout(socket, SEND_TIMEOUT_MS)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    set_tcp_option(socket, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+}
+
+fn set_tcp_option(socket: BorrowedFd<'_>, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
+    let (level, len) = (libc::IPPROTO_TCP, size_of_val(&value) as libc::socklen_t);
+    // SAFETY: the option's value is a c_int that lives across the call, and `len` is its size.
+    check(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len) })
+        .map(drop)
+}
+
+/// Bounds the segments of all connections that `listener` will accept, in both directions. On a loopback device they
+/// have up to 64 KiB otherwise, more than the window of a receiver that was short of buffers: see `connections.rs`.
+pub fn bound_segments(listener: BorrowedFd<'_>) -> io::Result<()> {
+    set_tcp_option(listener, libc::TCP_MAXSEG, SEGMENT_BYTES_MAX)
+}
+
+/// Starts to write those bytes of a file that only the page cache holds, and waits for writes that were started before.
+/// This makes nothing durable, because neither the file's metadata nor the disk's own cache is flushed. Bytes before
+/// `from` are left alone.
+pub fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
+    let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: no pointers. A length of 0 means up to the end.
+    check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
+}
+
+/// Whether no process has the file open by another descriptor. False if the file system can't tell.
+pub fn is_only_opener(file: BorrowedFd<'_>) -> bool {
+    /// libc doesn't name it.
+    const F_SETSIG: libc::c_int = 10;
+    // The kernel grants a write lease only then. Whoever opens the file during the lease raises a signal, and the usual
+    // one would end the process.
+    let calls =
+        [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
+    // SAFETY: these commands take a number, and no pointer.
+    calls.into_iter().all(|(command, number)| unsafe { libc::fcntl(file.as_raw_fd(), command, number) } == 0)
+}
+
+/// Whether the page cache has all these bytes of a file, or is reading them. It starts no read.
+///
+/// # Errors
+/// Linux is older than 6.5, or the process may not ask. A process with a seccomp filter doesn't try: the call is new,
+/// and systemd's filters kill a process for a call that they don't list.
+pub fn is_in_page_cache(file: &std::fs::File, offset: u64, len: u64) -> io::Result<bool> {
+    /// libc names it for a few architectures only.
+    const SYS_CACHESTAT: libc::c_long = 451;
+    // SAFETY: no pointers.
+    static IS_FILTERED: LazyLock<bool> = LazyLock::new(|| unsafe { libc::prctl(libc::PR_GET_SECCOMP) } > 0);
+    if *IS_FILTERED {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    let (range, mut pages) = ([offset, len], [0_u64; 5]);
+    let (file, flags) = (libc::c_long::from(file.as_raw_fd()), libc::c_long::from(0));
+    // SAFETY: the kernel reads a `cachestat_range`, which is two u64, and writes a `cachestat`, which is five.
+    if unsafe { libc::syscall(SYS_CACHESTAT, file, range.as_ptr(), pages.as_mut_ptr(), flags) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: no pointers.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
+    Ok(pages[0] >= (offset + len).div_ceil(page_bytes) - offset / page_bytes)
+}
+
+/// Binds the calling thread to a processor.
+pub fn pin(cpu: usize) -> io::Result<()> {
+    if cpu >= CpuSet::MAX_CPU {
+        return Err(rustix::io::Errno::INVAL.into());
+    }
+    let mut set = CpuSet::new();
+    set.set(cpu);
+    Ok(rustix::thread::sched_setaffinity(None, &set)?)
+}
+
+/// Hands a descriptor to a runtime's type.
+pub fn adopt<T: std::os::fd::FromRawFd>(descriptor: std::os::fd::OwnedFd) -> T {
+    // SAFETY: the descriptor is open and nobody else's: `into_raw_fd` gave up its ownership.
+    unsafe { T::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(descriptor)) }
+}
+
+/// The hardware's counter since the machine started, in nanoseconds: no time service changes its rate. It takes as
+/// long to read as any other clock, about 35 ns, without entering the kernel.
+pub(crate) fn raw_clock_ns() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicRaw);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
+/// Lets everything else run before the calling thread.
+pub(crate) fn lower_priority() -> io::Result<()> {
+    // On Linux, no id means the calling thread alone.
+    Ok(rustix::process::setpriority_process(None, 19)?)
+}
+
+/// Soft limit of locked memory in bytes; `u64::MAX` = none.
+pub fn locked_memory_max() -> u64 {
+    getrlimit(Resource::Memlock).current.unwrap_or(u64::MAX)
+}
+
+/// Soft limit of open files; `u64::MAX` = none.
+pub fn open_files_max() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Raises the soft limit of open files to the hard one, which it returns.
+pub fn raise_open_files() -> io::Result<u64> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    rustix::process::setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    Ok(maximum.unwrap_or(u64::MAX))
+}
+
+/// Bytes that are free for this user, and all bytes, of the file system that a directory is on.
+pub fn disk_bytes(dir: &Path) -> io::Result<(u64, u64)> {
+    let found = rustix::fs::statvfs(dir)?;
+    Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
+}
+
+/// Makes a file `len` bytes long, and allocates disk space for them. New bytes read as zeros.
+pub fn reserve(file: &std::fs::File, len: u64) -> io::Result<()> {
+    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, len)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    fn segment_bytes(socket: &TcpStream) -> libc::c_int {
+        let (mut value, mut len) = (0, size_of::<libc::c_int>() as libc::socklen_t);
+        let (into, fd) = ((&raw mut value).cast(), socket.as_raw_fd());
+        // SAFETY: the kernel writes at most `len` bytes, the size of `value`, to `value`.
+        check(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_MAXSEG, into, &raw mut len) })
+            .unwrap();
+        value
+    }
+
+    #[test]
+    fn nodes_go_by_a_clock_that_no_time_service_slews() {
+        let raw_ns = || {
+            let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+            // SAFETY: the kernel fills the one struct that is pointed to.
+            check(unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_RAW, &raw mut time) }).unwrap();
+            Duration::new(time.tv_sec as u64, time.tv_nsec as u32).as_nanos() as u64
+        };
+        // `now` has an origin of its own; over all the time that the machine has run, other clocks have parted from
+        // this one.
+        let (before, now, after) = (raw_ns(), crate::clock::now() - 1_000_000_000, raw_ns());
+        assert!((before..=after).contains(&now), "{now} isn't between {before} and {after}");
+    }
+
+    #[test]
+    fn segments_of_accepted_connections_are_bounded_both_ways() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        bound_segments(listener.as_fd()).unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (server, _) = listener.accept().unwrap();
+        for socket in [client, server] {
+            let bytes = segment_bytes(&socket);
+            assert!((536..=SEGMENT_BYTES_MAX).contains(&bytes), "{bytes}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Sends an operator's change of the registry or split, so that a late copy of it has no effect.
+//!
+//! A request may wait in a frozen node's socket while another copy is answered elsewhere. So the sender first asks for
+//! the registry's version, and then for the change in that version. Only the sender asks again in a newer one, and only
+//! until its deadline.
+
+use crate::dispatch::RequestSink;
+use floe_core::placement::{MetaRequest, Reply};
+use floe_core::protocol::control::{ControlError, MetaResult};
+use floe_core::routing::routing_table::RoutingTable;
+use floe_core::routing::slot::Slot;
+use floe_raft::Nanos;
+use std::sync::Arc;
+
+/// Sends a request that names no version yet, and those that follow from it. `slot` gets the last reply.
+pub(crate) fn ask(
+    sink: &Arc<impl RequestSink>,
+    request: MetaRequest,
+    deadline: Nanos,
+    slot: Arc<Slot<MetaResult>>,
+) {
+    // Weak, because a sink holds the slots of its requests.
+    let (asked, weak) = (request.clone(), Arc::downgrade(sink));
+    let on_reply = Slot::calling(Box::new(move |reply| {
+        let sink = weak.upgrade();
+        match (next(asked, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
+            (None, _) => slot.answer(reply),
+            (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
+            (Some(_), None) => slot.answer(Err(ControlError::Unavailable("the client is gone".into()))),
+        }
+    }));
+    sink.ask(request, deadline, on_reply);
+}
+
+/// What to ask after this reply; `None` = it is the last one. The routing table learns the shards of a split.
+fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
+    use MetaRequest::{Change, ChangeAt, Split, SplitAt};
+    match (asked, reply) {
+        (ChangeAt(_, change), Ok(Reply::Version(version))) => Some(ChangeAt(Some(*version), change)),
+        (SplitAt(_, keys), Ok(Reply::Version(version))) => Some(SplitAt(Some(*version), keys)),
+        (SplitAt(_, keys) | Split(keys), Ok(Reply::Ranges(done, shards))) => {
+            routing_table.inspect(|routing_table| routing_table.learn_encoded(shards));
+            keys.get(*done as usize..).filter(|_| *done > 0).map(|rest| SplitAt(None, rest.to_vec()))
+        }
+        (MetaRequest::Merge(_, key), Ok(Reply::Shard(shard))) => Some(MetaRequest::Merge(Some(*shard), key)),
+        (MetaRequest::Merge(..), Ok(Reply::Ranges(_, merged))) => {
+            routing_table?.learn_encoded(merged);
+            None
+        }
+        // The meta shard's leader runs an older release, which checks no version.
+        (ChangeAt(_, change), Err(ControlError::Unsupported)) => Some(Change(change)),
+        // An older node lets only the admin of all keys ask what it doesn't know. A newer one denies both requests.
+        (SplitAt(_, keys), Err(ControlError::Unsupported | ControlError::Denied(_))) => Some(Split(keys)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{NodeId, pre_split};
+
+    fn keys(bytes: &[u8]) -> Vec<Vec<u8>> {
+        bytes.iter().map(|&byte| vec![byte]).collect()
+    }
+
+    #[test]
+    fn a_split_learns_its_shards_page_by_page() {
+        let (routing_table, shards) = (RoutingTable::blank(), pre_split(&[NodeId(1)], 4, 1));
+        let page = |done, range: std::ops::Range<usize>| {
+            Ok(Reply::Ranges(done, shards[range].iter().map(|it| it.encode().to_vec()).collect()))
+        };
+        let rest =
+            next(MetaRequest::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&routing_table));
+        assert_eq!(
+            (&rest, routing_table.has_gaps()),
+            (&Some(MetaRequest::SplitAt(None, keys(b"\x80\xC0"))), true)
+        );
+        assert_eq!(
+            (next(rest.unwrap(), &page(0, 1..4), Some(&routing_table)), routing_table.has_gaps()),
+            (None, false)
+        );
+    }
+
+    #[test]
+    fn older_nodes_are_asked_to_split_in_their_own_way_once() {
+        for answer in [Err(ControlError::Unsupported), Err(ControlError::Denied("no admin".into()))] {
+            let older = MetaRequest::Split(keys(b"a"));
+            assert_eq!(next(MetaRequest::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));
+            assert_eq!(next(older, &answer, None), None);
+        }
+    }
+}

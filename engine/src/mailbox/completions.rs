@@ -1,0 +1,271 @@
+//! Where the answers to plain calls arrive. Many calls share one block of [`Completions`], and each has a place in it.
+//! So a call allocates nothing, and a put's answer is one word.
+//!
+//! Such a call has no `RoutedRequest` at first. It gets one only if its route turns out to be wrong: the request is
+//! handed back with that refusal.
+//!
+//! Invariant: no waker is woken or dropped while a block is locked. Its task may hold another call of that block.
+
+use crate::mailbox::{Recipient, Rerouter};
+use floe_core::protocol::codec::PlainAnswer;
+use floe_core::routing::slot::{GRACE_NS, Outcome};
+use floe_core::seam::Misrouted;
+use floe_os::clock;
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, Versioned};
+use parking_lot::{Condvar, Mutex};
+use std::sync::{Arc, Weak};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+/// Calls that share a block. A call that is kept for long keeps its whole block, which is about 3 KiB.
+pub(super) const PLACES: usize = 64;
+
+#[derive(Default)]
+enum Place {
+    #[default]
+    Empty,
+    Awaited(Waker),
+    /// A thread waits for the block's condition variable.
+    Blocks,
+    Written(u64),
+    Value(Option<Versioned>),
+    Other(Box<Answer>),
+    /// The call has its answer, or was dropped.
+    Closed,
+}
+
+impl Place {
+    fn of(answer: Answer) -> Self {
+        match answer {
+            Answer::Written { version } => Self::Written(version),
+            Answer::Value(value) => Self::Value(value),
+            other => Self::Other(Box::new(other)),
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        matches!(self, Self::Empty | Self::Awaited(_) | Self::Blocks)
+    }
+
+    fn take_answer(&mut self) -> Option<Answer> {
+        if self.is_open() {
+            return None;
+        }
+        match std::mem::replace(self, Self::Closed) {
+            Self::Written(version) => Some(Answer::Written { version }),
+            Self::Value(value) => Some(Answer::Value(value)),
+            Self::Other(answer) => Some(*answer),
+            _ => panic!("a call is awaited again after it was done"),
+        }
+    }
+}
+
+/// The places for the answers of up to 64 calls.
+pub(crate) struct Completions {
+    places: Mutex<[Place; PLACES]>,
+    arrived: Condvar,
+    /// Weak, because it holds the completions of its requests.
+    rerouter: Weak<dyn Rerouter>,
+}
+
+impl Completions {
+    /// [`Recipient::receive`] for several calls under one lock. `wakers` is an empty buffer, and is left so.
+    pub(crate) fn receive_all(
+        &self,
+        answers: impl Iterator<Item = (u32, PlainAnswer)>,
+        wakers: &mut Vec<Waker>,
+    ) {
+        let (mut places, mut has_blocked) = (self.places.lock(), false);
+        for (place, answer) in answers {
+            let place = &mut places[place as usize];
+            if place.is_open() {
+                match std::mem::replace(place, Place::of(answer.into())) {
+                    Place::Awaited(waker) => wakers.push(waker),
+                    Place::Blocks => has_blocked = true,
+                    _ => {}
+                }
+            }
+        }
+        drop(places);
+        if has_blocked {
+            self.arrived.notify_all();
+        }
+        wakers.drain(..).for_each(Waker::wake);
+    }
+}
+
+impl Recipient for Completions {
+    fn receive(&self, place: u32, answer: Answer) {
+        let mut places = self.places.lock();
+        let place = &mut places[place as usize];
+        if !place.is_open() {
+            return;
+        }
+        let before = std::mem::replace(place, Place::of(answer));
+        drop(places);
+        match before {
+            Place::Awaited(waker) => waker.wake(),
+            Place::Blocks => drop(self.arrived.notify_all()),
+            _ => {}
+        }
+    }
+
+    fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
+        match self.rerouter.upgrade() {
+            Some(rerouter) => rerouter.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
+            None => self.receive(place, Answer::Refused(misrouted.refusal)),
+        }
+    }
+}
+
+/// Gives out places, one block after another.
+#[derive(Default)]
+pub(crate) struct Places {
+    block: Option<Arc<Completions>>,
+    used: u32,
+}
+
+impl Places {
+    /// The place for one more call. `rerouter` is asked only when a new block begins.
+    pub(crate) fn next(
+        &mut self,
+        deadline: Nanos,
+        rerouter: impl FnOnce() -> Weak<dyn Rerouter>,
+    ) -> Completion {
+        if self.used as usize == PLACES {
+            *self = Self::default();
+        }
+        let block = self.block.get_or_insert_with(|| {
+            let places = Mutex::new([const { Place::Empty }; PLACES]);
+            Arc::new(Completions { places, arrived: Condvar::new(), rerouter: rerouter() })
+        });
+        self.used += 1;
+        Completion { block: Arc::clone(block), place: self.used - 1, deadline, is_done: false }
+    }
+}
+
+/// A caller's hold on its place. Dropping it abandons the wait, not the command.
+pub(crate) struct Completion {
+    block: Arc<Completions>,
+    place: u32,
+    deadline: Nanos,
+    is_done: bool,
+}
+
+impl Completion {
+    /// The block, for whoever is to answer.
+    pub(crate) fn block(&self) -> &Arc<Completions> {
+        &self.block
+    }
+
+    /// The call's place in its block.
+    pub(crate) fn place(&self) -> u32 {
+        self.place
+    }
+
+    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Answer> {
+        let mut places = self.block.places.lock();
+        let place = &mut places[self.place as usize];
+        if let Some(answer) = place.take_answer() {
+            self.is_done = true;
+            return Poll::Ready(answer);
+        }
+        if !matches!(place, Place::Awaited(old) if old.will_wake(waker)) {
+            let _before = std::mem::replace(place, Place::Awaited(waker.clone()));
+            drop(places);
+        }
+        Poll::Pending
+    }
+
+    /// Waits on this thread: for the answer, or, should it never come, until a second after the deadline.
+    pub(crate) fn wait(mut self) -> Answer {
+        let mut before = None;
+        let mut places = self.block.places.lock();
+        loop {
+            let place = &mut places[self.place as usize];
+            if let Some(answer) = place.take_answer() {
+                self.is_done = true;
+                return answer;
+            }
+            let left = self.deadline.saturating_add(GRACE_NS).saturating_sub(clock::now());
+            if left == 0 {
+                return Answer::timed_out();
+            }
+            before.get_or_insert_with(|| std::mem::replace(place, Place::Blocks));
+            self.block.arrived.wait_for(&mut places, Duration::from_nanos(left));
+        }
+    }
+}
+
+impl Drop for Completion {
+    /// The other calls of the block must not keep this one's value or task alive.
+    fn drop(&mut self) {
+        if !self.is_done {
+            let before = std::mem::replace(&mut self.block.places.lock()[self.place as usize], Place::Closed);
+            drop(before);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node_handle::NodeHandle;
+    use bytes::Bytes;
+    use floe_shard::request::UnknownReason;
+    use std::task::Wake;
+
+    fn calls(count: usize, deadline: Nanos) -> Vec<Completion> {
+        let mut places = Places::default();
+        (0..count).map(|_| places.next(deadline, || Weak::<NodeHandle>::new())).collect()
+    }
+
+    #[test]
+    fn each_call_gets_its_own_first_answer_in_any_order() {
+        let calls = calls(3 * PLACES + 1, Nanos::MAX);
+        let places = Vec::from_iter(calls.iter().map(|call| (call.block.clone(), call.place)));
+        std::thread::scope(|scope| {
+            for (version, call) in (0..).zip(calls) {
+                scope.spawn(move || assert_eq!(call.wait(), Answer::Written { version }));
+            }
+            for (version, (block, place)) in places.iter().enumerate().rev() {
+                block.receive(*place, Answer::Written { version: version as u64 });
+                block.receive(*place, Answer::Done);
+            }
+        });
+    }
+
+    #[test]
+    fn a_thread_gives_up_after_the_deadline_and_a_grace() {
+        let deadline = clock::now();
+        assert_eq!(calls(1, deadline).remove(0).wait(), Answer::Unknown(UnknownReason::DeadlinePassed));
+        assert!(clock::now() >= deadline + GRACE_NS);
+    }
+
+    #[test]
+    fn a_block_keeps_no_value_of_a_dropped_call() {
+        let (mut calls, value) = (calls(2, Nanos::MAX), Bytes::from(vec![1; 9]));
+        let block = calls[0].block.clone();
+        let answer = || Answer::Value(Some(Versioned { version: 1, value: value.clone() }));
+        block.receive(0, answer());
+        calls.clear();
+        block.receive(1, answer());
+        assert!(value.is_unique());
+    }
+
+    #[test]
+    fn a_task_that_ends_with_its_waker_may_hold_a_call_of_the_same_block() {
+        struct Task(#[expect(dead_code, reason = "it is only dropped")] Completion);
+        impl Wake for Task {
+            fn wake(self: Arc<Self>) {}
+        }
+        let mut calls = calls(4, Nanos::MAX);
+        let mut call = calls.remove(0);
+        for held in calls {
+            assert!(call.poll(&Arc::new(Task(held)).into()).is_pending());
+        }
+        call.block.receive(0, Answer::Done);
+        assert_eq!(call.wait(), Answer::Done);
+    }
+}

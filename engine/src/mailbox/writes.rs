@@ -1,0 +1,90 @@
+//! [`Writes`]: short writes that travel to a core together, with their commands in one buffer.
+
+use crate::mailbox::Recipient;
+use bytes::Bytes;
+use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
+use floe_raft::{Nanos, prefetch};
+use floe_shard::{Answer, Refusal, Request, ShardId};
+use std::sync::Arc;
+
+/// A core keeps one bit for each write of a group.
+pub const WRITES_MAX: usize = u64::BITS as usize;
+/// Each command keeps the whole buffer alive.
+const BUFFER_BYTES_MAX: usize = 32 << 10;
+const PREFETCHED_BYTES: usize = 384;
+/// Commands are read in place.
+const ALIGNMENT: usize = 8;
+
+struct Write {
+    shard: ShardId,
+    deadline: Nanos,
+    /// Where its command ends in the buffer.
+    end: usize,
+}
+
+/// Writes for one core whose answers go to consecutive places of one recipient.
+pub struct Writes {
+    /// Who gets the answers.
+    pub recipient: Arc<dyn Recipient>,
+    /// The place of the first answer.
+    pub first: u32,
+    /// As in a [`Post`](crate::mailbox::Post).
+    pub park_until: Nanos,
+    writes: Vec<Write>,
+    commands: Vec<u8>,
+}
+
+impl Writes {
+    pub(crate) fn new(recipient: Arc<dyn Recipient>, first: u32, park_until: Nanos) -> Self {
+        Self { recipient, first, park_until, writes: Vec::new(), commands: Vec::new() }
+    }
+
+    /// Makes room for so many writes with commands of this length.
+    pub(crate) fn reserve(&mut self, writes: usize, command_bytes: usize) {
+        self.writes.reserve_exact(writes);
+        self.commands.reserve_exact(BUFFER_BYTES_MAX.min(writes * command_bytes.next_multiple_of(ALIGNMENT)));
+    }
+
+    /// Whether a further write may not fit.
+    pub(crate) fn is_full(&self) -> bool {
+        self.writes.len() == WRITES_MAX || self.commands.len() + SHARED_COMMAND_BYTES_MAX > BUFFER_BYTES_MAX
+    }
+
+    /// Adds a write with a copy of its command.
+    pub(crate) fn push(&mut self, shard: ShardId, deadline: Nanos, command: &[u8]) {
+        self.push_with(shard, deadline, |buffer| buffer.extend_from_slice(command));
+    }
+
+    /// Adds a write whose command `append` puts behind the buffer's bytes.
+    pub(super) fn push_with(&mut self, shard: ShardId, deadline: Nanos, append: impl FnOnce(&mut Vec<u8>)) {
+        self.commands.resize(self.commands.len().next_multiple_of(ALIGNMENT), 0);
+        append(&mut self.commands);
+        self.writes.push(Write { shard, deadline, end: self.commands.len() });
+        // Otherwise the next caller waits for these bytes while it holds the mailbox's lock.
+        let spare = self.commands.spare_capacity_mut();
+        prefetch(&spare[..spare.len().min(PREFETCHED_BYTES)]);
+    }
+
+    /// Keeps the first `count` writes, and refuses the others.
+    pub fn refuse_from(&mut self, count: usize, refusal: &Refusal) {
+        for place in self.first + count as u32..self.first + self.writes.len() as u32 {
+            self.recipient.receive(place, Answer::Refused(refusal.clone()));
+        }
+        self.writes.truncate(count);
+    }
+
+    /// How many writes there are.
+    pub fn count(&self) -> usize {
+        self.writes.len()
+    }
+
+    /// The recipient, and the requests with their deadlines.
+    pub fn unpack(self) -> (Arc<dyn Recipient>, impl ExactSizeIterator<Item = (Request, Nanos)>) {
+        let (commands, mut start) = (Bytes::from(self.commands), 0);
+        let requests = self.writes.into_iter().map(move |Write { shard, deadline, end }| {
+            let start = std::mem::replace(&mut start, end.next_multiple_of(ALIGNMENT));
+            (Request::Write { shard, command: commands.slice(start..end) }, deadline)
+        });
+        (self.recipient, requests)
+    }
+}

@@ -1,0 +1,136 @@
+//! [`NodeHandle`]: what callers' threads reach of a node. Requests go in through mailboxes. Views that a core has
+//! published are read without asking the core.
+
+pub(crate) mod readers;
+pub(crate) mod service;
+#[cfg(test)]
+mod tests;
+
+use self::readers::Readers;
+use crate::config::DriverKind;
+use crate::dispatch;
+use crate::error::NODE_STOPPED;
+use crate::mailbox::{Mailbox, Post, completions};
+use crate::node_handle::service::Service;
+use floe_core::placement::{ClusterState, MemberState, MetaRequest};
+use floe_core::protocol::control::{ControlError, MetaResult};
+use floe_core::protocol::transaction::{Failure, TransactionRequest, TransactionResult};
+use floe_core::routing::routing_table;
+use floe_core::routing::slot::Slot;
+use floe_core::views::read_cell::ReadCells;
+use floe_os::clock;
+use floe_raft::Nanos;
+use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
+use floe_shard::{NodeId, ShardId};
+use std::sync::{Arc, OnceLock};
+
+/// What callers' threads reach of a node.
+pub(crate) struct NodeHandle {
+    pub mailboxes: Vec<Arc<Mailbox>>,
+    pub cores: u16,
+    pub driver: DriverKind,
+    pub cells: Arc<ReadCells>,
+    pub readers: Arc<Readers>,
+    pub node: NodeId,
+    /// `None` in tests of a client.
+    pub cluster_state: Option<Arc<ClusterState>>,
+    /// Is set when the node has booted.
+    pub transactions: OnceLock<Arc<Service>>,
+}
+
+impl dispatch::RequestSink for NodeHandle {
+    fn routing_table(&self) -> &routing_table::RoutingTable {
+        &self.cells.routing_table
+    }
+
+    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        self.post(request, deadline, deadline, slot).map_err(for_embedded)
+    }
+
+    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
+        let mailbox = self.mailbox_of(ShardId::META);
+        if mailbox.is_closed() {
+            return slot.answer(Err(ControlError::Unavailable(NODE_STOPPED.into())));
+        }
+        mailbox.ask(request, deadline, deadline, slot);
+    }
+
+    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
+        match self.transactions.get().filter(|_| !self.mailbox_of(request.shard()).is_closed()) {
+            Some(service) => service.serve(request, deadline, slot),
+            None => slot.answer(Err(Failure::Unavailable(NODE_STOPPED.into()))),
+        }
+    }
+}
+
+/// Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
+fn for_embedded(refusal: Refusal) -> Refusal {
+    match refusal {
+        Refusal::Unavailable { .. } => Refusal::Unavailable { reason: NODE_STOPPED.into() },
+        other => other,
+    }
+}
+
+impl NodeHandle {
+    /// Hands a short write to the core that owns its shard. `append` encodes its command, in at most `bytes`.
+    pub(crate) fn write(
+        self: &Arc<Self>,
+        shard: ShardId,
+        deadline: Nanos,
+        bytes: usize,
+        append: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<completions::Completion, Refusal> {
+        let rerouter = || Arc::downgrade(self) as _;
+        self.mailbox_of(shard).write((shard, deadline), bytes, append, rerouter).map_err(for_embedded)
+    }
+
+    /// Answers a read on this thread, which may wait for the disk; `None` = ask the core.
+    pub(crate) fn read_here(&self, request: &Request) -> Option<Answer> {
+        self.cells.read(request, clock::now)
+    }
+
+    /// Hands a request to the core that owns its shard. There the request may wait until `park_until` for a leader to
+    /// be known. A read that a view can answer goes to the node's readers instead.
+    pub(crate) fn post(
+        &self,
+        request: Request,
+        deadline: Nanos,
+        park_until: Nanos,
+        slot: Arc<Slot>,
+    ) -> Result<(), Refusal> {
+        self.check_nodes(&request)?;
+        let mailbox = &self.mailboxes[usize::from(request.shard().core(self.cores))];
+        let post = Post { request, deadline, park_until, slot };
+        match self.cells.state_for(&post.request, clock::now) {
+            Some(state) => self.readers.take(post, state, mailbox),
+            None => mailbox.post(post),
+        }
+    }
+
+    pub(crate) fn mailbox_of(&self, shard: ShardId) -> &Mailbox {
+        &self.mailboxes[usize::from(shard.core(self.cores))]
+    }
+
+    /// Refuses to place a replica on a node that the cluster doesn't have, or that is draining. Such a node's replicas
+    /// may still be removed.
+    fn check_nodes(&self, request: &Request) -> Result<(), Refusal> {
+        let Request::ChangeMembers { changes, .. } = request else { return Ok(()) };
+        let cluster_state = self.cluster_state.as_ref();
+        let nodes = cluster_state
+            .map_or_else(|| vec![self.node], |cluster_state| cluster_state.members().into_keys().collect());
+        for &MemberChange { node, .. } in changes.iter().filter(|change| change.to != Seat::Vacant) {
+            if !nodes.contains(&node) {
+                let all: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+                let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
+                return Err(Refusal::BadCommand { reason });
+            }
+            if cluster_state
+                .and_then(|cluster_state| cluster_state.record_of(node))
+                .is_some_and(|it| it.standing == MemberState::Draining)
+            {
+                return Err(Refusal::BadChange { reason: format!("{node} is draining") });
+            }
+        }
+        Ok(())
+    }
+}

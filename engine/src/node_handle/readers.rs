@@ -1,0 +1,256 @@
+//! The node's readers: threads that wait for the disk, so that neither a future nor a core does.
+//!
+//! A read comes here with the state that answers it (`ReadCells::state_for`), so it needs no lease by the time that a
+//! thread is free. Each thread has one read at the disk. Under load a thread takes its next read without sleeping, so
+//! the hand-off costs two locks and no system call.
+//!
+//! A future has no clock, and a thread that waits for the disk can't look at one. So a watchdog answers the reads whose
+//! deadline has passed. It runs only while reads are under way.
+//!
+//! A read that fails goes on to the shard's core, which knows what follows from a damaged file.
+
+use crate::error::NODE_STOPPED;
+use crate::mailbox::{Mailbox, Post};
+use floe_core::routing::slot::Slot;
+use floe_core::views::read_cell::ReadCells;
+use floe_os::clock;
+use floe_os::pool::{Pool, Priority};
+use floe_raft::Nanos;
+use floe_shard::StateView;
+use floe_shard::request::{Answer, BusyReason, Query, Refusal, Request};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Reads at the disk at once. At 100 µs each, these are more than the processors of a node can ask for.
+const THREADS_MAX: usize = 64;
+/// How often the watchdog looks at the deadlines.
+const WATCH_EVERY: Duration = Duration::from_millis(10);
+
+/// The threads that read for a node's callers, local and remote.
+pub(crate) struct Readers {
+    cells: Arc<ReadCells>,
+    threads: Arc<Pool>,
+    watchdog: Arc<Pool>,
+    reads_max: usize,
+    reads: Mutex<Reads>,
+}
+
+#[derive(Default)]
+struct Reads {
+    /// Reads that are queued or at the disk, also if their deadline has passed.
+    under_way: usize,
+    /// Those whose callers still wait, by deadline and number.
+    awaited: BTreeMap<(Nanos, u64), Arc<Slot>>,
+    last_number: u64,
+    is_watched: bool,
+}
+
+/// A read's place among those under way. Dropping it frees the place, also if a view has panicked.
+struct Place {
+    readers: Arc<Readers>,
+    key: (Nanos, u64),
+    /// The caller has its answer, or will get it from the core. Otherwise the watchdog gives it one.
+    is_settled: bool,
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut reads = self.readers.reads.lock();
+        reads.under_way -= 1;
+        let slot = self.is_settled.then(|| reads.awaited.remove(&self.key));
+        drop(reads);
+        drop(slot);
+    }
+}
+
+impl Readers {
+    /// Readers that take up to `reads_max` reads at a time. No thread runs until the first one.
+    pub(crate) fn new(cells: &Arc<ReadCells>, reads_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            cells: cells.clone(),
+            threads: Pool::new("floe-read", THREADS_MAX, Priority::Normal),
+            watchdog: Pool::new("floe-read-watch", 1, Priority::Normal),
+            reads_max,
+            reads: Mutex::default(),
+        })
+    }
+
+    /// Has a thread answer a read from `state`. `mailbox` is that of the shard's core.
+    ///
+    /// # Errors
+    /// Too many reads are under way (`Busy`). Or the node has stopped, or has no thread (`Unavailable`).
+    pub(crate) fn take(
+        self: &Arc<Self>,
+        post: Post,
+        state: StateView,
+        mailbox: &Arc<Mailbox>,
+    ) -> Result<(), Refusal> {
+        let (place, mailbox) = (self.enter(&post)?, mailbox.clone());
+        let key = place.key;
+        self.threads.run(move || place.read(post, state, &mailbox)).or_else(|reason| self.refuse(key, reason))
+    }
+
+    fn enter(self: &Arc<Self>, post: &Post) -> Result<Place, Refusal> {
+        let mut reads = self.reads.lock();
+        if reads.under_way >= self.reads_max {
+            return Err(Refusal::Busy(BusyReason::Requests));
+        }
+        if !reads.is_watched {
+            let readers = self.clone();
+            self.watchdog.run(move || readers.watch()).map_err(|reason| Refusal::Unavailable { reason })?;
+            reads.is_watched = true;
+        }
+        reads.under_way += 1;
+        reads.last_number += 1;
+        let key = (post.deadline, reads.last_number);
+        reads.awaited.insert(key, post.slot.clone());
+        Ok(Place { readers: self.clone(), key, is_settled: false })
+    }
+
+    /// Refuses a read that no thread will do, unless its slot has been answered meanwhile.
+    fn refuse(&self, key: (Nanos, u64), reason: String) -> Result<(), Refusal> {
+        let slot = self.reads.lock().awaited.remove(&key);
+        slot.map_or(Ok(()), |_| Err(Refusal::Unavailable { reason }))
+    }
+
+    /// Answers reads at their deadlines, until none is awaited.
+    fn watch(&self) {
+        loop {
+            std::thread::sleep(WATCH_EVERY);
+            let mut reads = self.reads.lock();
+            let in_time = reads.awaited.split_off(&(clock::now(), 0));
+            let late = std::mem::replace(&mut reads.awaited, in_time);
+            let goes_on = !reads.awaited.is_empty();
+            reads.is_watched = goes_on;
+            drop(reads);
+            late.into_values().for_each(|slot| slot.answer(Answer::Refused(Refusal::DeadlinePassed)));
+            if !goes_on {
+                return;
+            }
+        }
+    }
+
+    /// Refuses the reads that are queued, and returns when the threads have ended.
+    pub(crate) fn close(&self) {
+        self.threads.close();
+        let awaited = std::mem::take(&mut self.reads.lock().awaited);
+        for slot in awaited.into_values() {
+            slot.answer(Answer::Refused(Refusal::Unavailable { reason: NODE_STOPPED.into() }));
+        }
+        self.watchdog.close();
+    }
+}
+
+impl Place {
+    fn read(mut self, post: Post, state: StateView, mailbox: &Mailbox) {
+        let Request::Read { query, .. } = &post.request else { unreachable!("only a read has a state") };
+        let views = &self.readers.cells.views;
+        let answer = match query {
+            _ if clock::now() >= post.deadline => Ok(Answer::Refused(Refusal::DeadlinePassed)),
+            Query::Get { key } => state.view.get(key).map(Answer::Value),
+            Query::Scan { .. } => {
+                state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page))
+            }
+        };
+        // The place is free before the caller can begin its next read.
+        self.is_settled = true;
+        drop(self);
+        match answer {
+            Ok(answer) => post.slot.answer(answer),
+            Err(_) => {
+                let slot = post.slot.clone();
+                mailbox.post(post).unwrap_or_else(|refusal| slot.answer(Answer::Refused(refusal)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use floe_shard::request::{Consistency, Versioned};
+    use floe_shard::{KeyRange, NodeId, QueryResult, ShardId, View};
+    use std::sync::{Barrier, RwLock};
+
+    const GUARD_NS: Nanos = 30_000_000_000;
+    const NOTHING: Answer = Answer::Value(None);
+
+    /// A view whose gets do this, and find nothing.
+    struct Slow<F>(F);
+
+    impl<F: Fn() -> Result<(), String> + Send + Sync> View for Slow<F> {
+        fn get(&self, _: &[u8]) -> Result<Option<Versioned>, String> {
+            self.0().map(|()| None)
+        }
+
+        fn read(&self, _: &Query, _: &KeyRange) -> Result<QueryResult, String> {
+            unreachable!("nothing is scanned")
+        }
+    }
+
+    struct Node {
+        readers: Arc<Readers>,
+        mailbox: Arc<Mailbox>,
+        state: StateView,
+    }
+
+    impl Node {
+        fn new(reads_max: usize, get: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
+            let readers = Readers::new(&ReadCells::new(NodeId(1), 1, &[]), reads_max);
+            let state = StateView { view: Arc::new(Slow(get)), range: KeyRange::all() };
+            Self { readers, mailbox: Arc::new(Mailbox::new(1)), state }
+        }
+
+        fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Refusal> {
+            let (query, consistency) =
+                (Query::Get { key: Bytes::from_static(b"a") }, Consistency::Linearizable);
+            let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
+            let (slot, deadline) = (Slot::new(), clock::now() + within_ns);
+            let post = Post { request, deadline, park_until: deadline, slot: slot.clone() };
+            self.readers.take(post, self.state.clone(), &self.mailbox).map(|()| slot)
+        }
+    }
+
+    fn answer(slot: &Arc<Slot>) -> Answer {
+        slot.wait(clock::now() + GUARD_NS)
+    }
+
+    #[test]
+    fn many_reads_are_at_the_disk_at_once() {
+        let all_read = Barrier::new(THREADS_MAX);
+        let node = Node::new(1000, move || {
+            all_read.wait();
+            Ok(())
+        });
+        let slots = Vec::from_iter((0..4 * THREADS_MAX).map(|_| node.get(GUARD_NS).unwrap()));
+        assert!(slots.iter().all(|slot| answer(slot) == NOTHING));
+    }
+
+    #[test]
+    fn while_the_disk_hangs_reads_end_at_their_deadlines_and_are_bounded() {
+        static DISK: RwLock<()> = RwLock::new(());
+        let hanging = DISK.write().unwrap();
+        let node = Node::new(THREADS_MAX + 2, || DISK.read().map(drop).map_err(|error| error.to_string()));
+        let patient = Vec::from_iter((0..THREADS_MAX).map(|_| node.get(2 * GUARD_NS).unwrap()));
+        for _ in 0..2 {
+            assert_eq!(answer(&node.get(1_000_000).unwrap()), Answer::Refused(Refusal::DeadlinePassed));
+        }
+        assert_eq!(node.get(GUARD_NS).err(), Some(Refusal::Busy(BusyReason::Requests)));
+        drop(hanging);
+        assert!(patient.iter().all(|slot| answer(slot) == NOTHING));
+        assert_eq!(answer(&node.get(GUARD_NS).unwrap()), NOTHING);
+        node.readers.close();
+        assert!(matches!(node.get(GUARD_NS), Err(Refusal::Unavailable { .. })));
+    }
+
+    #[test]
+    fn a_read_that_fails_goes_to_the_core() {
+        let node = Node::new(1, || Err("damaged".into()));
+        let slot = node.get(GUARD_NS).unwrap();
+        node.readers.threads.finish();
+        assert!(Arc::ptr_eq(&node.mailbox.take_post().unwrap().slot, &slot));
+    }
+}

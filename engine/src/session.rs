@@ -1,0 +1,408 @@
+//! One remote client's connection on a node: what is under way for the client, and what waits to be sent to it.
+//!
+//! Requests under way are bounded by number and bytes; more are refused as `Busy`. Answers that a client doesn't take
+//! are bounded, too: beyond that, reads get `Busy(Transport)` as their answer, and nothing more is read from the
+//! client.
+//!
+//! Invariant: only the answer to a read of rows is ever replaced. Any other request may have had an effect, which a
+//! refusal would deny.
+//!
+//! The answer to a get or a write goes straight into the frame that leaves next, unless its value is long.
+//!
+//! Any thread may send, one at a time. None of them ever waits for the socket or for another sender.
+
+pub(crate) mod client_poller;
+pub(crate) mod frames;
+
+use crate::session::client_poller::PollerHandle;
+use crate::session::frames::{FrameWriter, Outgoing};
+use crate::tls::Cipher;
+use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
+use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionReply, TransactionResult};
+use floe_core::protocol::v5;
+use floe_core::views::page_size;
+use floe_os::sys::poll::Interest;
+use floe_os::{clock, sys};
+use floe_raft::Nanos;
+
+use floe_shard::peer::PeerMessage;
+use floe_shard::request::{Answer, BusyReason, Refusal, Request, Versioned};
+use parking_lot::{Mutex, MutexGuard};
+use std::net::TcpStream;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Requests of one session under way.
+const REQUESTS_MAX: usize = if cfg!(test) { 96 } else { 16_384 };
+/// Bytes of the requests of one session under way.
+const REQUEST_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 64 << 20 };
+/// Bytes of answers that wait for the client to take them.
+const ANSWER_BYTES_MAX: usize = if cfg!(test) { 32 << 10 } else { 32 << 20 };
+/// The most answers to writes that a new frame has room for.
+const ANSWERS_RESERVED_MAX: usize = 128;
+/// Questions about the node whose replies have not left. A client has one or two.
+const QUESTIONS_MAX: usize = 16;
+
+/// A remote client's connection, with its requests under way and its unsent answers.
+pub(crate) struct Session {
+    /// Unique on the node.
+    pub(crate) number: u64,
+    /// It doesn't block.
+    pub(super) socket: TcpStream,
+    pub(crate) cipher: Option<Cipher>,
+    /// Whether the client speaks protocol 6 or a later one.
+    has_control_frames: bool,
+    poller_handle: Arc<PollerHandle>,
+    heard_at: AtomicU64,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// Answers and replies that `writer` is yet to get.
+    waiting: Outgoing,
+    /// Bytes of rows and of control messages in `waiting`.
+    waiting_bytes: usize,
+    /// Bytes of rows in `writer`.
+    leaving_bytes: usize,
+    /// `None` while a thread sends. That thread looks for more before it gives the writer back.
+    writer: Option<FrameWriter>,
+    /// What the client poller waits for on the socket.
+    interest: Interest,
+    /// The client poller was told that there is something to send.
+    is_called: bool,
+    requests: usize,
+    request_bytes: usize,
+    questions: usize,
+    /// How many replies in `waiting` are to `questions`.
+    questions_replied: usize,
+    /// The session ends: nothing more is read, and what waits is still sent.
+    is_closed: bool,
+}
+
+/// A request that a session has counted in.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticket {
+    id: u64,
+    bytes: usize,
+    /// The request changes nothing, so it may be refused after it was served.
+    only_reads: bool,
+    is_keys_only: bool,
+}
+
+impl Ticket {
+    /// The ticket for a plain request with this key or command. [`Session::begin_all`] counts it in.
+    pub(crate) fn of_plain(id: u64, payload: &[u8], is_get: bool) -> Self {
+        Self { id, bytes: PlainRequest::size(payload), only_reads: is_get, is_keys_only: false }
+    }
+}
+
+impl State {
+    fn held_bytes(&self) -> usize {
+        self.waiting_bytes + self.leaving_bytes
+    }
+
+    /// Whether an answer with so many bytes of rows may wait for the client.
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let held = self.held_bytes();
+        bytes == 0 || held == 0 || held + bytes <= ANSWER_BYTES_MAX
+    }
+
+    fn push(&mut self, id: u64, answer: Answer) {
+        let bytes = answer.row_bytes();
+        self.waiting_bytes += bytes;
+        match answer {
+            Answer::Written { version } => {
+                if self.waiting.plain.is_empty() {
+                    self.waiting.plain.reserve(ANSWERS_RESERVED_MAX.min(self.requests + 1), 0);
+                }
+                self.waiting.plain.written(id, version);
+            }
+            Answer::Value(found) if bytes < COPY_BYTES_MAX => self.waiting.plain.value(id, found.as_ref()),
+            answer => self.waiting.messages.push(PeerMessage::Answer { id, answer }),
+        }
+    }
+
+    /// Returns whether there was room for the answer.
+    fn finish(&mut self, ticket: Ticket, mut answer: Answer) -> bool {
+        if ticket.is_keys_only {
+            page_size::drop_values(&mut answer);
+        }
+        let has_room = !ticket.only_reads || self.has_room_for(answer.row_bytes());
+        if !has_room {
+            answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
+        }
+        self.count_out(ticket);
+        self.push(ticket.id, answer);
+        has_room
+    }
+
+    fn count_in(&mut self, Ticket { bytes, .. }: Ticket) -> Result<(), BusyReason> {
+        if self.requests >= REQUESTS_MAX {
+            return Err(BusyReason::Requests);
+        }
+        if self.request_bytes > 0 && self.request_bytes + bytes > REQUEST_BYTES_MAX {
+            return Err(BusyReason::Transport);
+        }
+        self.requests += 1;
+        self.request_bytes += bytes;
+        Ok(())
+    }
+
+    fn count_out(&mut self, ticket: Ticket) {
+        self.requests -= 1;
+        self.request_bytes -= ticket.bytes;
+    }
+
+    fn takes_more(&self) -> bool {
+        !self.is_closed
+            && self.waiting.message_count() <= REQUESTS_MAX
+            && self.held_bytes() <= ANSWER_BYTES_MAX
+    }
+}
+
+impl Session {
+    pub(crate) fn new(
+        number: u64,
+        socket: TcpStream,
+        cipher: Option<Cipher>,
+        has_control_frames: bool,
+        poller_handle: Arc<PollerHandle>,
+    ) -> Arc<Self> {
+        let state = Mutex::new(State {
+            waiting: Outgoing::default(),
+            waiting_bytes: 0,
+            leaving_bytes: 0,
+            writer: Some(FrameWriter::new(cipher.clone())),
+            interest: Interest::READ,
+            is_called: false,
+            requests: 0,
+            request_bytes: 0,
+            questions: 0,
+            questions_replied: 0,
+            is_closed: false,
+        });
+        Arc::new(Self {
+            number,
+            socket,
+            cipher,
+            has_control_frames,
+            poller_handle,
+            heard_at: AtomicU64::new(clock::now()),
+            state,
+        })
+    }
+
+    /// Counts a request in, or says why not.
+    pub(crate) fn begin(&self, id: u64, request: &Request) -> Result<Ticket, Refusal> {
+        self.count_in(Ticket {
+            id,
+            bytes: request.size(),
+            only_reads: matches!(request, Request::Read { .. }),
+            is_keys_only: page_size::is_keys_only(request),
+        })
+    }
+
+    /// Counts a control request in, or says why not.
+    pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
+        self.count_in(Ticket { id, bytes, only_reads: false, is_keys_only: false })
+    }
+
+    fn count_in(&self, ticket: Ticket) -> Result<Ticket, Refusal> {
+        self.state.lock().count_in(ticket).map(|()| ticket).map_err(Refusal::Busy)
+    }
+
+    /// Counts requests in. Those that are too many are refused and taken out. The caller sends the refusals later.
+    pub(crate) fn begin_all<T>(&self, requests: &mut Vec<T>, ticket_of: impl Fn(&T) -> Ticket) {
+        if requests.is_empty() {
+            return;
+        }
+        let mut state = self.state.lock();
+        requests.retain(|request| {
+            let ticket = ticket_of(request);
+            let counted = state.count_in(ticket);
+            counted.map_err(|reason| state.push(ticket.id, Answer::Refused(Refusal::Busy(reason)))).is_ok()
+        });
+    }
+
+    /// Replies to a control request that came in a control frame. The client poller sends the reply.
+    pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
+        self.state.lock().count_out(ticket);
+        self.send_control(&ControlMessage::Reply(ticket.id, reply));
+    }
+
+    /// Replies to a request of a transaction. It has a ticket if it was counted in.
+    pub(crate) fn finish_transaction(&self, id: u64, ticket: Option<Ticket>, mut result: TransactionResult) {
+        self.queue(|state| {
+            ticket.into_iter().for_each(|ticket| state.count_out(ticket));
+            // Only a page may be refused by now. The client must learn of a snapshot, so that it can release it.
+            let is_page = matches!(result, Ok(TransactionReply::Leader(_)));
+            match result.as_ref().map_or(0, |reply| reply.size()) {
+                bytes if !is_page || state.has_room_for(bytes) => state.waiting_bytes += bytes,
+                _ => result = Err(Failure::busy(BusyReason::Transport)),
+            }
+            state.waiting.transactions.push(TransactionMessage::Reply(id, result));
+        });
+    }
+
+    /// Has the client poller send a control frame, behind all answers so far.
+    pub(crate) fn send_control(&self, message: &ControlMessage) {
+        let frame = message.encode();
+        self.queue(|state| {
+            state.waiting_bytes += frame.as_ref().map_or(0, Vec::len);
+            state.waiting.encoded.push(frame);
+        });
+    }
+
+    /// Tells the client that all its requests without an answer are refused.
+    pub(crate) fn say_farewell(&self) {
+        if self.has_control_frames {
+            return self.send_control(&ControlMessage::Farewell);
+        }
+        let (id, answer) = v5::farewell();
+        self.answer(id, answer);
+    }
+
+    /// Answers a request that was counted in. The client poller sends the answer.
+    pub(crate) fn finish(&self, ticket: Ticket, answer: Answer) {
+        self.queue(|state| _ = state.finish(ticket, answer));
+    }
+
+    /// [`Session::finish`] for a read. If nothing else is under way, this thread sends the answer. A lone read then
+    /// doesn't wait for the client poller to wake. Returns whether there was room for the answer.
+    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Answer) -> bool {
+        let mut state = self.state.lock();
+        let has_room = state.finish(ticket, answer);
+        if state.requests > 0 {
+            self.call_poller(state);
+        } else {
+            drop(state);
+            self.send();
+        }
+        has_room
+    }
+
+    /// Answers gets that were counted in. The caller sends the answers later.
+    pub(crate) fn finish_gets(&self, gets: Vec<(Ticket, Option<Versioned>)>) {
+        let bytes_of = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.value.len());
+        let Some((_, first)) = gets.first() else { return };
+        let mut state = self.state.lock();
+        state.waiting.plain.reserve(gets.len(), bytes_of(first));
+        for (ticket, found) in &gets {
+            let bytes = bytes_of(found);
+            if bytes < COPY_BYTES_MAX && state.has_room_for(bytes) {
+                state.count_out(*ticket);
+                state.waiting_bytes += bytes;
+                state.waiting.plain.value(ticket.id, found.as_ref());
+            } else {
+                state.finish(*ticket, Answer::Value(found.clone()));
+            }
+        }
+    }
+
+    /// Answers a request that wasn't counted in. The client poller sends the answer.
+    pub(crate) fn answer(&self, id: u64, answer: Answer) {
+        self.queue(|state| state.push(id, answer));
+    }
+
+    /// Adds something to what waits, and has the client poller send it.
+    fn queue(&self, add: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        add(&mut state);
+        self.call_poller(state);
+    }
+
+    fn call_poller(&self, mut state: MutexGuard<'_, State>) {
+        let was_called = std::mem::replace(&mut state.is_called, true);
+        drop(state);
+        if !was_called {
+            self.poller_handle.call(self.number);
+        }
+    }
+
+    /// Counts in a question about the node. [`Session::reply`] follows.
+    pub(crate) fn begin_question(&self) -> Result<(), String> {
+        let mut state = self.state.lock();
+        state.questions += 1;
+        match state.questions > QUESTIONS_MAX {
+            true => Err(format!("a client asked more than {QUESTIONS_MAX} questions at once")),
+            false => Ok(()),
+        }
+    }
+
+    /// Sends the encoded reply to a question; `None` = it was too long for a frame.
+    pub(crate) fn reply(&self, frame: Option<Vec<u8>>) {
+        let mut state = self.state.lock();
+        state.waiting.encoded.push(frame);
+        state.questions_replied += 1;
+        drop(state);
+        self.send();
+    }
+
+    /// Sends what waits, as far as the socket takes it. The client poller goes on when the socket is writable again.
+    pub(crate) fn send(&self) {
+        let mut state = self.state.lock();
+        state.is_called = false;
+        let Some(mut writer) = state.writer.take() else { return };
+        loop {
+            let mut outgoing = Outgoing::default();
+            if writer.is_empty() {
+                outgoing = std::mem::take(&mut state.waiting);
+                state.leaving_bytes = std::mem::take(&mut state.waiting_bytes);
+                state.questions -= std::mem::take(&mut state.questions_replied);
+                if outgoing.is_empty() {
+                    break;
+                }
+            }
+            MutexGuard::unlocked(&mut state, || {
+                writer.push(outgoing);
+                writer.write(&self.socket);
+            });
+            if !writer.is_empty() {
+                break;
+            }
+        }
+        let interest = Interest { read: state.takes_more(), write: !writer.is_empty() };
+        state.writer = Some(writer);
+        let is_watched = std::mem::replace(&mut state.interest, interest) == interest
+            || self.poller_handle.sockets.change(self.socket.as_fd(), self.number, interest).is_ok();
+        if !is_watched || state.is_closed && !interest.write {
+            // The client poller notices that the connection is over.
+            sys::shutdown(self.socket.as_fd());
+        }
+    }
+
+    /// Whether more is read from the client.
+    pub(super) fn takes_more(&self) -> bool {
+        self.state.lock().takes_more()
+    }
+
+    pub(super) fn note_heard(&self, now: Nanos) {
+        self.heard_at.store(now, Ordering::Relaxed);
+    }
+
+    /// When bytes last came from the client.
+    pub(crate) fn heard_at(&self) -> Nanos {
+        self.heard_at.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+
+    /// Reads nothing more, and ends the connection when all that waits is sent.
+    pub(crate) fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.send();
+    }
+
+    /// The client poller lets go of the session. Requests under way may keep the socket open for a while.
+    pub(super) fn end(&self) {
+        self.state.lock().is_closed = true;
+        sys::shutdown(self.socket.as_fd());
+        if let Err(error) = self.poller_handle.sockets.remove(self.socket.as_fd()) {
+            tracing::error!(%error, "a client's socket can't be taken from its client poller");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! A client poller is the set of remote clients that one thread serves. That thread is usually a core, which waits for
+//! the poller along with everything else. Before a turn the core reads what the clients have sent. Gets that hit memory
+//! are answered right then. After the turn the core gives each client all its other answers in one write.
+//!
+//! The sockets are in an epoll set and not in the core's ring. So an idle client holds no buffer, and another thread
+//! can take the set over.
+//!
+//! When a core drops its [`PollerLoan`], the poller gets a thread of its own. So clients are still answered, and can
+//! ask for the node's status, after a core has ended. glommio can't wait for a foreign descriptor, so with that driver
+//! a thread has the poller from the start.
+//!
+//! Other threads reach a client poller through its [`PollerHandle`]. The gateway decides what a client's frames mean.
+
+use crate::session::Session;
+use crate::session::frames::{BUFFER_BYTES, Frame, FrameError, FrameReader};
+use floe_os::clock;
+use floe_os::sys::poll::{Bell, Epoll};
+use floe_raft::Nanos;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The token of the bell. Sessions have their numbers as tokens.
+const BELL: u64 = u64::MAX;
+/// Bytes that are read before one turn. The clients that are ready have equal parts of it.
+const TURN_BYTES_MAX: usize = 1 << 20;
+
+/// Takes a client's frame and the time at which the poller began to read in this turn. It must not wait. An error ends
+/// the session. It is dropped when the session has ended.
+pub(crate) type OnFrame = Box<dyn FnMut(Frame, Nanos) -> Result<(), String> + Send>;
+
+/// A session, with what only the client poller's thread needs of it.
+struct Guest {
+    session: Arc<Session>,
+    reader: FrameReader,
+    on_frame: OnFrame,
+}
+
+/// A handle to a client poller, for any thread. Its descriptor is readable while the poller has work.
+pub struct PollerHandle {
+    pub(super) sockets: Epoll,
+    bell: Bell,
+    news: Mutex<News>,
+}
+
+#[derive(Default)]
+struct News {
+    arrived: Vec<Guest>,
+    /// Numbers of the sessions that have something to send.
+    due: Vec<u64>,
+    /// The client poller will look at `due` without another ring of the bell.
+    is_noticed: bool,
+    is_closed: bool,
+}
+
+impl PollerHandle {
+    /// Makes a client poller.
+    pub(crate) fn open() -> io::Result<(Arc<Self>, PollerLoan)> {
+        let poller_handle =
+            Arc::new(Self { sockets: Epoll::new()?, bell: Bell::new()?, news: Mutex::default() });
+        poller_handle.sockets.add(poller_handle.bell.as_fd(), BELL)?;
+        let client_poller = ClientPoller {
+            poller_handle: Arc::clone(&poller_handle),
+            guests: BTreeMap::new(),
+            buffer: vec![0; BUFFER_BYTES],
+        };
+        Ok((poller_handle, PollerLoan(Some(client_poller))))
+    }
+
+    /// Adds a session that was made with this handle to the poller.
+    pub(crate) fn enter(&self, session: Arc<Session>, on_frame: OnFrame) -> io::Result<()> {
+        let mut news = self.news.lock();
+        if news.is_closed {
+            return Err(io::Error::other("the node serves no more clients"));
+        }
+        self.sockets.add(session.socket.as_fd(), session.number)?;
+        news.arrived.push(Guest { reader: FrameReader::new(session.cipher.clone()), session, on_frame });
+        Ok(())
+    }
+
+    /// A session has something to send.
+    pub(super) fn call(&self, number: u64) {
+        let mut news = self.news.lock();
+        news.due.push(number);
+        let was_noticed = std::mem::replace(&mut news.is_noticed, true);
+        drop(news);
+        if !was_noticed {
+            self.ring();
+        }
+    }
+
+    /// Wakes whoever waits for the client poller.
+    pub fn ring(&self) {
+        self.bell.ring();
+    }
+
+    /// Ends the client poller's own thread, and with it all sessions.
+    pub(crate) fn close(&self) {
+        self.news.lock().is_closed = true;
+        self.ring();
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.news.lock().is_closed
+    }
+}
+
+impl AsFd for PollerHandle {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.sockets.as_fd()
+    }
+}
+
+/// The sessions of remote clients that one thread reads from and answers.
+pub struct ClientPoller {
+    /// What to wait for.
+    pub poller_handle: Arc<PollerHandle>,
+    guests: BTreeMap<u64, Guest>,
+    buffer: Vec<u8>,
+}
+
+impl ClientPoller {
+    /// Suppresses wake-ups by answers. The caller must call [`ClientPoller::send`] before it sleeps.
+    pub fn attend(&self) {
+        self.poller_handle.news.lock().is_noticed = true;
+    }
+
+    /// Takes in what clients have sent. With `waits` it first waits until there is something to do.
+    pub fn receive(&mut self, waits: bool) {
+        let all = self.poller_handle.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
+        let (part, began) = (TURN_BYTES_MAX / all.len().max(1), clock::now());
+        self.seat_arrived();
+        for ready in all {
+            if ready.token == BELL {
+                self.poller_handle.bell.silence();
+            } else if ready.is_over {
+                self.guests.remove(&ready.token);
+            } else if let Some(guest) = self.guests.get_mut(&ready.token) {
+                if ready.is_readable {
+                    guest.receive(&mut self.buffer[..part.min(BUFFER_BYTES)], part, began);
+                }
+                guest.session.send();
+            }
+        }
+    }
+
+    /// Sends the answers that have come.
+    pub fn send(&mut self) {
+        let mut news = self.poller_handle.news.lock();
+        news.is_noticed = false;
+        let due = std::mem::take(&mut news.due);
+        drop(news);
+        self.seat_arrived();
+        due.iter().filter_map(|number| self.guests.get(number)).for_each(|guest| guest.session.send());
+    }
+
+    fn seat_arrived(&mut self) {
+        let arrived = std::mem::take(&mut self.poller_handle.news.lock().arrived);
+        self.guests.extend(arrived.into_iter().map(|guest| (guest.session.number, guest)));
+    }
+
+    fn serve_until_closed(mut self) {
+        while !self.poller_handle.is_closed() {
+            self.send();
+            self.receive(true);
+        }
+    }
+}
+
+impl Drop for ClientPoller {
+    fn drop(&mut self) {
+        self.poller_handle.close();
+        self.seat_arrived();
+    }
+}
+
+impl Guest {
+    /// Reads about `bytes_max` bytes, or fewer. Closes the session if the client has gone or sends nonsense.
+    fn receive(&mut self, buffer: &mut [u8], bytes_max: usize, began: Nanos) {
+        let mut frames = Vec::new();
+        self.session.note_heard(began);
+        for _ in 0..bytes_max / buffer.len() {
+            let read = self.reader.read(&self.session.socket, buffer, &mut frames);
+            let reason = match (frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began)), read) {
+                (Ok(()), Ok(got)) if got == buffer.len() && self.session.takes_more() => continue,
+                (Ok(()), Ok(_)) => return,
+                (Ok(()), Err(FrameError::Closed | FrameError::Io(_))) => return self.session.close(),
+                (Ok(()), Err(error @ (FrameError::Codec(_) | FrameError::Tls(_)))) => error.to_string(),
+                (Err(reason), _) => reason,
+            };
+            let from = self.session.socket.peer_addr().ok().map(tracing::field::display);
+            tracing::warn!(from, reason, "connection closed");
+            return self.session.close();
+        }
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.session.end();
+    }
+}
+
+/// A client poller that is lent to a core. Dropping the loan gives the poller a thread of its own.
+pub struct PollerLoan(Option<ClientPoller>);
+
+impl PollerLoan {
+    /// The client poller.
+    pub fn client_poller(&mut self) -> &mut ClientPoller {
+        self.0.as_mut().expect("it is taken only when the loan is dropped")
+    }
+}
+
+impl Drop for PollerLoan {
+    fn drop(&mut self) {
+        let Some(client_poller) = self.0.take() else { return };
+        let thread = std::thread::Builder::new().name("floe-desk".into());
+        if let Err(error) = thread.spawn(move || client_poller.serve_until_closed()) {
+            tracing::error!(%error, "clients are disconnected: no thread can be started for them");
+        }
+    }
+}

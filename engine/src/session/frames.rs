@@ -1,0 +1,240 @@
+//! Reads and writes the frames of a connection between a client and a node, as far as its socket takes and gives bytes
+//! without waiting.
+
+use crate::tls::{Cipher, TlsError};
+use bytes::{Buf, Bytes};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::{
+    ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames,
+};
+use floe_core::protocol::control::ControlMessage;
+use floe_core::protocol::transaction::TransactionMessage;
+use floe_os::sys;
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use rkyv::util::AlignedVec;
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Read};
+use std::net::TcpStream;
+use std::os::fd::AsFd;
+
+/// A good length for the buffer of [`FrameReader::read`].
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+
+/// A frame that came in.
+pub(crate) enum Frame {
+    /// Requests or answers.
+    Batch(ClientBatch),
+    /// Something about a node.
+    Info(Info),
+    /// A control message, and the bytes that it took.
+    Control(Box<ControlMessage>, usize),
+}
+
+/// Why no more frames can be read.
+#[derive(Debug, thiserror::Error)]
+pub enum FrameError {
+    /// The other end has closed the connection.
+    #[error("closed by the other end")]
+    Closed,
+    /// The socket has failed.
+    #[error("{0}")]
+    Io(io::Error),
+    /// The bytes are no frame.
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    /// The records around the frames are damaged, or the other end isn't trusted any more.
+    #[error("TLS: {0}")]
+    Tls(#[from] TlsError),
+}
+
+/// What was received of the next frame.
+#[derive(Default)]
+pub(crate) struct FrameReader {
+    cipher: Option<Cipher>,
+    header: [u8; HEADER_LEN],
+    header_have: usize,
+    /// Present once the header is complete. It grows with the bytes that came, not with the announced length.
+    body: Option<(FrameHead, FrameKind, AlignedVec)>,
+}
+
+impl FrameReader {
+    pub(crate) fn new(cipher: Option<Cipher>) -> Self {
+        Self { cipher, ..Self::default() }
+    }
+
+    /// Reads once through `buffer`, and adds the frames that are complete to `frames`, also before an error. Returns
+    /// how many bytes came; 0 = the socket has none.
+    pub(crate) fn read(
+        &mut self,
+        mut socket: impl Read,
+        buffer: &mut [u8],
+        frames: &mut Vec<Frame>,
+    ) -> Result<usize, FrameError> {
+        loop {
+            return match socket.read(buffer) {
+                Ok(0) => Err(FrameError::Closed),
+                Ok(got) => self.open(&buffer[..got], frames).map(|()| got),
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
+                Err(error) => Err(FrameError::Io(error)),
+            };
+        }
+    }
+
+    fn open(&mut self, received: &[u8], frames: &mut Vec<Frame>) -> Result<(), FrameError> {
+        match self.cipher.clone() {
+            Some(cipher) => cipher.open(received, |opened| Ok(self.feed(opened, frames)?)),
+            None => Ok(self.feed(received, frames)?),
+        }
+    }
+
+    fn feed(&mut self, mut bytes: &[u8], frames: &mut Vec<Frame>) -> Result<(), CodecError> {
+        while !bytes.is_empty() {
+            let Some((head, _, body)) = &mut self.body else {
+                bytes = self.feed_header(bytes)?;
+                continue;
+            };
+            let (taken, rest) = bytes.split_at((head.body_len() - body.len()).min(bytes.len()));
+            body.extend_from_slice(taken);
+            bytes = rest;
+            if let Some((head, kind, body)) =
+                self.body.take_if(|(head, _, body)| body.len() == head.body_len())
+            {
+                codec::check_body(&head, &body)?;
+                frames.push(match kind {
+                    FrameKind::Batch => Frame::Batch(codec::decode_client_batch(Bytes::from_owner(body))?),
+                    FrameKind::Info => Frame::Info(codec::decode_info(&body)?),
+                    FrameKind::Control => {
+                        Frame::Control(Box::new(ControlMessage::decode(&body)?), body.len())
+                    }
+                    FrameKind::Support => return Err(CodecError::Kind(kind as u8)),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes behind the header.
+    fn feed_header<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
+        let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_have).min(bytes.len()));
+        self.header[self.header_have..][..taken.len()].copy_from_slice(taken);
+        self.header_have = (self.header_have + taken.len()) % HEADER_LEN;
+        if self.header_have == 0 {
+            let (head, kind) = codec::parse_client_header(&self.header)?;
+            self.body = Some((head, kind, AlignedVec::with_capacity(head.body_len().min(BUFFER_BYTES))));
+        }
+        Ok(rest)
+    }
+}
+
+/// What a connection sends next, in the order of these fields.
+#[derive(Default)]
+pub(crate) struct Outgoing {
+    pub(crate) plain: PlainFrames,
+    pub(crate) messages: Vec<PeerMessage>,
+    pub(crate) transactions: Vec<TransactionMessage>,
+    /// Whole frames; `None` = one that was too long.
+    pub(crate) encoded: Vec<Option<Vec<u8>>>,
+}
+
+impl Outgoing {
+    /// How many requests or answers there are, besides those in `encoded`.
+    pub(crate) fn message_count(&self) -> usize {
+        self.plain.len() + self.messages.len() + self.transactions.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.plain.is_empty()
+            && self.messages.is_empty()
+            && self.transactions.is_empty()
+            && self.encoded.is_empty()
+    }
+}
+
+/// Frames that the socket has yet to take.
+pub(crate) struct FrameWriter {
+    parts: VecDeque<Bytes>,
+    cipher: Option<Cipher>,
+    /// Records that the socket has yet to take. They hold what came before `parts`.
+    sealed: Bytes,
+}
+
+impl FrameWriter {
+    pub(crate) fn new(cipher: Option<Cipher>) -> Self {
+        Self { parts: VecDeque::new(), cipher, sealed: Bytes::new() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.sealed.is_empty()
+    }
+
+    pub(crate) fn push(&mut self, Outgoing { plain, messages, transactions, encoded }: Outgoing) {
+        self.parts.extend(plain.finish());
+        if !messages.is_empty() {
+            self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
+        }
+        for frame in TransactionMessage::group(transactions).map(|it| it.encode()).chain(encoded) {
+            match frame {
+                Some(bytes) => self.parts.push_back(bytes.into()),
+                None => tracing::error!("what a client asked for doesn't fit into a frame"),
+            }
+        }
+    }
+
+    /// Sends what the socket takes at once. Returns whether it took something. If it fails, the frames are dropped and
+    /// the connection is shut down: its reader gets what had arrived, and then the end.
+    pub(crate) fn write(&mut self, socket: &TcpStream) -> bool {
+        let mut has_moved = false;
+        while !self.is_empty() {
+            match self.send_some(socket) {
+                Ok(()) => has_moved = true,
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
+                Err(error) => {
+                    tracing::debug!(%error, "a connection between a client and a node is gone");
+                    self.parts.clear();
+                    self.sealed.clear();
+                    sys::shutdown(socket.as_fd());
+                }
+            }
+        }
+        has_moved
+    }
+
+    fn send_some(&mut self, socket: &TcpStream) -> io::Result<()> {
+        let Some(cipher) = &self.cipher else {
+            return sys::send_parts(socket.as_fd(), self.parts.iter()).map(|sent| self.advance(sent));
+        };
+        if self.sealed.is_empty() {
+            let taken;
+            (taken, self.sealed) =
+                cipher.seal(self.parts.iter().map(|part| &part[..])).map_err(io::Error::other)?;
+            self.advance(taken);
+        }
+        sys::send_parts(socket.as_fd(), [&self.sealed].into_iter()).map(|sent| self.sealed.advance(sent))
+    }
+
+    fn advance(&mut self, mut bytes: usize) {
+        while let Some(part) = self.parts.pop_front_if(|part| part.len() <= bytes) {
+            bytes -= part.len();
+        }
+        self.parts.front_mut().into_iter().for_each(|part| part.advance(bytes));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_come_whole_however_their_bytes_are_cut() {
+        let question = |known| codec::encode_info(&Info::AskMap { known }).unwrap();
+        let bytes = [question(1), question(2), question(3)].concat();
+        for piece in 1..=bytes.len() {
+            let (mut reader, mut left, mut frames) = (FrameReader::default(), &bytes[..], Vec::new());
+            while reader.read(&mut left, &mut vec![0; piece], &mut frames).is_ok() {}
+            let known =
+                |frame: &Frame| if let Frame::Info(Info::AskMap { known }) = frame { *known } else { 0 };
+            assert_eq!(frames.iter().map(known).collect::<Vec<_>>(), [1, 2, 3], "in pieces of {piece}");
+        }
+    }
+}

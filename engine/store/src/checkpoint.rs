@@ -1,0 +1,113 @@
+//! A checkpoint saves a small memtable in the shard's snapshot and leaves it in memory. It lets the log go as a flush
+//! does, but makes no table. That takes two syncs instead of nine, and leaves nothing to compact. It needs no new kind
+//! of log record either. A shard takes one when it would be flushed only because it pins the log.
+//!
+//! Each checkpoint writes the whole memtable again. So a larger memtable gets one only if it is mostly overwritten.
+//!
+//! ```text
+//!  0  magic "FLOELSM3"
+//!  8  state hash u64
+//! 16  index of the state u64
+//! 24  number of the tree below the rows u64; 0 = there is none
+//! 32  index of that tree's last flush u64
+//! 40  the shard's range as a row: its start as the key, its end as the value
+//!     rows as in `snapshot_format`; version 0 = the key is deleted
+//! ```
+//!
+//! The rows are all that changed since the tree's flush, so each checkpoint replaces the one before. A start lays them
+//! over the tree, unless a later flush has brought the tree as far as they go.
+
+use super::memtable::{Entry, Memtable, value};
+use super::snapshot_format::{split_row, write_row};
+use super::tree::Tables;
+use bytes::Bytes;
+use floe_raft::Index;
+use floe_shard::kinds::CHECKPOINT_MAGIC;
+use floe_shard::{Dump, KeyRange, StoredKey, open_dump_with};
+use std::io::{self, Write};
+use std::sync::Arc;
+
+/// A memtable of this size isn't worth a table.
+const SMALL_BYTES: u64 = 128 << 10;
+/// A larger memtable is always flushed. A start reads a checkpoint in one piece.
+const MEMTABLE_BYTES_MAX: u64 = 4 << 20;
+/// No command has this index.
+pub(super) const DELETED: u64 = 0;
+
+/// Whether a memtable of this size is better saved in a checkpoint than flushed. `applied_bytes` are those of the
+/// commands since the last of either. So checkpoints never write much more than half of what the log does.
+pub(super) fn suits_checkpoint(memtable_bytes: u64, applied_bytes: u64) -> bool {
+    memtable_bytes <= (applied_bytes / 2).clamp(SMALL_BYTES, MEMTABLE_BYTES_MAX)
+}
+
+/// A checkpoint that is to be saved.
+pub(super) struct Checkpoint {
+    pub(super) hash: u64,
+    pub(super) index: Index,
+    pub(super) range: KeyRange,
+    /// The number of the shard's tree, and its tables.
+    pub(super) tree: Option<(u64, Arc<Tables>)>,
+    /// It has no deleted ranges.
+    pub(super) memtable: Memtable,
+}
+
+impl Checkpoint {
+    /// The tree's number and the index of its last flush; zeros if nothing was ever flushed.
+    fn flushed(&self) -> Result<[u64; 2], String> {
+        let Some((number, tables)) = &self.tree else { return Ok([0; 2]) };
+        let Some(meta) = tables.meta()? else { return Ok([0; 2]) };
+        let (head, ..) =
+            open_dump_with(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
+        Ok([*number, head.mark.index])
+    }
+}
+
+impl Dump for Checkpoint {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let [tree, tree_index] = self.flushed().map_err(io::Error::other)?;
+        out.write_all(CHECKPOINT_MAGIC)?;
+        out.write_all([self.hash, self.index, tree, tree_index].map(u64::to_le_bytes).as_flattened())?;
+        let KeyRange { start, end } = &self.range;
+        write_row(out, start, 0, end)?;
+        let mut written = Ok(());
+        self.memtable.visit(&self.range, &mut |key, entry| {
+            written = write_entry(out, key, entry);
+            written.is_ok()
+        });
+        written
+    }
+}
+
+/// Writes a memtable's row.
+pub(super) fn write_entry(out: &mut dyn Write, key: &StoredKey, entry: &Entry) -> io::Result<()> {
+    let (version, value) = entry.as_ref().map_or((DELETED, &[][..]), |row| (row.version, &row.value[..]));
+    write_row(out, &key.to_bytes(), version, value)
+}
+
+/// A checkpoint that was read.
+pub(super) struct Saved {
+    pub(super) hash: u64,
+    pub(super) index: Index,
+    pub(super) range: KeyRange,
+    /// The number of the tree below the rows, and the index that it must have reached.
+    pub(super) tree: Option<(u64, Index)>,
+    pub(super) rows: Vec<(StoredKey, Entry)>,
+}
+
+impl Saved {
+    /// Reads the bytes after [`CHECKPOINT_MAGIC`].
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
+        let cut = || "a checkpoint of the durable store is cut short".to_owned();
+        let (numbers, mut rest) = bytes.split_first_chunk::<32>().ok_or_else(cut)?;
+        let [hash, index, tree, tree_index] =
+            [0, 1, 2, 3].map(|at: usize| u64::from_le_bytes(numbers.as_chunks::<8>().0[at]));
+        let (start, _, end) = split_row(&mut rest)?.ok_or_else(cut)?;
+        let range = KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) };
+        let mut rows = Vec::new();
+        while !rest.is_empty() {
+            let (key, version, bytes) = split_row(&mut rest)?.ok_or_else(cut)?;
+            rows.push((StoredKey::new(key), if version == DELETED { None } else { value(version, bytes) }));
+        }
+        Ok(Self { hash, index, range, tree: (tree > 0).then_some((tree, tree_index)), rows })
+    }
+}

@@ -1,0 +1,198 @@
+//! [`Download`]: the follower's side of a transfer of tables. They gather in the shard's *staging folder*, which
+//! outlasts the transfer and the process. So the next transfer pulls only what is missing there.
+//!
+//! ```text
+//! store/in<shard>/<checksum>        a file that is whole, synced and checked
+//! store/in<shard>/<checksum>.part   the first bytes of one; after a power cut they may be anything
+//! ```
+//!
+//! A folder goes when a snapshot is installed, with its replica, or after an hour without use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use floe_raft::Bug;
+use floe_shard::{FilePlace, ShardId};
+use parking_lot::Mutex;
+
+use super::limiter::Limiter;
+use super::manifest::{Content, Manifest, SummedFile};
+use super::removal::remove_any;
+use super::tree::check_whole;
+use floe_os::sys;
+
+const PREFIX: &str = "in";
+pub(super) const UNUSED_MAX: Duration = Duration::from_secs(3600);
+
+/// The staging folders of a node.
+pub(super) struct Folders {
+    dir: PathBuf,
+    /// When each was used last, and the bytes that its transfer has yet to write.
+    used: Mutex<BTreeMap<ShardId, (Instant, u64)>>,
+}
+
+impl Folders {
+    /// Finds those that an earlier start has left in `dir`.
+    pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
+        let mut used = BTreeMap::new();
+        for entry in fs::read_dir(dir)? {
+            let shard = entry?.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
+            used.extend(shard.map(|shard| (ShardId(shard), (Instant::now(), 0))));
+        }
+        Ok(Arc::new(Self { dir: dir.into(), used: used.into() }))
+    }
+
+    fn path(&self, shard: ShardId) -> PathBuf {
+        self.dir.join(format!("{PREFIX}{}", shard.0))
+    }
+
+    /// Forgets some folders, by their shards and the time since their use. Returns them, to be removed.
+    pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<PathBuf> {
+        let mut used = self.used.lock();
+        used.extract_if(.., |shard, (at, _)| goes(*shard, at.elapsed()))
+            .map(|(it, _)| self.path(it))
+            .collect()
+    }
+
+    /// Notes what a transfer has yet to write. Returns that of all transfers.
+    fn reserve(&self, shard: ShardId, bytes: u64) -> u64 {
+        let mut used = self.used.lock();
+        used.insert(shard, (Instant::now(), bytes));
+        used.values().map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// One attempt to fill a staging folder.
+pub(super) struct Download {
+    folders: Arc<Folders>,
+    limiter: Arc<Limiter>,
+    shard: ShardId,
+    pub(super) manifest: Manifest,
+    lacking_bytes: u64,
+    /// The files of earlier attempts were checked.
+    has_checked: bool,
+    /// The file that is being written.
+    open: Option<SummedFile>,
+}
+
+impl Download {
+    pub(super) fn new(
+        folders: Arc<Folders>,
+        limiter: Arc<Limiter>,
+        shard: ShardId,
+        manifest: Manifest,
+    ) -> Self {
+        Self { folders, limiter, shard, manifest, lacking_bytes: 0, has_checked: false, open: None }
+    }
+
+    pub(super) fn dir(&self) -> PathBuf {
+        self.folders.path(self.shard)
+    }
+
+    /// Where a file lies once it is whole.
+    pub(super) fn path_of(&self, file: Content) -> PathBuf {
+        self.dir().join(format!("{:032x}", file.checksum))
+    }
+
+    fn part_of(&self, file: Content) -> PathBuf {
+        self.path_of(file).with_extension("part")
+    }
+
+    /// Drops the files that the manifest doesn't have. Returns from where on each file is missing, and its length.
+    pub(super) fn lacking(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
+        let wanted =
+            BTreeSet::from_iter(self.manifest.files().flat_map(|it| [self.path_of(it), self.part_of(it)]));
+        self.folders.reserve(self.shard, 0);
+        if self.dir().is_file() {
+            fs::remove_file(self.dir())?;
+        }
+        fs::create_dir_all(self.dir())?;
+        for entry in fs::read_dir(self.dir())? {
+            Some(entry?.path())
+                .filter(|path| !wanted.contains(path))
+                .map_or(Ok(()), |path| remove_any(&path))?;
+        }
+        if !std::mem::replace(&mut self.has_checked, true) {
+            let whole =
+                self.manifest.files().map(|it| (self.path_of(it), it.checksum)).filter(|it| it.0.exists());
+            whole
+                .filter(|(path, sum)| check_whole(path, *sum).is_err())
+                .try_for_each(|it| fs::remove_file(it.0))?;
+        }
+        let mut lacking = Vec::new();
+        for (file, content) in self.manifest.files().enumerate().filter(|it| !self.path_of(it.1).exists()) {
+            // A file is checked with its last byte, so that is always pulled.
+            let offset =
+                fs::metadata(self.part_of(content)).map_or(0, |part| part.len()).min(content.len - 1);
+            lacking.push((FilePlace { file, offset }, content.len));
+        }
+        // The unflushed rows are written once more, as a table.
+        self.lacking_bytes =
+            lacking.iter().map(|(place, len)| len - place.offset).sum::<u64>() + self.manifest.unflushed.len;
+        let needed = self.folders.reserve(self.shard, self.lacking_bytes);
+        if !lacking.is_empty()
+            && !self.limiter.has_room(&self.dir(), needed)?
+            && !Bug::RoomNotChecked.is_planted()
+        {
+            let why =
+                format!("the disk has no room for {} MiB of the leaders' tables: free some", needed >> 20);
+            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        }
+        Ok(lacking)
+    }
+
+    /// Writes the next chunk of what is [lacking](Self::lacking), at the pace of all other tables.
+    pub(super) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
+        let content = self.manifest.files().nth(place.file).expect("only what is lacking is pulled");
+        let part = self.part_of(content);
+        let mut open = self.open.take().map_or_else(|| resume(&part, place.offset), Ok)?;
+        assert_eq!(open.len, place.offset, "chunks are staged in order");
+        // After a failed sync the page cache may hold bytes that no later sync writes.
+        let discard = |_: &io::Error| _ = fs::remove_file(&part);
+        let step = self.limiter.transfer_step_bytes();
+        for part in bytes.chunks(step as usize) {
+            let steps_before = open.len / step;
+            open.write(part)?;
+            if open.len / step > steps_before {
+                sys::write_back(open.file.as_fd(), 0).inspect_err(discard)?;
+            }
+            self.limiter.take(part.len() as u64);
+        }
+        self.lacking_bytes -= bytes.len() as u64;
+        self.folders
+            .used
+            .lock()
+            .entry(self.shard)
+            .and_modify(|it| *it = (Instant::now(), self.lacking_bytes));
+        if open.len < content.len {
+            self.open = Some(open);
+            return Ok(());
+        }
+        if open.checksum() != content.checksum && !Bug::TableNotChecked.is_planted() {
+            fs::remove_file(part)?;
+            return Err(io::Error::other(format!(
+                "file {:032x} has come damaged, and is pulled again",
+                content.checksum
+            )));
+        }
+        open.file.sync_all().inspect_err(discard)?;
+        fs::rename(part, self.path_of(content))
+    }
+}
+
+fn resume(part: &Path, offset: u64) -> io::Result<SummedFile> {
+    let file: File = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(part)?;
+    file.set_len(offset)?;
+    SummedFile::new(file, offset)
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        self.folders.used.lock().entry(self.shard).and_modify(|(_, bytes)| *bytes = 0);
+    }
+}

@@ -1,0 +1,582 @@
+//! The durable state machine: memtables above one tree of tables per shard.
+//!
+//! A command changes the memtable alone. A flush seals it (`flush.rs`); once it lies in published tables it is let go.
+//! Reads take a view (`view.rs`). A condition on a key that no memtable knows, and that no filter in memory rules out,
+//! makes the command `Pending`: a background thread reads that key, and the command is applied again with what was
+//! found ([`Fetched`]).
+
+#[cfg(test)]
+mod probes;
+
+use super::checkpoint::{Checkpoint, Saved, suits_checkpoint};
+use super::export::{InMemory, TreeExport};
+use super::flush::{TreeFlush, body};
+use super::gaps::Deletions;
+use super::memtable::{Active, Charge, Memtable, Sealed};
+use super::snapshot_format::{self, WholeSnapshot};
+use super::staging::{StagedTree, Staging};
+use super::state_hash::chain;
+use super::stores::{Home, Stores};
+use super::view::{LsmView, clip};
+use bytes::Bytes;
+use floe_os::clock;
+use floe_raft::{Mark, Planted, is_planted};
+use floe_shard::command::as_plain;
+use floe_shard::kinds::{CHECKPOINT_MAGIC, LSM_KIND};
+use floe_shard::{
+    BadPayload, Batch, CommandResult, CommandView, Dump, DumpHead, EffectView, Export, Fetched, Job, JobDone,
+    KeyRange, Pressure, Query, QueryResult, Rows, ShardId, Stage, StateMachine, StoredKey, Sums, View,
+    check_command, is_within, only_deletes, open_dump_with, with_batch,
+};
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// One in this many commands is timed, which takes as long as a small command. It is a prime, so that it doesn't keep
+/// step with the batches in which rows enter the memtable.
+const APPLIED_PER_MEASURED: u64 = 61;
+
+/// Deletions cause no flush of their own unless they free this many bytes.
+const FREED_MIN: u64 = 1 << 20;
+
+/// One shard's state, on disk.
+pub struct LsmStore {
+    shard: ShardId,
+    stores: Arc<Stores>,
+    /// Only the core locks it: a read adds the rows that wait.
+    active: Mutex<Active>,
+    deletions: Deletions,
+    /// What `active` takes of the budget.
+    charge: Charge,
+    /// Memtables on their way into the tables, from new to old.
+    sealed: Vec<Arc<Sealed>>,
+    home: Arc<Home>,
+    /// The tree of the shard that this one was split from, until the first flush has copied it.
+    origin: Option<Arc<Home>>,
+    /// Memtables and tables may hold rows outside of it, which count for nothing.
+    range: KeyRange,
+    /// Former trees that the last durable snapshot may still name. They are removed once a snapshot of another tree is
+    /// installed, or with the next flush.
+    retired: Vec<Arc<Home>>,
+    /// A snapshot from a leader, not installed yet.
+    staged: Option<Arc<StagedTree>>,
+    hash: u64,
+    /// Bytes of the commands since the last flush or checkpoint.
+    applied_bytes: u64,
+    /// The head and the results of the state that a restore found in the tree. The results may be large, so they are
+    /// handed out once.
+    found: Option<Box<(DumpHead, Mutex<Bytes>)>>,
+    /// What the last batch has added up.
+    sums: Sums,
+    fetched: Fetched,
+    /// It is a backup's checkpoint. Compaction would write all that it shares with its shard anew.
+    is_frozen: bool,
+    /// The last flush has left its memtables unwritten.
+    has_failed_flush: bool,
+}
+
+impl LsmStore {
+    /// An empty state. Takes no disk before its first flush.
+    pub fn new(shard: ShardId, stores: &Arc<Stores>) -> Self {
+        Self {
+            shard,
+            stores: stores.clone(),
+            active: Mutex::default(),
+            deletions: Deletions::default(),
+            charge: Charge::new(stores.budget()),
+            sealed: Vec::new(),
+            home: stores.new_home(),
+            retired: Vec::new(),
+            staged: None,
+            hash: 0,
+            applied_bytes: 0,
+            found: None,
+            origin: None,
+            range: KeyRange::all(),
+            sums: Sums::default(),
+            fetched: Fetched::default(),
+            is_frozen: false,
+            has_failed_flush: false,
+        }
+    }
+
+    /// The state at this moment. Tables are taken last, so they hold every memtable that was let go before.
+    pub(super) fn current_view(&self) -> LsmView {
+        let (at, gaps) = self.deletions.known();
+        LsmView {
+            active: self.active.lock().settled().clone(),
+            sealed: self.sealed.clone(),
+            tables: self.home.tables().or_else(|| self.origin.as_ref()?.tables()),
+            home: Arc::downgrade(&self.home),
+            at,
+            gaps,
+        }
+    }
+
+    /// Views of the memtables that the tables lack, from new to old. They take nothing of the budget.
+    fn share_unflushed(&self) -> Vec<Arc<Sealed>> {
+        let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
+        let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
+        let older = older.map(|sealed| {
+            if is_planted(Planted::HalvesShareFlush) { sealed.clone() } else { own(&sealed.memtable) }
+        });
+        [own(self.active.lock().settled())].into_iter().chain(older).collect()
+    }
+
+    /// Lets go of memtables that the published tables hold.
+    fn release_flushed(&mut self) {
+        while let Some(oldest) = self.sealed.pop_if(|oldest| oldest.is_flushed()) {
+            self.stores.free(oldest);
+        }
+    }
+
+    /// Lets go of all memtables. It takes too long for the core to free their rows.
+    fn drop_memtables(&mut self) {
+        let (active, sealed) = (std::mem::take(self.active.get_mut()), std::mem::take(&mut self.sealed));
+        if active.bytes() > 0 || !sealed.is_empty() {
+            self.stores.free((active, sealed));
+        }
+        self.charge.set(0);
+        self.has_failed_flush = false;
+    }
+
+    /// Applies one put or delete without conditions.
+    fn apply_plain(&mut self, at: Mark, key: &[u8], value: Option<&[u8]>, range: &KeyRange) -> CommandResult {
+        if !range.contains(key) {
+            return CommandResult::OutOfRange;
+        }
+        self.sums = Sums::default();
+        self.deletions.begin(at.index);
+        self.set_rows(at, std::iter::once((key, value)));
+        self.end_command();
+        CommandResult::Written
+    }
+
+    fn apply_command(&mut self, at: Mark, batch: &Batch<'_>, range: &KeyRange) -> CommandResult {
+        if !is_within(batch.command, range) {
+            return CommandResult::OutOfRange;
+        }
+        let Self { active, sealed, home, fetched, .. } = self;
+        let judged = fetched.judge(batch, |key| {
+            let key = key.to_bytes();
+            let sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
+            let known = active.lock().settled().get(&key).or_else(sealed);
+            known.or_else(|| home.tables().is_none_or(|tables| tables.surely_lack(&key)).then_some(None))
+        });
+        let sums = match judged {
+            Ok(sums) => sums,
+            Err(result) => return result,
+        };
+        self.apply_effects(at, batch.command, &sums, range);
+        self.sums = sums;
+        CommandResult::Written
+    }
+
+    fn apply_effects<'a>(&mut self, at: Mark, command: &'a CommandView, sums: &'a Sums, range: &KeyRange) {
+        self.deletions.begin(at.index);
+        let row = |(effect, place): (&'a EffectView, usize)| match effect {
+            EffectView::Put { key, value } => Some((key.get(), Some(sums.value(place, value)))),
+            EffectView::Delete { key } => Some((key.get(), None)),
+            EffectView::DeleteRange { .. } => None,
+        };
+        let mut first = 0;
+        for effects in
+            command.effects.split_inclusive(|effect| matches!(effect, EffectView::DeleteRange { .. }))
+        {
+            self.set_rows(at, effects.iter().zip(first..).filter_map(row));
+            first += effects.len();
+            if let Some(EffectView::DeleteRange { start, end }) = effects.last()
+                && let Some((low, high)) = clip(start, end, range)
+            {
+                let range = (StoredKey::new(low), high.map(StoredKey::new));
+                self.deletions.on_delete_range(range.clone());
+                self.active.get_mut().delete_range(range.0, range.1);
+            }
+        }
+        self.end_command();
+    }
+
+    /// Sets keys to values; `None` deletes a key.
+    #[inline]
+    fn set_rows<'a>(&mut self, at: Mark, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
+        let active = self.active.get_mut();
+        self.deletions.on_rows(rows.clone());
+        rows.for_each(|(key, value)| active.set(key, at.index, value));
+    }
+
+    #[inline]
+    fn end_command(&mut self) {
+        self.active.get_mut().end_command(clock::now, self.stores.budget());
+        // This comes last, because gaps are looked for in the state that the whole command leaves.
+        if let Some(row) = self.deletions.take_to_look_around()
+            && self.deletions.lookout().add(self.current_view(), row)
+        {
+            self.stores.look(self.deletions.lookout());
+        }
+    }
+
+    /// Takes the tree that a snapshot names, staged or on the disk.
+    fn take_tree(&mut self, number: u64, hash: u64) -> Result<(), BadPayload> {
+        let Some(staged) = self.staged.take_if(|staged| staged.home().number() == number) else {
+            return self.open_tree(number).map_err(BadPayload::Malformed);
+        };
+        (self.home, self.range) = staged.keep();
+        self.hash = hash;
+        Ok(())
+    }
+
+    /// Takes the state that a tree holds.
+    fn open_tree(&mut self, number: u64) -> Result<(), String> {
+        let stores = self.stores.clone();
+        stores.claim(number, self.shard, |home| self.take_home(home))
+    }
+
+    fn take_home(&mut self, home: Arc<Home>) -> Result<(), String> {
+        let number = home.number();
+        let tables = home.tables().expect("it is open");
+        let meta = tables.meta()?;
+        let meta = meta.ok_or_else(|| format!("tree {number} holds no flush"))?;
+        let (head, results, body) =
+            open_dump_with(&meta).map_err(|error| format!("tree {number}: its flush is {error}"))?;
+        let named = snapshot_format::tree_of(&body).filter(|_| head.shard == self.shard);
+        let (hash, _) = named.ok_or_else(|| format!("tree {number} is not one of shard {}", self.shard))?;
+        home.tree_or_new(&self.stores)?.keep_to(&head.descriptor);
+        if !self.is_frozen && (tables.are_mostly_deleted() || head.descriptor.epoch.range > 1) {
+            self.stores.compact(&home);
+        }
+        (self.home, self.hash, self.range) = (home, hash, head.descriptor.range.clone());
+        self.found = Some(Box::new((head, Mutex::new(results.encode()))));
+        Ok(())
+    }
+
+    /// Takes the state of a checkpoint, or that of its tree if the tree is as new.
+    fn open_checkpoint(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let saved = Saved::read(bytes)?;
+        if let Some((number, needed)) = saved.tree {
+            self.open_tree(number)?;
+            let index = self.found.as_deref().map_or(0, |(head, _)| head.mark.index);
+            if index >= saved.index {
+                return Ok(());
+            }
+            if index < needed {
+                self.retire_home();
+                (self.hash, self.found) = (0, None);
+                return Err(format!("tree {number} stands at index {index}, but was flushed up to {needed}"));
+            }
+        }
+        (self.hash, self.range, self.found) = (saved.hash, saved.range, None);
+        self.active = Mutex::new(Active::restored(saved.rows));
+        self.charge.set(self.active.get_mut().bytes());
+        Ok(())
+    }
+
+    /// Whether flushes fail, or wait for compaction.
+    fn is_stuck(&self) -> bool {
+        self.has_failed_flush || self.home.tables().is_some_and(|tables| tables.are_piled_up())
+    }
+
+    fn retire_home(&mut self) {
+        self.origin = None;
+        let home = std::mem::replace(&mut self.home, self.stores.new_home());
+        // A flush that is under way may yet make the tree.
+        if home.tables().is_some() || Arc::strong_count(&home) > 1 {
+            self.retired.push(home);
+        }
+    }
+}
+
+impl StateMachine for LsmStore {
+    fn kind_name(&self) -> &'static str {
+        LSM_KIND
+    }
+
+    fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
+        check_command(payload, range)
+    }
+
+    fn only_deletes(&self, payload: &[u8]) -> bool {
+        only_deletes(payload)
+    }
+
+    fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
+        let begun = at.index.is_multiple_of(APPLIED_PER_MEASURED).then(clock::now);
+        self.release_flushed();
+        let result = match as_plain(payload) {
+            Some((key, value)) => self.apply_plain(at, key, value, range),
+            None => with_batch(payload, |batch| self.apply_command(at, batch, range))
+                .unwrap_or(CommandResult::Malformed),
+        };
+        if result != CommandResult::Pending {
+            self.hash = chain(self.hash, at, payload, result);
+            self.applied_bytes += payload.len() as u64;
+            self.charge.follow(self.active.get_mut().bytes());
+        }
+        if let Some(begun) = begun {
+            self.stores.apply_latency().record_all([clock::now().saturating_sub(begun)]);
+        }
+        result
+    }
+
+    fn fetch(&mut self) -> Job {
+        let view = self.current_view();
+        self.fetched.job(move |key| view.get(&key.to_bytes()))
+    }
+
+    fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
+        self.current_view().read(query, range).expect("only what is in memory is asked for here")
+    }
+
+    fn read_job(&self, query: &Query, range: &KeyRange) -> Option<Job> {
+        let view = self.current_view();
+        let in_memory = match query {
+            Query::Get { key } => view.get_in_memory(key).is_some(),
+            Query::Scan { .. } => view.tables.is_none() && view.is_quick_to_scan(),
+        };
+        if in_memory {
+            return None;
+        }
+        let (query, range) = (query.clone(), range.clone());
+        Some(Box::new(move || view.read(&query, &range).map(JobDone::Read)))
+    }
+
+    fn view(&self) -> Option<Arc<dyn View>> {
+        Some(Arc::new(self.current_view()))
+    }
+
+    fn dump(&self) -> Box<dyn Dump> {
+        Box::new(WholeSnapshot::new(self.current_view(), self.range.clone(), self.hash))
+    }
+
+    fn has_files(&self) -> bool {
+        true
+    }
+
+    fn flush(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.flush_with(head, Bytes::new())
+    }
+
+    fn takes_long_results(&self) -> bool {
+        true
+    }
+
+    /// `None` while too many tables wait for compaction. Nothing is sealed then, so the next attempt also takes what
+    /// has come by then.
+    fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
+        self.release_flushed();
+        if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
+            self.stores.compact(&self.home);
+            return None;
+        }
+        self.applied_bytes = 0;
+        let active = self.active.get_mut().take();
+        if !active.is_empty() {
+            self.charge.set(active.bytes());
+            let charge = std::mem::replace(&mut self.charge, Charge::new(self.stores.budget()));
+            self.sealed.insert(0, Sealed::new(active, charge));
+        }
+        Some(Box::new(TreeFlush {
+            stores: self.stores.clone(),
+            home: self.home.clone(),
+            sealed: self.sealed.clone(),
+            head: head.clone(),
+            results,
+            origin: self.origin.clone(),
+            retired: std::mem::take(&mut self.retired),
+            body: body(self.hash, &self.home),
+            is_frozen: self.is_frozen,
+        }))
+    }
+
+    /// `None` if the memtable is large or has deleted ranges, or if a failure or a split has left work for a flush.
+    fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
+        self.release_flushed();
+        let (tables, active) = (self.home.tables(), self.active.get_mut());
+        let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
+        let memtable = active.settled();
+        self.charge.set(memtable.bytes());
+        let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes) && memtable.ranges().is_empty();
+        let is_settled = self.sealed.is_empty()
+            && self.origin.is_none()
+            && self.retired.is_empty()
+            && tables.as_ref().is_none_or(|tables| tables.are_kept_to(&head.descriptor));
+        if !is_small || !is_settled {
+            return None;
+        }
+        self.applied_bytes = 0;
+        Some(Box::new(Checkpoint {
+            hash: self.hash,
+            index: head.mark.index,
+            range: head.descriptor.range.clone(),
+            tree: tables.map(|tables| (self.home.number(), tables)),
+            memtable: memtable.clone(),
+        }))
+    }
+
+    fn flush_ended(&mut self) {
+        self.origin.take_if(|_| self.home.tables().is_some());
+        self.release_flushed();
+        self.has_failed_flush = !self.sealed.is_empty();
+    }
+
+    fn stage(&mut self) -> Box<dyn Stage> {
+        let tree = StagedTree::new(&self.stores);
+        self.staged = Some(tree.clone());
+        Box::new(Staging::new(tree))
+    }
+
+    fn unstage(&mut self) {
+        self.staged = None;
+    }
+
+    /// Memtables that an earlier flush has sealed and couldn't write count, because the next flush writes them.
+    fn unflushed_bytes(&self) -> u64 {
+        let sealed = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
+        self.active.lock().bytes() + sealed.map(|sealed| sealed.memtable.bytes()).sum::<u64>()
+    }
+
+    fn is_mostly_deleted(&self) -> bool {
+        let Some(tables) = self.home.tables() else { return false };
+        let active = self.active.lock();
+        let (rows, ranges) = active.deletions();
+        let freed = tables.bytes_freed_by(rows, ranges);
+        freed >= FREED_MIN && freed >= tables.bytes() / 2
+    }
+
+    fn pressure(&self) -> Pressure {
+        self.stores.budget().pressure()
+    }
+
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.deletions = Deletions::default();
+        self.drop_memtables();
+        self.retire_home();
+        (self.hash, self.found, self.fetched) = (0, None, Fetched::default());
+        self.applied_bytes = 0;
+        self.range = KeyRange::all();
+        if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
+            return self.open_checkpoint(bytes).map_err(BadPayload::Malformed);
+        }
+        let no_name = || BadPayload::Malformed("not the name of a tree of the durable store".to_owned());
+        let (hash, number) = snapshot_format::tree_of(snapshot).ok_or_else(no_name)?;
+        self.take_tree(number, hash)
+    }
+
+    fn installed(&mut self) {
+        self.stores.remove_staged(|shard, _| shard == self.shard);
+        self.retired.drain(..).for_each(|home| self.stores.remove(home));
+    }
+
+    fn newer(&self) -> Option<DumpHead> {
+        self.found.as_deref().map(|(head, _)| head.clone())
+    }
+
+    fn newer_results(&self) -> Option<Bytes> {
+        Some(
+            self.found.as_deref().map_or_else(Bytes::new, |(_, results)| std::mem::take(&mut results.lock())),
+        )
+    }
+
+    fn destroy(&mut self) {
+        self.unstage();
+        self.drop_memtables();
+        self.retire_home();
+        self.installed();
+    }
+
+    fn size_bytes(&self) -> u64 {
+        let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.row_bytes()).sum();
+        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.own_bytes())
+    }
+
+    fn prefetch(&mut self) {
+        self.active.get_mut().prefetch();
+        self.deletions.prefetch();
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.hash
+    }
+
+    /// The memtables are shared, and parent and child each note which ones they have flushed.
+    fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let (sealed, origin, range) = (self.share_unflushed(), Some(self.home.clone()), range.clone());
+        Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.range = range.clone();
+    }
+
+    fn can_merge(&self) -> bool {
+        true
+    }
+
+    fn merge(&mut self, at: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
+        // What is known of deleted rows may reach into the range.
+        self.deletions = Deletions::default();
+        self.deletions.begin(at.index);
+        let (active, mut rows) = (self.active.get_mut(), snapshot_format::RowReader::default());
+        if !floe_raft::Bug::OldRowsNotDeleted.is_planted() {
+            active.delete_range(
+                StoredKey::new(&range.start),
+                (!range.end.is_empty()).then(|| StoredKey::new(&range.end)),
+            );
+        }
+        let set = |key: &[u8], version, value: &[u8]| {
+            active.set(key, version, Some(value));
+            Ok(())
+        };
+        rows.add(snapshot)
+            .and_then(|()| rows.read(set))
+            .and_then(|()| rows.finish())
+            .map_err(BadPayload::Malformed)?;
+        (self.range.end, self.hash) =
+            (range.end.clone(), chain(self.hash, at, snapshot, CommandResult::Written));
+        self.end_command();
+        self.charge.follow(self.active.get_mut().bytes());
+        Ok(())
+    }
+
+    fn rows(&self) -> Option<Rows> {
+        let view = self.current_view();
+        Some(Box::new(move |see| view.sample(see)))
+    }
+
+    fn span(&self, payload: &[u8]) -> Option<KeyRange> {
+        with_batch(payload, |batch| batch.span()).ok()
+    }
+
+    fn takes_transactions(&self) -> bool {
+        true
+    }
+
+    fn freeze(&mut self) {
+        self.is_frozen = true;
+    }
+
+    fn export(&self) -> Option<Arc<dyn Export>> {
+        let state =
+            InMemory { memtables: self.share_unflushed(), range: self.range.clone(), hash: self.hash };
+        Some(Arc::new(TreeExport::of(&self.stores, &self.home, state)?))
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.home.damage().or_else(|| self.origin.as_ref()?.damage())
+    }
+
+    fn damage_count(&self) -> u64 {
+        self.stores.damage_count()
+    }
+
+    fn takes_despite_damage(&self, payload: &[u8]) -> bool {
+        // `check` refuses what is malformed.
+        !self.is_stuck() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
+    }
+
+    fn exceeds_share(&self) -> bool {
+        self.stores.budget().is_exceeded_by(|| self.unflushed_bytes(), || self.is_stuck())
+    }
+
+    fn reply(&self) -> Bytes {
+        self.sums.reply()
+    }
+}

@@ -1,0 +1,39 @@
+//! What the store's tests see and do inside of it.
+
+use super::{LsmStore, StagedTree, Staging};
+use crate::tree::Step;
+
+impl LsmStore {
+    /// One step of compaction on this thread; false if none was due.
+    pub(crate) fn compact_now(&self) -> bool {
+        self.try_compact().expect("the disk works") == Step::Done
+    }
+
+    pub(crate) fn try_compact(&self) -> Result<Step, String> {
+        self.home.tree_or_new(&self.stores)?.compact()
+    }
+
+    /// Numbers of the tables that it reads from.
+    pub(crate) fn table_numbers(&self) -> std::collections::BTreeSet<u64> {
+        self.home.tables().map_or_else(Default::default, |tables| tables.numbers().collect())
+    }
+
+    pub(crate) fn is_rewrite_due(&self) -> bool {
+        self.home.tree_or_new(&self.stores).expect("the disk works").is_rewrite_due()
+    }
+
+    /// Looks for gaps on this thread.
+    pub(crate) fn look_now(&self) {
+        self.deletions.lookout().look().expect("the disk works");
+    }
+
+    pub(crate) fn stage_in_batches_of(&mut self, bytes: usize) -> Staging {
+        let tree = StagedTree::new(&self.stores);
+        self.staged = Some(tree.clone());
+        Staging::new(tree).in_batches_of(bytes)
+    }
+
+    pub(crate) fn table_runs(&self) -> usize {
+        self.home.tables().map_or(0, |tables| tables.runs())
+    }
+}

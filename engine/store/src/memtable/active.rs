@@ -1,0 +1,292 @@
+//! [`Active`]: the memtable that commands write to. It decides where a row goes.
+//!
+//! | the memtable | rows go into |
+//! |---|---|
+//! | has few rows | the tree, which takes the least memory |
+//! | has come to [`HASHED_FROM`] rows | the hashed rows; those of the tree move there |
+//! | was scanned since, is full, or has got a range delete or a large row | the tree again, until the next flush |
+//!
+//! A row's way into either of them misses the processor's cache. So rows wait until there are some of them or somebody
+//! reads, and then go in together.
+
+use super::hashed::{Batch, HashedRows};
+use super::packed::{Packed, fits};
+use super::{Budget, Entry, Memtable, row_bytes, value};
+use crate::ranges::Ranges;
+use floe_raft::Nanos;
+use floe_shard::{Pressure, StoredKey};
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+/// Rows that wait for the tree at the most. A read sorts them in first.
+const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
+/// The same for a shard that is seldom written. With thousands of such shards, long lists would fill the budget.
+const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 8 };
+/// A shard gets the long list if it would fill that within this time.
+const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
+/// So many rows take about as much memory in a tree as in a chunk with an index.
+const HASHED_FROM: usize = if cfg!(test) { 6 } else { 256 };
+/// A tree that one command has made larger than this stays, because moving its rows would hold up the core.
+const HASHED_UP_TO: usize = if cfg!(test) { 30 } else { 2048 };
+
+/// The memtable that commands write to.
+#[derive(Default)]
+pub(crate) struct Active {
+    memtable: Memtable,
+    /// Is there while rows go into the hashed rows. The tree and `unsorted` are empty then.
+    batch: Option<Box<Batch>>,
+    /// Rows that wait for the tree, from old to new. They are newer than everything in `memtable`.
+    unsorted: Vec<(StoredKey, Entry)>,
+    /// What the rows that wait in `batch` or `unsorted` count.
+    waiting_bytes: u64,
+    /// Whether the list was filled quickly the last time.
+    is_busy: bool,
+    /// Rows go into the tree until the next flush.
+    stays_in_tree: bool,
+    /// When the list was last found full.
+    filled_at: Option<NonZeroU64>,
+}
+
+impl Active {
+    /// A memtable with these rows, at a start.
+    pub(crate) fn restored(rows: Vec<(StoredKey, Entry)>) -> Self {
+        let mut active = Self { stays_in_tree: !rows.iter().all(may_be_packed), ..Self::default() };
+        active.memtable.set_all(rows);
+        active.maybe_hash(usize::MAX);
+        active
+    }
+
+    /// Sets a key's value; `None` deletes the key.
+    #[inline]
+    pub(crate) fn set(&mut self, key: &[u8], version: u64, bytes: Option<&[u8]>) {
+        if !fits(key.len(), bytes) {
+            self.stay_in_tree();
+        }
+        self.waiting_bytes += row_bytes(key.len(), bytes.map_or(0, <[u8]>::len));
+        let Some(batch) = &mut self.batch else {
+            return self.unsorted.push((StoredKey::new(key), bytes.and_then(|bytes| value(version, bytes))));
+        };
+        batch.push(key, version, bytes);
+        if batch.is_full() {
+            self.settled();
+        }
+    }
+
+    /// Deletes everything from `low` to `high`, here and in older layers.
+    pub(crate) fn delete_range(&mut self, low: StoredKey, high: Option<StoredKey>) {
+        self.stay_in_tree();
+        self.settled().delete_range(low, high);
+    }
+
+    /// Ends a command: sorts the list into the tree if it is full. Only then it asks for the time.
+    #[inline]
+    pub(crate) fn end_command(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
+        let rows = self.unsorted.len();
+        if rows >= if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW } {
+            let (now, allowed_ns) = (now(), FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos);
+            let before = std::mem::replace(&mut self.filled_at, NonZeroU64::new(now));
+            self.is_busy = before.is_some_and(|at| now.saturating_sub(at.get()) <= allowed_ns);
+            self.settled();
+            if self.is_busy && budget.pressure() == Pressure::None {
+                self.unsorted.reserve_exact(UNSORTED_MAX);
+            }
+        }
+        self.maybe_hash(HASHED_UP_TO);
+    }
+
+    #[inline]
+    fn maybe_hash(&mut self, rows_max: usize) {
+        if !self.stays_in_tree && (HASHED_FROM..=rows_max).contains(&self.memtable.rows.len()) {
+            self.hash();
+        }
+    }
+
+    /// Moves the rows of the tree into hashed rows, which take the next ones as well.
+    fn hash(&mut self) {
+        let (mut hashed, mut batch) = (HashedRows::new(), Box::<Batch>::default());
+        std::mem::take(self.settled()).rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
+            let version = entry.as_ref().map_or(0, |row| row.version);
+            batch.push(&key.to_bytes(), version, entry.as_ref().map(|row| &row.value[..]));
+            if batch.is_full() {
+                hashed.add(&mut batch);
+            }
+            true
+        });
+        hashed.add(&mut batch);
+        (self.memtable.hashed, self.batch) = (Some(Arc::new(hashed)), Some(batch));
+    }
+
+    /// From now on rows go into the tree, and so do those that wait.
+    fn stay_in_tree(&mut self) {
+        self.stays_in_tree = true;
+        if let Some(batch) = self.batch.take() {
+            let mut buffer = Vec::new();
+            self.unsorted.extend(batch.rows().map(|row| (row.key(&mut buffer), row.entry())));
+        }
+    }
+
+    /// The memtable with all rows in it. The list's memory is given back.
+    pub(crate) fn settled(&mut self) -> &mut Memtable {
+        if let (Some(batch), Some(hashed)) = (&mut self.batch, &mut self.memtable.hashed)
+            && !batch.is_empty()
+        {
+            if hashed.takes_rows() { Arc::make_mut(hashed).add(batch) } else { self.stay_in_tree() }
+        }
+        let rows = std::mem::take(&mut self.unsorted);
+        if !rows.is_empty() {
+            self.memtable.set_all(rows);
+        }
+        self.waiting_bytes = 0;
+        &mut self.memtable
+    }
+
+    /// Hands the memtable over, and begins an empty one.
+    pub(crate) fn take(&mut self) -> Memtable {
+        let memtable = std::mem::take(self.settled());
+        (self.batch, self.stays_in_tree) = (None, false);
+        memtable
+    }
+
+    /// Whether only a flush lets the shard use hashed rows again.
+    pub(crate) fn has_left_hashed_rows(&self) -> bool {
+        self.batch.is_none() && self.memtable.hashed.is_some()
+    }
+
+    /// Prefetches the place of the next row.
+    pub(crate) fn prefetch(&mut self) {
+        match &mut self.batch {
+            Some(batch) => batch.prefetch(),
+            None => self.unsorted.spare_capacity_mut().first().into_iter().for_each(floe_raft::prefetch),
+        }
+    }
+
+    /// What its rows and ranges take in memory, roughly.
+    pub(crate) fn row_bytes(&self) -> u64 {
+        self.memtable.row_bytes() + self.waiting_bytes
+    }
+
+    /// The same with garbage, and with the list's unused capacity.
+    #[inline]
+    pub(crate) fn bytes(&self) -> u64 {
+        let spare = self.unsorted.capacity() - self.unsorted.len();
+        self.memtable.bytes() + self.waiting_bytes + (spare * size_of::<(StoredKey, Entry)>()) as u64
+    }
+
+    /// How many rows say "deleted", roughly, and the ranges that were deleted.
+    pub(crate) fn deletions(&self) -> (u64, &Ranges) {
+        let packed = self.batch.iter().flat_map(|batch| batch.rows()).map(Packed::is_deleted);
+        let waiting = self.unsorted.iter().map(|(_, entry)| entry.is_none()).chain(packed);
+        let hashed = self.memtable.hashed().map_or(0, HashedRows::deleted);
+        (self.memtable.deleted + hashed + waiting.map(u64::from).sum::<u64>(), self.memtable.ranges())
+    }
+}
+
+fn may_be_packed((key, entry): &(StoredKey, Entry)) -> bool {
+    fits(key.len(), entry.as_ref().map(|row| &row.value[..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memtable::Charge;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    #[test]
+    fn only_a_shard_that_is_written_quickly_has_a_long_list_and_its_room_counts() {
+        let (budget, mut active, mut now) = (Budget::new(1 << 20), Active::default(), 0);
+        // Writes rows with this pause between them. Returns the most rows that waited.
+        let mut write = |active: &mut Active, rows: usize, pause_ns: Nanos| {
+            let one = |_| {
+                now += pause_ns;
+                active.set(b"a", 1, None);
+                let waiting = active.unsorted.len();
+                active.end_command(|| now, &budget);
+                waiting
+            };
+            (0..rows).map(one).max()
+        };
+        assert_eq!(write(&mut active, 4 * UNSORTED_SLOW, FILLED_WITHIN_NS), Some(UNSORTED_SLOW));
+        assert_eq!((active.unsorted.capacity(), active.bytes()), (0, active.row_bytes()));
+        assert_eq!(write(&mut active, UNSORTED_SLOW + UNSORTED_MAX, 1), Some(UNSORTED_MAX));
+        let reserved = (UNSORTED_MAX * size_of::<(StoredKey, Entry)>()) as u64;
+        assert_eq!(active.bytes(), active.row_bytes() + reserved);
+        write(&mut active, UNSORTED_MAX, FILLED_WITHIN_NS);
+        assert_eq!(active.unsorted.capacity(), 0, "it has cooled down");
+        let mut charge = Charge::new(&budget);
+        charge.set(1 << 20);
+        write(&mut active, UNSORTED_SLOW, 1);
+        assert_eq!(active.unsorted.capacity(), 0, "memory is short");
+    }
+
+    const KEYS: u8 = 40;
+
+    /// Gives every key this version, in all words of its value as well.
+    fn overwrite(active: &mut Active, version: u64) {
+        let (budget, value) = (Budget::new(1 << 20), [version.to_le_bytes(); 4]);
+        for key in 0..KEYS {
+            active.set(&[key], version, Some(value.as_flattened()));
+            active.end_command(|| 1, &budget);
+        }
+    }
+
+    fn assert_version(view: &Memtable, version: u64) {
+        let expected = value(version, [version.to_le_bytes(); 4].as_flattened());
+        (0..KEYS).for_each(|key| assert_eq!(view.get(&[key]), Some(expected.clone()), "key {key}"));
+    }
+
+    #[test]
+    fn overwritten_rows_take_no_memory_without_views_and_little_with_them() {
+        let mut active = Active::default();
+        overwrite(&mut active, 1);
+        let (bytes, mut most) = (active.settled().bytes(), 0);
+        (2..20).for_each(|version| overwrite(&mut active, version));
+        assert_eq!(active.settled().bytes(), bytes);
+        for version in 20..200 {
+            let view = active.settled().clone();
+            overwrite(&mut active, version);
+            assert_version(&view, version - 1);
+            most = most.max(active.settled().bytes());
+        }
+        assert!(bytes < most && most < 2 * bytes, "{most} bytes for rows of {bytes}");
+        assert!(active.batch.is_some() && active.memtable.rows.is_empty());
+    }
+
+    #[test]
+    fn a_scan_sorts_once_because_later_rows_go_into_the_tree_until_the_flush() {
+        let mut active = Active::default();
+        overwrite(&mut active, 1);
+        let view = active.settled().clone();
+        assert_eq!(view.hashed().unwrap().scan(&(StoredKey::new(&[10]), None)).count(), 30);
+        overwrite(&mut active, 2);
+        assert!(
+            std::ptr::eq(active.settled().hashed().unwrap(), view.hashed().unwrap())
+                && active.has_left_hashed_rows()
+        );
+        assert_version(&active.take(), 2);
+        overwrite(&mut active, 3);
+        assert!(active.batch.is_some());
+    }
+
+    #[test]
+    fn a_view_on_another_thread_stays_as_it_was_while_its_rows_are_overwritten() {
+        let (mut active, is_done) = (Active::default(), AtomicBool::new(false));
+        let published = parking_lot::Mutex::new(None);
+        let read = || {
+            while !is_done.load(Ordering::Relaxed) {
+                let taken = published.lock().take();
+                taken.into_iter().for_each(|(view, version)| assert_version(&view, version));
+                std::thread::yield_now();
+            }
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(read);
+            for version in 1..2000 {
+                overwrite(&mut active, version);
+                if version % 3 == 0 {
+                    *published.lock() = Some((active.settled().clone(), version));
+                }
+            }
+            is_done.store(true, Ordering::Relaxed);
+        });
+    }
+}

@@ -1,0 +1,86 @@
+//! Removes a tree in small steps. A file system that discards freed blocks holds up the log's writes meanwhile: for
+//! about 25 ms if a table of 40 MB goes at once.
+//!
+//! Invariant: a file is cut only if it has no name left and nobody else has it open. A split's other half, a backup or
+//! a view may share it.
+
+use super::tree::TABLES;
+use floe_os::sys;
+use std::fs::{self, File};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Instant;
+use std::{io, thread};
+
+const STEP_BYTES: u64 = 1 << 20;
+/// The pause after a step is this many times as long as the step.
+const PAUSE_PART: u32 = 2;
+/// With less than this part of the disk free, space matters more than latency.
+const FREE_PART_MIN: u64 = 8;
+
+/// Whether the disk has so much room that nothing waits for a tree's.
+pub(super) fn can_space_wait(dir: &Path) -> bool {
+    sys::disk_bytes(dir).is_ok_and(|(free, total)| free >= total / FREE_PART_MIN)
+}
+
+/// Removes a tree's directory. Once `has_time` says no, the rest goes at once.
+pub(super) fn remove_tree(dir: &Path, mut has_time: impl FnMut() -> bool) {
+    for table in fs::read_dir(dir.join(TABLES)).into_iter().flatten().flatten() {
+        // What fails here goes with its directory.
+        let _ = remove_table(&table.path(), &mut has_time);
+    }
+    remove_at_once(dir);
+}
+
+/// Removes a file or a directory.
+pub(super) fn remove_any(path: &Path) -> io::Result<()> {
+    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+}
+
+pub(super) fn remove_at_once(dir: &Path) {
+    if let Err(error) = remove_any(dir)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(path = %dir.display(), %error, "tables that nothing names could not be removed");
+    }
+}
+
+fn remove_table(path: &Path, mut has_time: impl FnMut() -> bool) -> io::Result<()> {
+    let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
+    fs::remove_file(path)?;
+    let unnamed = file.metadata()?;
+    if unnamed.nlink() == 0 && sys::is_only_opener(file.as_fd()) {
+        for steps_left in (1..unnamed.len().div_ceil(STEP_BYTES)).rev().take_while(|_| has_time()) {
+            let began = Instant::now();
+            file.set_len(steps_left * STEP_BYTES)?;
+            thread::sleep(PAUSE_PART * began.elapsed());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_table_that_nobody_shares_is_cut() {
+        let dir = tempfile::tempdir().unwrap();
+        let (tree, link, len) = (dir.path().join("tree"), dir.path().join("link"), 4 * STEP_BYTES);
+        fs::create_dir_all(tree.join(TABLES)).unwrap();
+        let [linked, read, _] = ["1", "2", "3"].map(|name| {
+            let path = tree.join(TABLES).join(name);
+            File::create(&path).unwrap().set_len(len).unwrap();
+            path
+        });
+        fs::hard_link(linked, &link).unwrap();
+        let (reader, mut steps) = (File::open(read).unwrap(), 0);
+        remove_tree(&tree, || {
+            steps += 1;
+            true
+        });
+        assert_eq!((steps, tree.exists()), (3, false));
+        assert_eq!([fs::metadata(link).unwrap().len(), reader.metadata().unwrap().len()], [len; 2]);
+    }
+}

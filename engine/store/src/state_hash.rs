@@ -1,0 +1,24 @@
+//! The durable store's state hash: a chain over every command that was applied and what came of it, kept in flushes and
+//! snapshots. So it is equal on replicas that applied the same commands with the same results. Unlike the memory
+//! store's it doesn't look at the rows, which would take a read per write. The hash finds replicas that applied
+//! different things, and checksums find damaged rows.
+
+use floe_os::sys;
+use floe_raft::Mark;
+use floe_shard::CommandResult;
+
+/// The hash after one more command.
+#[inline]
+pub(super) fn chain(hash: u64, at: Mark, payload: &[u8], result: CommandResult) -> u64 {
+    let outcome = match result {
+        CommandResult::Written => 1,
+        CommandResult::OutOfRange => 2,
+        CommandResult::Malformed => 3,
+        CommandResult::ConditionFailed(number) => 4 + u64::from(number),
+        CommandResult::Pending => unreachable!("it isn't applied"),
+    };
+    let mut z = hash.rotate_left(23) ^ sys::crc64(payload);
+    z = (z ^ at.index.rotate_left(32) ^ outcome).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    z = (z ^ (z >> 29)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    z ^ (z >> 32)
+}

@@ -1,0 +1,539 @@
+//! What the durable stores of a node share: memory for memtables, caches, the directory that the trees lie in, and the
+//! threads that compact and clean up behind them. Cleaning up has a thread of its own: memtables that were flushed
+//! count against the budget until they are freed, which must not wait for a compaction of seconds. No thread starts
+//! before it has work, and only compactors stay when they are idle.
+//!
+//! Each step of compaction goes to the tree in which most tables wait for it. A tree in which they pile up takes no
+//! flushes, and so holds up the log of all shards of its core. (When trees took turns, one waited 50 s behind the
+//! others.)
+//!
+//! Each shard has a tree of its own, so destroying a shard removes a directory, and installing a leader's snapshot
+//! swaps one tree for another. Trees lie in `store/t<number>`. New numbers begin above all that lie there at start, and
+//! none is used twice while the process lives. A tree is live only if a snapshot named in the log refers to it; a start
+//! removes all others.
+
+use super::download::{Download, Folders, UNUSED_MAX};
+use super::gaps::Lookout;
+use super::manifest::Manifest;
+use super::memtable::Budget;
+use super::removal;
+use super::tree::{LEVEL0_RUNS_MAX, Scrub, Step, Tables, Tree, TreeResources};
+use crate::{Compaction, LsmSettings};
+use floe_os::latency::Latency;
+use floe_os::pool::{Pool, Priority};
+use floe_os::space::Needs;
+use floe_raft::Bug;
+use floe_shard::ShardId;
+use parking_lot::{Condvar, Mutex};
+use std::any::Any;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+/// Directory of the trees, below the node's directory.
+const DIR: &str = "store";
+/// Pause before a blocked compaction is tried again, and the shortest pause after a failed one.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The pause after a failed compaction is this many times as long as the attempt, so that failures don't keep the disk
+/// busy.
+const RETRY_PART: u32 = 10;
+
+/// So many trees can be opened at a time, at most.
+const CLAIM_LOCKS: usize = 251;
+
+/// What is cleaned up.
+enum Task {
+    RemoveStaged(PathBuf),
+    /// Drops something big: freeing a memtable takes milliseconds, which its holder shouldn't spend.
+    Drop(Box<dyn Any + Send>),
+    /// Looks for gaps, which takes milliseconds as well.
+    Look(Arc<Lookout>),
+}
+
+/// The stores of a node.
+pub struct Stores {
+    dir: PathBuf,
+    shared: TreeResources,
+    budget: Arc<Budget>,
+    /// Nanoseconds of some of the commands that were applied.
+    apply_latency: Latency,
+    next: AtomicU64,
+    /// Trees that lay here at start and that nothing has named yet.
+    strays: Mutex<BTreeSet<u64>>,
+    /// Says whether no replica may need one of them.
+    are_strays_known: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// The shard of each tree that was opened.
+    claims: Vec<Mutex<BTreeMap<u64, ShardId>>>,
+    scrub: Arc<Scrub>,
+    staging_folders: Arc<Folders>,
+    cleanup: Arc<Pool>,
+    /// Removes trees, each of which takes seconds.
+    tree_remover: Arc<Pool>,
+    compactors: Arc<Pool>,
+    /// How many more compactors may be started. One that is started stays until the node stops.
+    compactors_left: Mutex<usize>,
+    due: Arc<Due>,
+}
+
+/// Trees that are to be compacted.
+#[derive(Default)]
+struct Due {
+    trees: Mutex<Waiting>,
+    changed: Condvar,
+}
+
+/// A waiting tree's place: more runs in level 0 come first, and of equals the tree that has waited longest. Only a
+/// flush adds a run, and it ranks its tree anew.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    runs: Reverse<usize>,
+    joined: u64,
+    tree: u64,
+}
+
+#[derive(Default)]
+struct Waiting {
+    /// The tree that is next comes first.
+    homes: BTreeMap<Rank, Weak<Home>>,
+    /// The keys of `homes`, by the numbers of the trees.
+    ranks: BTreeMap<u64, Rank>,
+    /// How many trees have joined `homes` so far.
+    joined: u64,
+    /// Trees that join `homes` at the given time, the earliest first.
+    later: VecDeque<(Instant, Weak<Home>)>,
+    /// The threads are to end.
+    stops: bool,
+}
+
+/// Ends the threads behind the stores of a node when it is dropped.
+pub struct Janitor {
+    stores: Arc<Stores>,
+}
+
+impl Stores {
+    /// Opens the stores of the node in `dir`. The caller holds that directory's lock.
+    ///
+    /// # Errors
+    /// The directory can't be made or listed.
+    pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, Janitor)> {
+        Self::open_with(dir, settings, Compaction::default().threads)
+    }
+
+    /// [`Stores::open`] with up to so many threads that compact.
+    pub fn open_with(
+        dir: &Path,
+        settings: &LsmSettings,
+        compactors: usize,
+    ) -> io::Result<(Arc<Self>, Janitor)> {
+        let dir = dir.join(DIR);
+        let is_new = !dir.exists();
+        fs::create_dir_all(&dir)?;
+        if is_new && let Some(parent) = dir.parent() {
+            fs::File::open(parent)?.sync_all()?;
+        }
+        let mut strays = BTreeSet::new();
+        for entry in fs::read_dir(&dir)? {
+            let name = entry?.file_name();
+            strays.extend(name.to_str().and_then(|name| name.strip_prefix('t')?.parse::<u64>().ok()));
+        }
+        let budget = Budget::new(settings.write_buffer_bytes);
+        let shared = TreeResources::new(settings, &budget);
+        let stores = Arc::new(Self {
+            scrub: Scrub::new(&dir, &shared.files),
+            are_strays_known: OnceLock::new(),
+            claims: (0..CLAIM_LOCKS).map(|_| Mutex::default()).collect(),
+            staging_folders: Folders::open(&dir)?,
+            dir,
+            shared,
+            budget,
+            apply_latency: Latency::default(),
+            next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
+            strays: Mutex::new(strays),
+            cleanup: Pool::new("floe-store", 1, Priority::Low),
+            tree_remover: Pool::new("floe-trees", 1, Priority::Normal),
+            compactors: Pool::new("floe-compact", compactors, Priority::Low),
+            compactors_left: Mutex::new(compactors),
+            due: Arc::default(),
+        });
+        Ok((stores.clone(), Janitor { stores }))
+    }
+
+    /// Changes how tables are written and merged, from the next step of each writer on.
+    pub fn tune(&self, settings: &LsmSettings, compaction: Compaction) {
+        self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
+    }
+
+    /// Changes the time in which the scrub reads all tables.
+    pub fn scrub_every(&self, period: Duration) {
+        self.scrub.tune(period);
+    }
+
+    /// What memtables take, and may take.
+    pub(crate) fn budget(&self) -> &Arc<Budget> {
+        &self.budget
+    }
+
+    pub(super) fn apply_latency(&self) -> &Latency {
+        &self.apply_latency
+    }
+
+    /// A place for a new tree. The first flush makes the tree, because that takes seven syncs.
+    pub(super) fn new_home(&self) -> Arc<Home> {
+        Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// Opens the tree that a shard's snapshot names. It is that shard's if `take` accepts it.
+    ///
+    /// A snapshot of another node may name any tree. Opening removes files, so a tree in use is never opened for
+    /// another shard.
+    pub(super) fn claim(
+        &self,
+        number: u64,
+        shard: ShardId,
+        take: impl FnOnce(Arc<Home>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        // Even if the tree is missing, no new one may get its name.
+        self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
+        let mut claims = self.claims[number as usize % CLAIM_LOCKS].lock();
+        if claims.get(&number).is_some_and(|&owner| owner != shard) {
+            return Err(format!("tree {number} is not one of shard {shard}"));
+        }
+        let (home, tree) = (Home::new(number), Tree::open(&self.path(number), &self.shared)?);
+        home.tree.get_or_init(|| Box::new(tree));
+        take(Arc::new(home))?;
+        claims.insert(number, shard);
+        self.strays.lock().remove(&number);
+        Ok(())
+    }
+
+    /// How many trees were found damaged.
+    pub(super) fn damage_count(&self) -> u64 {
+        self.shared.files.damage_count.load(Ordering::Acquire)
+    }
+
+    fn maybe_remove_strays(&self) {
+        if self.are_strays_known.get().is_some_and(|are_known| are_known()) {
+            std::mem::take(&mut *self.strays.lock()).into_iter().for_each(|tree| self.remove_directory(tree));
+        }
+    }
+
+    /// Begins to receive a leader's tables, or goes on with that.
+    pub(super) fn download(&self, shard: ShardId, manifest: Manifest) -> Download {
+        Download::new(self.staging_folders.clone(), self.shared.limiter.clone(), shard, manifest)
+    }
+
+    /// Removes some staging folders, by their shards and the time since their use.
+    pub(super) fn remove_staged(&self, goes: impl Fn(ShardId, Duration) -> bool) {
+        self.staging_folders.take(goes).into_iter().for_each(|path| self.hand_over(Task::RemoveStaged(path)));
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.dir.join(format!("t{number}"))
+    }
+
+    /// Removes a tree that nothing names any more, as soon as nobody writes into it, compacts it or has a view of it.
+    pub(super) fn remove(self: &Arc<Self>, home: Arc<Home>) {
+        assert!(home.removed_by.set(Arc::downgrade(self)).is_ok(), "tree {} is removed once", home.number);
+        self.free(home);
+    }
+
+    fn remove_directory(&self, tree: u64) {
+        let (dir, due) = (self.path(tree), self.due.clone());
+        // Without a thread it waits for the next start.
+        let _ = self.tree_remover.run(move || {
+            removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !due.trees.lock().stops);
+        });
+    }
+
+    /// Compacts a tree if that is due.
+    pub(super) fn compact(&self, home: &Arc<Home>) {
+        self.due.add(home);
+        let mut left = self.compactors_left.lock();
+        if *left > 0 {
+            let due = self.due.clone();
+            match self.compactors.run(move || compact_all(&due)) {
+                Ok(()) => *left -= 1,
+                Err(reason) => tracing::warn!(reason, "a compactor is missing; the next flush tries again"),
+            }
+        }
+    }
+
+    /// Drops something big on the thread that cleans up.
+    pub(super) fn free(&self, what: impl Send + 'static) {
+        self.hand_over(Task::Drop(Box::new(what)));
+    }
+
+    /// Looks for gaps on the thread that cleans up.
+    pub(super) fn look(&self, lookout: &Arc<Lookout>) {
+        self.hand_over(Task::Look(lookout.clone()));
+    }
+
+    fn hand_over(&self, task: Task) {
+        // Without a thread the task is dropped here, and strays wait for the next start.
+        let _ = self.cleanup.run(move || clean_up(task));
+    }
+}
+
+impl Janitor {
+    pub fn stores(&self) -> Weak<Stores> {
+        Arc::downgrade(&self.stores)
+    }
+
+    /// How long some of the commands took to apply.
+    pub fn apply_latency(&self) -> &Latency {
+        self.stores.apply_latency()
+    }
+
+    /// For the regular look at the disk: drops tables that nobody needs, scrubs, and tells what the trees need next.
+    pub fn needs(&self) -> impl Fn() -> Needs + Send + 'static {
+        let stores = self.stores.clone();
+        move || {
+            stores.remove_staged(|_, unused| unused > UNUSED_MAX);
+            stores.maybe_remove_strays();
+            stores.scrub.maybe_step();
+            stores.shared.needs()
+        }
+    }
+
+    /// What memtables take now.
+    pub fn write_buffer_bytes(&self) -> u64 {
+        self.stores.budget.used()
+    }
+
+    /// Removes the staged tables of shards without a replica here. Called once every shard is restored.
+    pub fn keep_staged(&self, has_replica: impl Fn(ShardId) -> bool) {
+        self.stores.remove_staged(|shard, _| !has_replica(shard) && !Bug::StagedTablesKept.is_planted());
+    }
+
+    /// Removes all trees that no snapshot names. Called once every shard is restored.
+    pub fn remove_strays(&self) {
+        self.remove_strays_once(|| true);
+    }
+
+    /// [`Janitor::remove_strays`], now or with the first regular look at which `are_known` says so.
+    pub fn remove_strays_once(&self, are_known: impl Fn() -> bool + Send + Sync + 'static) {
+        self.stores.are_strays_known.get_or_init(|| Box::new(are_known));
+        self.stores.maybe_remove_strays();
+    }
+
+    /// Ends the threads. No view that outlives this call opens or removes a file.
+    pub fn close(self) {
+        let files = self.stores.shared.files.clone();
+        drop(self);
+        files.close();
+    }
+}
+
+impl Drop for Janitor {
+    fn drop(&mut self) {
+        self.stores.due.stop();
+        self.stores.scrub.stop();
+        self.stores.compactors.finish();
+        self.stores.cleanup.finish();
+        self.stores.shared.files.remover.finish();
+        self.stores.tree_remover.finish();
+    }
+}
+
+fn clean_up(task: Task) {
+    match task {
+        Task::RemoveStaged(path) => removal::remove_at_once(&path),
+        Task::Drop(what) => drop(what),
+        Task::Look(lookout) => {
+            if let Err(error) = lookout.look() {
+                tracing::error!(%error, "deleted rows can't be read");
+            }
+        }
+    }
+}
+
+impl Due {
+    fn add(&self, home: &Arc<Home>) {
+        self.trees.lock().add(home);
+        self.changed.notify_one();
+    }
+
+    fn add_later(&self, home: &Arc<Home>, pause: Duration) {
+        let mut waiting = self.trees.lock();
+        let due = Instant::now() + pause;
+        let at = waiting.later.partition_point(|(at, _)| *at <= due);
+        waiting.later.insert(at, (due, Arc::downgrade(home)));
+    }
+
+    fn stop(&self) {
+        self.trees.lock().stops = true;
+        self.changed.notify_all();
+    }
+
+    /// Waits for trees to compact, and takes the one in which most tables wait. `None` = the thread is to end.
+    fn next(&self) -> Option<Arc<Home>> {
+        let mut waiting = self.trees.lock();
+        loop {
+            if waiting.stops {
+                return None;
+            }
+            waiting.ripen(Instant::now());
+            if let Some(home) = waiting.take() {
+                return Some(home);
+            }
+            match waiting.later.front() {
+                Some(&(at, _)) => drop(self.changed.wait_until(&mut waiting, at)),
+                None => self.changed.wait(&mut waiting),
+            }
+        }
+    }
+}
+
+impl Waiting {
+    /// Takes a tree in, or ranks it anew. O(log trees).
+    fn add(&mut self, home: &Arc<Home>) {
+        self.joined += 1;
+        let mut rank = Rank { runs: Reverse(home.level0_runs()), joined: self.joined, tree: home.number };
+        if let Some(former) = self.ranks.get(&home.number) {
+            self.homes.remove(former);
+            rank.joined = former.joined;
+        }
+        self.ranks.insert(home.number, rank);
+        self.homes.insert(rank, Arc::downgrade(home));
+    }
+
+    /// Takes in what was put off until now.
+    fn ripen(&mut self, now: Instant) {
+        while let Some((_, home)) = self.later.pop_front_if(|(at, _)| *at <= now) {
+            if let Some(home) = home.upgrade() {
+                self.add(&home);
+            }
+        }
+    }
+
+    fn take(&mut self) -> Option<Arc<Home>> {
+        loop {
+            let (rank, home) = self.homes.pop_first()?;
+            self.ranks.remove(&rank.tree);
+            if let Some(home) = home.upgrade() {
+                return Some(home);
+            }
+        }
+    }
+}
+
+/// Compacts, one step after another.
+fn compact_all(due: &Due) {
+    while let Some(home) = due.next() {
+        let begun = Instant::now();
+        match home.compact() {
+            Ok(Step::Done) => due.add(&home),
+            Ok(Step::Idle) => {}
+            Ok(Step::Blocked) => due.add_later(&home, RETRY_AFTER),
+            Err(error) => {
+                tracing::error!(%error, "a tree could not be compacted; it will be tried again");
+                due.add_later(&home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
+            }
+        }
+    }
+}
+
+/// Where a shard's tree is, or will be.
+pub(super) struct Home {
+    number: u64,
+    /// Boxed, because a shard that was never flushed has none.
+    tree: OnceLock<Box<Tree>>,
+    /// Set when the tree is removed: its directory goes with its last holder.
+    removed_by: OnceLock<Weak<Stores>>,
+    /// How many exports of the tree there are.
+    pub(super) exports: AtomicUsize,
+}
+
+impl Drop for Home {
+    fn drop(&mut self) {
+        let (Some(stores), number) = (self.removed_by.take(), self.number) else { return };
+        let remove = move || stores.upgrade().into_iter().for_each(|stores| stores.remove_directory(number));
+        match self.tree.take() {
+            Some(tree) => tree.remove_by(remove),
+            None => remove(),
+        }
+    }
+}
+
+impl Home {
+    fn new(number: u64) -> Self {
+        let (tree, removed_by) = (OnceLock::new(), OnceLock::new());
+        Self { number, tree, removed_by, exports: AtomicUsize::new(0) }
+    }
+
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// One step of compaction. It waits for exports while flushes can go on: they hold the tables that it replaces, so
+    /// it would take room and free none.
+    pub(super) fn compact(&self) -> Result<Step, String> {
+        if self.exports.load(Ordering::Relaxed) > 0 && self.level0_runs() < LEVEL0_RUNS_MAX / 2 {
+            return Ok(Step::Blocked);
+        }
+        self.tree().map_or(Ok(Step::Idle), Tree::compact)
+    }
+
+    /// The first damage that was found in the tree.
+    pub(super) fn damage(&self) -> Option<String> {
+        self.tables()?.damage().cloned()
+    }
+
+    /// Runs of level 0, which wait for compaction.
+    fn level0_runs(&self) -> usize {
+        self.tables().map_or(0, |tables| tables.level0_runs())
+    }
+
+    /// The tree, if it was made.
+    pub(super) fn tree(&self) -> Option<&Tree> {
+        self.tree.get().map(|tree| &**tree)
+    }
+
+    /// Makes the tree of a download that lacks nothing.
+    pub(super) fn assemble(&self, stores: &Stores, download: &Download) -> Result<&Tree, String> {
+        let tree = Tree::assemble(
+            &stores.path(self.number),
+            &download.manifest.tree,
+            |it| download.path_of(it.content),
+            &stores.shared,
+        )?;
+        Ok(self.tree.get_or_init(|| Box::new(tree)))
+    }
+
+    /// The tree's published tables, if the tree was made.
+    pub(super) fn tables(&self) -> Option<Arc<Tables>> {
+        self.tree.get().map(|tree| tree.tables())
+    }
+
+    /// The tree, made now if it wasn't before. Two threads never call this at a time, because a shard has one flush at
+    /// a time.
+    pub(super) fn tree_or_new(&self, stores: &Stores) -> Result<&Tree, String> {
+        self.tree_or_copy(stores, None)
+    }
+
+    /// [`Home::tree_or_new`], where a new tree begins with the tables of `origin`.
+    pub(super) fn tree_or_copy(&self, stores: &Stores, origin: Option<&Self>) -> Result<&Tree, String> {
+        if self.tree.get().is_none() {
+            let path = stores.path(self.number);
+            // An attempt that failed half-way has left this directory. Nothing names it yet.
+            if path.exists() {
+                removal::remove_any(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            }
+            let tree = match origin.and_then(|origin| origin.tree.get()) {
+                Some(origin) => {
+                    origin.copy(&path, &stores.shared).inspect_err(|_| removal::remove_at_once(&path))?
+                }
+                None => Tree::create(&path, &stores.shared)?,
+            };
+            assert!(self.tree.set(Box::new(tree)).is_ok(), "tree {}: two flushes at a time", self.number);
+        }
+        Ok(self.tree.get().expect("made above"))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,94 @@
+//! When trees are compacted, and in which order.
+
+use super::*;
+use crate::tree::LEVEL0_RUNS_MAX;
+
+#[test]
+fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
+    for _ in 0..5 {
+        tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
+    }
+    for (after_tables, step) in [(6, Step::Idle), (5, Step::Done)] {
+        stores.tune(&LsmSettings::default(), Compaction { after_tables, ..Compaction::default() });
+        assert_eq!(tree.compact(), Ok(step));
+    }
+}
+
+#[test]
+fn tiny_tables_make_a_compaction_due_only_when_they_are_twice_as_many() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    let tree = Tree::create(&stores.path(1), &stores.shared).unwrap();
+    let is_compacted_after = |bytes: usize| {
+        tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]).and(rows.put(b"x", 1, b"")), None).unwrap();
+        tree.compact() == Ok(Step::Done)
+    };
+    tree.ingest(|rows| rows.put(b"m", 1, &vec![7; 2 << 20]), None).unwrap();
+    assert_eq!(tree.compact(), Ok(Step::Done));
+    assert_eq!([10, 200_000].map(|bytes| (1..20).find(|_| is_compacted_after(bytes))), [Some(8), Some(4)]);
+}
+
+#[test]
+fn a_small_first_table_is_not_moved_to_another_level() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    for (number, bytes, step) in [(1, 100, Step::Idle), (2, 2 << 20, Step::Done)] {
+        let tree = Tree::create(&stores.path(number), &stores.shared).unwrap();
+        tree.ingest(|rows| rows.put(b"a", 1, &vec![7; bytes]), None).unwrap();
+        assert_eq!(tree.compact(), Ok(step));
+    }
+}
+
+#[test]
+fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, janitor) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
+    // Nobody compacts any more.
+    drop(janitor);
+    let home_with = |runs: usize| {
+        let home = stores.new_home();
+        let tree = home.tree_or_new(&stores).unwrap();
+        // Their keys overlap, or they would be one run.
+        let put = |key: &[u8]| tree.ingest(|rows| rows.put(key, 1, b"").and(rows.put(b"x", 1, b"")), None);
+        (0..runs).for_each(|_| put(b"a").unwrap());
+        home
+    };
+    let homes = [2, 3, LEVEL0_RUNS_MAX, 3].map(home_with);
+    let due = Due::default();
+    homes.iter().for_each(|home| due.add(home));
+    homes.iter().for_each(|home| due.add(home));
+    let [least, first, most, second] = homes;
+    let number = |home: Option<Arc<Home>>| home.unwrap().number();
+    assert_eq!(number(due.next()), most.number());
+    assert_eq!(number(due.next()), first.number(), "of equals the one that came first");
+    drop(second);
+    assert_eq!(number(due.next()), least.number());
+    // One that is taken may be added again, but is there once.
+    due.add(&least);
+    due.add(&least);
+    assert_eq!((number(due.next()), due.trees.lock().homes.len()), (least.number(), 0));
+    // One that is flushed while it waits moves up.
+    due.add(&first);
+    due.add(&least);
+    for _ in 0..2 {
+        let tree = least.tree_or_new(&stores).unwrap();
+        tree.ingest(|rows| rows.put(b"a", 1, b"").and(rows.put(b"x", 1, b"")), None).unwrap();
+        due.add(&least);
+    }
+    assert_eq!([number(due.next()), number(due.next())], [least.number(), first.number()]);
+    // One that is put off comes once its time has come.
+    due.add_later(&least, Duration::from_secs(1000));
+    due.add_later(&first, Duration::ZERO);
+    assert_eq!(number(due.next()), first.number());
+    let mut waiting = due.trees.lock();
+    waiting.ripen(Instant::now());
+    assert!(waiting.homes.is_empty());
+    waiting.ripen(Instant::now() + Duration::from_secs(1000));
+    assert_eq!(number(waiting.take()), least.number());
+    drop(waiting);
+    due.stop();
+    assert!(due.next().is_none());
+}

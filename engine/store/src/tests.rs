@@ -1,0 +1,517 @@
+//! The durable store against the memory store, over flushes at any moment, reopening, and crashes between a flush and
+//! its record. A test's `Node` does with snapshots what the shard layer and the engine do.
+
+mod deleted;
+
+use super::*;
+use crate::LsmSettings;
+use bytes::Bytes;
+use floe_checker::random::Random;
+use floe_raft::Mark;
+use floe_shard::kinds::CHECKPOINT_MAGIC;
+use floe_shard::{
+    COMMAND_HEAD_BYTES, CommandResult, DumpHead, JobDone, KeyRange, MemoryStore, NodeId, Query, QueryResult,
+    Row, ShardId, Stage, StateMachine, View, WriteBatch, encode, pre_split,
+};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+mod checkpoints;
+mod disk_space;
+mod failures;
+mod file_calls;
+mod hashed;
+mod large_batches;
+mod merges;
+mod partitions;
+mod splits;
+mod staging;
+mod transfers;
+
+fn stores(dir: &Path) -> (Arc<Stores>, Janitor) {
+    Stores::open(dir, &LsmSettings::default()).unwrap()
+}
+
+fn shard() -> ShardId {
+    pre_split(&[NodeId(1)], 1, 1)[0].shard
+}
+
+fn head(index: u64) -> DumpHead {
+    let descriptor = pre_split(&[NodeId(1)], 1, 1).remove(0);
+    let membership = descriptor.membership();
+    DumpHead { shard: descriptor.shard, mark: Mark::new(1, index), descriptor, membership }
+}
+
+/// Writes a snapshot, which first makes durable what it names. Returns its bytes.
+fn saved(snapshot: Box<dyn floe_shard::Dump>) -> Bytes {
+    let mut bytes = Vec::new();
+    snapshot.write(&mut bytes).unwrap();
+    bytes.into()
+}
+
+/// Puts a whole snapshot's rows into files, `part` bytes at a time. Returns the bytes that name the files.
+fn staged(mut stage: impl Stage, head: &DumpHead, rows: &Bytes, part: usize) -> Result<Bytes, String> {
+    for part in rows.chunks(part) {
+        assert_eq!(stage.take(rows.slice_ref(part))()?, JobDone::Done);
+    }
+    match stage.finish(head)()? {
+        JobDone::Staged(body) => Ok(body),
+        other => panic!("{other:?} is no name of files"),
+    }
+}
+
+fn payload(batch: &WriteBatch) -> Bytes {
+    encode(batch, 1).unwrap().slice(COMMAND_HEAD_BYTES..)
+}
+
+/// Applies a command, fetching the rows that it waits for. Returns whether it waited.
+fn apply(store: &mut LsmStore, index: u64, payload: &[u8]) -> (CommandResult, bool) {
+    let (at, range) = (Mark::new(1, index), KeyRange::all());
+    match store.apply(at, payload, &range) {
+        CommandResult::Pending => {
+            assert_eq!(store.fetch()(), Ok(JobDone::Done));
+            (store.apply(at, payload, &range), true)
+        }
+        result => (result, false),
+    }
+}
+
+fn put(store: &mut LsmStore, index: u64, key: &str, value: &str) {
+    let (key, value) = (key.to_owned(), value.to_owned());
+    let result = apply(store, index, &payload(WriteBatch::new().put(key, value)));
+    assert_eq!(result, (CommandResult::Written, false));
+}
+
+fn scan(start: &str, end: &str, limit: u32, reverse: bool) -> Query {
+    let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+    Query::Scan { start: bytes(start), end: bytes(end), limit, bytes_max: 1 << 20, reverse, view: None }
+}
+
+fn read(store: &LsmStore, query: &Query) -> QueryResult {
+    match store.read_job(query, &KeyRange::all()) {
+        Some(job) => match job() {
+            Ok(JobDone::Read(found)) => found,
+            other => panic!("{other:?}"),
+        },
+        None => store.read(query, &KeyRange::all()),
+    }
+}
+
+fn rows(result: QueryResult) -> Vec<Row> {
+    let QueryResult::Rows(rows, _) = result else { panic!() };
+    rows
+}
+
+fn all_rows(view: &dyn View) -> Vec<Row> {
+    rows(view.read(&scan("", "", 0, false), &KeyRange::all()).unwrap())
+}
+
+/// Draws what clients ask for.
+struct Asker(Random);
+
+impl Asker {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0.below(bound)
+    }
+
+    fn key(&mut self) -> String {
+        // Some keys are longer than what a stored key holds in place.
+        let number = self.below(120);
+        if number.is_multiple_of(3) {
+            format!("k{number:03}-a-key-of-more-than-16-bytes")
+        } else {
+            format!("k{number:03}")
+        }
+    }
+
+    fn batch(&mut self, index: u64) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        let conditions = self.below(6).saturating_sub(2);
+        for _ in 0..conditions {
+            match self.below(3) {
+                0 => batch.if_absent(self.key()),
+                1 => batch.if_version(self.key(), index.saturating_sub(self.below(40))),
+                _ => batch.if_equals(self.key(), format!("v{}", self.below(4))),
+            };
+        }
+        for _ in 0..1 + self.below(3) {
+            match self.below(20) {
+                0 => {
+                    let (one, other) = (self.key(), self.key());
+                    let end = format!("{}~", one.clone().max(other.clone()));
+                    batch.delete_range(one.min(other), end)
+                }
+                1..5 => batch.delete(self.key()),
+                5..7 => batch.add(format!("{}+", self.key()), self.below(9) as i64 - 4),
+                7 => batch.add(self.key(), 1),
+                _ => batch.put(self.key(), format!("v{}", self.below(4))),
+            };
+        }
+        batch
+    }
+
+    fn query(&mut self) -> Query {
+        let (one, other) = (self.key(), self.key());
+        let end = if self.below(4) == 0 { String::new() } else { one.clone().max(other.clone()) };
+        let limit = self.below(30) as u32;
+        scan(&one.min(other), &end, limit, self.below(2) == 0)
+    }
+}
+
+#[test]
+fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
+    for seed in 0..6 {
+        model_run(seed);
+    }
+}
+
+/// Restores a snapshot that was made at this index, and returns the index.
+fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
+    store.restore(snapshot).unwrap();
+    let in_tree = store.newer().map(|head| head.mark.index);
+    assert_eq!(in_tree, Some(index).filter(|_| !snapshot.starts_with(CHECKPOINT_MAGIC)));
+    index
+}
+
+fn model_run(seed: u64) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut stores_now, mut janitor) = stores(dir.path());
+    let (mut store, mut model) = (LsmStore::new(shard(), &stores_now), MemoryStore::new());
+    let mut random = Asker(Random::new(seed));
+    let (mut log, mut snapshot, mut waited) = (Vec::new(), None, 0);
+    for index in 1..2_500 {
+        let command = payload(&random.batch(index));
+        let expected = model.apply(Mark::new(1, index), &command, &KeyRange::all());
+        let mut result = store.apply(Mark::new(1, index), &command, &KeyRange::all());
+        if result == CommandResult::Pending {
+            waited += 1;
+            let fetch = store.fetch();
+            // While many tables wait to be merged, a store doesn't flush.
+            if random.below(3) == 0
+                && let Some(flush) = store.flush(&head(index - 1))
+            {
+                snapshot = Some((index - 1, saved(flush)));
+                store.flush_ended();
+            }
+            assert_eq!(fetch(), Ok(JobDone::Done));
+            result = store.apply(Mark::new(1, index), &command, &KeyRange::all());
+        }
+        assert_eq!(result, expected, "seed {seed}, command {index}");
+        assert!(
+            result != CommandResult::Written || store.reply() == model.reply(),
+            "seed {seed}, command {index}"
+        );
+        log.push(command);
+        if random.below(10) == 0 {
+            for query in [random.query(), Query::Get { key: random.key().into() }] {
+                assert_eq!(
+                    read(&store, &query),
+                    model.read(&query, &KeyRange::all()),
+                    "seed {seed}, {index}: {query:?}"
+                );
+            }
+        }
+        if random.below(60) == 0 {
+            snapshot = store.flush(&head(index)).map(|flush| (index, saved(flush))).or(snapshot);
+        } else if random.below(10) == 0
+            && let Some(checkpoint) = store.checkpoint(&head(index))
+        {
+            snapshot = Some((index, saved(checkpoint)));
+        } else if random.below(200) == 0 {
+            // As if it came from a leader that has applied exactly this far.
+            let rows = saved(store.dump());
+            let part = 1 + random.below(5_000) as usize;
+            let body = staged(store.stage_in_batches_of(10_000), &head(index), &rows, part).unwrap();
+            store.restore(&body).unwrap();
+            store.installed();
+            snapshot = Some((index, body));
+        } else if random.below(300) == 0 {
+            // The process ends; the log replays what the newest snapshot doesn't hold.
+            let hash = store.state_hash();
+            drop((store, stores_now, janitor));
+            (stores_now, janitor) = stores(dir.path());
+            store = LsmStore::new(shard(), &stores_now);
+            let from = snapshot.as_ref().map_or(0, |(at, bytes)| restore_at(&mut store, *at, bytes));
+            janitor.remove_strays();
+            for (at, command) in log.iter().enumerate().skip(from as usize) {
+                apply(&mut store, at as u64 + 1, command);
+            }
+            assert_eq!(store.state_hash(), hash, "seed {seed}, reopened at {index}");
+        }
+    }
+    assert!(waited > 20, "only {waited} conditions had to wait for the tables");
+    assert_eq!(all_rows(&*store.view().unwrap()), all_rows(&*model.view().unwrap()), "seed {seed}");
+}
+
+/// A command waits for the tables, and meanwhile all that was in memory gets there, too.
+#[test]
+fn a_command_waits_once_whatever_is_flushed_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    put(&mut store, 1, "in tables", "1");
+    saved(store.flush(&head(1)).unwrap());
+    put(&mut store, 2, "in memory", "2");
+    let (at, range) = (Mark::new(1, 3), KeyRange::all());
+    let mut batch = WriteBatch::new();
+    batch.if_equals("in tables", "1").if_version("in memory", 2).if_absent("nowhere").put("in tables", "3");
+    let command = payload(&batch);
+    assert_eq!(store.apply(at, &command, &range), CommandResult::Pending);
+    let fetch = store.fetch();
+    saved(store.flush(&head(2)).unwrap());
+    store.flush_ended();
+    assert_eq!(fetch(), Ok(JobDone::Done));
+    assert_eq!(store.apply(at, &command, &range), CommandResult::Written);
+    // What was fetched for it is no answer for the next one.
+    saved(store.flush(&head(3)).unwrap());
+    assert_eq!(apply(&mut store, 4, &command), (CommandResult::ConditionFailed(0), true));
+}
+
+#[test]
+fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let (mut store, mut model) = (LsmStore::new(shard(), &stores), MemoryStore::new());
+    let longest = [0xFF; floe_shard::KEY_BYTES_MAX];
+    let mut keys =
+        [&b"\0"[..], &[0xFE, 0xFF], &[0xFF], &[0xFF, 0], &[0xFF, 0, 0], &[0xFF, 1], &[0xFF, 0xFF], &longest];
+    keys.reverse();
+    let mut batch = WriteBatch::new();
+    for key in keys {
+        batch.put(key.to_vec(), "v");
+    }
+    let command = payload(&batch);
+    apply(&mut store, 1, &command);
+    model.apply(Mark::new(1, 1), &command, &KeyRange::all());
+    saved(store.flush(&head(1)).unwrap());
+    store.flush_ended();
+    let get = |key: &[u8]| Query::Get { key: Bytes::copy_from_slice(key) };
+    for low in keys {
+        assert_eq!(read(&store, &get(low)), model.read(&get(low), &KeyRange::all()), "{low:?}");
+        for high in keys {
+            let (start, end) = (Bytes::copy_from_slice(low), Bytes::copy_from_slice(high));
+            let query = Query::Scan { start, end, limit: 0, bytes_max: 1 << 20, reverse: false, view: None };
+            assert_eq!(read(&store, &query), model.read(&query, &KeyRange::all()), "{low:?} to {high:?}");
+        }
+    }
+    assert_eq!(all_rows(&*store.view().unwrap()), all_rows(&*model.view().unwrap()));
+}
+
+#[test]
+fn a_view_stays_as_it_was_through_flushes_and_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    let mut views = Vec::new();
+    for index in 1..=60 {
+        put(&mut store, index, &format!("k{}", index % 7), &format!("v{index}"));
+        if index % 3 == 0 {
+            let view = store.view().unwrap();
+            views.push((all_rows(&*view), view));
+        }
+        saved(store.flush(&head(index)).unwrap());
+        while store.compact_now() {}
+    }
+    for (rows, view) in &views {
+        assert_eq!(all_rows(&**view), *rows);
+    }
+}
+
+#[test]
+fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &first);
+    put(&mut store, 1, "a", "1");
+    let named = saved(store.flush(&head(1)).unwrap());
+    put(&mut store, 2, "a", "2");
+    // Ingested, but the process ends before its snapshot is saved.
+    drop(saved(store.flush(&head(2)).unwrap()));
+    let hash = store.state_hash();
+    drop((store, first, janitor));
+    let (second, janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &second);
+    store.restore(&named).unwrap();
+    assert_eq!((store.newer().unwrap().mark, store.state_hash()), (Mark::new(1, 2), hash));
+    assert_eq!(rows(read(&store, &scan("", "", 0, false)))[0].value.value, "2");
+    drop((store, second, janitor));
+    std::fs::remove_file(dir.path().join("store/t1/current")).unwrap();
+    let (third, _janitor) = stores(dir.path());
+    let refused = format!("{:?}", LsmStore::new(shard(), &third).restore(&named).unwrap_err());
+    assert!(refused.contains("store/t1/current is missing"), "{refused}");
+}
+
+#[test]
+fn a_list_of_tables_that_has_rotted_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &first);
+    put(&mut store, 1, "a", "1");
+    let named = saved(store.flush(&head(1)).unwrap());
+    drop((store, first, janitor));
+    let tree = dir.path().join("store/t1");
+    let is_manifest = |name: &str| name.strip_prefix('v').is_some_and(|n| n.parse::<u64>().is_ok());
+    let names =
+        std::fs::read_dir(&tree).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let mut names: Vec<_> = names.filter(|name| name == "current" || is_manifest(name)).collect();
+    names.sort();
+    assert!(names.len() >= 2, "{names:?}");
+    // Older lists may still lie there; the last one counts.
+    for name in [&names[0], &names[names.len() - 1]] {
+        let (path, sound) = (tree.join(name), std::fs::read(tree.join(name)).unwrap());
+        for at in 0..sound.len() {
+            let mut rotted = sound.clone();
+            rotted[at] ^= 4;
+            std::fs::write(&path, &rotted).unwrap();
+            let (again, _janitor) = stores(dir.path());
+            let refused = LsmStore::new(shard(), &again).restore(&named);
+            assert!(refused.is_err(), "byte {at} of {name}");
+        }
+        std::fs::write(&path, &sound).unwrap();
+    }
+    let (last, _janitor) = stores(dir.path());
+    LsmStore::new(shard(), &last).restore(&named).unwrap();
+}
+
+#[test]
+fn apply_is_timed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    (1..=610).for_each(|index| put(&mut store, index, "a", "1"));
+    let mut timed = floe_os::latency::new_histogram();
+    janitor.apply_latency().add_to(&mut timed);
+    assert_eq!(timed.len(), 10);
+}
+
+#[test]
+fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, janitor) = stores(dir.path());
+    let mut snapshots = Vec::new();
+    for _ in 0..2 {
+        let mut store = LsmStore::new(shard(), &first);
+        put(&mut store, 1, "a", "1");
+        snapshots.push(saved(store.flush(&head(1)).unwrap()));
+    }
+    drop((first, janitor));
+    let (second, janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &second);
+    store.restore(&snapshots[1]).unwrap();
+    janitor.remove_strays();
+    let exists = |number: u64| dir.path().join(format!("store/t{number}")).exists();
+    let begun = Instant::now();
+    while exists(1) {
+        assert!(begun.elapsed() < Duration::from_secs(20), "the stray tree stays");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    assert!(exists(2));
+}
+
+#[test]
+fn memory_is_given_back_once_it_lies_in_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() };
+    let (stores, _janitor) = Stores::open(dir.path(), &settings).unwrap();
+    let mut store = LsmStore::new(shard(), &stores);
+    let mut index = 0;
+    while store.pressure() != floe_shard::Pressure::Full {
+        index += 1;
+        put(&mut store, index, &format!("k{index:05}"), &"v".repeat(100));
+    }
+    assert!(index < 8_000, "{index} rows of over 230 bytes fit 1 MiB");
+    let unflushed = store.size_bytes();
+    // A flush that can't be saved frees no row, and leaves all for the next one.
+    drop(store.flush(&head(index)));
+    store.flush_ended();
+    assert_eq!((store.unflushed_bytes(), store.pressure()), (unflushed, floe_shard::Pressure::Full));
+    saved(store.flush(&head(index)).unwrap());
+    // No command comes before there is memory again.
+    store.flush_ended();
+    let begun = Instant::now();
+    while store.pressure() != floe_shard::Pressure::None {
+        assert!(begun.elapsed() < Duration::from_secs(20), "{} bytes", stores.budget().used());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    assert_eq!(rows(read(&store, &scan("", "", 0, false))).len() as u64, index);
+}
+
+#[test]
+fn compaction_keeps_runs_few_and_every_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _janitor) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    for index in 1..=40 {
+        put(&mut store, index, &format!("k{index:02}"), "v");
+        saved(store.flush(&head(index)).unwrap());
+        while store.compact_now() {}
+    }
+    assert!(store.table_runs() <= 5, "{} runs after 40 flushes", store.table_runs());
+    assert_eq!(rows(read(&store, &scan("", "", 0, false))).len(), 40);
+    assert_eq!(rows(read(&store, &scan("k10", "k13", 0, true))).len(), 3);
+}
+
+#[test]
+fn a_flush_that_waits_for_compaction_seals_nothing_and_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, janitor) = stores(dir.path());
+    // Nobody compacts.
+    drop(janitor);
+    let mut store = LsmStore::new(shard(), &stores);
+    let most = super::tree::LEVEL0_RUNS_MAX as u64;
+    for index in 1..=most {
+        put(&mut store, index, "k", &format!("v{index}"));
+        saved(store.flush(&head(index)).unwrap());
+    }
+    put(&mut store, most + 1, "k", "last");
+    let waiting = store.unflushed_bytes();
+    for _ in 0..2 {
+        assert!(store.flush(&head(most + 1)).is_none());
+        assert_eq!(store.unflushed_bytes(), waiting);
+    }
+    while store.compact_now() {}
+    let snapshot = saved(store.flush(&head(most + 1)).unwrap());
+    assert_eq!(store.unflushed_bytes(), 0);
+    let mut again = LsmStore::new(shard(), &stores);
+    drop(store);
+    again.restore(&snapshot).unwrap();
+    let found = rows(read(&again, &scan("", "", 0, false)));
+    assert_eq!((found.len(), &found[0].value.value[..]), (1, &b"last"[..]));
+}
+
+fn resident_bytes() -> usize {
+    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
+    pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
+}
+
+/// What an open tree with one small table takes, measured from outside: why there is no limit on how many are open.
+#[test]
+#[ignore = "makes a thousand trees, and must be alone in its process"]
+fn an_open_tree_takes_less_than_16_kib() {
+    const TREES: u64 = 1000;
+    let dir = tempfile::tempdir().unwrap();
+    let (first, janitor) = stores(dir.path());
+    let flushed = |_| {
+        let mut store = LsmStore::new(shard(), &first);
+        put(&mut store, 1, "key", &"v".repeat(100));
+        saved(store.flush(&head(1)).unwrap())
+    };
+    let snapshots: Vec<Bytes> = (0..TREES).map(flushed).collect();
+    drop((first, janitor));
+    let (second, _janitor) = stores(dir.path());
+    let mut open = Vec::with_capacity(TREES as usize);
+    let mut before = 0;
+    for snapshot in &snapshots {
+        let mut store = LsmStore::new(shard(), &second);
+        store.restore(snapshot).unwrap();
+        open.push(store);
+        // The first trees also bring what all share.
+        if open.len() == 100 {
+            before = resident_bytes();
+        }
+    }
+    let per_tree = (resident_bytes() - before) / (TREES as usize - 100);
+    println!("{per_tree} bytes per open tree");
+    assert!(per_tree < 16 << 10, "{per_tree} bytes");
+}

@@ -1,0 +1,251 @@
+//! What was deleted must not cost for ever: neither the scans that come by, nor the disk. Counted in rows, not in time.
+
+use super::*;
+use crate::view::LsmView;
+use floe_shard::StoredKey;
+
+const ROWS: u64 = 3_000;
+
+fn name(row: u64) -> String {
+    format!("job/{row:06}")
+}
+
+/// Rows that lie in tables, compacted; nobody does anything in the background.
+fn queue(dir: &Path) -> (Arc<Stores>, LsmStore) {
+    let (stores, janitor) = stores(dir);
+    drop(janitor);
+    let mut store = LsmStore::new(shard(), &stores);
+    (0..ROWS).for_each(|row| put(&mut store, row + 1, &name(row), "value"));
+    saved(store.flush(&head(ROWS)).unwrap());
+    store.flush_ended();
+    (stores, store)
+}
+
+fn delete(store: &mut LsmStore, index: u64, batch: &WriteBatch) {
+    assert_eq!(apply(store, index, &payload(batch)), (CommandResult::Written, false));
+}
+
+/// Deletes rows one by one. Returns the index of the last command.
+fn delete_rows(store: &mut LsmStore, rows: impl Iterator<Item = u64>, mut index: u64) -> u64 {
+    for row in rows {
+        index += 1;
+        delete(store, index, WriteBatch::new().delete(name(row)));
+    }
+    index
+}
+
+/// The first row, in order or in reverse, and how many keys were looked at for it.
+fn first(view: &LsmView, reverse: bool) -> (Option<Bytes>, u64) {
+    let mut first = None;
+    let walk = view.visit((b"job/", Some(b"job0")), reverse, u64::MAX, &mut |key, _| {
+        first = Some(key);
+        false
+    });
+    (first, walk.unwrap().looked_at)
+}
+
+#[test]
+fn the_first_row_of_a_queue_is_found_past_all_that_were_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_stores, mut store) = queue(dir.path());
+    let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
+    store.look_now();
+    let view = store.current_view();
+    let (found, looked_at) = first(&view, false);
+    assert_eq!(found.unwrap(), name(ROWS - 10));
+    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    // From the other end, too.
+    delete_rows(&mut store, (ROWS - 10..ROWS).rev(), index);
+    put(&mut store, index + 20, &name(0), "value");
+    store.look_now();
+    let (found, looked_at) = first(&store.current_view(), true);
+    assert_eq!(found.unwrap(), name(0));
+    assert!(looked_at < 50, "{looked_at} keys for the last row");
+    assert_eq!(first(&view, false).0.unwrap(), name(ROWS - 10), "an older view stays as it was");
+}
+
+#[test]
+fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_stores, mut store) = queue(dir.path());
+    delete(&mut store, ROWS + 1, WriteBatch::new().delete_range(name(0), name(ROWS - 1)));
+    for flushed in [false, true] {
+        let (found, looked_at) = first(&store.current_view(), false);
+        assert_eq!(found.unwrap(), name(ROWS - 1), "flushed: {flushed}");
+        assert!(looked_at < 50, "{looked_at} keys for the first row; flushed: {flushed}");
+        saved(store.flush(&head(ROWS + 1)).unwrap());
+        store.flush_ended();
+    }
+    // No gap is remembered here: the memtable's deleted range is enough.
+    let dir = tempfile::tempdir().unwrap();
+    let mut view = queue(dir.path()).1.current_view();
+    view.active.delete_range(StoredKey::new(b"job/"), Some(StoredKey::new(name(ROWS - 1).as_bytes())));
+    let (found, looked_at) = first(&view, false);
+    assert_eq!(found.unwrap(), name(ROWS - 1));
+    assert!(looked_at < 50, "{looked_at} keys for the first row");
+}
+
+#[test]
+fn a_scan_that_has_walked_through_deleted_rows_once_does_not_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_stores, mut store) = queue(dir.path());
+    let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
+    let view = store.current_view();
+    assert!(first(&view, false).1 > ROWS - 10, "nobody has looked yet");
+    assert!(first(&view, false).1 < 50);
+    // What is put there is found nevertheless.
+    put(&mut store, index + 1, &name(77), "value");
+    assert_eq!(first(&store.current_view(), false).0.unwrap(), name(77));
+    delete_rows(&mut store, std::iter::once(77), index + 1);
+    assert_eq!(first(&store.current_view(), false).0.unwrap(), name(ROWS - 10));
+}
+
+/// All pages of a scan; each goes on behind the last row of the one before.
+fn pages(view: &LsmView, bytes_max: u32, reverse: bool) -> Vec<Vec<Row>> {
+    let (mut start, mut end, mut pages) = (Bytes::from("job/"), Bytes::from("job0"), Vec::new());
+    loop {
+        let (from, to) = (start.clone(), end.clone());
+        let query = Query::Scan { start: from, end: to, limit: 0, bytes_max, reverse, view: None };
+        let found = view.read(&query, &KeyRange::all()).unwrap();
+        let QueryResult::Rows(rows, more) = found else { panic!("{found:?}") };
+        pages.push(rows.clone());
+        if !more {
+            return pages;
+        }
+        let last = &rows.last().expect("a page that isn't the last says where it stands").key;
+        match reverse {
+            true => end = last.clone(),
+            false => start = [last, &b"\0"[..]].concat().into(),
+        }
+    }
+}
+
+#[test]
+fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
+    const MANY: u64 = 20_000;
+    let mut view = LsmView::default();
+    let key = |row: u64| StoredKey::new(name(row).as_bytes());
+    view.active.set_all((0..MANY).map(|row| (key(row), None)).collect());
+    let value = || crate::memtable::value(1, b"value");
+    view.active.set_all([0, MANY].map(|row| (key(row), value())).into());
+    // A view of a state in which somebody has put something since: nothing can be remembered of it.
+    view.gaps.on_put(1, [&b"z"[..]].into_iter());
+    let even = 1 << 20;
+    for reverse in [false, true] {
+        let all = pages(&view, even - 1, reverse);
+        let are_places: Vec<Vec<_>> =
+            all.iter().map(|rows| rows.iter().map(Row::is_place).collect()).collect();
+        assert_eq!(are_places, [vec![false, true], vec![true], vec![false]], "reverse: {reverse}");
+        // Clients of the released build know no places, and take a page without rows for an error.
+        let all = pages(&view, even, reverse);
+        let is_row = |rows: &Vec<Row>| rows.len() == 1 && !rows[0].is_place();
+        assert!(all.len() == 2 && all.iter().all(is_row), "reverse: {reverse}, {all:?}");
+    }
+}
+
+#[test]
+fn who_looks_around_seldom_leaves_no_deleted_rows_to_scans() {
+    const MANY: u64 = 30_000;
+    let mut view = LsmView::default();
+    let key = |row: u64| StoredKey::new(name(row).as_bytes());
+    view.active.set_all((0..MANY).map(|row| (key(row), None)).collect());
+    view.active.set_all(vec![(key(MANY), crate::memtable::value(1, b"value"))]);
+    view.look_around(&key(MANY - 1)).unwrap();
+    let (found, looked_at) = first(&view, false);
+    assert_eq!(found.unwrap(), name(MANY));
+    assert!(looked_at < 50, "{looked_at} keys for the first row");
+}
+
+#[test]
+fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_stores, mut store) = queue(dir.path());
+    let index = delete_rows(&mut store, 0..ROWS, ROWS);
+    saved(store.flush(&head(index)).unwrap());
+    store.flush_ended();
+    while store.compact_now() {}
+    let tables = store.current_view().tables.unwrap();
+    let left = tables.rows(b"", None, false).count();
+    assert_eq!(left, 0, "deletions are gone with what they deleted");
+    assert!(tables.bytes() < 4096, "{} bytes for nothing", tables.bytes());
+    assert!(tables.meta().unwrap().is_some(), "where the state stands is still there");
+}
+
+#[test]
+fn a_rewrite_that_freed_little_is_not_tried_again_soon() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_stores, mut store) = queue(dir.path());
+    let mut index = ROWS;
+    let mut rewrites = 0;
+    for _ in 0..10 {
+        // Deletes rows that are in no table, like those of a queue that is always short.
+        let gone = ROWS..ROWS + ROWS / 2 + 100;
+        index = delete_rows(&mut store, gone, index);
+        saved(store.flush(&head(index)).unwrap());
+        store.flush_ended();
+        rewrites += u64::from(store.is_rewrite_due());
+        store.compact_now();
+    }
+    assert!((1..=4).contains(&rewrites), "{rewrites} rewrites of rows that are all there");
+}
+
+/// A store of 200 rows of 16 KiB in tables, which nobody compacts.
+fn with_large_rows(stores: &Arc<Stores>) -> LsmStore {
+    let mut store = LsmStore::new(shard(), stores);
+    (1..=200).for_each(|row| put(&mut store, row, &name(row), &random_text(row)));
+    saved(store.flush(&head(200)).unwrap());
+    store.flush_ended();
+    store
+}
+
+#[test]
+fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
+    let dir = tempfile::tempdir().unwrap();
+    // What is left takes a while.
+    let settings = LsmSettings { background_bytes_per_second: 8 << 20, ..LsmSettings::default() };
+    let (stores, janitor) = Stores::open(dir.path(), &settings).unwrap();
+    drop(janitor);
+    let mut store = with_large_rows(&stores);
+    let index = delete_rows(&mut store, 1..=120, 200);
+    saved(store.flush(&head(index)).unwrap());
+    assert!(store.is_rewrite_due());
+    let (store, (ended, ends)) = (Arc::new(store), std::sync::mpsc::channel());
+    for _ in 0..2 {
+        let (store, ended) = (store.clone(), ended.clone());
+        std::thread::spawn(move || {
+            while store.is_rewrite_due() {
+                store.compact_now();
+            }
+            ended.send(())
+        });
+    }
+    for _ in 0..2 {
+        ends.recv_timeout(Duration::from_secs(60)).expect("they wait for each other");
+    }
+    assert_eq!(store.current_view().tables.unwrap().rows(b"", None, false).count(), 80);
+}
+
+#[test]
+fn a_store_says_when_a_flush_would_free_most_of_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, janitor) = stores(dir.path());
+    drop(janitor);
+    let mut store = with_large_rows(&stores);
+    assert!(!store.is_mostly_deleted());
+    delete_rows(&mut store, 1..80, 200);
+    assert!(!store.is_mostly_deleted(), "most of it is still there");
+    let index = delete_rows(&mut store, 80..150, 300);
+    assert!(store.is_mostly_deleted());
+    saved(store.flush(&head(index)).unwrap());
+    store.flush_ended();
+    assert!(!store.is_mostly_deleted(), "the tables know it now");
+    let mut store = with_large_rows(&stores);
+    delete(&mut store, 201, WriteBatch::new().delete_range("job/", ""));
+    assert!(store.is_mostly_deleted(), "a range counts for the tables that begin in it");
+}
+
+/// 16 KiB that can't be compressed.
+fn random_text(seed: u64) -> String {
+    let mut random = Random::new(seed);
+    (0..16 << 10).map(|_| char::from(b' ' + random.below(95) as u8)).collect()
+}

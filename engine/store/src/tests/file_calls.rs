@@ -1,0 +1,168 @@
+//! Shows a test each file call of a piece of work before it is made, and makes it fail if the test says so.
+//!
+//! The work runs on a thread of its own with a seccomp filter that hands its file calls to the test's thread. That
+//! takes no rights, and nobody else in the process is concerned. While the test looks at a call, the files lie there as
+//! a `kill -9` would leave them: a copy of them is what the next start would find.
+
+#![allow(unsafe_code)]
+
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::mpsc::channel;
+use std::{io, thread};
+
+/// The system calls that open, read, write, sync, name or remove files.
+const CALLS: &[libc::c_long] = &[
+    libc::SYS_openat,
+    libc::SYS_read,
+    libc::SYS_pread64,
+    libc::SYS_getdents64,
+    libc::SYS_write,
+    libc::SYS_writev,
+    libc::SYS_pwrite64,
+    libc::SYS_ftruncate,
+    libc::SYS_sync_file_range,
+    libc::SYS_fdatasync,
+    libc::SYS_fsync,
+    libc::SYS_mkdirat,
+    libc::SYS_renameat,
+    libc::SYS_renameat2,
+    libc::SYS_unlinkat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_open,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_mkdir,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_unlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rmdir,
+];
+
+/// Of these, what opens, what renames, and what only looks or syncs.
+const OPENS: &[libc::c_long] = &[
+    libc::SYS_openat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_open,
+];
+const RENAMES: &[libc::c_long] = &[
+    libc::SYS_renameat,
+    libc::SYS_renameat2,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+];
+const LOOKS: &[libc::c_long] = &[
+    libc::SYS_read,
+    libc::SYS_pread64,
+    libc::SYS_getdents64,
+    libc::SYS_sync_file_range,
+    libc::SYS_fdatasync,
+    libc::SYS_fsync,
+];
+
+/// A file call that is about to be made.
+pub(super) struct Call {
+    /// Counted from 1.
+    pub(super) number: u64,
+    /// Whether it can change what a kill leaves behind. A sync doesn't: the machine goes on.
+    pub(super) is_change: bool,
+    pub(super) is_rename: bool,
+    pub(super) is_sync: bool,
+    /// Whether it makes a new file, or empties one.
+    pub(super) creates: bool,
+}
+
+impl Call {
+    fn new(number: u64, data: &libc::seccomp_data) -> Self {
+        let call = libc::c_long::from(data.nr);
+        let flags = if call == libc::SYS_openat { data.args[2] } else { data.args[1] } as libc::c_int;
+        let is_open = OPENS.contains(&call);
+        let creates = is_open && flags & (libc::O_CREAT | libc::O_TRUNC) != 0;
+        let is_change = creates || !is_open && !LOOKS.contains(&call);
+        let is_sync = [libc::SYS_sync_file_range, libc::SYS_fdatasync, libc::SYS_fsync].contains(&call);
+        Self { number, is_change, is_sync, is_rename: RENAMES.contains(&call), creates }
+    }
+}
+
+/// Does `work`. Each file call fails with the error that `on_call` gives. `None` = this kernel can't show file calls.
+pub(super) fn watch<T: Send>(
+    work: impl FnOnce() -> T + Send,
+    mut on_call: impl FnMut(&Call) -> Option<libc::c_int>,
+) -> Option<T> {
+    let (filter, filtered) = channel();
+    thread::scope(|scope| {
+        let worker = scope.spawn(move || {
+            let listener = listen();
+            let is_watched = listener.is_ok();
+            filter.send(listener).expect("the test waits for it");
+            is_watched.then(work)
+        });
+        match filtered.recv().expect("the thread says how it went") {
+            Ok(listener) => {
+                (1..).try_for_each(|number| answer_next(&listener, |call| on_call(&Call::new(number, call))));
+            }
+            Err(error) => skip(&error),
+        }
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+fn skip(reason: &io::Error) {
+    let is_required = std::env::var("CI").is_ok_and(|ci| ci == "true");
+    assert!(!is_required, "file calls can't be watched, which CI must be able to: {reason}");
+    eprintln!("skipped, file calls can't be watched here: {reason}");
+}
+
+/// From now on the calling thread's file calls wait for an answer from whoever has the descriptor.
+fn listen() -> io::Result<OwnedFd> {
+    let jump = |code: u32, k: u32, jt: usize| libc::sock_filter { code: code as u16, jt: jt as u8, jf: 0, k };
+    // The first word that a filter sees is the number of the call.
+    let mut program = vec![jump(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
+    let compare = |(at, call): (usize, &libc::c_long)| {
+        jump(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, *call as u32, CALLS.len() - at)
+    };
+    program.extend(CALLS.iter().enumerate().map(compare));
+    program.push(jump(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW, 0));
+    program.push(jump(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_USER_NOTIF, 0));
+    let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
+    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
+    // SAFETY: the first call has no pointers; the second reads the program, which lives until the end of the function.
+    let listener = unsafe {
+        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+        libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program)
+    };
+    match listener {
+        -1 => Err(io::Error::last_os_error()),
+        // SAFETY: the kernel has just opened it, and nobody else knows it.
+        listener => Ok(unsafe { OwnedFd::from_raw_fd(listener as libc::c_int) }),
+    }
+}
+
+/// Waits for a call and answers it; `None` once the thread has ended.
+fn answer_next(
+    listener: &OwnedFd,
+    verdict: impl FnOnce(&libc::seccomp_data) -> Option<libc::c_int>,
+) -> Option<()> {
+    let mut poll = libc::pollfd { fd: listener.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    // SAFETY: all-zero bytes are what the kernel wants to be given.
+    let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    // SAFETY: one element is pointed to; then the kernel fills the one struct that is pointed to.
+    let received = unsafe {
+        libc::poll(&raw mut poll, 1, -1);
+        poll.revents & libc::POLLIN != 0
+            && libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut call) == 0
+    };
+    if !received {
+        return None;
+    }
+    let (error, flags) = match verdict(&call.data) {
+        Some(error) => (-error, 0),
+        None => (0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
+    };
+    let answer = libc::seccomp_notif_resp { id: call.id, val: 0, error, flags };
+    // SAFETY: the kernel reads the one struct that is pointed to.
+    let sent =
+        unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const answer) };
+    assert_eq!(sent, 0, "answering a file call: {}", io::Error::last_os_error());
+    Some(())
+}

@@ -1,0 +1,197 @@
+//! Filters and indexes in partitions: what a get reads, and that every reader finds its way through them.
+
+use super::super::memtable::Budget;
+use super::super::tree::{Reach, Step, Tables, Tree, TreeResources};
+use super::*;
+use lsm_tree::AnyTree;
+use std::ops::Range;
+
+fn resources(cache_bytes: u64) -> TreeResources {
+    TreeResources::new(&LsmSettings { cache_bytes, ..LsmSettings::default() }, &Budget::new(1 << 30))
+}
+
+fn key(number: u64) -> Vec<u8> {
+    format!("k{number:07}").into()
+}
+
+/// Adds a table with the even keys among `numbers`.
+fn ingest(tree: &Tree, numbers: Range<u64>, value_bytes: usize) {
+    let (mut numbers, value) = (numbers.step_by(2), vec![7; value_bytes]);
+    tree.ingest(|rows| numbers.try_for_each(|number| rows.put(&key(number), 1, &value)), None).unwrap();
+}
+
+/// Makes a tree as [`ingest`] did up to the release 64bff7d: its table's filter and index are one block each.
+fn create_as_released(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
+    let tree: AnyTree = lsm_tree::Config::new(dir, Default::default(), Default::default()).open().unwrap();
+    let (mut rows, value) =
+        (tree.ingestion().unwrap(), [&1u64.to_le_bytes()[..], &vec![7; value_bytes]].concat());
+    numbers.step_by(2).for_each(|number| rows.write(key(number), &value[..]).unwrap());
+    rows.finish().unwrap();
+}
+
+/// How much one of this thread's counters in `/proc` grows by `work`.
+fn counted(counter: &str, work: impl FnOnce()) -> u64 {
+    let count = || {
+        // In one call, so that looking counts alike each time.
+        let mut text = [0; 512];
+        let len = std::io::Read::read(&mut std::fs::File::open("/proc/thread-self/io").unwrap(), &mut text);
+        let text = str::from_utf8(&text[..len.unwrap()]).unwrap();
+        text.lines().find_map(|line| line.strip_prefix(counter)?.strip_prefix(": ")?.parse::<u64>().ok())
+    };
+    let before = count().unwrap();
+    work();
+    count().unwrap() - before
+}
+
+/// Over keys below `end`, of which every second one is there.
+fn bytes_read_per_get(tables: &Tables, end: u64) -> u64 {
+    let mut random = Random::new(end);
+    let get = |_| {
+        let number = random.below(end);
+        assert_eq!(tables.get(&key(number)).unwrap().is_some(), number.is_multiple_of(2), "{number}");
+    };
+    counted("rchar", || (0..200).for_each(get)) / 200
+}
+
+#[test]
+fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache() {
+    // The filter has 62 KB and the index 13 KB. The cache has four shards or more, so none takes either of them.
+    const END: u64 = 100_000;
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(32 << 10));
+    let path = dir.path().join("tree");
+    let tree = Tree::create(&path, &shared).unwrap();
+    ingest(&tree, 0..END, 100);
+    let ingested = bytes_read_per_get(&tree.tables(), END);
+    (1..4).for_each(|_| ingest(&tree, 0..END, 100));
+    while tree.compact().unwrap() == Step::Done {}
+    assert_eq!((tree.tables().level0_runs(), tree.tables().runs()), (0, 1));
+    let merged = bytes_read_per_get(&tree.tables(), END);
+    drop(tree);
+    let reopened = bytes_read_per_get(&Tree::open(&path, &shared).unwrap().tables(), END);
+    let read = [ingested, merged, reopened];
+    assert!(read.iter().all(|bytes| (1000..12_000).contains(bytes)), "bytes per get: {read:?}");
+}
+
+#[test]
+fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() {
+    const END: u64 = 100_000;
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(32 << 10));
+    create_as_released(dir.path(), 0..END, 100);
+    let tree = Tree::open(dir.path(), &shared).unwrap();
+    while tree.compact().unwrap() == Step::Done {}
+    drop(tree);
+    let tree = Tree::open(dir.path(), &shared).unwrap();
+    ingest(&tree, 0..100, 100);
+    let before = bytes_read_per_get(&tree.tables(), END);
+    (1..8).for_each(|_| ingest(&tree, 0..100, 100));
+    while tree.compact().unwrap() == Step::Done {}
+    let after = bytes_read_per_get(&tree.tables(), END);
+    assert!(before > 60_000 && after < 12_000, "{before} bytes per get, then {after}");
+}
+
+#[test]
+fn a_cached_partition_rules_out_absent_keys_and_no_others() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    // A filter's partition is full with 3,277 keys.
+    for rows in [2, 3200, 3276, 3277, 3278, 10_000] {
+        let tree = Tree::create(&dir.path().join(rows.to_string()), &shared).unwrap();
+        ingest(&tree, 0..2 * rows, 0);
+        let (tables, mut reads) = (tree.tables(), 0);
+        for number in 0..2 * rows {
+            if tables.surely_lack(&key(number)) {
+                assert_eq!(number % 2, 1, "key {number} of {rows} rows is there");
+            } else if number % 2 == 1 {
+                assert_eq!(tables.get(&key(number)), Ok(None));
+                reads += 1;
+            }
+        }
+        assert!(reads <= 1 + rows / 50, "{reads} reads for {rows} absent keys");
+    }
+}
+
+#[test]
+fn scans_and_samples_see_every_block_of_a_partitioned_index() {
+    // Each row is a block, and about 70 blocks are a partition.
+    const END: u64 = 500;
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    ingest(&tree, 0..END, 5000);
+    let tables = tree.tables();
+    for (low, len) in (0..END).flat_map(|low| [0, 1, 2, 3, 150].map(|len| (low, len))) {
+        let mut expected = Vec::from_iter((low..END.min(low + len)).filter(|it| it % 2 == 0).map(key));
+        for reverse in [false, true] {
+            let rows = tables.rows(&key(low), Some(&key(low + len)), reverse);
+            assert_eq!(Vec::from_iter(rows.map(|row| row.unwrap().0.to_bytes())), expected);
+            expected.reverse();
+        }
+    }
+    let mut samples = 0;
+    tables.sample(&mut |_, _| samples += 1).unwrap();
+    assert_eq!(samples, END / 2);
+}
+
+#[test]
+fn opening_a_tiny_table_reads_nothing_for_its_outline() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let paths = ["released", "new"].map(|name| dir.path().join(name));
+    create_as_released(&paths[0], 0..20, 10);
+    ingest(&Tree::create(&paths[1], &shared).unwrap(), 0..20, 10);
+    let [released, new] = paths.map(|path| counted("syscr", || drop(Tree::open(&path, &shared).unwrap())));
+    // The file's table of contents has two more entries, and lsm-tree reads each in four calls.
+    assert!(new <= released + 8, "{new} reads instead of {released}");
+}
+
+#[test]
+fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
+    const END: u64 = 20_000;
+    let program = std::fs::File::open(std::env::current_exe().unwrap()).unwrap();
+    if let Err(error) = floe_os::sys::is_in_page_cache(&program, 0, 1) {
+        return eprintln!("skipped: the kernel can't be asked what its page cache has: {error}");
+    }
+    // Beside the program, because the directory for temporary files may have no disk.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let tree = Tree::create(&dir.path().join("tree"), &resources(32 << 10)).unwrap();
+    ingest(&tree, 0..END, 100);
+    let tables = tree.tables();
+    let scan = |reverse| tables.rows_within(b"", None, reverse, Reach::Memory).map_while(Result::ok).count();
+    // The kernel may move or drop a page at any time, and a read then misses.
+    let is_missed = |number: &u64| {
+        let (at_once, found) = (tables.get_now(&key(*number)), tables.get(&key(*number)).unwrap());
+        at_once.inspect(|at_once| assert_eq!(*at_once, found, "{number}")).is_none()
+    };
+    let missed = (0..END).filter(is_missed).count();
+    assert!(missed < 20, "{missed} gets have missed; there are 300 blocks");
+    let are_whole =
+        |_| tables.rows(b"", None, false).count() == scan(false) && scan(true) == END as usize / 2;
+    assert!((0..5).any(are_whole));
+
+    for table in std::fs::read_dir(dir.path().join("tree/tables")).unwrap() {
+        let table = std::fs::File::open(table.unwrap().path()).unwrap();
+        rustix::fs::fadvise(table, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    }
+    assert_eq!(tables.get_now(&key(END / 2)), None);
+    // The thread's count includes pages of the program, now and then.
+    let get = |part| counted("read_bytes", || assert!(tables.get(&key(END / part)).unwrap().is_some()));
+    let mut read = [20, 8, 4].map(get);
+    read.sort_unstable();
+    assert!((1..=32 << 10).contains(&read[1]), "{read:?} bytes for up to three blocks each");
+    assert!(tables.get_now(&key(END / 4)).is_some());
+    assert!(scan(true) < END as usize / 4);
+}
+
+#[test]
+fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
+    let (dir, shared) = (tempfile::tempdir().unwrap(), resources(64 << 20));
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    (0..4).for_each(|_| ingest(&tree, 0..100, 100));
+    let held = tree.tables();
+    while tree.compact().unwrap() == Step::Done {}
+    let (go_on, gate) = std::sync::mpsc::channel::<()>();
+    shared.files.remover.run(move || _ = gate.recv()).unwrap();
+    let files = || std::fs::read_dir(dir.path().join("tree/tables")).unwrap().count();
+    drop(held);
+    assert_eq!(files(), 5, "the remover is held up");
+    drop(go_on);
+    shared.files.remover.finish();
+    assert_eq!(files(), 1);
+}

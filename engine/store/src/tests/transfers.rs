@@ -1,0 +1,324 @@
+//! Tables that travel to a follower as they are.
+
+use std::fs;
+use std::path::PathBuf;
+
+use floe_shard::{Export, FilePlace};
+use tempfile::TempDir;
+
+use super::file_calls::{Call, watch};
+use super::*;
+use crate::manifest::Manifest;
+use crate::tree::Step;
+
+const CHUNK: u64 = 4096;
+
+struct Node {
+    store: LsmStore,
+    janitor: Option<Janitor>,
+    dir: TempDir,
+}
+
+struct Offer {
+    head: DumpHead,
+    manifest: Bytes,
+    export: Arc<dyn Export>,
+}
+
+impl Node {
+    fn open(dir: TempDir) -> Self {
+        let (stores, janitor) = stores(dir.path());
+        Self { store: LsmStore::new(shard(), &stores), janitor: Some(janitor), dir }
+    }
+
+    fn empty() -> Self {
+        Self::open(tempfile::tempdir().unwrap())
+    }
+
+    /// Has a table of 100 rows, and 100 more rows in memory.
+    fn leader() -> Self {
+        let mut leader = Self::empty();
+        for index in 1..=200 {
+            put(&mut leader.store, index, &format!("k{index:03}"), &index.to_string().repeat(300));
+            if index == 100 {
+                saved(leader.store.flush(&head(index)).unwrap());
+            }
+        }
+        leader
+    }
+
+    fn restart(self) -> Self {
+        let Self { store, janitor, dir } = self;
+        drop((store, janitor));
+        Self::open(dir)
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.dir.path().join("store/in1")
+    }
+
+    fn offer(&mut self, head: DumpHead) -> Offer {
+        let (export, mut manifest) = (self.store.export().unwrap(), Vec::new());
+        export.write_manifest(&mut manifest).unwrap();
+        Offer { head, manifest: manifest.into(), export }
+    }
+
+    /// Pulls up to `budget` bytes, and takes them off it. Returns the tree's name if that was enough.
+    fn pull(&mut self, offer: &Offer, budget: &mut u64) -> Result<Option<Bytes>, String> {
+        let mut stage = self.store.stage();
+        offer
+            .manifest
+            .chunks(5)
+            .try_for_each(|part| stage.take(offer.manifest.slice_ref(part))().map(drop))?;
+        loop {
+            if let JobDone::Staged(name) = stage.finish(&offer.head)()? {
+                return Ok(Some(name));
+            }
+            for (mut place, end) in stage.take_lacking() {
+                while place.offset < end {
+                    let len @ 1.. = CHUNK.min(end - place.offset).min(*budget) else { return Ok(None) };
+                    stage.take_file_chunks(vec![(place, offer.export.read(place, len as u32)?)])()?;
+                    (place.offset, *budget) = (place.offset + len, *budget - len);
+                }
+            }
+        }
+    }
+
+    fn install(&mut self, offer: &Offer) -> Result<Bytes, String> {
+        let name = self.pull(offer, &mut (1 << 30))?.unwrap();
+        self.store.restore(&name).unwrap();
+        self.store.installed();
+        Ok(name)
+    }
+}
+
+impl Offer {
+    fn decoded(&self) -> Manifest {
+        Manifest::decode(&self.manifest).unwrap()
+    }
+}
+
+fn flip_a_bit(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[500] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    saved(leader.store.flush(&head(200)).unwrap());
+    let (first, cuts) = (leader.offer(head(200)), [1, 30_001, 50_000, 7]);
+    for mut budget in cuts {
+        assert_eq!(follower.pull(&first, &mut budget), Ok(None));
+        follower.store.unstage();
+        follower = follower.restart();
+        follower.janitor.as_ref().unwrap().keep_staged(|_| true);
+    }
+    put(&mut leader.store, 201, "k001", "newer");
+    let second = leader.offer(head(201));
+    let mut rest = second.decoded().files().map(|it| it.len).sum::<u64>() - cuts.iter().sum::<u64>();
+    assert!(follower.pull(&second, &mut rest).unwrap().is_some());
+    let name = follower.install(&second).unwrap();
+
+    let mut follower = follower.restart();
+    assert!(!follower.folder().exists());
+    follower.store.restore(&name).unwrap();
+    assert_eq!(follower.store.newer(), Some(head(201)));
+    assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
+}
+
+#[test]
+fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let (tables, offered) = (leader.store.table_numbers(), saved(leader.store.dump()));
+    let offer = leader.offer(head(200));
+    assert_eq!(leader.store.table_numbers(), tables);
+    put(&mut leader.store, 201, "k150", "later");
+    saved(leader.store.flush(&head(201)).unwrap());
+    leader.store.flush_ended();
+
+    let mut all = offer.decoded().files().map(|it| it.len).sum::<u64>() - 5000;
+    assert_eq!(follower.pull(&offer, &mut all), Ok(None));
+    let mut follower = follower.restart();
+    assert!(follower.pull(&offer, &mut 5000).unwrap().is_some(), "it goes on within the unflushed rows");
+    follower.install(&offer).unwrap();
+    assert!(saved(follower.store.dump()) == offered);
+}
+
+#[test]
+fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
+    let (mut node, mut random) = (Node::leader(), Asker(Random::new(1)));
+    for index in 201..3000 {
+        apply(&mut node.store, index, &payload(&random.batch(index)));
+        match random.below(300) {
+            0 => _ = node.store.flush(&head(index)).map(saved),
+            // A flush fails, and leaves its memtable sealed.
+            1..4 => _ = node.store.flush(&head(index)),
+            4 => {
+                _ = apply(&mut node.store, index, &payload(WriteBatch::new().delete_range(random.key(), "")))
+            }
+            5..9 => {
+                let (offer, mut next) = (node.offer(head(index)), Node::empty());
+                let Manifest { tree, unflushed } = offer.decoded();
+                let read = |offset, len| {
+                    offer.export.read(FilePlace { file: tree.tables.len(), offset }, len).unwrap()
+                };
+                let bytewise = Bytes::from_iter((0..unflushed.len.min(3000)).flat_map(|at| read(at, 1)));
+                assert!(bytewise == read(0, bytewise.len() as u32), "at {index}");
+                next.install(&offer).unwrap();
+                assert!(saved(next.store.dump()) == saved(node.store.dump()), "at {index}");
+                node = next;
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
+    let (mut leader, mut right, mut follower, mut head) =
+        (Node::leader(), Node::empty(), Node::empty(), head(200));
+    (head.descriptor.range.end, head.descriptor.epoch.range) = ("k090".into(), 2);
+    leader.store.shrink(&head.descriptor.range);
+    saved(leader.store.flush(&head).unwrap());
+    put(&mut right.store, 300, "k095", "right");
+    (head.mark.index, head.descriptor.range.end, head.descriptor.epoch.range) = (301, "".into(), 3);
+    let range = KeyRange { start: "k090".into(), end: "".into() };
+    leader.store.merge(head.mark, &range, &saved(right.store.dump())).unwrap();
+
+    follower.install(&leader.offer(head)).unwrap();
+    let versions =
+        Vec::from_iter(all_rows(&*follower.store.view().unwrap()).iter().map(|row| row.value.version));
+    assert_eq!(versions, Vec::from_iter((1..90).chain([300])));
+}
+
+#[test]
+fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
+    let mut leader = Node::leader();
+    let offer = Offer { head: head(99), ..leader.offer(head(200)) };
+    assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
+    for (file, offset) in [(2, 0), (1, 1 << 30), (0, 1 << 30)] {
+        assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no file has"));
+    }
+}
+
+#[test]
+fn compaction_waits_for_an_export_until_tables_pile_up() {
+    let mut leader = Node::leader();
+    let (offer, home) = (leader.offer(head(200)), leader.store.current_view().home.upgrade().unwrap());
+    // This thread is the only one that compacts.
+    drop(leader.janitor);
+    let flushes = (201..300).position(|index| {
+        put(&mut leader.store, index, "k001", "newer");
+        saved(leader.store.flush(&head(index)).unwrap());
+        home.compact().unwrap() != Step::Blocked
+    });
+    assert!((10..15).contains(&flushes.unwrap()));
+    assert_eq!(home.compact(), Ok(Step::Blocked));
+    Node::empty().install(&offer).unwrap();
+    drop(offer);
+    assert_ne!(home.compact(), Ok(Step::Blocked));
+}
+
+#[test]
+fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
+    let sound = Node::leader().offer(head(200)).manifest;
+    for at in 0..sound.len() {
+        let mut damaged = sound.to_vec();
+        damaged[at] ^= 0xFF;
+        for manifest in [&damaged, &sound[..at]].into_iter().filter_map(Manifest::decode) {
+            assert!(manifest.files().all(|it| it.len > 0 && it.len < 1 << 40), "byte {at}");
+        }
+    }
+}
+
+#[test]
+fn a_table_that_has_rotted_isnt_sent() {
+    let mut leader = Node::leader();
+    let offer = leader.offer(head(200));
+    flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tree.tables[0].number)));
+    assert!(Node::empty().install(&offer).unwrap_err().contains("isn't sent"));
+    assert!(leader.store.export().is_none());
+}
+
+#[test]
+fn a_staged_table_that_is_damaged_is_pulled_again() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    let offer = leader.offer(head(200));
+    assert_eq!(follower.pull(&offer, &mut 1000), Ok(None));
+    flip_a_bit(&fs::read_dir(follower.folder()).unwrap().next().unwrap().unwrap().path());
+    assert!(follower.install(&offer).unwrap_err().contains("pulled again"));
+    follower.install(&offer).unwrap();
+    assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
+}
+
+#[test]
+fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_has_failed() {
+    let mut leader = Node::leader();
+    for fails_at in 1.. {
+        let (offer, mut follower, mut was_sync) = (leader.offer(head(200)), Node::empty(), None);
+        // No other thread makes file calls.
+        follower.janitor = None;
+        let fail = |call: &Call| {
+            (call.number == fails_at).then(|| {
+                was_sync = Some(call.is_sync);
+                libc::EIO
+            })
+        };
+        let Some(pulled) = watch(|| follower.pull(&offer, &mut (1 << 30)), fail) else { return };
+        let Some(was_sync) = was_sync else { return assert!(pulled.is_ok() && fails_at > 100) };
+        if was_sync {
+            let mut staged = fs::read_dir(follower.folder()).unwrap().flatten();
+            assert!(pulled.is_err() && staged.all(|it| it.path().extension().is_none()), "call {fails_at}");
+        }
+        follower.install(&offer).unwrap();
+        assert!(saved(follower.store.dump()) == saved(leader.store.dump()), "call {fails_at}");
+    }
+}
+
+#[test]
+fn nothing_is_pulled_without_room_for_all() {
+    let mut offer = Node::leader().offer(head(200));
+    let mut huge = offer.decoded();
+    huge.tree.tables[0].content.len = 1 << 39;
+    huge.tree.tables = huge.tree.tables.repeat(4096);
+    offer.manifest = huge.encode().into();
+    assert!(Node::empty().pull(&offer, &mut 0).unwrap_err().contains("no room"));
+}
+
+#[test]
+fn a_received_tree_keeps_to_its_range() {
+    let (mut leader, mut follower, mut head) = (Node::leader(), Node::empty(), head(200));
+    (head.descriptor.range.end, head.descriptor.epoch.range) = ("k080".into(), 2);
+    leader.store.shrink(&head.descriptor.range);
+    follower.install(&leader.offer(head)).unwrap();
+    assert_eq!(saved(follower.store.dump()).len(), saved(leader.store.dump()).len());
+}
+
+#[test]
+fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
+    let (mut leader, mut follower) = (Node::leader(), Node::empty());
+    assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
+    let follower = follower.restart();
+    assert!(follower.folder().exists());
+    follower.janitor.as_ref().unwrap().keep_staged(|_| false);
+    assert!(!follower.restart().folder().exists());
+}
+
+#[test]
+#[cfg(feature = "planted")]
+fn planted_bugs_of_transfers_fail_their_tests() {
+    use floe_raft::Bug;
+    let hunts: [(Bug, fn()); 5] = [
+        (Bug::RotSent, a_table_that_has_rotted_isnt_sent),
+        (Bug::TableNotChecked, a_staged_table_that_is_damaged_is_pulled_again),
+        (Bug::RoomNotChecked, nothing_is_pulled_without_room_for_all),
+        (Bug::ForeignRowsReceived, a_received_tree_keeps_to_its_range),
+        (Bug::StagedTablesKept, a_start_removes_the_staged_tables_of_a_replica_that_is_gone),
+    ];
+    for (bug, test) in hunts {
+        Bug::plant(Some(bug));
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} isn't found");
+    }
+}

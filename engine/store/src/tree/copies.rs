@@ -1,0 +1,85 @@
+//! Makes a tree of another one's tables: for a split child, a backup, or a follower. Tables never change, so they are
+//! linked and not written again.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{CURRENT, TABLES, Tables, Tree, TreeResources, current_for, opening};
+use crate::manifest::{Content, TableFile, TreeVersion};
+
+impl Tables {
+    pub(crate) fn path_of(&self, table: u64) -> PathBuf {
+        self.dir().join(format!("{TABLES}/{table}"))
+    }
+}
+
+impl Tree {
+    /// Lists the newest tables. Their files stay for as long as they are held.
+    pub(crate) fn version(&self) -> io::Result<(TreeVersion, Arc<Tables>)> {
+        self.changes.take_turn().map_err(io::Error::other)?;
+        let held = self.tables();
+        let list = held.read_list();
+        self.changes.give_turn_back();
+        let list = held.check_names().and(list).map_err(io::Error::other)?;
+        let tables = held.runs.iter().rev().flatten().map(|table| {
+            let len = fs::metadata(held.path_of(table.id()))?.len();
+            Ok(TableFile {
+                number: table.id(),
+                content: Content { len, checksum: table.checksum().into_u128() },
+            })
+        });
+        Ok((TreeVersion { list, tables: tables.collect::<io::Result<_>>()? }, held))
+    }
+
+    /// Makes a tree with the same tables, in a directory that doesn't exist. Only its next flush makes it durable.
+    pub(crate) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+        self.version()
+            .and_then(|(version, held)| lay_out(dir, &version, |table| held.path_of(table.number)))
+            .map_err(|error| format!("copying {} to {}: {error}", self.dir.display(), dir.display()))?;
+        let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
+        self.tables().damage().into_iter().for_each(|damage| copy.tables().note_damage(damage.clone()));
+        Ok(copy)
+    }
+
+    /// Makes a durable tree of tables that are synced, in a directory that doesn't exist.
+    pub(crate) fn assemble(
+        dir: &Path,
+        version: &TreeVersion,
+        source: impl Fn(&TableFile) -> PathBuf,
+        shared: &TreeResources,
+    ) -> Result<Self, String> {
+        lay_out(dir, version, source)
+            .and_then(|()| sync(dir, &[&format!("v{}", version.list.0), CURRENT, "."]))
+            .map_err(|error| format!("{}: {error}", dir.display()))?;
+        Self::load_checked(dir, shared)
+    }
+
+    /// Opens a tree whose tables were just checked under other names, so that none is read whole.
+    fn load_checked(dir: &Path, shared: &TreeResources) -> Result<Self, String> {
+        opening::check(dir, &0.into())?;
+        Self::load(dir, shared)
+    }
+}
+
+fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> PathBuf) -> io::Result<()> {
+    fs::create_dir_all(dir.join(TABLES))?;
+    for table in &version.tables {
+        let (from, to) = (source(table), dir.join(format!("{TABLES}/{}", table.number)));
+        // Not every file system has links.
+        let copy = |_| {
+            let mut file = File::create_new(&to)?;
+            io::copy(&mut File::open(&from)?, &mut file).and_then(|_| file.sync_all())
+        };
+        fs::hard_link(&from, &to).or_else(copy)?;
+    }
+    let (number, list) = &version.list;
+    fs::write(dir.join(format!("v{number}")), list)?;
+    fs::write(dir.join(CURRENT), current_for(*number, list))?;
+    sync(dir, &[TABLES, ".."])
+}
+
+fn sync(dir: &Path, names: &[&str]) -> io::Result<()> {
+    names.iter().try_for_each(|name| File::open(dir.join(name))?.sync_all())
+}

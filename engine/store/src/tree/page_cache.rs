@@ -1,0 +1,122 @@
+//! Reads of what the page cache has, for threads that must not wait for the disk.
+//!
+//! They read with `RWF_NOWAIT`, which costs as much as a plain read. On newer kernels such a read starts the disk when
+//! it fails. That takes five times as long as asking, and it waits if the disk's queue is full. So a thread first asks
+//! whether the pages are there (`cachestat`).
+//!
+//! Asking makes a hit half as expensive again. So nobody asks while the cache is *warm*: the node's last reads were all
+//! hits, in quick succession. Where the kernel can't be asked, only a warm cache is read. The threads that may wait
+//! then try the page cache first, and so find out when it is warm.
+//!
+//! Some file systems refuse `RWF_NOWAIT`. tmpfs has no disk, and is read plainly. On the others every read is a miss.
+
+use floe_os::sys;
+use floe_raft::Nanos;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use std::fs::File;
+use std::io::IoSliceMut;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+
+/// After this many hits in a row, the next read is expected to hit as well.
+const STREAK_MIN: u32 = 1024;
+/// That holds only for a read that comes within this time of the last hit.
+const QUICK_SUCCESSION_NS: Nanos = 500_000;
+
+/// What a node knows of the page cache. While that is warm its threads rarely write here, and so share the cache line.
+#[derive(Default)]
+pub(super) struct PageCache {
+    /// Hits in a row, up to [`STREAK_MIN`].
+    streak: AtomicU32,
+    /// The time of one of the last hits.
+    hit_at: AtomicU64,
+    cannot_ask: AtomicBool,
+    is_on_tmpfs: AtomicBool,
+}
+
+impl PageCache {
+    /// Bytes of a file, if the page cache has all of them. For a thread that must not wait.
+    pub(super) fn read(&self, now: Nanos, file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
+        if self.is_warm(now) || self.is_on_tmpfs.load(Relaxed) || self.has(file, offset, len) {
+            return self.try_read(now, file, offset, len);
+        }
+        None
+    }
+
+    /// Whether threads that may wait should call [`PageCache::try_read`] first.
+    pub(super) fn wants_tries(&self) -> bool {
+        self.cannot_ask.load(Relaxed)
+    }
+
+    /// [`PageCache::read`] without asking. A miss may start the disk.
+    pub(super) fn try_read(&self, now: Nanos, file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        if self.is_on_tmpfs.load(Relaxed) {
+            return file.read_exact_at(&mut bytes, offset).ok().map(|()| bytes);
+        }
+        let read = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
+        if read == Err(Errno::OPNOTSUPP)
+            && rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC)
+        {
+            self.is_on_tmpfs.store(true, Relaxed);
+            return self.try_read(now, file, offset, len);
+        }
+        if read != Ok(len) {
+            self.streak.store(0, Relaxed);
+            return None;
+        }
+        if self.streak.load(Relaxed) < STREAK_MIN {
+            self.streak.fetch_add(1, Relaxed);
+        }
+        if now.saturating_sub(self.hit_at.load(Relaxed)) > QUICK_SUCCESSION_NS / 4 {
+            self.hit_at.store(now, Relaxed);
+        }
+        Some(bytes)
+    }
+
+    fn is_warm(&self, now: Nanos) -> bool {
+        self.streak.load(Relaxed) >= STREAK_MIN
+            && now.saturating_sub(self.hit_at.load(Relaxed)) < QUICK_SUCCESSION_NS
+    }
+
+    /// Whether the kernel says that it has the pages.
+    fn has(&self, file: &File, offset: u64, len: usize) -> bool {
+        if self.cannot_ask.load(Relaxed) {
+            return false;
+        }
+        let answer = sys::is_in_page_cache(file, offset, len as u64);
+        match answer {
+            Ok(true) => {}
+            Ok(false) => self.streak.store(0, Relaxed),
+            Err(_) => self.cannot_ask.store(true, Relaxed),
+        }
+        answer.unwrap_or(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[test]
+    fn where_the_kernel_cannot_be_asked_only_a_warm_cache_is_read() {
+        // Beside the program, because the directory for temporary files may have no disk.
+        let mut file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+        file.write_all(b"block").unwrap();
+        if preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_err() {
+            return eprintln!("skipped: the file system refuses RWF_NOWAIT");
+        }
+        let cache = PageCache { cannot_ask: true.into(), ..PageCache::default() };
+        let (now, block) = (QUICK_SUCCESSION_NS, Some(b"block".to_vec()));
+        for _ in 0..STREAK_MIN {
+            assert_eq!(cache.read(now, &file, 0, 5), None, "the streak is too short");
+            assert_eq!(cache.try_read(now, &file, 0, 5), block);
+        }
+        assert_eq!(cache.read(now, &file, 0, 5), block);
+        assert_eq!(cache.read(now + QUICK_SUCCESSION_NS, &file, 0, 5), None, "the last hit is too old");
+        assert_eq!(cache.read(now, &file, 0, 6), None, "the page cache lacks a byte");
+        assert_eq!(cache.read(now, &file, 0, 5), None, "a miss has ended the streak");
+    }
+}

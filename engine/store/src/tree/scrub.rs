@@ -1,0 +1,153 @@
+//! The scrub reads every table once per `scrub_period`, so that damage is found while other replicas are sound.
+//!
+//! A *cursor* goes round all 64-bit numbers in that time, and a table is read when the cursor passes the low half of
+//! its checksum. That spreads the reads evenly, and needs no state per table. The cursor is saved now and then, so a
+//! node that restarts often gets round as well.
+//!
+//! ```text
+//! store/scrub   cursor u64; any value will do
+//! ```
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use lsm_tree::checksum::ChecksummedWriter;
+use parking_lot::{Condvar, Mutex};
+use rustix::fs::{Advice, fadvise};
+
+use super::files::Files;
+use super::{Tables, verify};
+use floe_os::pool::{Pool, Priority};
+
+const CURSOR: &str = "scrub";
+/// A round has at least so many steps, which lie at most so far apart.
+const STEPS_MIN: u32 = 16;
+const STEP_MAX: Duration = Duration::from_secs(60);
+const SAVED_EVERY: Duration = Duration::from_secs(600);
+const READ_BYTES: usize = 256 << 10;
+const ALIGNMENT: usize = 4096;
+/// Bytes per second while a table is read, unless the round needs more.
+const RATE_MIN: f64 = (8 << 20) as f64;
+
+/// The scrub of one node. It has a thread only during a step.
+pub(crate) struct Scrub {
+    files: Arc<Files>,
+    path: PathBuf,
+    thread: Arc<Pool>,
+    plan: Mutex<Plan>,
+    stopped: Condvar,
+}
+
+struct Plan {
+    /// `Duration::MAX` = there is no scrub.
+    period: Duration,
+    cursor: u64,
+    stepped_at: Instant,
+    saved_at: Instant,
+    is_stepping: bool,
+    stops: bool,
+}
+
+impl Scrub {
+    pub(crate) fn new(dir: &Path, files: &Arc<Files>) -> Arc<Self> {
+        let (path, now) = (dir.join(CURSOR), Instant::now());
+        let saved = fs::read(&path).ok().and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+        let anywhere = || (UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).reverse_bits();
+        let (period, cursor) = (Duration::MAX, saved.unwrap_or_else(anywhere));
+        let plan = Plan { period, cursor, stepped_at: now, saved_at: now, is_stepping: false, stops: false };
+        let thread = Pool::new("floe-scrub", 1, Priority::Low);
+        Arc::new(Self { files: files.clone(), path, thread, plan: plan.into(), stopped: Condvar::new() })
+    }
+
+    pub(crate) fn tune(&self, period: Duration) {
+        let mut plan = self.plan.lock();
+        if plan.period != period {
+            (plan.period, plan.stepped_at) = (period, Instant::now());
+        }
+    }
+
+    /// Begins the next step, if that is due.
+    pub(crate) fn maybe_step(self: &Arc<Self>) {
+        let mut plan = self.plan.lock();
+        let (passed, period) = (plan.stepped_at.elapsed(), plan.period);
+        if !plan.is_stepping && period < Duration::MAX && passed >= STEP_MAX.min(period / STEPS_MIN) {
+            let span = (passed.div_duration_f64(period) * u64::MAX as f64) as u64;
+            let (this, from) = (self.clone(), plan.cursor);
+            plan.stepped_at += passed;
+            plan.is_stepping = self.thread.run(move || this.step(from, span, period)).is_ok();
+        }
+    }
+
+    /// Returns when nothing is read any more.
+    pub(crate) fn stop(&self) {
+        self.plan.lock().stops = true;
+        self.stopped.notify_all();
+        self.thread.close();
+    }
+
+    fn step(&self, from: u64, span: u64, period: Duration) {
+        let bytes: u64 = self.files.trees().iter().map(|tree| tree.bytes()).sum();
+        let rate = RATE_MIN.max(2.0 * bytes as f64 / period.as_secs_f64());
+        for tree in self.files.published() {
+            // Tables aren't held while one is read: they would keep the space that a merge frees.
+            let newest = || tree.upgrade().map(|tree| tree.load_full()).filter(|it| it.damage().is_none());
+            for (number, checksum) in newest().map_or_else(Vec::new, |tables| tables.due(from, span)) {
+                let Some(path) = newest().map(|tables| tables.path_of(number)) else { break };
+                let is_sound = self.checksum_of(&path, rate).is_ok_and(|found| found == checksum);
+                if self.plan.lock().stops {
+                    return;
+                }
+                newest().into_iter().for_each(|tables| tables.on_scrubbed(number, is_sound));
+            }
+        }
+        let (mut plan, cursor) = (self.plan.lock(), from.wrapping_add(span));
+        (plan.cursor, plan.is_stepping) = (cursor, false);
+        if plan.saved_at.elapsed() >= SAVED_EVERY {
+            plan.saved_at = Instant::now();
+            drop(plan);
+            // Without it the next start goes on somewhere else.
+            _ = fs::write(&self.path, cursor.to_le_bytes());
+        }
+    }
+
+    /// Reads past the page cache, where the file system allows that: the cache may hide what the disk holds.
+    fn checksum_of(&self, path: &Path, rate: f64) -> io::Result<u128> {
+        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
+        let (file, mut buffer) = (direct.or_else(|_| File::open(path))?, vec![0; READ_BYTES + ALIGNMENT]);
+        let aligned = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+        let (buffer, mut sum) = (&mut buffer[aligned..][..READ_BYTES], ChecksummedWriter::new(io::sink()));
+        for offset in (0..file.metadata()?.len()).step_by(READ_BYTES) {
+            let len = file.read_at(buffer, offset)?;
+            sum.write_all(&buffer[..len])?;
+            let mut plan = self.plan.lock();
+            if plan.stops {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            self.stopped.wait_for(&mut plan, Duration::from_secs_f64(len as f64 / rate));
+        }
+        Ok(sum.checksum().into_u128())
+    }
+}
+
+impl Tables {
+    /// The numbers and checksums of the tables that the cursor passes.
+    fn due(&self, from: u64, span: u64) -> Vec<(u64, u128)> {
+        let all = self.runs.iter().flatten().map(|table| (table.id(), table.checksum().into_u128()));
+        all.filter(|&(_, checksum)| (checksum as u64).wrapping_sub(from) <= span).collect()
+    }
+
+    /// A table that seems bad is read again, to find the place. A merge may also have removed it meanwhile.
+    fn on_scrubbed(&self, number: u64, is_sound: bool) {
+        if !is_sound {
+            _ = verify::open(&self.path_of(number)).map(|file| fadvise(file, 0, None, Advice::DontNeed));
+            if let Err(flaw) = self.check_table(number) {
+                tracing::error!("the scrub can't read a table: {flaw}");
+            }
+        }
+        self.examine_list();
+    }
+}

@@ -1,0 +1,101 @@
+//! [`Gather`]: the bytes of a frame in the making, for a peer or for the log.
+//!
+//! A short payload is copied, since that costs less than a counted reference to it. A long one is shared, and only its
+//! place among the copied bytes is noted.
+
+use bytes::Bytes;
+
+/// Payloads below this many bytes are copied into the frame's buffer; larger ones become parts of their own.
+pub const COPY_BYTES_MAX: usize = 4096;
+/// The most memory that is set aside for bytes to come.
+const RESERVED_BYTES_MAX: usize = 256 << 10;
+
+/// A sequence of bytes that grows at its end.
+#[derive(Default)]
+pub struct Gather {
+    copied: Vec<u8>,
+    /// The long payloads in order, each with the number of copied bytes that come before it.
+    shared: Vec<(usize, Bytes)>,
+}
+
+impl Gather {
+    /// An empty one that expects about so many copied bytes.
+    pub fn expecting(bytes: usize) -> Self {
+        Self { copied: Vec::with_capacity((2 * bytes).min(RESERVED_BYTES_MAX)), shared: Vec::new() }
+    }
+
+    /// How many bytes were copied.
+    pub fn copied_len(&self) -> usize {
+        self.copied.len()
+    }
+
+    /// Copies bytes.
+    #[inline]
+    pub fn put(&mut self, bytes: &[u8]) {
+        self.copied.extend_from_slice(bytes);
+    }
+
+    /// Adds a payload and its padding. It is shared if it has at least `shared_from` bytes.
+    #[inline]
+    pub fn put_payload(&mut self, payload: &Bytes, shared_from: usize) {
+        if payload.len() < shared_from {
+            self.put(payload);
+        } else {
+            self.shared.push((self.copied.len(), payload.clone()));
+        }
+        self.pad(payload.len());
+    }
+
+    /// Adds the zeros that bring a payload of `len` bytes to a multiple of 8.
+    #[inline]
+    pub fn pad(&mut self, len: usize) {
+        // A copy of a fixed length is one instruction.
+        let end = self.copied.len() + len.next_multiple_of(8) - len;
+        self.put(&[0; 8]);
+        self.copied.truncate(end);
+    }
+
+    /// Visits all bytes in order.
+    pub fn for_each_slice(&self, mut visit: impl FnMut(&[u8])) {
+        let mut from = 0;
+        for (at, payload) in &self.shared {
+            visit(&self.copied[from..*at]);
+            visit(payload);
+            from = *at;
+        }
+        visit(&self.copied[from..]);
+    }
+
+    /// Copies all bytes into `out`.
+    ///
+    /// # Panics
+    /// If `out` has another length.
+    pub(crate) fn copy_to(&self, out: &mut [u8]) {
+        let mut at = 0;
+        self.for_each_slice(|slice| {
+            out[at..at + slice.len()].copy_from_slice(slice);
+            at += slice.len();
+        });
+        assert_eq!(at, out.len(), "the bytes are as many as were measured");
+    }
+
+    /// Adds `head` and then all bytes to `parts`, and leaves this one empty. A few bytes at the front are copied behind
+    /// the head, so that a short frame has one part.
+    pub fn move_behind(&mut self, mut head: Vec<u8>, parts: &mut Vec<Bytes>) {
+        let front = self.shared.first().map_or(self.copied.len(), |(at, _)| *at);
+        let mut from = if front < COPY_BYTES_MAX { front } else { 0 };
+        head.extend_from_slice(&self.copied[..from]);
+        parts.push(head.into());
+        if self.shared.is_empty() && from == self.copied.len() {
+            return self.copied.clear();
+        }
+        let Self { copied, shared } = std::mem::replace(self, Self::expecting(self.copied.len()));
+        let copied = Bytes::from(copied);
+        for (at, payload) in shared {
+            parts.extend((from < at).then(|| copied.slice(from..at)));
+            parts.push(payload);
+            from = at;
+        }
+        parts.extend((from < copied.len()).then(|| copied.slice(from..)));
+    }
+}

@@ -1,0 +1,285 @@
+//! The write-ahead log: one stream of segment files per core, shared by all replicas of that core.
+//!
+//! It holds the whole durable state of consensus. [`Wal`] turns records into writes. [`Recovery`] turns the files that
+//! a crash has left into the state of each shard. Both are pure state machines: they emit
+//! [`DiskCalls`](crate::disk::DiskCalls), take the results, and get the time as the argument `now`.
+//!
+//! # Format
+//! All numbers are little-endian; a character of a drawing is a byte. Every checksum is CRC-32C, seeded with the place
+//! of its bytes (`layout`).
+//! ```text
+//! stream directory:  <dir>/<segment id, 16 hex digits>.seg
+//!
+//! segment:  0        4096     8192
+//!           | header | header | frame | frame | ...      | unused |
+//!             copy 0   copy 1   block-aligned, sequence +1 each
+//!
+//! segment header copy (4096 bytes, checksum seeded with its place):
+//!    0 | magic 8           | format 4  | block size 4 |
+//!   16 | segment bytes 8   | directory id 16 ...
+//!   40 | stream 4 | feature bits 4     | key id 8          |
+//!   56 | segment id 8      | boot epoch 8      | first sequence 8 |
+//!   80 | oldest needed segment 8 | K 4 | flags 4: 1 = first segment of a boot |
+//!   96 | where the log before this boot ends: segment 8 | offset 8 | sequence 8 | link 4 |
+//!  124 | 0 4 | segment in use 8 | zeros ...             4092 | CRC 4 |
+//!
+//! frame (one aligned write; header CRC seeded with salt and offset):
+//!    0 | magic 4 | header CRC 4 over 8..72 |
+//!    8 | segment id 8 | sequence 8 | durable sequence 8 | boot epoch 8 | oldest needed segment 8 |
+//!   48 | body bytes 4 | records 4 | K 4 | flags 4 | previous frame's link 4 | CRC of record CRCs 4 |
+//!   72 | record | record | ... | zeros up to the next block |
+//!        link = checksum of bytes 8..68
+//!
+//! record (8-aligned; CRC seeded with salt, frame sequence, offset):
+//!    0 | CRC 4 over 4.. | kind 1 | flags 1: 1 = must be understood | 0 2 | length 4 | entries 4 |
+//!   16 | shard 8 | replica 8 | index 8 | term 8 |
+//!   48 | body by kind, padded to 8 |
+//!
+//!    1 Entries         index = first, term = last's; body = entries
+//!    2 HardState       index = commit, term;         body = vote 8
+//!    3 TruncatePrefix  index, term = flushed mark;   body = generation 8
+//!    4 SnapshotInstall index, term = its mark;       body = generation 8 | 1 = keep suffix 4 | length 4 | descriptor
+//!    5 ShardReset      index, term = flushed mark;   body = reset id 8 | part 4 | 1 = last 4 | generation 8
+//!                      | home epoch 8 | term 8 | vote 8 | commit 8 | lowest replica 8 | first index 8
+//!                      | length 4 | 0 4 | descriptor | entries
+//!    6 ShardTombstone                                body = lowest replica 8
+//!    7 CheckpointLease (reserved)
+//!    8 Promise                                       body = nanoseconds 8
+//!    9 SegmentFooter (reserved)
+//!   10 Seal                                          no body
+//!
+//! entries:  | term 8 | length 4 | kind 1 | version 1 | 0 2 |  once per entry
+//!           | payload, padded to 8 |                          once per entry
+//! ```
+//!
+//! # Invariants
+//! - Frame q is issued only if q <= d + K, where all frames up to d are durable.
+//! - A segment gets frames only once its header and its name are durable.
+//! - The first segment of a boot states where the earlier boots' log ended. Nothing is appended to an old tail.
+//! - Frames of one boot have contiguous sequences. The next boot starts K beyond the end. So no sequence is used twice,
+//!   not even that of a lost frame. For this, segments state the highest K that can be set while the node runs. Each
+//!   frame states the K under which it was issued.
+//! - A segment is freed only when a durable frame says that it isn't needed (`oldest`).
+//! - After a failed write the stream issues and acknowledges nothing more.
+//!
+//! # Torn or damaged
+//! At the first bad frame, s, `recovery` looks for a later sound frame which proves that s had been acknowledged. Such
+//! a frame states a durable sequence >= s, or lies K or more frames beyond s. If there is one, the log is damaged.
+//! Without such a frame, s is a torn write, and the log ends before it.
+//!
+//! A `Seal` is written when the log is idle and at a clean stop. It proves all frames before it. So a damaged frame can
+//! look like a torn write only if it is one of the last K frames and no seal follows it.
+//!
+//! No frame can show that the newest segment is gone as a whole. So a spare's header names the segment that was in use
+//! when the spare was made.
+//!
+//! A damaged log keeps the node from starting, and the error names file, offset and shards. So acknowledged data is
+//! never cut away.
+//!
+//! # Freeing segments
+//! A shard's *base* is its last `ShardReset` record. Recovery replays from the bases, and needs no index. A segment is
+//! freed when every shard's base lies behind it. To get a new base, a shard with little log is copied forward, and any
+//! other is flushed (`writer/freeing.rs`). Freed segments are reused (`supply.rs`). `wal.bytes_max` is the size that
+//! flushes aim at; writes are refused at four times as much.
+
+#![forbid(unsafe_code)]
+
+mod bases;
+mod bounds;
+pub mod disk;
+pub mod frame;
+mod gather;
+mod layout;
+mod ops;
+mod pins;
+pub mod record;
+mod recovered;
+mod recovery;
+mod replay;
+mod scan;
+pub mod segment;
+mod settings;
+mod stats;
+mod supply;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+pub use gather::{COPY_BYTES_MAX, Gather};
+pub use layout::salt;
+pub use recovered::{Recovered, RecoveredSegments, RecoveryError, WITHOUT_IT};
+pub use recovery::Recovery;
+pub use settings::WalSettings;
+pub use stats::{WalFailure, WalStats};
+pub use survey::{Finding, ReadOnlyDisk, SegmentSurvey, Survey, survey};
+pub use writer::Wal;
+
+use crate::disk::DiskPath;
+use bytes::Bytes;
+use floe_raft::{Entry, HardState, Mark, Nanos, ReplicaId};
+use floe_shard::ShardId;
+
+/// The number of a frame, counted from 1 over the whole life of its stream. No number is used twice.
+pub type FrameSeq = u64;
+
+/// Longest record: one entry of 16 MiB and what surrounds it.
+pub const RECORD_BYTES_MAX: usize = 17 << 20;
+const _: () = assert!(floe_raft::ENTRY_BYTES_MAX + 4096 < RECORD_BYTES_MAX, "what a peer may send fits");
+
+/// How a stream is written. The limits may differ from boot to boot.
+#[derive(Clone, Debug)]
+pub struct WalConfig {
+    /// The stream's directory.
+    pub dir: DiskPath,
+    /// The stream's id. No later stream gets it again.
+    pub stream: u32,
+    /// The id of the data directory that the stream belongs to.
+    pub store_uuid: u128,
+    /// This boot's number, higher than that of any earlier boot.
+    pub boot_epoch: u64,
+    /// Bytes of a boot's first segment. Each later segment is twice as long as the one before, up to
+    /// `segment_bytes_max`. Until one boot has filled a segment, none is longer than 768 KiB.
+    pub segment_bytes_min: u64,
+    /// Bytes of the longest usual segment. A frame that is longer gets a segment that holds it.
+    pub segment_bytes_max: u64,
+    /// The limit K on frames in flight, at least 1.
+    pub frames_in_flight: u32,
+    /// Bytes of the longest usual frame. A longer record gets a frame of its own.
+    pub frame_bytes_max: usize,
+    /// How many segments are kept ready ahead of need, and how many freed ones are kept for reuse.
+    pub spares: u32,
+    /// The stream is sealed after this time without a write.
+    pub seal_idle_ns: Nanos,
+}
+
+impl WalConfig {
+    /// The default limits.
+    pub fn new(dir: DiskPath, stream: u32, store_uuid: u128, boot_epoch: u64) -> Self {
+        Self {
+            dir,
+            stream,
+            store_uuid,
+            boot_epoch,
+            segment_bytes_min: 4 << 20,
+            segment_bytes_max: 64 << 20,
+            frames_in_flight: 4,
+            frame_bytes_max: 4 << 20,
+            spares: 2,
+            seal_idle_ns: 10_000_000,
+        }
+    }
+}
+
+/// One change that a caller has the log remember.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Record {
+    /// Replaces the suffix of a shard's log from the first entry's index on.
+    Entries {
+        /// The shard.
+        shard: ShardId,
+        /// Its replica here.
+        replica: ReplicaId,
+        /// The entries, without gaps. Each one fits into a record of [`RECORD_BYTES_MAX`].
+        entries: Vec<Entry>,
+    },
+    /// Replaces a replica's hard state. Its term never goes back.
+    HardState {
+        /// The shard.
+        shard: ShardId,
+        /// Its replica here.
+        replica: ReplicaId,
+        /// The new hard state.
+        state: HardState,
+    },
+    /// The snapshot `generation` is durable and holds everything up to `flushed`, so the log before that can go. The
+    /// record is ignored if a snapshot of a newer generation was installed before it.
+    TruncatePrefix {
+        /// The shard.
+        shard: ShardId,
+        /// Its replica here.
+        replica: ReplicaId,
+        /// The shard's log starts after this mark from now on.
+        flushed: Mark,
+        /// The number of the snapshot that holds the state at `flushed`.
+        generation: u64,
+    },
+    /// A snapshot replaces the state. Its files are durable already: this record is the commit point.
+    SnapshotInstall {
+        /// The shard.
+        shard: ShardId,
+        /// Its replica here.
+        replica: ReplicaId,
+        /// The shard's log starts after this mark from now on.
+        mark: Mark,
+        /// The number of the snapshot that holds the state at `mark`.
+        generation: u64,
+        /// The shard's descriptor at `mark`; opaque here.
+        descriptor: Bytes,
+        /// Whether the entries after `mark` stay. They do if the log holds `mark`: this replica has acknowledged them,
+        /// and a commit may count on that. Otherwise the shard's whole log is dropped.
+        keep_suffix: bool,
+    },
+    /// The complete live state of one shard, which becomes its new base. Every shard begins with such a record.
+    ShardReset(Box<ShardState>),
+    /// The shard's replica on this node is destroyed. Only replicas with higher ids are accepted from now on.
+    ShardTombstone {
+        /// The shard.
+        shard: ShardId,
+        /// The lowest replica id that is accepted from now on.
+        lowest_replica: u64,
+    },
+    /// The largest lease promise in force. The latest record counts.
+    Promise {
+        /// The promise's duration.
+        largest_ns: u64,
+    },
+}
+
+impl Record {
+    /// The record's kind, as the format names it.
+    pub fn kind_name(&self) -> &'static str {
+        match self {
+            Self::Entries { .. } => "Entries",
+            Self::HardState { .. } => "HardState",
+            Self::TruncatePrefix { .. } => "TruncatePrefix",
+            Self::SnapshotInstall { .. } => "SnapshotInstall",
+            Self::ShardReset(_) => "ShardReset",
+            Self::ShardTombstone { .. } => "ShardTombstone",
+            Self::Promise { .. } => "Promise",
+        }
+    }
+
+    /// The record's shard; `None` if the record concerns the whole stream.
+    pub fn shard(&self) -> Option<ShardId> {
+        match self {
+            Self::Entries { shard, .. }
+            | Self::HardState { shard, .. }
+            | Self::TruncatePrefix { shard, .. }
+            | Self::SnapshotInstall { shard, .. }
+            | Self::ShardTombstone { shard, .. } => Some(*shard),
+            Self::ShardReset(state) => Some(state.shard),
+            Self::Promise { .. } => None,
+        }
+    }
+}
+
+pub use floe_shard::ShardState;
+
+/// Where a log ends: after the last frame that counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamEnd {
+    /// The segment; 0 if there is none yet.
+    pub segment: u64,
+    /// The first byte behind the last frame.
+    pub offset: u64,
+    /// The first sequence that is not part of the log.
+    pub seq: FrameSeq,
+    /// The last frame's link.
+    pub link: u32,
+}
+
+impl StreamEnd {
+    /// The end of a stream without any frame.
+    pub const START: StreamEnd = StreamEnd { segment: 0, offset: 0, seq: 1, link: 0 };
+}

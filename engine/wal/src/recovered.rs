@@ -1,0 +1,148 @@
+//! The outcome of a recovery: the stream's state, or why the stream can't be used.
+
+use super::pins::Pins;
+use super::segment::SegmentFile;
+use super::{FrameSeq, ShardState, StreamEnd};
+use crate::disk::{DiskError, DiskPath};
+use floe_shard::ShardId;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Advice for an operator who can't get lost data back. An empty directory under the same number would forget its
+/// votes.
+pub const WITHOUT_IT: &str = "Without it this node must stay down. If other nodes have its shards: take this \
+                              node out of them with `floe evict`, start it with an empty directory, and copy \
+                              the data back with `floe admit`. If it is the only node, nobody else has its \
+                              data: keep the directory";
+
+/// Why a stream can't be used. In every case nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// Bytes that had been acknowledged are damaged or missing.
+    Corruption {
+        /// The file.
+        file: DiskPath,
+        /// The offset in the file.
+        offset: u64,
+        /// The sequence of the frame expected there; 0 = unknown.
+        seq: FrameSeq,
+        /// Shards named by the damaged records, as far as they can be read.
+        shards: Vec<ShardId>,
+        /// What is wrong.
+        reason: &'static str,
+    },
+    /// The files belong to another data directory or stream.
+    WrongStore {
+        /// The file.
+        file: DiskPath,
+        /// The directory id and the stream that the file names.
+        found: (u128, u32),
+        /// The directory id and the stream that it should belong to.
+        expected: (u128, u32),
+    },
+    /// A later version of Floe wrote the file.
+    UnknownFormat {
+        /// The file.
+        file: DiskPath,
+        /// The offset in the file.
+        offset: u64,
+        /// What this version doesn't know.
+        what: String,
+    },
+    /// A call to the disk failed.
+    Disk(DiskError),
+}
+
+impl fmt::Display for RecoveryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Corruption { file, offset, seq, shards, reason } => write!(
+                f,
+                "the write-ahead log is damaged: {file} at offset {offset}, frame {seq}, shards {shards:?}: {reason}. \
+                 `floe wal verify` shows all of the damage. Restore the file. {WITHOUT_IT}"
+            ),
+            Self::WrongStore { file, found, expected } => write!(
+                f,
+                "{file} at offset 0 belongs to store {:032x}, stream {}, not to store {:032x}, stream {}. \
+                 Check which disk is mounted at the data directory",
+                found.0, found.1, expected.0, expected.1
+            ),
+            Self::UnknownFormat { file, offset, what } => write!(
+                f,
+                "{file} at offset {offset} was written by a later version: {what}. Start that version of floe"
+            ),
+            Self::Disk(error) => {
+                write!(f, "reading the write-ahead log failed: {error}. Check the disk and restart")
+            }
+        }
+    }
+}
+
+impl std::error::Error for RecoveryError {}
+
+impl From<DiskError> for RecoveryError {
+    fn from(error: DiskError) -> Self {
+        Self::Disk(error)
+    }
+}
+
+/// A stream as recovery found it.
+#[derive(Clone, Debug)]
+pub struct Recovered {
+    /// The live state of every shard.
+    pub shards: BTreeMap<ShardId, ShardState>,
+    /// The lowest accepted replica of each shard whose state doesn't state it.
+    pub tombstones: BTreeMap<ShardId, u64>,
+    /// The latest promise; 0 = none.
+    pub promise_ns: u64,
+    /// The highest boot epoch seen; 0 = none.
+    pub boot_epoch: u64,
+    /// Where the log ends.
+    pub end: StreamEnd,
+    /// The next boot's first sequence, higher than any that the last boot can have issued.
+    pub seq_next: FrameSeq,
+    /// What the writer takes over.
+    pub segments: RecoveredSegments,
+    /// Frames replayed.
+    pub frames: u64,
+    /// Bytes of these frames, padding included.
+    pub bytes: u64,
+    /// Bytes of unacknowledged frames that were discarded, as far as they could be read.
+    pub torn_bytes: u64,
+}
+
+impl Recovered {
+    /// All files of the stream, to be removed once every shard has a new home in another stream.
+    pub fn files(&self) -> impl Iterator<Item = &DiskPath> {
+        let RecoveredSegments { used, unused, discarded, .. } = &self.segments;
+        used.iter().chain(unused).chain(discarded).map(|file| &file.path)
+    }
+}
+
+/// The files of a recovered stream, and what pins them.
+#[derive(Clone, Debug)]
+pub struct RecoveredSegments {
+    /// Segments that hold a part of the log, ascending.
+    pub(super) used: Vec<SegmentFile>,
+    /// Files that can be reused at once.
+    pub(super) unused: Vec<SegmentFile>,
+    /// Files with discarded frames. They can be reused only once a header of the next boot states where the log ends.
+    /// Until then another recovery must find all of them or none.
+    pub(super) discarded: Vec<SegmentFile>,
+    /// The id of the next segment, above that of every file.
+    pub(super) next_id: u64,
+    pub(super) pins: Pins,
+}
+
+impl Default for RecoveredSegments {
+    fn default() -> Self {
+        Self {
+            used: Vec::new(),
+            unused: Vec::new(),
+            discarded: Vec::new(),
+            next_id: 1,
+            pins: Pins::default(),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Finds the order in which recovery reads the segment files of a stream: in *runs*, one per boot.
+//!
+//! Only the first segment of a boot states where the log before it ended. So the runs are found backwards, from the
+//! newest segment in use to the beginning, or to a boot whose first segments were freed. Segments that were made ready
+//! and never used are left out: a crash may have lost any of them.
+
+use super::segment::{HeaderFault, SegmentFile, SegmentHeader, parse_segment_header};
+use super::{FrameSeq, StreamEnd};
+use crate::disk::BLOCK;
+
+/// A segment file and what its header copies say.
+#[derive(Clone, Debug)]
+pub(super) struct FoundSegment {
+    pub file: SegmentFile,
+    /// `None` if neither copy is sound: an unused file, or a damaged one.
+    pub header: Option<SegmentHeader>,
+    /// Which copies are sound.
+    pub copies: [bool; 2],
+    /// Whether a sound frame header follows the header copies.
+    pub holds_frames: bool,
+    /// The file was recycled, but a crash lost its new name. Its header is that of a later segment, written when
+    /// nothing in this one was needed any more.
+    pub recycled: bool,
+}
+
+/// The segments of one boot, as far as they are needed.
+#[derive(Clone, Debug)]
+pub(super) struct Run {
+    /// Positions in the list of files; never empty, contiguous ids.
+    pub files: Vec<usize>,
+    /// The exact end that the next boot states; `None` for the newest boot.
+    pub end: Option<StreamEnd>,
+}
+
+/// What a file's header copies say.
+#[derive(Default)]
+pub(super) struct HeaderCopies {
+    /// The header of the segment that the file's name states.
+    pub header: Option<SegmentHeader>,
+    /// Which copies are sound.
+    pub sound: [bool; 2],
+    /// The header of another segment, from another use of the file.
+    pub other: Option<SegmentHeader>,
+}
+
+/// Reads both copies from a file's first two blocks.
+pub(super) fn read_header(file: &SegmentFile, bytes: &[u8]) -> Result<HeaderCopies, String> {
+    let mut copies = HeaderCopies::default();
+    for (copy, block) in bytes.chunks_exact(BLOCK).take(2).enumerate() {
+        match parse_segment_header(copy, block) {
+            Ok(found) if found.segment == file.id => {
+                copies.sound[copy] = true;
+                copies.header.get_or_insert(found);
+            }
+            Ok(other) => copies.other = Some(other),
+            Err(HeaderFault::Absent) => {}
+            Err(HeaderFault::Unknown(what)) => return Err(what),
+        }
+    }
+    Ok(copies)
+}
+
+/// The runs to replay, oldest first. Segments below `oldest` aren't needed.
+pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
+    let sound: Vec<(usize, &SegmentHeader)> =
+        found.iter().enumerate().filter_map(|(at, file)| Some((at, file.header.as_ref()?))).collect();
+    let in_use =
+        |&(at, header): &(usize, &SegmentHeader)| header.boot_start.is_some() || found[at].holds_frames;
+    let mut runs = Vec::new();
+    let Some(newest_at) = sound.iter().rposition(in_use) else { return runs };
+    let (mut last, mut end) = (newest_at, None);
+    loop {
+        let first = first_of_run(&sound, last, oldest);
+        runs.push(Run { files: sound[first..=last].iter().map(|&(at, _)| at).collect(), end });
+        let header = sound[first].1;
+        let before = header.boot_start.filter(|start| start.segment >= oldest.max(1));
+        let Some(start) = before else { break };
+        let Some(at) = sound[..first].iter().position(|(_, header)| header.segment == start.segment) else {
+            break;
+        };
+        (last, end) = (at, Some(start));
+    }
+    runs.reverse();
+    runs
+}
+
+/// Goes back from `last` over the segments of the same boot, down to the id `oldest`.
+fn first_of_run(sound: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -> usize {
+    let mut first = last;
+    while first > 0 {
+        let (this, before) = (sound[first].1, sound[first - 1].1);
+        let joined = before.segment + 1 == this.segment && before.boot_epoch == this.boot_epoch;
+        if this.boot_start.is_some() || !joined || this.segment <= oldest {
+            break;
+        }
+        first -= 1;
+    }
+    first
+}
+
+/// Where the next frame is expected.
+#[derive(Clone, Debug)]
+pub(super) struct Cursor {
+    pub run: usize,
+    /// Position in the run's files.
+    pub segment: usize,
+    pub offset: u64,
+    /// The frame's sequence; `None` if the beginning of the run was freed.
+    pub seq: Option<FrameSeq>,
+    /// The link that the frame must state as `previous`.
+    pub link: Option<u32>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A process ended after it had made its first segment, but before it wrote a frame. The segment's header says that
+    /// an older segment isn't needed any more. But only frames free segments.
+    #[test]
+    fn a_boot_without_a_frame_frees_nothing() {
+        let end = StreamEnd { segment: 6, offset: 12288, seq: 9, link: 1 };
+        let segment = |id: u64, boot_epoch, oldest, boot_start: Option<StreamEnd>| {
+            let (bytes, path) = (65536, format!("{id}").as_str().into());
+            let header = SegmentHeader {
+                bytes,
+                store_uuid: 1,
+                in_use: 0,
+                stream: 1,
+                segment: id,
+                boot_epoch,
+                first_seq: id,
+                oldest,
+                frames_in_flight: 4,
+                boot_start,
+            };
+            let file = SegmentFile { id, path, bytes };
+            let holds_frames = boot_start.is_none();
+            FoundSegment { file, header: Some(header), copies: [true; 2], holds_frames, recycled: false }
+        };
+        let found = [segment(5, 1, 5, None), segment(6, 1, 5, None), segment(7, 2, 6, Some(end))];
+        let files: Vec<_> = runs(&found, 5).into_iter().map(|run| run.files).collect();
+        assert_eq!(files, [vec![0, 1], vec![2]]);
+    }
+}

@@ -1,0 +1,46 @@
+//! What a writer reports: what it has done, and why it has stopped.
+
+use crate::disk::{DiskError, DiskPath};
+use floe_raft::Nanos;
+use std::fmt;
+
+/// Why a stream has stopped for good. Records that aren't durable by then may or may not be there after a restart.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WalFailure {
+    /// The file or directory.
+    pub file: DiskPath,
+    /// The offset in the file.
+    pub offset: u64,
+    /// The disk's error.
+    pub error: DiskError,
+}
+
+impl fmt::Display for WalFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { file, offset, error } = self;
+        write!(
+            f,
+            "the write-ahead log stopped: {file} at offset {offset}: {error}; nothing more is acknowledged. \
+             Check the disk, then restart the node: what was acknowledged is recovered"
+        )
+    }
+}
+
+impl std::error::Error for WalFailure {}
+
+/// What the writer has done since it was made.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WalStats {
+    /// Durable frames.
+    pub frames: u64,
+    /// Bytes of these frames, padding included.
+    pub bytes: u64,
+    /// Records in these frames.
+    pub records: u64,
+    /// Entries in these frames.
+    pub entries: u64,
+    /// Frames issued but not durable.
+    pub frames_in_flight: u32,
+    /// Nanoseconds from issue to completion of each frame since the last report, for 65,536 frames at most.
+    pub write_latencies_ns: Vec<Nanos>,
+}

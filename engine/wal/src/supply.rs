@@ -1,0 +1,409 @@
+//! The supply of segments. They are made ahead of need, one at a time, so that a frame rarely waits for one.
+//!
+//! A segment is ready once its zeros, its header and its name are durable: `Create` or `Rename`, then `Write` of the
+//! header, then `SyncDir`. Freed files wait in a pool to be reused.
+//!
+//! New files are filled with zeros, since synced writes into a file that is only `fallocate`d are half as fast. To fill
+//! 64 MiB took 45 ms, a `Rename` with its `SyncDir` 0.3 ms: hence the pool. (Measured with 2 virtual processors, ext4
+//! on virtio, and O_DIRECT.)
+//!
+//! A log is *light* until one boot fills a segment. It has as many spares as any other, because a start on a full disk
+//! needs one. But its segments have 768 KiB, and those of earlier boots are freed at once, so that a program which
+//! writes little takes little of the disk.
+
+use super::ops::{Ops, Purpose};
+use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
+use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
+use crate::WalSettings;
+use crate::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
+use floe_raft::{Nanos, Planted, is_planted};
+use std::collections::VecDeque;
+
+/// The pause between "no space left" and the next attempt.
+const RETRY_NS: Nanos = 100_000_000;
+/// Surplus files are removed one at a time, with this pause between them. A busy log frees several files at once and
+/// soon wants them again, and a new file costs a write of its whole length.
+const TRIM_NS: Nanos = 1_000_000_000;
+/// Bytes of a light log's segments. Two of them outlast the making of a segment of the default size, whose zeros are
+/// written three times as fast as the log.
+pub(super) const LIGHT_BYTES: u64 = 768 << 10;
+
+/// Segments that are ready, in the making, or waiting to be reused.
+pub(super) struct Supply {
+    config: WalConfig,
+    next_id: u64,
+    /// Only the segment with this id states where the previous boot's log ends.
+    first_id: u64,
+    boot_start: StreamEnd,
+    bytes_last: u64,
+    /// Files with lower ids were made under a larger `segment_bytes_max`.
+    shrunk_at: u64,
+    /// Ascending ids, all above that of the segment in use.
+    ready: VecDeque<SegmentFile>,
+    pool: Vec<SegmentFile>,
+    step: Step,
+    /// When the disk call of `step` was issued.
+    step_at: Nanos,
+    /// Length of the frame that waits for the next segment.
+    frame_waiting: u64,
+    full: bool,
+    /// Nobody writes to the log. Ready segments should be small then, and no file is kept for reuse.
+    at_rest: bool,
+    /// The disk is nearly full. New files are as short as possible then.
+    saves_room: bool,
+    /// No boot has needed more than one segment of [`LIGHT_BYTES`].
+    is_light: bool,
+    bytes_removing: u64,
+    /// When the next surplus file may be removed.
+    trim_at: Nanos,
+}
+
+/// How long the disk may take for each byte of a new file before it counts as silent. 16 ns are 62.5 MB/s.
+const ZERO_BYTE_NS: Nanos = 16;
+
+/// How far the segment in the making is.
+enum Step {
+    Idle,
+    Creating(SegmentFile),
+    /// A file of the pool, the second one, is being renamed to the first one.
+    Renaming(SegmentFile, SegmentFile),
+    Heading(SegmentFile),
+    Naming(SegmentFile),
+    /// The disk is full. The file that `Create` left behind is being removed.
+    Clearing(SegmentFile),
+    /// The disk is full. The next attempt comes at this time.
+    Waiting(SegmentFile, Nanos),
+}
+
+/// What the header of a new segment states about the stream.
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    pub seq: FrameSeq,
+    pub oldest: u64,
+    pub in_use: u64,
+}
+
+impl Supply {
+    /// `left` are the files of earlier boots. The unused ones are reused.
+    pub fn new(config: WalConfig, next_id: u64, boot_start: StreamEnd, left: &RecoveredSegments) -> Self {
+        assert!(config.segment_bytes_min <= config.segment_bytes_max, "{config:?}");
+        let are_short = left.used.iter().chain(&left.unused).all(|file| file.bytes <= LIGHT_BYTES);
+        Self {
+            is_light: are_short && config.segment_bytes_min > LIGHT_BYTES,
+            config,
+            next_id,
+            first_id: next_id,
+            boot_start,
+            bytes_last: 0,
+            shrunk_at: 0,
+            ready: VecDeque::new(),
+            pool: left.unused.clone(),
+            step: Step::Idle,
+            step_at: 0,
+            frame_waiting: 0,
+            full: false,
+            at_rest: false,
+            saves_room: false,
+            bytes_removing: 0,
+            trim_at: 0,
+        }
+    }
+
+    /// Changes sizes and number of the segments to come.
+    pub fn tune(&mut self, settings: &WalSettings) {
+        if settings.segment_bytes_max < self.config.segment_bytes_max {
+            self.shrunk_at = self.next_id;
+        }
+        self.config.segment_bytes_min = settings.segment_bytes_min;
+        self.config.segment_bytes_max = settings.segment_bytes_max;
+        self.config.spares = settings.spares;
+    }
+
+    /// The next segment, if it is ready and a frame of `frame` bytes fits into it.
+    pub fn take(&mut self, frame: u64) -> Option<SegmentFile> {
+        self.frame_waiting = frame;
+        let next = self.ready.front()?;
+        if self.making().is_some_and(|id| id < next.id) || next.bytes - FRAMES_AT < frame {
+            return None;
+        }
+        self.frame_waiting = 0;
+        self.is_light &= next.id == self.first_id && next.bytes <= LIGHT_BYTES;
+        self.ready.pop_front()
+    }
+
+    /// Whether no boot has needed more than one segment of [`LIGHT_BYTES`].
+    pub fn is_light(&self) -> bool {
+        self.is_light
+    }
+
+    /// Says whether the log is at rest: nobody writes to it.
+    pub fn set_at_rest(&mut self, at_rest: bool) {
+        self.at_rest = at_rest;
+    }
+
+    /// Whether segments are ready and each has the smallest size.
+    pub fn is_small(&self) -> bool {
+        matches!(self.step, Step::Idle) && !self.ready.is_empty() && self.too_large().is_none()
+    }
+
+    fn too_large(&self) -> Option<usize> {
+        self.ready.iter().position(|file| file.bytes > self.config.segment_bytes_min)
+    }
+
+    /// Takes files that hold nothing needed any more, to reuse them.
+    pub fn recycle(&mut self, files: impl IntoIterator<Item = SegmentFile>) {
+        self.pool.extend(files);
+    }
+
+    /// Begins to make the next segment and to remove surplus files, where that is due.
+    pub fn pump(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
+        self.remove_outsized(ops, calls);
+        if self.frame_waiting == 0 && matches!(self.step, Step::Creating(_)) {
+            // A driver takes its time over a file that no frame waits for.
+            self.step_at = now;
+        }
+        if let Step::Waiting(file, at) = &self.step
+            && (now >= *at || self.spare_for(file).is_some())
+        {
+            let file = file.clone();
+            self.start(now, file, ops, calls);
+        }
+        if matches!(self.step, Step::Idle)
+            && let Some(file) = self.next_job()
+        {
+            self.start(now, file, ops, calls);
+        }
+        self.trim_pool(now, ops, calls);
+    }
+
+    fn next_job(&mut self) -> Option<SegmentFile> {
+        let needed = FRAMES_AT + self.frame_waiting;
+        if self.ready.front().is_some_and(|next| next.bytes < needed) {
+            // The waiting frame doesn't fit. The segment holds nothing yet, so it is made again, longer, under its own
+            // id.
+            let small = self.ready.pop_front()?;
+            return Some(SegmentFile { bytes: needed, ..small });
+        }
+        if self.at_rest
+            && self.frame_waiting == 0
+            && self.pool.is_empty()
+            && let Some(at) = self.too_large()
+        {
+            let large = self.ready.remove(at)?;
+            return Some(SegmentFile { bytes: self.config.segment_bytes_min, ..large });
+        }
+        if self.ready.len() >= self.config.spares.max(1) as usize {
+            return None;
+        }
+        let is_awaited = self.ready.is_empty() && self.frame_waiting > 0;
+        // A short segment is ready sooner, and a frame waits for it.
+        let is_short = is_awaited || self.at_rest || self.saves_room;
+        let wanted = if is_short { 0 } else { self.bytes_last * 2 };
+        let usual = wanted.clamp(self.config.segment_bytes_min, self.config.segment_bytes_max);
+        let usual = if self.is_light { usual.min(LIGHT_BYTES) } else { usual };
+        let needed = if self.ready.is_empty() { needed } else { 0 };
+        let bytes = usual.max(needed).max(FRAMES_AT + BLOCK as u64).next_multiple_of(BLOCK as u64);
+        let id = self.next_id;
+        self.next_id += 1;
+        Some(SegmentFile { id, path: segment_path(&self.config.dir, id), bytes })
+    }
+
+    /// The smallest pool file that is long enough; while the disk is full, any that holds a frame.
+    fn spare_for(&self, file: &SegmentFile) -> Option<usize> {
+        let least = if self.full { FRAMES_AT + self.frame_waiting.max(BLOCK as u64) } else { file.bytes };
+        let fits = self.pool.iter().enumerate().filter(|(_, spare)| spare.bytes >= least);
+        fits.min_by_key(|(_, spare)| (spare.bytes < file.bytes, spare.bytes.abs_diff(file.bytes)))
+            .map(|(at, _)| at)
+    }
+
+    fn start(&mut self, now: Nanos, mut file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
+        self.step_at = now;
+        if let Some(at) = self.spare_for(&file) {
+            let spare = self.pool.swap_remove(at);
+            file.bytes = spare.bytes;
+            let call = DiskCall::Rename { from: spare.path.clone(), to: file.path.clone() };
+            ops.issue(Purpose::Supply, call, calls);
+            self.step = Step::Renaming(file, spare);
+        } else {
+            let call = DiskCall::Create { path: file.path.clone(), len: file.bytes };
+            ops.issue(Purpose::Supply, call, calls);
+            self.step = Step::Creating(file);
+        }
+    }
+
+    /// Takes the outcome of the step's disk call.
+    ///
+    /// # Errors
+    /// Every failure except a lack of space is final.
+    pub fn on_disk(
+        &mut self,
+        now: Nanos,
+        result: DiskResult,
+        position: Position,
+        ops: &mut Ops,
+        calls: &mut DiskCalls,
+    ) -> Result<(), DiskError> {
+        let step = std::mem::replace(&mut self.step, Step::Idle);
+        self.step_at = now;
+        let full = matches!(&result, Err(error) if error.kind == DiskErrorKind::Full);
+        self.step = match step {
+            Step::Creating(file) if full => {
+                self.full = true;
+                ops.issue(Purpose::Supply, DiskCall::Remove { path: file.path.clone() }, calls);
+                Step::Clearing(file)
+            }
+            Step::Renaming(file, spare) if full => {
+                self.full = true;
+                self.pool.push(spare);
+                Step::Waiting(file, now + RETRY_NS)
+            }
+            Step::Creating(file) | Step::Renaming(file, _) => {
+                result?;
+                self.full = false;
+                self.write_header(&file, position, ops, calls);
+                Step::Heading(file)
+            }
+            Step::Heading(file) if is_planted(Planted::SegmentNameNotSynced) => {
+                result?;
+                self.on_ready(file);
+                Step::Idle
+            }
+            Step::Heading(file) => {
+                result?;
+                ops.issue(Purpose::Supply, DiskCall::SyncDir { dir: self.config.dir.clone() }, calls);
+                Step::Naming(file)
+            }
+            Step::Naming(file) => {
+                result?;
+                self.on_ready(file);
+                Step::Idle
+            }
+            Step::Clearing(file) => {
+                result?;
+                Step::Waiting(file, now + RETRY_NS)
+            }
+            Step::Idle | Step::Waiting(..) => unreachable!("no step of the supply was in flight"),
+        };
+        Ok(())
+    }
+
+    fn write_header(&self, file: &SegmentFile, position: Position, ops: &mut Ops, calls: &mut DiskCalls) {
+        let header = SegmentHeader {
+            bytes: file.bytes,
+            store_uuid: self.config.store_uuid,
+            stream: self.config.stream,
+            segment: file.id,
+            boot_epoch: self.config.boot_epoch,
+            first_seq: position.seq,
+            oldest: position.oldest,
+            in_use: position.in_use,
+            frames_in_flight: self.config.frames_in_flight,
+            boot_start: (file.id == self.first_id).then_some(self.boot_start),
+        };
+        let data = Box::new(HeaderRecipe(header));
+        ops.issue(Purpose::Supply, DiskCall::Write { path: file.path.clone(), offset: 0, data }, calls);
+    }
+
+    fn on_ready(&mut self, file: SegmentFile) {
+        self.bytes_last = file.bytes;
+        let at = self.ready.partition_point(|other| other.id < file.id);
+        self.ready.insert(at, file);
+    }
+
+    /// Removes surplus files: one per [`TRIM_NS`], or all at once while the disk is full or the log is at rest.
+    fn trim_pool(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
+        let keep = if self.at_rest { 0 } else { self.config.spares as usize };
+        if self.pool.len() <= keep {
+            self.trim_at = now + TRIM_NS;
+            return;
+        }
+        self.pool.sort_by_key(|file| (std::cmp::Reverse(file.bytes), file.id));
+        while self.pool.len() > keep && (self.full || self.at_rest || now >= self.trim_at) {
+            self.trim_at = now + TRIM_NS;
+            let file = self.pool.pop().expect("there are more than are kept");
+            self.remove(file, ops, calls);
+        }
+    }
+
+    /// Removes freed files of a former, larger size, which would otherwise be reused for ever. On a disk that is nearly
+    /// full other files might take their space, so they stay.
+    fn remove_outsized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
+        let (shrunk_at, most) = (self.shrunk_at, self.config.segment_bytes_max);
+        while !(self.full || self.saves_room)
+            && let Some(at) = self.pool.iter().position(|file| file.id < shrunk_at && file.bytes > most)
+        {
+            let file = self.pool.swap_remove(at);
+            self.remove(file, ops, calls);
+        }
+    }
+
+    fn remove(&mut self, file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
+        self.bytes_removing += file.bytes;
+        ops.issue(Purpose::Remove(file.bytes), DiskCall::Remove { path: file.path }, calls);
+    }
+
+    /// A removal is done.
+    pub fn on_removed(&mut self, bytes: u64) {
+        self.bytes_removing -= bytes;
+    }
+
+    fn making(&self) -> Option<u64> {
+        self.in_the_making().map(|file| file.id)
+    }
+
+    fn in_the_making(&self) -> Option<&SegmentFile> {
+        match &self.step {
+            Step::Idle => None,
+            Step::Creating(file)
+            | Step::Renaming(file, _)
+            | Step::Heading(file)
+            | Step::Naming(file)
+            | Step::Clearing(file)
+            | Step::Waiting(file, _) => Some(file),
+        }
+    }
+
+    /// Every file that isn't in use.
+    pub fn files(&self) -> impl Iterator<Item = &SegmentFile> {
+        let renamed = match &self.step {
+            Step::Renaming(_, spare) => Some(spare),
+            _ => None,
+        };
+        self.ready.iter().chain(&self.pool).chain(self.in_the_making()).chain(renamed)
+    }
+
+    /// Bytes of all files that aren't in use.
+    pub fn bytes(&self) -> u64 {
+        let making = self.in_the_making().map_or(0, |file| file.bytes);
+        let spare: u64 = self.ready.iter().chain(&self.pool).map(|file| file.bytes).sum();
+        making + spare + self.bytes_removing
+    }
+
+    /// Whether space for the spare segments is lacking.
+    pub fn is_tight(&self) -> bool {
+        self.full && self.ready.len() < self.config.spares.max(1) as usize
+    }
+
+    /// Says whether the disk is nearly full.
+    pub fn save_room(&mut self, saves_room: bool) {
+        self.saves_room = saves_room;
+    }
+
+    /// When the disk call was issued that the next segment waits for. For a new file the time to fill it with zeros is
+    /// added.
+    pub fn waiting_since(&self) -> Option<Nanos> {
+        match &self.step {
+            Step::Idle | Step::Waiting(..) => None,
+            Step::Creating(file) => Some(self.step_at + file.bytes * ZERO_BYTE_NS),
+            _ => Some(self.step_at),
+        }
+    }
+
+    /// When to try again after the disk was full.
+    pub fn deadline(&self) -> Nanos {
+        match self.step {
+            Step::Waiting(_, at) => at,
+            _ => Nanos::MAX,
+        }
+    }
+}

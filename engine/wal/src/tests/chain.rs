@@ -1,0 +1,209 @@
+//! The chain of segments, from the oldest one that is needed to the end of the log. Recovery finds and names a segment
+//! that breaks it, and only frames shorten it. Each test keeps a failure that a seeded run found.
+
+use super::corruption::frames;
+use super::crash::{Node, STORE, config, recover};
+use super::disk::Disk;
+use super::model::{append, entries, state};
+use crate::disk::BLOCK;
+use crate::frame::FrameHeader;
+use crate::segment::{FRAMES_AT, parse_segment_header};
+use crate::{Record, RecoveryError, ShardState, WalConfig};
+use floe_raft::Mark;
+use floe_shard::ShardId;
+use std::collections::BTreeSet;
+
+/// Writes entries of shard 1, each in a frame of its own, until `segments` segments hold frames.
+fn fill(node: &mut Node, next: &mut u64, segments: usize) {
+    while ids(&mut node.disk).len() < segments {
+        node.append(append(1, 1, entries(1, *next, 1, &[7; 3000])));
+        node.settle();
+        *next += 1;
+    }
+}
+
+/// Segments that hold frames, in order.
+fn ids(disk: &mut Disk) -> Vec<(u64, String)> {
+    let all: BTreeSet<_> = frames(disk).into_iter().map(|(path, id, ..)| (id, path)).collect();
+    all.into_iter().collect()
+}
+
+/// The last frame's file, segment, offset and header.
+fn last_frame(node: &mut Node) -> (String, u64, u64, FrameHeader) {
+    frames(&mut node.disk).pop().expect("there are frames")
+}
+
+fn booted() -> (Node, u64) {
+    let small =
+        |epoch| WalConfig { segment_bytes_min: 20 << 10, segment_bytes_max: 20 << 10, ..config(epoch) };
+    let mut node = Node::boot(Disk::default(), small);
+    node.append(Record::ShardReset(Box::new(state(1, 1))));
+    node.settle();
+    (node, 1)
+}
+
+/// The failure: recovery reported a sound segment as missing.
+#[test]
+fn the_segment_that_breaks_the_chain_is_named_and_not_the_oldest() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 4);
+    let segments = ids(&mut node.disk);
+    let (_, broken) = &segments[1];
+    node.disk.bytes(broken)[..2 * BLOCK].fill(0);
+    match recover(&mut node.disk) {
+        Err(RecoveryError::Corruption { file, .. }) => assert_eq!(*file, **broken, "of {segments:?}"),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The failure: after a misdirected write recovery went on with the next segment. A shard whose records all lay before
+/// that segment was lost.
+#[test]
+fn the_first_frame_of_the_oldest_needed_segment_is_not_skipped() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 3);
+    // The only record of shard 2 is to be the first frame of a segment.
+    let (path, oldest) = loop {
+        node.append(Record::ShardReset(Box::new(state(2, 1))));
+        node.settle();
+        let (path, id, offset, _) = last_frame(&mut node);
+        if offset == FRAMES_AT {
+            break (path, id);
+        }
+    };
+    // The base of shard 1 is to lie in a later segment, so that its records don't show that a frame is missing.
+    while last_frame(&mut node).1 == oldest {
+        node.append(append(1, 1, entries(1, next, 1, &[7; 3000])));
+        node.settle();
+        next += 1;
+    }
+    let before = node.model.shards[&ShardId(1)].clone();
+    let flushed = ShardState { flushed: Mark::new(1, next - 1), entries: Vec::new(), ..before };
+    node.append(Record::ShardReset(Box::new(flushed)));
+    node.settle();
+    for index in next..next + 12 {
+        node.append(append(1, 1, entries(1, index, 1, &[7; 3000])));
+        node.settle();
+    }
+    assert_eq!(last_frame(&mut node).3.oldest, oldest, "shard 2 needs nothing before");
+    assert_eq!(ids(&mut node.disk)[0].0, oldest, "what lies before is freed");
+    node.disk.bytes(&path)[FRAMES_AT as usize..][..BLOCK].fill(0);
+    match recover(&mut node.disk) {
+        Err(RecoveryError::Corruption { file, .. }) => assert_eq!(*file, *path),
+        other => panic!("shards are missing without a word: {other:?}"),
+    }
+}
+
+/// The failure: after restarts with other core counts, recovery trusted the header of a spare segment. The spare was
+/// removed, and a power cut left a hole in the chain.
+#[test]
+fn a_spare_segments_header_frees_nothing() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 3);
+    let segments = ids(&mut node.disk);
+    let spare = node.disk.paths().into_iter().find(|path| segments.iter().all(|(_, used)| used != path));
+    let spare = spare.expect("one is prepared ahead");
+    let bytes = node.disk.bytes(&spare);
+    let mut header = parse_segment_header(0, &bytes[..BLOCK]).expect("it is headed");
+    assert_eq!(header.store_uuid, STORE);
+    header.oldest = segments[2].0;
+    for copy in 0..2 {
+        header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]);
+    }
+    let found = recover(&mut node.disk).expect("nothing is wrong");
+    let used: Vec<u64> = found.segments.used.iter().map(|file| file.id).collect();
+    let expected: Vec<u64> = segments.iter().map(|(id, _)| *id).collect();
+    assert_eq!(used, expected, "no frame says that any is free");
+}
+
+/// The failure: a boot freed segments by the header of a torn segment, discarded that one, and lost power before its
+/// first frame. The next recovery missed the freed segments.
+#[test]
+fn what_a_boot_has_freed_stays_free_although_it_wrote_no_frame() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 3);
+    let before = node.model.shards[&ShardId(1)].clone();
+    let flushed = ShardState { flushed: Mark::new(1, next - 1), entries: Vec::new(), ..before };
+    node.append(Record::ShardReset(Box::new(flushed.clone())));
+    node.submit();
+    node.complete(0);
+    let (_, base, _, last) = last_frame(&mut node);
+    assert!(last.oldest < base, "no frame frees what lies before the new base");
+    let mut node = Node::boot(node.disk, config);
+    while !node.pending.is_empty() {
+        node.complete(0);
+    }
+    for path in node.disk.paths() {
+        let bytes = node.disk.bytes(&path);
+        let Ok(mut header) = parse_segment_header(0, &bytes[..BLOCK]) else { continue };
+        if header.segment < base {
+            node.disk.remove(&path);
+        } else if header.boot_start.is_some() {
+            header.oldest = base;
+            (0..2).for_each(|copy| header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]));
+        }
+    }
+    let found = recover(&mut node.disk).expect("nothing that is needed is missing");
+    assert_eq!(found.shards[&ShardId(1)].flushed, flushed.flushed);
+}
+
+/// The failure: a power cut left a recycled file with its new header, but under its old name. The file still held
+/// frames that an earlier power cut had made void, and recovery refused the log.
+#[test]
+fn a_recycled_segment_whose_new_name_was_lost_holds_nothing() {
+    for (freed, is_free) in [(1, true), (0, false)] {
+        let (mut node, mut next) = booted();
+        fill(&mut node, &mut next, 3);
+        let segments = ids(&mut node.disk);
+        let (id, path) = segments[2].clone();
+        let bytes = node.disk.bytes(&path);
+        let mut header = parse_segment_header(0, &bytes[..BLOCK]).expect("it is headed");
+        (header.segment, header.oldest) = (id + 5, id + freed);
+        for copy in 0..2 {
+            header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]);
+        }
+        match recover(&mut node.disk) {
+            Ok(found) if is_free => assert_eq!(found.segments.used.len(), 2, "the log ends before it"),
+            Err(RecoveryError::Corruption { file, .. }) if !is_free => assert_eq!(*file, *path),
+            other => panic!("freed: {is_free}: {other:?}"),
+        }
+    }
+}
+
+/// The failure: recovery named a spare that had never held a frame.
+#[test]
+fn the_missing_last_segment_of_an_earlier_boot_is_named() {
+    let (mut node, mut next) = booted();
+    fill(&mut node, &mut next, 2);
+    let (missing, ..) = last_frame(&mut node);
+    let mut node = Node::boot(node.disk, config);
+    fill(&mut node, &mut next, 3);
+    node.disk.remove(&missing);
+    match recover(&mut node.disk) {
+        Err(RecoveryError::Corruption { file, .. }) => assert_eq!(*file, *missing),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The failure: the log ended a segment earlier, without a word.
+#[test]
+fn the_newest_segment_is_missed_too() {
+    for (is_first_of_boot, is_emptied) in [(false, false), (true, false), (false, true)] {
+        let (mut node, mut next) = booted();
+        fill(&mut node, &mut next, 2);
+        if is_first_of_boot {
+            node = Node::boot(node.disk, config);
+        }
+        fill(&mut node, &mut next, 3);
+        let (newest, ..) = last_frame(&mut node);
+        if is_emptied {
+            node.disk.bytes(&newest).fill(0)
+        } else {
+            node.disk.remove(&newest)
+        }
+        match recover(&mut node.disk) {
+            Err(RecoveryError::Corruption { file, .. }) => assert_eq!(*file, *newest),
+            other => panic!("{:?}", other.map(|found| found.end)),
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Appending: records are checked against those before them, split where they are long, and put into frames.
+
+use super::{Open, Wal};
+use crate::bounds::{Bounds, Effect};
+use crate::frame::FRAME_HEAD;
+use crate::layout::mix;
+use crate::pins::PinMove;
+use crate::record::{
+    INDEX_MAX, Item, RECORD_HEAD, ResetPart, entry_len, item_len, put_entries_record, put_item,
+};
+use crate::{Gather, RECORD_BYTES_MAX, Record, ShardState};
+use bytes::Bytes;
+use floe_raft::{Entries, ReplicaId};
+use floe_shard::ShardId;
+use std::fmt::Debug;
+
+impl Wal {
+    /// Appends a record to the open frame. A record that is too long for one frame is split.
+    ///
+    /// # Panics
+    /// If the record doesn't fit to those before it (a log that could not be replayed must not be written), or
+    /// one entry or descriptor is longer than a record may be.
+    pub fn append(&mut self, record: Record) {
+        match record {
+            Record::ShardReset(state) => self.append_reset(*state),
+            Record::ShardTombstone { shard, lowest_replica } => self.append_tombstone(shard, lowest_replica),
+            Record::Promise { largest_ns } => {
+                self.promise = Some(largest_ns);
+                self.push(Item::Record(Record::Promise { largest_ns }), Some(PinMove::Promise));
+            }
+            Record::Entries { shard, replica, entries } => {
+                self.append_entries(shard, replica, Entries::of(&entries))
+            }
+            record => {
+                let shard = record.shard().expect("the stream's own records are handled above");
+                self.check(shard, &record, |bounds| bounds.step(&record));
+                self.push(Item::Record(record), None);
+            }
+        }
+    }
+
+    /// [`Wal::append`] for a [`Record::Entries`] whose entries are borrowed.
+    pub fn append_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+        if entries.is_empty() {
+            return;
+        }
+        (self.has_entries, self.has_entries_since_reset) = (true, true);
+        self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
+        for (run, bytes) in split_entries(entries, self.body_bytes_max() - RECORD_HEAD) {
+            let open = self.begin_record(RECORD_HEAD + bytes);
+            open.entries += run.len() as u64;
+            put_entries_record(shard, replica, run, RECORD_HEAD + bytes, &mut open.body);
+        }
+    }
+
+    /// Says that a record of this shard may be appended soon. It changes nothing but the time that this takes.
+    pub fn prefetch(&self, shard: ShardId) {
+        self.bases.prefetch(shard);
+    }
+
+    fn check(
+        &mut self,
+        shard: ShardId,
+        record: &dyn Debug,
+        step: impl FnOnce(&mut Bounds) -> Result<Effect, &'static str>,
+    ) {
+        let bounds = self.bases.bounds_mut(shard);
+        let bounds = bounds.unwrap_or_else(|| panic!("{shard} has no base: a ShardReset comes first"));
+        let before = *bounds;
+        if let Err(reason) = step(bounds) {
+            panic!("{shard}: {reason}: {record:?} after {before:?}");
+        }
+    }
+
+    fn append_reset(&mut self, state: ShardState) {
+        let shard = state.shard;
+        self.bases.set(&state);
+        self.has_entries_since_reset = false;
+        let mut clears_tombstone = false;
+        if let Some(&lowest) = self.tombstones.get(&shard) {
+            assert!(
+                state.replica.get() >= lowest,
+                "{shard}: {} was destroyed, {lowest} may come",
+                state.replica
+            );
+            clears_tombstone = state.lowest_replica >= lowest;
+        }
+        if clears_tombstone {
+            self.tombstones.remove(&shard);
+        }
+        *self.resets_pending.entry(shard).or_default() += 1;
+        self.push_reset_parts(state, clears_tombstone);
+    }
+
+    fn push_reset_parts(&mut self, mut state: ShardState, clears_tombstone: bool) {
+        let shard = state.shard;
+        let entries = std::mem::take(&mut state.entries);
+        let fixed = item_len(&reset_item(state.clone(), 0, 0, true));
+        let room = self.body_bytes_max().saturating_sub(fixed).max(1);
+        let mut shares: Vec<_> =
+            split_entries(Entries::of(&entries), room).map(|(run, _)| run.to_vec()).collect();
+        if shares.is_empty() {
+            shares.push(Vec::new());
+        }
+        let records_open = self.open.as_ref().map_or(0, |open| u64::from(open.records));
+        let id = mix(mix(0, self.seq_next), records_open);
+        let parts = shares.len();
+        for (part, entries) in shares.into_iter().enumerate() {
+            let (begins, last) = (part == 0, part + 1 == parts);
+            let item = reset_item(ShardState { entries, ..state.clone() }, id, part as u32, last);
+            let begin = PinMove::ResetBegins { shard, id };
+            let end = PinMove::ResetEnds { shard, id, clears_tombstone };
+            self.push(
+                item,
+                [(begins, begin), (last, end)].into_iter().filter(|(is, _)| *is).map(|(_, moved)| moved),
+            );
+            state.descriptor = Bytes::new();
+        }
+    }
+
+    fn append_tombstone(&mut self, shard: ShardId, lowest_replica: u64) {
+        let mut destroys = false;
+        if let Some(live) = self.bases.remove(shard) {
+            let replica = live.replica;
+            assert!(
+                lowest_replica > replica.get(),
+                "{shard}: a tombstone for {lowest_replica} leaves {replica}"
+            );
+            destroys = true;
+        }
+        let lowest = self.tombstones.entry(shard).or_default();
+        *lowest = lowest_replica.max(*lowest);
+        self.push_tombstone(shard, destroys);
+    }
+
+    pub(super) fn push_tombstone(&mut self, shard: ShardId, destroys: bool) {
+        let Some(&lowest_replica) = self.tombstones.get(&shard) else { return };
+        let record = Record::ShardTombstone { shard, lowest_replica };
+        self.push(Item::Record(record), Some(PinMove::Tombstone { shard, destroys }));
+    }
+
+    fn body_bytes_max(&self) -> usize {
+        self.config.frame_bytes_max.min(RECORD_BYTES_MAX).saturating_sub(FRAME_HEAD).max(RECORD_HEAD + 8)
+    }
+
+    pub(super) fn push(&mut self, item: Item, moves: impl IntoIterator<Item = PinMove>) {
+        let open = self.begin_record(item_len(&item));
+        if let Item::Reset(part) = &item {
+            open.entries += part.state.entries.len() as u64;
+        }
+        open.ends_with_seal = matches!(item, Item::Seal);
+        open.moves.extend(moves);
+        put_item(&item, &mut open.body);
+    }
+
+    /// Counts a record of `len` bytes in, and returns the frame that it is to be put into.
+    fn begin_record(&mut self, len: usize) -> &mut Open {
+        assert!(len <= RECORD_BYTES_MAX, "a record of {len} bytes exceeds {RECORD_BYTES_MAX}");
+        if self.open.as_ref().is_some_and(|open| open.body_bytes + len > self.body_bytes_max()) {
+            let full = self.open.take();
+            self.waiting.extend(full);
+        }
+        self.queued_bytes += len;
+        self.sealed = false;
+        let open = self.open.get_or_insert_with(|| {
+            self.seq_next += 1;
+            let (seq, body) = (self.seq_next - 1, Gather::expecting(self.copied_last));
+            Open {
+                seq,
+                body,
+                body_bytes: 0,
+                records: 0,
+                ends_with_seal: false,
+                entries: 0,
+                moves: Vec::new(),
+            }
+        });
+        open.body_bytes += len;
+        open.records += 1;
+        open.ends_with_seal = false;
+        open
+    }
+}
+
+fn reset_item(state: ShardState, id: u64, part: u32, last: bool) -> Item {
+    Item::Reset(Box::new(ResetPart { state, id, part, last }))
+}
+
+/// Cuts entries into runs of at most `room` encoded bytes, and gives the bytes of each. A longer entry gets a run of
+/// its own.
+fn split_entries(mut rest: Entries<'_>, room: usize) -> impl Iterator<Item = (Entries<'_>, usize)> {
+    std::iter::from_fn(move || {
+        let (mut count, mut bytes) = (0, 0);
+        for entry in rest.iter() {
+            assert!(entry.mark.index <= INDEX_MAX, "{entry:?}");
+            if count > 0 && bytes + entry_len(entry) > room {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + entry_len(entry));
+        }
+        let (run, after) = rest.split_at(count);
+        rest = after;
+        (count > 0).then_some((run, bytes))
+    })
+}

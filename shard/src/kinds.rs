@@ -1,0 +1,50 @@
+//! The kinds of state machines, and how their snapshots are told apart.
+
+use crate::machine::{MEMORY_DUMP_MAGIC, MEMORY_KIND};
+
+/// The durable store's `StateMachine::kind_name`.
+pub const LSM_KIND: &str = "floe/lsm";
+/// The first bytes of its checkpoint.
+pub const CHECKPOINT_MAGIC: &[u8; 8] = b"FLOELSM3";
+/// The first bytes of its snapshot.
+pub const LSM_SNAPSHOT_MAGIC: &[u8; 8] = b"FLOELSM2";
+
+/// Whether a kind of state machine is one of Floe's own stores.
+pub fn is_built_in(kind: &str) -> bool {
+    [MEMORY_KIND, LSM_KIND].contains(&kind)
+}
+
+/// Why a machine of the kind `is` can't restore an intact snapshot. `None` = the snapshot is of that kind, so a file
+/// that it names must be damaged.
+pub fn unreadable(body: &[u8], is: &str) -> Option<String> {
+    let kinds =
+        [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
+    match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
+        Some((_, was)) if was == is => None,
+        Some((_, was)) => Some(refusal(was, is)),
+        None if is_built_in(is) => Some(refusal("", is)),
+        None => Some(
+            "the snapshot itself is intact, so another state machine wrote it, or the machine's own files are damaged"
+                .into(),
+        ),
+    }
+}
+
+/// The message for a machine of the kind `is` on a directory of the kind `was`, with what to do.
+pub fn refusal(was: &str, is: &str) -> String {
+    format!(
+        "this directory holds the state of {}, and was opened with {}. Open it with the store that it belongs to, or \
+         check `dir`. Nothing is damaged; a node's kind of store never changes",
+        describe(was),
+        describe(is)
+    )
+}
+
+fn describe(kind: &str) -> String {
+    match kind {
+        MEMORY_KIND => "`store.kind = \"memory\"`".into(),
+        LSM_KIND => "`store.kind = \"lsm\"`".into(),
+        "" => "a program's own state machine (`Engine::open_with`)".into(),
+        name => format!("a program's own state machine `{name}` (`Engine::open_with`)"),
+    }
+}

@@ -1,0 +1,256 @@
+//! Who answers at an address, and how nodes find each other.
+//!
+//! A node connects to the address that its cluster state has for a peer. Founders from a list keep theirs. Other nodes
+//! come back at each other's addresses, at those of dead nodes, or at new ones. A node of another cluster, a
+//! *stranger*, may get the address that they have left. Besides, any address may lead elsewhere for a while, as an
+//! outdated name does.
+//!
+//! Each node swaps node infos with those that it misses, at the addresses that the real cluster state names. The
+//! address to join at leads to the oldest other node that lives.
+//!
+//! Checked here: a stranger is refused for its cluster alone, and changes nothing that a node knows.
+//!
+//! Not tried, since nobody could tell: a stranger that meets a node which doesn't know its own origin yet.
+
+use crate::checker::Violation;
+use crate::cluster::{Cluster, Event, index};
+use crate::disk::Crash;
+use crate::elastic::REPORT_EVERY_NS;
+use crate::node::Node;
+use crate::plan::FaultKind;
+use floe_core::boot_record::Founding;
+use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
+use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
+use floe_raft::Nanos;
+use floe_shard::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The strangers' origin, and the directory id of their first node. No simulated node has it.
+const FOREIGN: u128 = u128::MAX;
+
+/// Who answers at an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Party {
+    Node(usize),
+    Stranger,
+}
+
+/// What addresses lead to, besides the nodes that listen at them.
+#[derive(Debug, Default)]
+pub(crate) struct Addresses {
+    /// Where an address leads instead, and until when.
+    detours: BTreeMap<String, (Party, Nanos)>,
+    /// Addresses that strangers have got for good.
+    foreign: BTreeSet<String>,
+    /// New addresses so far.
+    issued: u64,
+}
+
+impl Addresses {
+    pub(crate) fn end_detours(&mut self) {
+        self.detours.clear();
+    }
+}
+
+/// The address that a node has at first.
+pub(crate) fn first_address(node: NodeId) -> String {
+    format!("first-{}", node.0)
+}
+
+/// A node of a cluster with the same settings, the same numbers and a newer registry.
+fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
+    let node_info = NodeInfo {
+        node: node.0,
+        store: FOREIGN,
+        boot_epoch: u64::MAX,
+        address: "abroad".into(),
+        ..NodeInfo::default()
+    };
+    let policy = Policy::new(Balance::Off, founding.replication);
+    let (listed, machine) = Default::default();
+    let setup = ClusterStateSetup {
+        cluster: 0xF10E,
+        founding,
+        node_info,
+        listed,
+        machine,
+        can_split: true,
+        can_merge: true,
+        has_files: true,
+        release: floe_core::placement::ClusterVersion::NEWEST,
+        finishes_alone: false,
+        policy,
+        interval_ns: REPORT_EVERY_NS,
+    };
+    let mut registry = ClusterState::new(setup.clone(), None).first_registry();
+    registry.version = u64::MAX / 2;
+    ClusterState::new(setup, Some(registry))
+}
+
+impl Cluster {
+    /// Where a node looks for a peer; `None` = it knows of no such member.
+    pub(crate) fn address_of(&self, node: usize, peer: NodeId) -> Option<String> {
+        self.nodes[node]
+            .cluster_state()
+            .map_or(Some(first_address(peer)), |cluster_state| cluster_state.members().remove(&peer))
+    }
+
+    /// Whom a node reaches at an address.
+    pub(crate) fn who_answers(&self, caller: usize, address: &str) -> Option<Party> {
+        let detour = self.addresses.detours.get(address).filter(|(_, until)| self.now() < *until);
+        let party = (detour.map(|(party, _)| *party))
+            .or_else(|| self.nodes.iter().position(|node| node.address == address).map(Party::Node))
+            .or(self.addresses.foreign.contains(address).then_some(Party::Stranger))?;
+        let Party::Node(node) = party else { return Some(party) };
+        let Node { id, process, .. } = &self.nodes[node];
+        (process.is_some() && self.network.reach(self.nodes[caller].id, *id)).then_some(party)
+    }
+
+    /// For a while the addresses of two nodes lead to each other, or that of one leads to a stranger.
+    pub(crate) fn detour(&mut self, node: usize, lasts: Nanos) {
+        let other = (node + 1 + self.random.index(self.nodes.len() - 1)) % self.nodes.len();
+        let detours = if self.random.percent(30) {
+            vec![(node, Party::Stranger)]
+        } else {
+            vec![(node, Party::Node(other)), (other, Party::Node(node))]
+        };
+        let now = self.now();
+        for (node, party) in detours {
+            self.addresses.detours.insert(self.nodes[node].address.clone(), (party, now + lasts));
+            self.network.cut(now, self.nodes[node].id, None);
+        }
+        self.pump_network();
+    }
+
+    /// Nodes end, and come back elsewhere: several at each other's addresses, or one at an address that no living node
+    /// has. A stranger may get the one that it leaves.
+    pub(crate) fn change_addresses(&mut self, node: usize, down: Nanos) {
+        let may_move = |node: &&Node| !node.is_condemned && !self.plan.lists(node.id);
+        let mut moving = Vec::from_iter(self.nodes.iter().filter(may_move).map(|node| index(node.id)));
+        if moving.is_empty() {
+            return self.strike_at(FaultKind::Join, node);
+        }
+        self.random.shuffle(&mut moving);
+        moving.truncate(1 + self.random.index(moving.len()));
+        self.count_fault(FaultKind::NewAddress, moving[0]);
+        let mut addresses = Vec::from_iter(moving.iter().map(|&node| self.nodes[node].address.clone()));
+        if let [left] = &mut addresses[..] {
+            self.addresses.issued += 1;
+            let new =
+                self.maybe_take_dead_address().unwrap_or_else(|| format!("later-{}", self.addresses.issued));
+            let left = std::mem::replace(left, new);
+            self.addresses.foreign.extend(self.random.percent(70).then_some(left));
+        }
+        addresses.rotate_left(1);
+        for (node, address) in moving.into_iter().zip(addresses) {
+            self.trace.note(self.queue.now(), &[29, node as u64], || {
+                format!("node {} moves to {address}", node + 1)
+            });
+            let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
+            self.crash_node(node, crash, down);
+            self.nodes[node].address = address;
+        }
+    }
+
+    /// Mostly the address of a node that is gone for good, if there is one. Others may still look for it there.
+    pub(crate) fn maybe_take_dead_address(&mut self) -> Option<String> {
+        let is_dead =
+            |node: &&mut Node| node.is_condemned && node.process.is_none() && !node.address.is_empty();
+        let dead = self.nodes.iter_mut().find(is_dead).filter(|_| self.random.percent(70))?;
+        Some(std::mem::take(&mut dead.address))
+    }
+
+    /// What a node's own threads do regularly: they dial the members that are down, too, and swap node infos.
+    pub(crate) fn look_for_peers(&mut self, node: usize, incarnation: u64, round: usize) {
+        let Node { id, incarnation: current, paused_until, .. } = self.nodes[node];
+        let Some(cluster_state) =
+            self.nodes[node].cluster_state().filter(|_| current == incarnation).cloned()
+        else {
+            return;
+        };
+        self.queue.after(REPORT_EVERY_NS, Event::Round(node, incarnation, round + 1));
+        if !self.nodes[node].is_started() || paused_until > self.now() {
+            return;
+        }
+        for peer in cluster_state.members().into_keys().filter(|peer| *peer > id) {
+            if self.nodes.get(index(peer)).is_none_or(|peer| peer.process.is_none()) {
+                self.dial(node, peer);
+            }
+        }
+        let oldest = self.nodes.iter().find(|other| {
+            other.id != id && !other.is_condemned && !self.disaster.returned.contains(&index(other.id))
+        });
+        let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
+        self.compare_losses(node, &cluster_state, &seeds);
+        if cluster_state.why_lost().is_some() {
+            return;
+        }
+        for address in cluster_state.whom_to_ask(round, (!self.plan.lists(id)).then_some(|| seeds)) {
+            match self.who_answers(node, &address) {
+                Some(Party::Node(other)) if self.takes_clients(other) => {
+                    self.nodes[other]
+                        .cluster_state()
+                        .into_iter()
+                        .for_each(|other| swap_node_infos(&cluster_state, other));
+                }
+                Some(Party::Stranger) => self.swap_with_stranger(node, &cluster_state),
+                _ => {}
+            }
+        }
+    }
+
+    /// A node dials a peer, and a stranger with that peer's number answers. The stranger dials the node as well.
+    pub(crate) fn greet_stranger(&mut self, node: usize, peer: NodeId) {
+        let own = self.hello_to(node, peer);
+        if own.origin == 0 {
+            return;
+        }
+        self.found.strangers += 1;
+        let identity =
+            HelloIdentity { cluster: own.cluster, node: peer, store_uuid: FOREIGN, boot_epoch: 1, cores: 1 };
+        let foreign = Hello {
+            origin: FOREIGN,
+            target: own.node,
+            start: u32::MAX,
+            known: u32::MAX - 1,
+            ..identity.hello(0, 0)
+        };
+        self.stray(node, foreign, RefusalCode::WrongCluster);
+        if let Some(cluster_state) = self.nodes[node].cluster_state().cloned() {
+            self.swap_with_stranger(node, &cluster_state);
+        }
+    }
+
+    fn swap_with_stranger(&mut self, node: usize, cluster_state: &ClusterState) {
+        let knowledge = || (cluster_state.origin(), cluster_state.members(), cluster_state.show());
+        let before = knowledge();
+        if before.0 == 0 {
+            return;
+        }
+        self.found.strangers += 1;
+        let number = self.nodes[self.random.index(self.nodes.len())].id;
+        swap_node_infos(cluster_state, &stranger(number, self.plan.founding()));
+        if knowledge() != before {
+            let detail = format!("node {} believes a stranger: {:?}", node + 1, knowledge());
+            self.break_promise(Violation::new("identity", detail));
+        }
+    }
+
+    /// A living node that the registry has at another address than its own.
+    pub(crate) fn wrong_address(&self) -> Option<String> {
+        let registry = self.elastic.registry.as_ref()?;
+        self.nodes.iter().filter(|node| !node.is_condemned).find_map(|Node { id, address, .. }| {
+            let noted = &registry.node(id.0)?.node_info.address;
+            (noted != address).then(|| format!("{id} is at {address}, and the registry says {noted}"))
+        })
+    }
+}
+
+/// One node shows its node infos and its registry, and the other one answers with its own.
+fn swap_node_infos(asker: &ClusterState, asked: &ClusterState) {
+    for (from, to) in [(asker, asked), (asked, asker)] {
+        let (node_infos, copy) = from.show();
+        to.see(node_infos, copy);
+    }
+}

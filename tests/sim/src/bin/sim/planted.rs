@@ -1,0 +1,129 @@
+//! Plants each known bug until a checker of safety finds it. That a run doesn't get anywhere says little: it could be
+//! anything, and the next change of what seeds mean makes it go away.
+
+use crate::Options;
+use crate::change::Change;
+use crate::runs::{Finished, run_all};
+use floe_raft::Planted;
+use floe_sim::plan::Bug;
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+use std::time::Instant;
+
+/// What fails when a run gets nowhere, or when the checker doesn't: none of the planted bugs is of that kind.
+const WEAK: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
+
+/// Bugs that only a changing cluster can show.
+const ELASTIC: &[Bug] = &[
+    Bug::Released(Planted::LearnerVotesUnfed),
+    Bug::Released(Planted::MoveWithoutEpoch),
+    Bug::Released(Planted::MetaBornTwice),
+    Bug::Released(Planted::MetaTombstoneIgnored),
+    Bug::Released(Planted::JoinedTwice),
+    Bug::LearnerLeftBehind,
+    Bug::IdentityByAddress,
+    Bug::OriginNotChecked,
+    Bug::ForeignRegistryTaken,
+];
+
+/// Bugs that only splits or exactly-once writes can show.
+const SPLITS: &[Bug] = &[
+    Bug::Released(Planted::DumpBeforeSplitEnds),
+    Bug::Released(Planted::DumpSkipsSplit),
+    Bug::Released(Planted::HalfIgnoresTombstone),
+    Bug::Released(Planted::HalfReplacesReplica),
+    Bug::Released(Planted::SplitKeepsEpoch),
+    Bug::Released(Planted::EpochCheckedOnEntry),
+    Bug::Released(Planted::VersionsBeginAnew),
+    Bug::Released(Planted::ResultsNotInherited),
+    Bug::Released(Planted::ResultsNotDumped),
+    Bug::Released(Planted::HorizonStays),
+    Bug::Released(Planted::RefusalNoted),
+    Bug::Released(Planted::DoubtForgotten),
+    Bug::SumNotRepeated,
+    Bug::FirstChildForgotten,
+    Bug::LostVoterCreated,
+];
+
+/// Bugs that the faults of support between cores show much sooner.
+const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
+/// Bugs that need `--transactions`.
+const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::PauseIgnoresLocks;
+/// Bugs that need `--merges`.
+const MERGES: RangeInclusive<Bug> = Bug::FrozenShardThaws..=Bug::ParentKeepsRange;
+
+/// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
+pub fn run_planted(options: &Options) -> ExitCode {
+    if !cfg!(feature = "planted") {
+        eprintln!("build with `--features planted` to plant bugs");
+        return ExitCode::FAILURE;
+    }
+    let before = match options.planted_before.as_ref().map(std::fs::read_to_string).transpose() {
+        Ok(table) => table.unwrap_or_default(),
+        Err(error) => {
+            eprintln!("--planted-before: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    println!("{:<24} {:>8} {:>10}  found by", "planted bug", "seeds", "seconds");
+    let mut missed = 0;
+    for bug in Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
+        let started = Instant::now();
+        let change = Change {
+            bug: Some(bug),
+            elastic: ELASTIC.contains(&bug),
+            splits: SPLITS.contains(&bug),
+            transactions: TRANSACTIONS.contains(&bug),
+            merges: MERGES.contains(&bug),
+            support: SUPPORT.contains(&bug),
+            ..options.change.clone()
+        };
+        let found = seed_in(&before, bug)
+            .and_then(|seed| find_again(&change, seed))
+            .or_else(|| search(options, &change));
+        let seconds = started.elapsed().as_secs_f64();
+        let name = bug.name();
+        match found {
+            Some((runs, seed, property)) => {
+                println!("{name:<24} {runs:>8} {seconds:>10.1}  {property} (seed {seed})")
+            }
+            None => {
+                missed += 1;
+                println!("{name:<24} {:>8} {seconds:>10.1}  NOT FOUND", options.planted_seeds);
+            }
+        }
+    }
+    if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// The seed that a table of this hunt has for a bug.
+fn seed_in(table: &str, bug: Bug) -> Option<u64> {
+    let line = table.lines().find(|line| line.starts_with(&format!("{} ", bug.name())))?;
+    line.rsplit_once("(seed ")?.1.strip_suffix(')')?.parse().ok()
+}
+
+/// Runs a seed with the bug and without it, side by side.
+fn find_again(change: &Change, seed: u64) -> Option<(u64, u64, String)> {
+    let planted = run_all(1, vec![change.plan(seed)]);
+    let passes = passes_without(change, seed);
+    Some((1, seed, broken_in(&planted.recv().ok()?).filter(|_| passes)?))
+}
+
+/// How many seeds it took, the one that found the bug, and the property.
+fn search(options: &Options, change: &Change) -> Option<(u64, u64, String)> {
+    let plans = (0..options.planted_seeds).map(|seed| change.plan(seed)).collect();
+    (1..=options.planted_seeds).zip(run_all(options.jobs, plans)).find_map(|(runs, finished)| {
+        let property = broken_in(&finished)?;
+        passes_without(change, finished.seed).then_some((runs, finished.seed, property))
+    })
+}
+
+fn broken_in(finished: &Finished) -> Option<String> {
+    finished.failure().map(|(property, _)| property).filter(|property| !WEAK.contains(&&**property))
+}
+
+/// A seed that fails anyway says nothing of the bug.
+fn passes_without(change: &Change, seed: u64) -> bool {
+    let plan = Change { bug: None, ..change.clone() }.plan(seed);
+    run_all(1, vec![plan]).recv().is_ok_and(|finished| finished.failure().is_none())
+}

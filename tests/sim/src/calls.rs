@@ -1,0 +1,104 @@
+//! How a client's call reaches a node: as a request in a core's inbox, or, for a read that a lease allows, past
+//! it, as the engine's client does.
+
+use crate::client::{Call, ClientId};
+use crate::clock::{MS, US};
+use crate::cluster::{Cluster, Event};
+use crate::node::Node;
+use floe_core::seam::Input;
+use floe_core::views::read_cell::Open;
+use floe_raft::Nanos;
+use floe_shard::{Answer, Refusal, Request, RequestId, ShardId};
+use std::sync::Arc;
+
+impl Cluster {
+    /// A client of this node reads by itself what it may, as the engine's client does, and asks the core
+    /// for the rest. Its thread may stand still between the load and the look at the clock.
+    pub(crate) fn send_copy(&mut self, client: ClientId, node: usize, call: Call) {
+        let Node { incarnation, clock, ref process, .. } = self.nodes[node];
+        if let (Some(_), Some(process)) = (call.request.view(), process)
+            && let Some(answer) = process.cells.read(&call.request, || clock.local(self.queue.now()))
+        {
+            return self.queue.after(0, Event::Answer(client, Some(answer)));
+        }
+        let open = match &call.request {
+            // A page of a view that another node holds is that node's to read.
+            Request::Read { shard, consistency, .. } if call.request.view().is_none() => {
+                process.as_ref().and_then(|process| process.cells.load(*shard, *consistency))
+            }
+            _ => None,
+        };
+        match open {
+            Some(open) => {
+                let pause = *self.random.pick(&[0, 0, 0, US, 10 * MS, 400 * MS]);
+                let pause = self.random.below(pause + 1);
+                let read = Event::ReadHere(node, incarnation, client, Box::new((open, call)));
+                self.queue.after(pause, read);
+            }
+            None => self.ask_core(client, node, call),
+        }
+    }
+
+    pub(crate) fn read_here(
+        &mut self,
+        node: usize,
+        incarnation: u64,
+        client: ClientId,
+        (open, call): (Arc<Open>, Call),
+    ) {
+        let now = self.queue.now();
+        if self.nodes[node].process_of(incarnation).is_none() {
+            return self.on_copy_answered(client, None);
+        }
+        let local = self.nodes[node].clock.local(now);
+        let answer = match &call.request {
+            Request::Read { range_epoch, query, consistency, .. } => {
+                open.read(*range_epoch, query, *consistency, local)
+            }
+            _ => None,
+        };
+        match answer {
+            Some(answer) => {
+                let process = self.nodes[node].process.as_ref().expect("it was there right above");
+                let answer = process.cells.views.hold_rest(local, None, answer);
+                self.found.reads_here += 1;
+                self.on_copy_answered(client, Some(answer));
+            }
+            None => self.ask_core(client, node, call),
+        }
+    }
+
+    /// Puts a client's request into the inbox of the core that owns the shard.
+    pub(crate) fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
+        let Call { request, patience_ns } = call;
+        self.post(client, node, request.shard(), patience_ns, |id, deadline| Input::Request {
+            id,
+            deadline,
+            park_until: deadline,
+            request,
+        });
+    }
+
+    /// Gives the core that owns the shard an input, which `make` builds from an id and a deadline.
+    pub(crate) fn post(
+        &mut self,
+        client: ClientId,
+        node: usize,
+        shard: ShardId,
+        patience_ns: Nanos,
+        make: impl FnOnce(RequestId, Nanos) -> Input,
+    ) {
+        let now = self.queue.now();
+        let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
+        let Some(process) = process else {
+            let refusal = Refusal::Unavailable { reason: "nobody is there".to_owned() };
+            return self.queue.after(MS, Event::Answer(client, Some(Answer::Refused(refusal))));
+        };
+        let core = shard.core(process.cores.len() as u16);
+        let state = &mut process.cores[usize::from(core)];
+        let id = RequestId(state.request_next);
+        state.request_next += 1;
+        state.clients.insert(id, client);
+        self.input(node, incarnation, core, make(id, clock.local(now) + patience_ns));
+    }
+}

@@ -1,0 +1,89 @@
+//! The keys that clients use, and where they lie among the shards. Ranges are drawn as people write them: from a key,
+//! from behind one, from between two, from a shard's boundary, from nowhere.
+
+use bytes::Bytes;
+use floe_checker::random::Random;
+use floe_shard::{Descriptor, KeyRange, ShardId, ShardMap};
+use std::ops::Range;
+
+/// Keys in order, each with the shard that had it at first; known by their number from 0.
+#[derive(Debug)]
+pub(super) struct Keys {
+    founded: ShardMap,
+    map: ShardMap,
+    keys: Vec<(Bytes, ShardId)>,
+}
+
+impl Keys {
+    /// So many, spread evenly. In every second shard the first one is the very key that its range begins with.
+    pub(super) fn spread(count: u32, shards: &[Descriptor]) -> Self {
+        let map = ShardMap::new(shards.to_vec());
+        let mut keys: Vec<(Bytes, ShardId)> = Vec::new();
+        for number in 0..count {
+            let prefix = (u64::from(number) * 65_536 / u64::from(count)) as u16;
+            let name = [&prefix.to_be_bytes()[..], format!("k{number}").as_bytes()].concat();
+            let Descriptor { shard, range, .. } = map.locate(&name).expect("the shards cover every key");
+            let is_first = keys.last().is_none_or(|(_, before)| before != shard);
+            let is_boundary = is_first && shard.0.is_multiple_of(2);
+            keys.push((if is_boundary { range.start.clone() } else { name.into() }, *shard));
+        }
+        Self { founded: map.clone(), map, keys }
+    }
+
+    pub(super) fn len(&self) -> u32 {
+        self.keys.len() as u32
+    }
+
+    pub(super) fn name(&self, key: u32) -> Bytes {
+        self.keys[key as usize].0.clone()
+    }
+
+    pub(super) fn shard_of(&self, key: u32) -> ShardId {
+        self.keys[key as usize].1
+    }
+
+    /// The shard that has a key, as far as the clients know.
+    pub(super) fn route(&self, key: u32) -> &Descriptor {
+        self.map.locate(&self.keys[key as usize].0).expect("the shards cover every key")
+    }
+
+    /// The clients hear of splits.
+    pub(super) fn remap(&mut self, shards: &[Descriptor]) {
+        self.map = ShardMap::new(shards.to_vec());
+    }
+
+    /// The shard that this one was split from at first, or itself. Checkers know a shard's family by it.
+    pub(super) fn founder_of(&self, shard: &Descriptor) -> ShardId {
+        self.founded.locate(&shard.range.start).expect("the shards cover every key").shard
+    }
+
+    /// The shard that a scan of a range begins with.
+    pub(super) fn first_shard(&self, range: &KeyRange, reverse: bool) -> Descriptor {
+        let mut shards = self.map.covering(range);
+        let first = if reverse { shards.last() } else { shards.next() };
+        first.expect("the shards cover every key").clone()
+    }
+
+    /// The keys of a shard that lie in a range.
+    pub(super) fn within(&self, shard: &Descriptor, range: &KeyRange) -> Range<u32> {
+        let from = self.keys.partition_point(|(name, _)| *name < shard.range.start || *name < range.start);
+        let is_in = |(name, _): &&(Bytes, ShardId)| shard.range.contains(name) && range.contains(name);
+        from as u32..(from + self.keys[from..].iter().take_while(is_in).count()) as u32
+    }
+
+    /// A range's bound that lies before key `at` and behind the one before it.
+    pub(super) fn bound(&self, random: &mut Random, at: u32) -> Bytes {
+        let at = at as usize;
+        let next = self.keys.get(at).map(|(name, _)| name);
+        let behind = self.keys[..at].last().map(|(before, _)| successor(before));
+        // No two keys begin with the same two bytes.
+        let bounds = [next.cloned(), next.map(|name| name.slice(..2)), behind];
+        let bounds: Vec<Bytes> = bounds.into_iter().flatten().collect();
+        random.pick(&bounds).clone()
+    }
+}
+
+/// The first key after `key`.
+pub(super) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}

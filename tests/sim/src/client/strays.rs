@@ -1,0 +1,130 @@
+//! Requests as with an outdated map: to a shard whose range doesn't have the key, or by an epoch that isn't its
+//! range's. Whoever leads the shard must refuse them by name, with its descriptor, and none may ever have an effect.
+
+use super::keys::successor;
+use super::writes::{Effect, Write};
+use super::{Call, ClientId, Clients, Doing, Pending, RANGE_EPOCH, SLACK_NS, odd};
+use crate::checker::Violation;
+use crate::checker::intent::Outcome;
+use crate::checker::raft_safety::RaftSafety;
+use crate::clock::SEC;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::{Answer, Consistency, KeyRange, Query, Refusal, Request};
+
+impl Clients {
+    /// A read or a write of a shard whose range doesn't have the key, or by an epoch that isn't its range's.
+    pub(super) fn stray(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
+        let at = self.random.below(u64::from(self.keys.len())) as u32;
+        let shard = self.shard_of(at);
+        let is_elsewhere = shard != self.shard_of(key);
+        let range_epoch = if is_elsewhere { RANGE_EPOCH } else { *self.random.pick(&[0, RANGE_EPOCH + 1]) };
+        if self.random.percent(50) {
+            let query = Query::Get { key: self.keys.name(key) };
+            let consistency = Consistency::Linearizable;
+            let request = Request::Read { shard, range_epoch, query, consistency };
+            return self.call(now, client, shard, Doing::Stray { command: None }, request);
+        }
+        let effects = match self.random.below(4) {
+            _ if self.load.counts => vec![Effect::Put(key)],
+            0 => vec![Effect::Put(at), Effect::Put(key)],
+            1 if is_elsewhere => vec![Effect::DeleteRange(self.range_across(at))],
+            _ => vec![Effect::Put(key)],
+        };
+        let write = Write { shard: self.keys.route(at).clone(), conditions: Vec::new(), effects };
+        let (command, number, _) = self.command(&write, range_epoch, false);
+        let doing = Doing::Stray { command: Some(number) };
+        self.call(now, client, shard, doing, Request::Write { shard, command })
+    }
+
+    /// A range of which a part lies in this key's shard, and a part in the one before or after it.
+    fn range_across(&self, key: u32) -> KeyRange {
+        let KeyRange { start, end } = &self.keys.route(key).range;
+        match end.is_empty() {
+            true => KeyRange { start: Bytes::new(), end: successor(start) },
+            false => KeyRange { start: start.clone(), end: successor(end) },
+        }
+    }
+
+    /// A request to the wrong place must be told of the right one; where it didn't get there, it's refused otherwise.
+    pub(super) fn end_stray(
+        &mut self,
+        pending: &Pending,
+        command: Option<u64>,
+        answer: &Option<Answer>,
+        history: &RaftSafety,
+    ) -> Result<(), Violation> {
+        let outcome = match answer {
+            Some(Answer::Refused(refusal)) => {
+                self.counts.rerouted += u64::from(reroutes(refusal));
+                Outcome::Refused
+            }
+            _ => {
+                self.open_until = self.open_until.max(pending.called + pending.patience_ns + SLACK_NS);
+                Outcome::Unknown
+            }
+        };
+        match command {
+            Some(command) => self.durability.answered(pending.shard, command, outcome, history),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn expected_refusal(
+        &mut self,
+        pending: &Pending,
+        answer: &Option<Answer>,
+    ) -> Result<(), Violation> {
+        match answer {
+            Some(Answer::Refused(refusal)) if reroutes(refusal) => {
+                let right = match (&pending.doing, refusal) {
+                    (
+                        Doing::Stray { .. },
+                        Refusal::OutOfRange { descriptor } | Refusal::WrongEpoch { descriptor },
+                    ) => descriptor.shard == pending.shard && descriptor.epoch.range == RANGE_EPOCH,
+                    (_, Refusal::WrongEpoch { .. }) => self.meet_splits,
+                    _ => false,
+                };
+                if !right {
+                    return Err(odd(pending, answer));
+                }
+                self.counts.refused += 1;
+            }
+            None | Some(Answer::Unknown(_)) => {
+                let reads = matches!(
+                    pending.doing,
+                    Doing::Get { .. } | Doing::Scan(_) | Doing::Stray { command: None }
+                );
+                self.counts.unknown += u64::from(!reads);
+                // An election, or a flush that frees memory or log space, may take a tenth of a second.
+                let is_hasty = pending.patience_ns < SEC;
+                let transfers = matches!(pending.doing, Doing::Transfer);
+                self.counts.unknown_in_time += u64::from(!reads && !transfers && !is_hasty);
+            }
+            Some(Answer::Refused(refusal)) => {
+                self.counts.refused += 1;
+                self.counts.busy += u64::from(matches!(refusal, Refusal::Busy(_)));
+                self.counts.disk_full +=
+                    u64::from(refusal == &Refusal::Busy(floe_shard::BusyReason::DiskFull));
+                // Members that others have changed meanwhile may be what they were to become.
+                let odd = match refusal {
+                    Refusal::BadCommand { .. } => !matches!(pending.doing, Doing::Members),
+                    refusal => matches!(refusal, Refusal::NoSuchShard { .. }) && !self.meet_splits,
+                };
+                if odd {
+                    return Err(Violation::new(
+                        "answer",
+                        format!("a sound request was refused: {refusal:?}"),
+                    ));
+                }
+            }
+            Some(_) => {}
+        }
+        Ok(())
+    }
+}
+
+/// Says that another shard, or another epoch, is to be asked.
+fn reroutes(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::OutOfRange { .. } | Refusal::WrongEpoch { .. })
+}

@@ -1,0 +1,246 @@
+//! Writes: one key, or batches with several conditions and effects, some of which delete a range or name a key twice.
+//! Who doesn't learn the outcome may try again by another write: both may come to be.
+
+use super::keys::successor;
+use super::{Call, ClientId, Clients, Doing, Pending, SLACK_NS, odd};
+use crate::checker::Violation;
+use crate::checker::intent::{Condition, Intent, Outcome};
+use crate::checker::raft_safety::RaftSafety;
+use crate::counter;
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::{Answer, Descriptor, KeyRange, Request, Versioned, WriteBatch};
+use std::collections::BTreeMap;
+
+/// What a client wants of a shard.
+#[derive(Clone, Debug)]
+pub(super) struct Write {
+    pub(super) shard: Descriptor,
+    pub(super) conditions: Vec<Condition>,
+    pub(super) effects: Vec<Effect>,
+}
+
+/// What is put gets its value when it is sent: who tries again takes another one, too. Conditions may be on versions,
+/// and of two writes of one value the checker couldn't tell which of them a condition was on.
+#[derive(Clone, Debug)]
+pub(super) enum Effect {
+    Put(u32),
+    Delete(u32),
+    DeleteRange(KeyRange),
+}
+
+/// A value that was written, by its number.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Value {
+    pub(super) key: u32,
+    pub(super) command: u64,
+    len: usize,
+}
+
+impl Clients {
+    /// A write of one key, and maybe of others of its shard.
+    pub(super) fn write(&mut self, now: Nanos, client: ClientId, key: u32, is_conditional: bool) -> Call {
+        if self.load.counts {
+            return self.put(now, client, key);
+        }
+        let shard = self.keys.route(key).clone();
+        let mut write = Write { shard, conditions: Vec::new(), effects: vec![self.effect(key)] };
+        let is_batch = self.random.percent(self.load.several_percent);
+        if is_conditional {
+            write.conditions.push(self.as_seen(client, key));
+            for _ in 0..if is_batch { self.random.between(1, 2) } else { 0 } {
+                let other = self.neighbour(&write.shard);
+                if write.conditions.iter().all(|condition| condition.key != other) {
+                    write.conditions.push(self.as_seen(client, other));
+                }
+            }
+        }
+        for _ in 0..if is_batch { self.random.between(1, 3) } else { 0 } {
+            let other = self.neighbour(&write.shard);
+            write.effects.push(self.effect(other));
+        }
+        self.send(now, client, write)
+    }
+
+    /// Any key of a shard.
+    fn neighbour(&mut self, shard: &Descriptor) -> u32 {
+        let keys = self.keys.within(shard, &KeyRange::all());
+        self.random.between(u64::from(keys.start), u64::from(keys.end) - 1) as u32
+    }
+
+    fn effect(&mut self, key: u32) -> Effect {
+        match self.random.below(100) {
+            0..84 => Effect::Put(key),
+            84..97 => Effect::Delete(key),
+            _ if self.load.transacts => Effect::Delete(key),
+            _ => Effect::DeleteRange(self.range_from(key)),
+        }
+    }
+
+    /// A range within a key's shard that begins about there, and has the key and a few others, or none.
+    fn range_from(&mut self, key: u32) -> KeyRange {
+        let to = (key + self.random.below(4) as u32).min(self.keys.len());
+        let [start, end] = [key, to].map(|at| self.keys.bound(&mut self.random, at));
+        let shard = &self.keys.route(key).range;
+        let start = start.max(shard.start.clone());
+        let ends_within = shard.end.is_empty() || end < shard.end;
+        let end = if ends_within { end } else { shard.end.clone() };
+        let end = if self.random.percent(10) { Bytes::new() } else { end.max(successor(&start)) };
+        KeyRange { start, end }
+    }
+
+    /// That a key is as the client last saw it.
+    fn as_seen(&mut self, client: ClientId, key: u32) -> Condition {
+        let seen = self.clients.get(&client).and_then(|client| client.seen.get(&key).copied().flatten());
+        let by_value = self.random.percent(30);
+        let version = seen.map(|(_, version)| version).filter(|_| !by_value);
+        Condition { key, value: seen.map(|(value, _)| value), version }
+    }
+
+    pub(super) fn send(&mut self, now: Nanos, client: ClientId, write: Write) -> Call {
+        let (shard, founder) = (write.shard.shard, self.keys.founder_of(&write.shard));
+        let (command, number, intent) = self.command(&write, write.shard.epoch.range, true);
+        let doing = Doing::Write { write, intent, command: number };
+        self.call(now, client, founder, doing, Request::Write { shard, command })
+    }
+
+    /// A write as it is sent, the number by which the checker knows it, and what it means.
+    pub(super) fn command(
+        &mut self,
+        write: &Write,
+        range_epoch: u64,
+        is_at_home: bool,
+    ) -> (Bytes, u64, Intent) {
+        let mut batch = WriteBatch::new();
+        for Condition { key, value, version } in &write.conditions {
+            let name = self.keys.name(*key);
+            match (value, version) {
+                (Some(_), Some(version)) => batch.if_version(name, *version),
+                (Some(value), None) => batch.if_equals(name, self.value_bytes(*value)),
+                (None, _) => batch.if_absent(name),
+            };
+        }
+        let mut changes = BTreeMap::new();
+        let first_value = self.value_next + 1;
+        let puts = write.effects.iter().filter(|effect| matches!(effect, Effect::Put(_))).count();
+        if self.meet_splits && puts == 0 {
+            // The checker knows a rerouted copy by its bytes, so no two commands may look alike. The first effect
+            // undoes this.
+            let key = match &write.effects[0] {
+                Effect::Put(key) | Effect::Delete(key) => self.keys.name(*key),
+                Effect::DeleteRange(range) => range.start.clone(),
+            };
+            batch.put(key, &(self.counts.begun + self.counts.burst).to_be_bytes());
+        }
+        for effect in &write.effects {
+            match effect {
+                Effect::Put(key) => {
+                    let value = self.next_value(*key, puts as u64);
+                    batch.put(self.keys.name(*key), self.value_bytes(value));
+                    changes.insert(*key, Some(value));
+                }
+                Effect::Delete(key) => {
+                    batch.delete(self.keys.name(*key));
+                    changes.insert(*key, None);
+                }
+                Effect::DeleteRange(range) => {
+                    batch.delete_range(range.start.clone(), range.end.clone());
+                    changes.extend(self.keys.within(&write.shard, range).map(|key| (key, None)));
+                }
+            }
+        }
+        let command = match &write.effects[..] {
+            [Effect::Put(key)] if self.load.counts => {
+                counter::addition(range_epoch, self.value_next, &self.keys.name(*key))
+            }
+            _ => floe_shard::encode(&batch, range_epoch).expect("far below every limit"),
+        };
+        let intent = Intent { conditions: write.conditions.clone(), changes, is_at_home };
+        let number = self.durability.sent(self.keys.founder_of(&write.shard), &command, intent.clone());
+        self.values.range_mut(first_value..).for_each(|(_, value)| value.command = number);
+        (command, number, intent)
+    }
+
+    /// A number that no write has used; all values of a command together are as long as one may be.
+    fn next_value(&mut self, key: u32, puts: u64) -> u64 {
+        self.value_next += 1;
+        let number = self.value_next;
+        let tail = (number.wrapping_mul(0x9E37_79B9) >> 7) % (self.load.value_bytes_max / puts).max(1);
+        self.values.insert(number, Value { key, command: 0, len: 8 + tail as usize });
+        number
+    }
+
+    /// The bytes of a value: its number, and a tail that can be checked.
+    pub(super) fn value_bytes(&self, value: u64) -> Bytes {
+        let mut bytes = value.to_le_bytes().to_vec();
+        bytes.resize(self.values[&value].len, value as u8);
+        bytes.into()
+    }
+
+    /// Checks the reply to an addition that asked for one as a read of what it wrote. Returns the answer without it.
+    pub(crate) fn take_sum(
+        &mut self,
+        client: ClientId,
+        answer: Answer,
+        history: &RaftSafety,
+    ) -> Result<Answer, Violation> {
+        let pending = self.clients[&client].pending.as_ref().expect("an answer ends one operation");
+        let Doing::Write { write, .. } = &pending.doing else { return Ok(answer) };
+        let (shard, &[Effect::Put(key)]) = (pending.shard, &write.effects[..]) else { return Ok(answer) };
+        let (version, value) = match answer {
+            Answer::Value(Some(reply)) => (reply.version, counter::replied(&reply.value)),
+            Answer::Written { version } => (version, None),
+            other => return Ok(other),
+        };
+        let lacks =
+            || Violation::new("sum", format!("the addition to counter {key} at {version} was told no sum"));
+        self.stored(shard, key, &Versioned { version, value: value.ok_or_else(lacks)? }, history)?;
+        Ok(Answer::Written { version })
+    }
+
+    pub(super) fn end_write(
+        &mut self,
+        now: Nanos,
+        client: ClientId,
+        pending: &Pending,
+        answer: Option<Answer>,
+        history: &RaftSafety,
+    ) -> Result<(), Violation> {
+        let Doing::Write { write, intent, command } = &pending.doing else { return Ok(()) };
+        let outcome = match &answer {
+            Some(Answer::Written { version }) => Outcome::Written(*version),
+            Some(Answer::ConditionFailed { condition })
+                if (*condition as usize) < intent.conditions.len() =>
+            {
+                Outcome::ConditionFailed(*condition)
+            }
+            Some(Answer::Refused(_)) => Outcome::Refused,
+            None | Some(Answer::Unknown(_)) => Outcome::Unknown,
+            _ => return Err(odd(pending, &answer)),
+        };
+        self.durability.answered(pending.shard, *command, outcome, history)?;
+        let state = self.clients.entry(client).or_default();
+        match outcome {
+            Outcome::Written(version) => {
+                self.counts.written += 1;
+                let stored = |(key, value): (&u32, &Option<u64>)| (*key, value.map(|value| (value, version)));
+                state.seen.extend(intent.changes.iter().map(stored));
+            }
+            Outcome::ConditionFailed(failed) => {
+                self.counts.failed_conditions += 1;
+                state.seen.remove(&intent.conditions[failed as usize].key);
+            }
+            Outcome::Refused => {}
+            Outcome::Unknown => {
+                state.seen.retain(|key, _| !intent.changes.contains_key(key));
+                state.again = self.random.percent(30).then(|| write.clone());
+                self.open_until = self.open_until.max(pending.called + pending.patience_ns + SLACK_NS);
+            }
+        }
+        let answered = (outcome != Outcome::Unknown).then_some(now);
+        for (key, action) in intent.actions(outcome) {
+            self.record(client, pending.called, answered, key, action);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! A state machine of a user's own, whose commands are no batches: counters. An addition takes what is there three
+//! times and adds its number, so what is left out, done twice or done in another order shows in every later value. It
+//! has no views: all reads go through the core, and each page of a scan is a view of its own.
+//!
+//! A command is `number (8 bytes, little-endian) | key`, a value `number of the last addition | total`. A reply is
+//! the new value, filled up to the longest that a reply may be.
+
+use crate::checker::durability::REPLY;
+use crate::checker::totals::added;
+use bytes::Bytes;
+use floe_core::worker::MachineFactory;
+use floe_raft::Mark;
+use floe_shard::{
+    BadPayload, COMMAND_HEAD_BYTES, CommandResult, Dump, KeyRange, MemoryStore, Query, QueryResult, ShardId,
+    StateMachine, encode_put,
+};
+use std::sync::Arc;
+
+const VALUE_BYTES: usize = 16;
+
+/// The command that adds a number to a counter, as it is sent.
+pub(crate) fn addition(range_epoch: u64, number: u64, key: &[u8]) -> Bytes {
+    [&range_epoch.to_le_bytes()[..], &number.to_le_bytes(), key].concat().into()
+}
+
+/// A value's total; `None` if it is no counter's.
+pub(crate) fn total(value: &[u8]) -> Option<u64> {
+    Some(u64::from_le_bytes(value.get(8..)?.try_into().ok()?))
+}
+
+/// The value in the reply to an addition; `None` if that is no such reply.
+pub(crate) fn replied(reply: &Bytes) -> Option<Bytes> {
+    (reply.get(VALUE_BYTES..)? == &REPLY[VALUE_BYTES..]).then(|| reply.slice(..VALUE_BYTES))
+}
+
+/// What makes a node's machines.
+pub(crate) fn factory() -> MachineFactory {
+    Arc::new(|_| Box::new(Counters::default()))
+}
+
+/// The counters, and the value that the last addition made.
+#[derive(Default)]
+struct Counters(MemoryStore, Vec<u8>);
+
+fn parse(payload: &[u8]) -> Option<(u64, &[u8])> {
+    let (number, key) = payload.split_first_chunk()?;
+    (!key.is_empty()).then_some((u64::from_le_bytes(*number), key))
+}
+
+impl StateMachine for Counters {
+    fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
+        match parse(payload) {
+            Some((_, key)) if range.contains(key) => Ok(()),
+            Some(_) => Err(BadPayload::OutOfRange),
+            None => Err(BadPayload::Malformed("not a number and a key".into())),
+        }
+    }
+
+    fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
+        let Some((number, key)) = parse(payload) else { return CommandResult::Malformed };
+        let before = match self.0.read(&Query::Get { key: Bytes::copy_from_slice(key) }, range) {
+            QueryResult::Value(Some(row)) => total(&row.value).expect("only counters are put"),
+            _ => 0,
+        };
+        let value = [number.to_le_bytes(), added(before, number).to_le_bytes()].concat();
+        let put = encode_put(0, key, &value).expect("a key that was sent is short enough");
+        self.1 = value;
+        self.0.apply(at, &put[COMMAND_HEAD_BYTES..], range)
+    }
+
+    fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
+        self.0.read(query, range)
+    }
+
+    fn dump(&self) -> Box<dyn Dump> {
+        self.0.dump()
+    }
+
+    fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
+        self.0.restore(snapshot)
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.0.state_hash()
+    }
+
+    fn split(&self, _: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
+        let mut part = self.0.clone();
+        part.shrink(range);
+        Some(Box::new(Self(part, Vec::new())))
+    }
+
+    fn shrink(&mut self, range: &KeyRange) {
+        self.0.shrink(range);
+    }
+
+    fn reply(&self) -> Bytes {
+        [&self.1[..], &REPLY[self.1.len()..]].concat().into()
+    }
+}

@@ -1,0 +1,326 @@
+//! The last act of a run with merges: amid faults, splits, merges and transactions, any nodes but one are lost for
+//! good. An operator then recovers the cluster with the real planner. Its runs are cut, survivors lose their power, and
+//! the lost nodes come back.
+//!
+//! A recovery breaks Raft's promises, so their checkers stop at the loss. Transactions run on, and are judged.
+//! Checked here, on rows that are only put:
+//! - A lost node that reaches a survivor stops serving.
+//! - No lost node gets a connection after the bar, and no order is carried out before all have stored its plan.
+//! - Each write that a surviving member had is there, and no key gets a version that a lost node has given.
+//! - In the end the ranges cover each key once, all shards serve and have their voters, and no lock stays.
+
+mod fork;
+mod returns;
+
+use std::collections::BTreeMap;
+
+use floe_core::placement::recovery::{
+    Recoverer, RecoveryOptions, RecoveryReply, RecoveryRequest, Step, Survey, SurveyPage,
+};
+use floe_raft::Nanos;
+use floe_shard::ownership::Service;
+use floe_shard::{Descriptor, MultiRaft, ShardId};
+
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Traffic};
+use crate::disk::Crash;
+use crate::plan::FaultKind;
+
+const PATIENCE_NS: Nanos = 120 * SEC;
+/// Only a recovery brings a term so far.
+const SEIZED_TERM: u64 = 1_000_000;
+
+/// What the simulator knows of the last act.
+#[derive(Default)]
+pub(crate) struct Disaster {
+    /// Its rows lie among those of the other clients, whose checkers are done.
+    pub(crate) has_begun: bool,
+    pub(crate) has_struck: bool,
+    /// Key, shard and version of each acknowledged put.
+    pub(crate) acknowledged: Vec<(Key, ShardId, u64)>,
+    survivors: Vec<usize>,
+    /// The lost nodes, once they have been started again.
+    pub(crate) returned: Vec<usize>,
+}
+
+pub(crate) type Key = [u8; 2];
+
+fn keys() -> impl Iterator<Item = Key> {
+    (3..=255).step_by(12).map(|first| [first, b'r'])
+}
+
+fn version_of(multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
+    let state = multi.view(shard).filter(|state| shard != ShardId::META && state.range.contains(key))?;
+    Some(state.view.get(key).ok()?.map_or(0, |row| row.version))
+}
+
+impl Cluster {
+    pub(crate) fn lose_and_recover(&mut self) -> Result<(), Violation> {
+        let lost = self.lose_nodes()?;
+        self.recover_and_check(&lost)
+    }
+
+    pub(super) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
+        self.doubt_transactions()?;
+        // A meta shard that has kept its majority may have let a node join since the loss.
+        for node in 0..self.nodes.len() {
+            if !self.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
+                self.disaster.survivors.push(node);
+            }
+        }
+        let had = BTreeMap::from_iter(keys().map(|key| (key, self.newest_survived(&key))));
+        self.disaster.has_struck = true;
+        self.found.forked_logs = self.count_forked_logs();
+        let commits = self.found.commits;
+        self.spare_keys(keys());
+        self.traffic = Traffic::Load;
+        self.start_transactions();
+        self.recover(lost)?;
+        self.run_for(SEC)?;
+        self.traffic = Traffic::None;
+        self.demand_end_of_lost_nodes()?;
+        self.run_while(Self::disorder)?;
+        self.demand_ends_of_transactions()?;
+        self.found.commits_after_loss = self.found.commits - commits;
+        for (key, had) in had {
+            let leaders = self.multis().flat_map(|(_, multi)| {
+                multi.glances().filter_map(|it| it.leads_in.and(version_of(multi, it.descriptor.shard, &key)))
+            });
+            if let Some(has) = leaders.max().filter(|has| *has < had) {
+                return Err(Violation::new(
+                    "lost by recovery",
+                    format!("{key:?} has version {has}, and a survivor had {had}"),
+                ));
+            }
+        }
+        let before = std::mem::take(&mut self.disaster.acknowledged);
+        self.run_while(|cluster| {
+            let key =
+                keys().find(|key| cluster.disaster.acknowledged.iter().all(|(done, ..)| done != key))?;
+            keys().for_each(|key| cluster.put_last_row(key));
+            Some(format!("{key:?} takes no write"))
+        })?;
+        let again = self
+            .disaster
+            .acknowledged
+            .iter()
+            .find(|new| before.iter().any(|old| old.0 == new.0 && old.2 >= new.2));
+        again.map_or(Ok(()), |put| {
+            Err(Violation::new("no version twice", format!("after the recovery: {put:?}")))
+        })
+    }
+
+    /// Returns the lost nodes, once the others run. Often one survivor has been away for all that time.
+    fn lose_nodes(&mut self) -> Result<Vec<usize>, Violation> {
+        self.plan
+            .faults
+            .retain(|(kind, _)| !matches!(kind, FaultKind::Join | FaultKind::Loss | FaultKind::Drain));
+        (self.disaster.has_begun, self.traffic) = (true, Traffic::Load);
+        let living = |cluster: &Self| {
+            Vec::from_iter((0..cluster.nodes.len()).filter(|&node| !cluster.nodes[node].is_condemned))
+        };
+        let mut lost = living(self);
+        for _ in 0..self.random.between(1, lost.len() as u64 / 2) {
+            self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
+        }
+        self.spare_keys(keys());
+        self.start_transactions();
+        self.start_faults();
+        for round in 0..self.random.between(10, 80) {
+            if round == 5 && self.random.percent(50) {
+                self.isolate(self.disaster.survivors[0], false, false, 5 * SEC);
+            } else if round % 10 == 3 {
+                let key = self.random.below(self.clients.keys().into()) as u32;
+                self.split_at(&[key]);
+            }
+            keys().skip(round as usize % 3).step_by(3).for_each(|key| self.put_last_row(key));
+            let pause = self.random.below(100 * MS);
+            self.run_for(pause)?;
+        }
+        if self.plan.voters == 5 && self.random.percent(50) {
+            self.maybe_fork_log()?;
+        } else if self.random.percent(20) {
+            // The leader of an idle shard doesn't notice that its majority is gone.
+            self.traffic = Traffic::None;
+            self.heal();
+            self.run_for(5 * SEC)?;
+        }
+        // A join that was due may have added a node.
+        lost = living(self);
+        lost.retain(|node| !self.disaster.survivors.contains(node));
+        for &node in &lost {
+            self.condemn(node, "it is lost with others".into());
+            self.end_node(node, Crash::Power);
+        }
+        self.traffic = Traffic::None;
+        self.heal();
+        self.run_for(4 * SEC)?;
+        self.wait_until_started().map(|()| lost)
+    }
+
+    /// The newest version of a row in the state, or in the committed log, of a surviving member.
+    fn newest_survived(&self, key: &Key) -> u64 {
+        let replicas = self.multis().flat_map(|(_, multi)| {
+            self.shards.iter().filter_map(move |it| Some((multi, it.shard, multi.raft(it.shard)?)))
+        });
+        let members = replicas
+            .filter(|(_, shard, raft)| self.safety.members(*shard).is_none_or(|it| it.contains(raft.id())));
+        let newest = members.filter_map(|(multi, shard, raft)| {
+            let applied = version_of(multi, shard, key)?;
+            let is_committed =
+                |index: &u64| self.safety.committed(shard, *index).map(|it| it.term) == raft.term_at(*index);
+            let through = (raft.first_index()..=raft.durable())
+                .rev()
+                .find(is_committed)
+                .map_or(0, |it| self.safety.version(shard, it));
+            let logged = self
+                .disaster
+                .acknowledged
+                .iter()
+                .filter(|it| (it.0, it.1) == (*key, shard) && it.2 <= through);
+            logged.map(|it| it.2).chain([applied]).max()
+        });
+        newest.max().unwrap_or(0)
+    }
+
+    fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
+        let mut options =
+            RecoveryOptions::lost(self.nodes.iter().filter(|it| it.is_condemned).map(|it| it.id.0));
+        let (end, mut recoverer) = (self.now() + PATIENCE_NS, Recoverer::new(options.clone()));
+        let (mut carries_out, mut may_seize, refused) = (None, false, |why| Violation::new("recovery", why));
+        loop {
+            let round = self.random.next_u64();
+            let Some(surveys) = self.ask_survivors(&RecoveryRequest::Survey(SurveyPage {
+                round,
+                carries_out: carries_out.take(),
+                skipped: 0,
+            }))?
+            else {
+                recoverer = Recoverer::new(options.clone());
+                continue;
+            };
+            self.check_surveys(&surveys, lost, may_seize)?;
+            match recoverer.next(&surveys).map_err(refused)? {
+                step if self.now() > end => {
+                    return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
+                }
+                Step::Store(plan) => {
+                    self.trace.note(self.queue.now(), &[30, plan.number], || {
+                        format!("recovery: {:?}", plan.orders)
+                    });
+                    self.found.recovery_orders += plan.orders.len() as u64;
+                    self.ask_survivors(&RecoveryRequest::Store(plan))?;
+                }
+                Step::CarryOut(number) => (carries_out, may_seize) = (Some(number), true),
+                Step::Wait(_) => self.run_for(50 * MS)?,
+                Step::Done => {
+                    let missing = recoverer.assess(&surveys).map_err(refused)?.missing;
+                    if missing.is_empty() {
+                        return Ok(());
+                    }
+                    options.found_empty = missing.iter().map(|range| range.start.to_vec()).collect();
+                    recoverer = Recoverer::new(options.clone());
+                }
+            }
+        }
+    }
+
+    /// Also brings the lost nodes back, as soon as all survivors have barred them.
+    fn check_surveys(
+        &mut self,
+        surveys: &[Survey],
+        lost: &[usize],
+        may_seize: bool,
+    ) -> Result<(), Violation> {
+        if !may_seize && surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= SEIZED_TERM) {
+            return Err(Violation::new("plan before steps", "a shard is seized, and nobody has said so"));
+        }
+        let (ids, is_back) = (
+            Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0)),
+            !self.disaster.returned.is_empty(),
+        );
+        match surveys.iter().find(|it| it.connected.iter().any(|node| ids.contains(node))) {
+            Some(Survey { node, connected, .. }) if is_back => {
+                return Err(Violation::new("barred", format!("n{node} is connected to {connected:?}")));
+            }
+            None if !is_back && surveys.iter().all(|it| it.plan.number > 0) => {
+                self.bring_lost_nodes_back(lost)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Asks one survivor after another. `None` = the operator's run is cut, and often a survivor's power, too.
+    fn ask_survivors(&mut self, request: &RecoveryRequest) -> Result<Option<Vec<Survey>>, Violation> {
+        let mut surveys = Vec::new();
+        for node in self.disaster.survivors.clone() {
+            for tries in 0.. {
+                if self.random.below(300) == 0 {
+                    let victim = *self.random.pick(&self.disaster.survivors);
+                    self.crash_node(victim, Crash::Power, 10 * MS);
+                    return self.run_for(20 * MS).map(|()| None);
+                } else if tries > 1000 {
+                    return Err(Violation::new(
+                        "liveness",
+                        format!("node {} doesn't answer {request:?}", node + 1),
+                    ));
+                }
+                self.run_for(15 * MS)?;
+                let cores = self.nodes[node].process.as_ref().map_or(0, |it| it.cores.len() as u16);
+                let Some(state) = self.nodes[node].cluster_state().cloned() else { continue };
+                if let Some(plan) = state.unsaved_plan() {
+                    self.nodes[node].papers.recovery = Some(plan.clone());
+                    state.on_plan_saved(plan, self.now());
+                }
+                match state
+                    .serve_recovery(request.clone(), cores)
+                    .map_err(|why| Violation::new("recovery", why))?
+                {
+                    RecoveryReply::NotYet => continue,
+                    RecoveryReply::Survey(survey, _) => surveys.push(*survey),
+                    RecoveryReply::Stored => {}
+                }
+                break;
+            }
+        }
+        Ok(Some(surveys).filter(|_| !self.random.percent(3)))
+    }
+
+    /// Runs until nothing is left.
+    fn run_while(&mut self, left: impl Fn(&mut Self) -> Option<String>) -> Result<(), Violation> {
+        let end = self.now() + PATIENCE_NS / 2;
+        while let Some(what) = left(self) {
+            if self.now() > end {
+                return Err(Violation::new("liveness", format!("after the recovery, {what}")));
+            }
+            self.run_for(200 * MS)?;
+        }
+        Ok(())
+    }
+
+    /// What keeps the survivors from having each key in one shard that serves, with a replica on each of them.
+    fn disorder(&mut self) -> Option<String> {
+        let mut shards = BTreeMap::<ShardId, Vec<&Descriptor>>::new();
+        for (multi, glance) in self.multis().flat_map(|(_, multi)| multi.glances().map(move |it| (multi, it)))
+        {
+            let shard = glance.descriptor.shard;
+            if !glance.knows_leader || multi.service(shard) != Some(Service::Serving) {
+                return Some(format!("{shard} is {:?}:\n{}", multi.service(shard), self.describe(shard)));
+            }
+            shards.entry(shard).or_default().push(glance.descriptor);
+        }
+        if let Some((shard, _)) = shards.iter().find(|(shard, all)| {
+            let voters = if **shard == ShardId::META { 3 } else { self.plan.voters };
+            all.len() < self.disaster.survivors.len().min(voters) || all.iter().any(|it| *it != all[0])
+        }) {
+            return Some(format!("{shard} isn't repaired:\n{}", self.describe(*shard)));
+        }
+        let mut ranges = Vec::from_iter(shards.range(ShardId(1)..).map(|(_, all)| &all[0].range));
+        ranges.sort_by_key(|range| &range.start);
+        let is_chain =
+            ranges.iter().zip(ranges.iter().cycle().skip(1)).all(|(left, right)| left.end == right.start);
+        (!is_chain).then(|| format!("the ranges are {ranges:?}"))
+    }
+}

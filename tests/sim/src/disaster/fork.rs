@@ -1,0 +1,58 @@
+//! Two of five voters survive with logs that have forked. A leader that was cut off has the longer one. The other
+//! survivor has the newer one, with a write that was acknowledged.
+
+use std::collections::BTreeMap;
+
+use floe_shard::ShardId;
+
+use super::keys;
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Traffic, index};
+use crate::disk::Crash;
+
+impl Cluster {
+    /// Forks the log of some shard, if that has a leader, and makes two of its replicas' nodes the survivors.
+    pub(super) fn maybe_fork_log(&mut self) -> Result<(), Violation> {
+        self.traffic = Traffic::None;
+        self.heal();
+        self.run_for(SEC)?;
+        let key = *self.random.pick(&Vec::from_iter(keys()));
+        let shard = self.shards.iter().find(|it| it.range.contains(&key)).expect("they cover all keys").shard;
+        let (Some(leader), Some(shard)) = (self.leader(shard), self.newest_descriptor(shard).cloned()) else {
+            return Ok(());
+        };
+        let nodes = shard.replicas.iter().map(|place| index(place.node));
+        let others = Vec::from_iter(nodes.filter(|&node| node != leader && !self.nodes[node].is_condemned));
+        if others.is_empty() || self.nodes[leader].is_condemned {
+            return Ok(());
+        }
+        self.isolate(leader, false, false, 10 * SEC);
+        for _ in 0..self.random.between(5, 40) {
+            self.put_unawaited(leader, &shard, &[key[0], key[1], 0]);
+        }
+        let before = self.disaster.acknowledged.len();
+        for _ in 0..10 {
+            if self.disaster.acknowledged[before..].iter().all(|(done, ..)| *done != key) {
+                self.put_last_row(key);
+                self.run_for(300 * MS)?;
+            }
+        }
+        let other = *self.random.pick(&others);
+        // As a leader it would mend the first one's log.
+        self.crash_node(other, Crash::Process, 10 * MS);
+        self.disaster.survivors = vec![leader, other];
+        Ok(())
+    }
+
+    /// How many shards have a log that is longer than their newest.
+    pub(super) fn count_forked_logs(&self) -> u64 {
+        let mut ends = BTreeMap::<ShardId, Vec<_>>::new();
+        for status in self.multis().flat_map(|(_, multi)| multi.statuses()) {
+            ends.entry(status.shard).or_default().push((status.last.term, status.last.index));
+        }
+        ends.values()
+            .filter(|ends| ends.iter().max().map(|it| it.1) < ends.iter().map(|it| it.1).max())
+            .count() as u64
+    }
+}

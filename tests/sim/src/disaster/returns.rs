@@ -1,0 +1,75 @@
+//! Lost nodes come back while the survivors are recovered. Often they reach only each other at first, and serve on.
+//! Clients keep away from them, as those do that have heard of the recovery.
+
+use std::collections::BTreeSet;
+
+use floe_core::placement::ClusterState;
+use floe_shard::Consistency;
+
+use crate::addresses::Party;
+use crate::checker::Violation;
+use crate::clock::SEC;
+use crate::cluster::Cluster;
+use crate::disk::Crash;
+
+impl Cluster {
+    pub(super) fn bring_lost_nodes_back(&mut self, lost: &[usize]) {
+        if self.random.percent(50) {
+            let pairs =
+                lost.iter().flat_map(|&one| self.disaster.survivors.iter().map(move |&other| [one, other]));
+            let ids = pairs.map(|pair| pair.map(|node| self.nodes[node].id));
+            let directions = ids.flat_map(|[one, other]| [(one, other), (other, one)]).collect();
+            let lasts = self.random.below(4 * SEC);
+            self.block(directions, lasts);
+        }
+        self.disaster.returned = lost.to_vec();
+        for &node in lost {
+            self.nodes[node].is_condemned = false;
+            self.start_node(node);
+        }
+    }
+
+    pub(crate) fn takes_clients(&self, node: usize) -> bool {
+        self.nodes[node].is_started()
+            && self.nodes[node].cluster_state().is_some_and(|it| it.why_lost().is_none())
+    }
+
+    /// A node compares its list of lost nodes with others, at the addresses that the real cluster state names.
+    pub(crate) fn compare_losses(&self, node: usize, own: &ClusterState, seeds: &[String]) {
+        let named = own.whom_to_compare_with(&BTreeSet::new());
+        let has_seeds = !named.is_empty() && !self.plan.lists(self.nodes[node].id);
+        for address in named.values().chain(seeds.iter().filter(|_| has_seeds)) {
+            if let Some(Party::Node(other)) = self.who_answers(node, address)
+                && let Some(other) = self.nodes[other].cluster_state().filter(|_| self.takes_clients(other))
+            {
+                other.hear_losses(own.losses());
+                own.hear_losses(other.losses());
+            }
+        }
+    }
+
+    /// Waits until no lost node has a core that runs or a view to read, and switches them off.
+    pub(super) fn demand_end_of_lost_nodes(&mut self) -> Result<(), Violation> {
+        let serves = |cluster: &Self, node: usize| {
+            cluster.nodes[node].process.as_ref().is_some_and(|process| {
+                let has_view = |shard| process.cells.load(shard, Consistency::Linearizable).is_some();
+                process.started < process.cores.len()
+                    || process.cores.iter().any(|core| core.worker.multi().is_some())
+                    || cluster.shard_ids().any(has_view)
+            })
+        };
+        for node in self.disaster.returned.clone() {
+            if !self.run_until(10 * SEC, |cluster| !serves(cluster, node))? {
+                return Err(Violation::new(
+                    "one cluster",
+                    format!("node {} is lost, and serves on", node + 1),
+                ));
+            }
+        }
+        for node in self.disaster.returned.clone() {
+            self.end_node(node, Crash::Process);
+            self.nodes[node].is_condemned = true;
+        }
+        Ok(())
+    }
+}

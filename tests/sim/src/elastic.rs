@@ -1,0 +1,295 @@
+//! A cluster that changes: nodes join, are drained, and are lost for good, replicas move, and the meta shard's leader
+//! is cut off. The operator asks the real placement driver. Other kinds of faults strike in between. Now and then the
+//! operator changes a shard's members by hand in the middle of a move: it adds a learner, and removes that again.
+//!
+//! Bounds, so that healing brings every shard back: a node is lost only while each shard has three voters without the
+//! nodes that were lost before. Nodes join one at a time, because their numbers are their places in the simulator.
+
+mod demands;
+
+use crate::addresses::first_address;
+use crate::checker::Violation;
+use crate::checker::moves::Moves;
+use crate::client::ClientId;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Event, index};
+use crate::disk::{Crash, Disk};
+use crate::hellos::store_of;
+use crate::node::Node;
+use crate::plan::{FaultKind, Meta};
+use floe_core::placement::{Change, MemberState, MetaRequest, NodeInfo, Registry, Reply};
+use floe_core::protocol::control::MetaResult;
+use floe_core::seam::Input;
+use floe_raft::Nanos;
+use floe_shard::{MemberChange, NodeId, ReplicaRole, Seat, ShardId};
+use std::sync::Arc;
+
+/// The client that asks for a newcomer's number, and the one that asks for everything else.
+pub(crate) const JOINER: ClientId = ClientId::MAX - 1;
+pub(crate) const OPERATOR: ClientId = ClientId::MAX;
+/// Time between two reports of a node.
+pub(crate) const REPORT_EVERY_NS: Nanos = 300 * MS;
+/// Nodes that run at a time.
+const NODES_MAX: usize = 6;
+/// How many of the registries with orders are followed by a cancel.
+const CANCEL_PERCENT: u64 = 20;
+
+/// What the simulator knows of a changing cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Elastic {
+    pub(crate) moves: Moves,
+    /// The newest registry that some node has had.
+    pub(crate) registry: Option<Arc<Registry>>,
+    is_joining: bool,
+    /// The operator has begun to look for guests.
+    has_invited: bool,
+}
+
+impl Cluster {
+    /// Lets a fault of a changing cluster strike.
+    pub(crate) fn strike_elastic(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
+        let (id, active) = (self.nodes[node].id.0, self.active_nodes());
+        match kind {
+            FaultKind::Join if self.nodes.iter().filter(|node| !node.is_condemned).count() < NODES_MAX => {
+                self.join()
+            }
+            FaultKind::Drain if active.len() > 2 && self.random.percent(80) => {
+                self.ask_for(Change::Drain(id))
+            }
+            FaultKind::Drain => self.ask_for(Change::Admit(id)),
+            FaultKind::Move if !active.is_empty() => {
+                let shard = *self.random.pick(&Vec::from_iter(self.shard_ids()));
+                let Some(descriptor) = self.newest_descriptor(shard).cloned() else { return };
+                let (from, to) = (self.random.pick(&descriptor.replicas).node.0, *self.random.pick(&active));
+                self.ask_for(Change::Move { shard: shard.0, epoch: descriptor.epoch.membership, from, to });
+            }
+            FaultKind::Absence => self.crash_node(node, Crash::Power, 2 * SEC + lasts),
+            FaultKind::Loss if self.may_lose_a_node() && !self.nodes[node].is_condemned => {
+                self.lose(node, lasts)
+            }
+            FaultKind::PlacementDriverCutOff => {
+                let (placement_driver, hears) =
+                    (self.leader(ShardId::META).unwrap_or(node), self.random.percent(30));
+                self.isolate(placement_driver, hears, false, 2 * lasts);
+            }
+            _ => return,
+        }
+        self.count_fault(kind, node);
+    }
+
+    /// Adds a guest to a shard that has just got the learner of a move.
+    fn maybe_meddle(&mut self, shard: ShardId) {
+        let (Some(leader), Some(descriptor)) = (self.leader(shard), self.newest_descriptor(shard)) else {
+            return;
+        };
+        let ids = self.nodes.iter().map(|node| node.id);
+        let spare = Vec::from_iter(ids.filter(|&node| descriptor.replica_on(node).is_none()));
+        if self.faults_on && shard != ShardId::META && !spare.is_empty() && self.random.percent(25) {
+            let node = *self.random.pick(&spare);
+            self.elastic.moves.invite(shard, node);
+            self.ask_for_members(leader, shard, vec![MemberChange { node, to: Seat::Learner }], false);
+            self.found.meddlings += 1;
+            if !std::mem::replace(&mut self.elastic.has_invited, true) {
+                self.queue.after(0, Event::RemoveGuests);
+            }
+        }
+    }
+
+    /// Asks once that all guests go, and will again. Some go before the move's next step, and some long after.
+    pub(crate) fn remove_guests(&mut self) {
+        for (shard, place) in Vec::from_iter(self.elastic.moves.guests()) {
+            // The checker doesn't follow a recovery, which may give a former guest's node another replica.
+            let is_there = !self.disaster.has_struck
+                || self.newest_descriptor(shard).is_some_and(|it| it.replicas.contains(&place));
+            if let Some(leader) = self.leader(shard).filter(|_| is_there) {
+                self.ask_for_members(
+                    leader,
+                    shard,
+                    vec![MemberChange { node: place.node, to: Seat::Vacant }],
+                    false,
+                );
+            }
+        }
+        let after = *self.random.pick(&[10 * MS, 10 * MS, 10 * MS, 10 * MS, 10 * MS, 200 * MS]);
+        self.queue.after(after, Event::RemoveGuests);
+    }
+
+    /// A node is gone for good; or it comes back with an empty directory, or with an older copy, and is refused.
+    fn lose(&mut self, node: usize, lasts: Nanos) {
+        match self.random.below(3) {
+            0 => self.copy_directory(node, lasts),
+            1 if node < self.plan.cores.len()
+                && self.plan.cores.len() > 1
+                && self.is_on_every_record(node) =>
+            {
+                self.damaged.insert(node);
+                self.wipe(node, lasts);
+            }
+            _ => self.condemn(node, "its machine is lost".into()),
+        }
+    }
+
+    /// Whether every node's copy of the registry knows the node's last start, also after a crash.
+    pub(crate) fn is_on_every_record(&self, node: usize) -> bool {
+        let (id, epoch) = (self.nodes[node].id, self.nodes[node].boot_epoch.values().max().copied());
+        let knows = |other: &Node| {
+            other.papers.copy.as_ref().and_then(|copy| copy.node(id.0)).map(|it| it.node_info.boot_epoch)
+                == epoch
+        };
+        !self.elastic.is_joining && self.nodes.iter().filter(|other| !other.is_condemned).all(knows)
+    }
+
+    fn is_lost_node(&self, node: NodeId) -> bool {
+        self.nodes.get(index(node)).is_none_or(|node| node.is_condemned)
+            || self.damaged.contains(&index(node))
+    }
+
+    /// Whether every shard has three voters or more, and no replica on a node that is lost.
+    pub(crate) fn may_lose_a_node(&self) -> bool {
+        let bears = |shard: ShardId| {
+            self.newest_descriptor(shard).is_some_and(|descriptor| {
+                let has_it =
+                    |node| self.multis().any(|(of, multi)| of.id == node && multi.raft(shard).is_some());
+                self.safety.members(shard).is_none_or(|members| *members == descriptor.membership())
+                    && descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count()
+                        >= 3
+                    && descriptor
+                        .replicas
+                        .iter()
+                        .all(|place| !self.is_lost_node(place.node) && has_it(place.node))
+            })
+        };
+        self.shard_ids().all(bears)
+    }
+
+    /// The nodes that may get replicas.
+    fn active_nodes(&self) -> Vec<u64> {
+        let records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
+        let active = records
+            .filter(|record| record.standing == MemberState::Active)
+            .map(|record| record.node_info.node);
+        active.filter(|&node| !self.is_lost_node(NodeId(node))).collect()
+    }
+
+    /// Asks for a change once, whatever comes of it.
+    pub fn ask_for(&mut self, change: Change) {
+        self.ask_placement_driver(OPERATOR, MetaRequest::Change(change));
+    }
+
+    pub(crate) fn ask_placement_driver(&mut self, client: ClientId, meta_request: MetaRequest) {
+        let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
+        let (now, node) = (self.now(), *self.random.pick(&nodes));
+        self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
+        let request = Arc::new(meta_request);
+        self.post(client, node, ShardId::META, SEC, |id, deadline| Input::Meta {
+            id,
+            deadline,
+            park_until: deadline,
+            request,
+        });
+    }
+
+    /// Lets one more node join, unless one is at it.
+    pub fn join(&mut self) {
+        if !std::mem::replace(&mut self.elastic.is_joining, true) {
+            self.ask_to_join();
+        }
+    }
+
+    pub(crate) fn ask_to_join(&mut self) {
+        let id = NodeId(self.nodes.len() as u64 + 1);
+        let node_info =
+            NodeInfo { store: store_of(id, 0), address: first_address(id), ..NodeInfo::default() };
+        self.ask_placement_driver(JOINER, MetaRequest::Change(Change::Join(node_info, String::new())));
+    }
+
+    /// Takes what came of a meta request, if anything. A newcomer may crash before it has noted its number, and then
+    /// asks again.
+    pub(crate) fn on_reply(&mut self, client: ClientId, reply: Option<MetaResult>) {
+        match reply {
+            _ if client == OPERATOR => {}
+            // The newcomer gives up: the simulator can't hold the numbers that nodes get after a recovery.
+            _ if self.disaster.has_struck => {}
+            Some(Ok(Reply::Changed(registry))) if self.random.percent(70) => {
+                let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);
+                let mut node = Node::new(
+                    id,
+                    cores,
+                    Disk::new(self.random.fork(), self.plan.disk.clone()),
+                    self.random.fork(),
+                );
+                node.papers.copy = Some(Arc::new(registry));
+                if let Some(address) = self.maybe_take_dead_address() {
+                    node.address = address;
+                }
+                self.nodes.push(node);
+                self.start_node(index(id));
+                self.elastic.is_joining = false;
+                self.found.joins += 1;
+            }
+            _ => {
+                let after = self.random.between(MS, 400 * MS);
+                self.queue.after(after, Event::AskToJoin);
+            }
+        }
+    }
+
+    /// Does after a step what a node's own threads do: keeps its copy of the registry, a little late. A node that was
+    /// drained is switched off at once.
+    pub(crate) fn follow_registry(&mut self, node: usize) -> Result<(), Violation> {
+        if let Some(shard) = self.elastic.moves.take_added() {
+            self.maybe_meddle(shard);
+        }
+        let Some(registry) =
+            self.nodes[node].cluster_state().and_then(|cluster_state| cluster_state.registry())
+        else {
+            return Ok(());
+        };
+        if self.steps.is_multiple_of(8) {
+            self.nodes[node].papers.copy = Some(registry.clone());
+        }
+        registry.moves().for_each(|order| self.elastic.moves.note(order));
+        if self.elastic.registry.as_ref().is_some_and(|known| known.version >= registry.version) {
+            return Ok(());
+        }
+        self.found.moves = self.elastic.moves.count();
+        self.elastic.moves.on_orders(&Vec::from_iter(registry.moves()))?;
+        for record in &registry.nodes {
+            let id = NodeId(record.node_info.node);
+            if record.node_info.store > 0 && registry.owner_of(record.node_info.store) != Some(record) {
+                return Err(Violation::new("one number per store", format!("{:?}", registry.nodes)));
+            }
+            if record.standing == MemberState::Gone
+                && self.plan.meta == Meta::Elastic
+                && !self.is_lost_node(id)
+            {
+                self.switch_off(id)?;
+            }
+        }
+        self.maybe_cancel(&registry);
+        self.elastic.registry = Some(registry);
+        Ok(())
+    }
+
+    /// The operator cancels one of the orders in a new registry, now and then.
+    fn maybe_cancel(&mut self, registry: &Registry) {
+        let splits = registry.splits().map(|order| order.shard);
+        let shards = Vec::from_iter(splits.chain(registry.moves().map(|order| order.shard)));
+        if self.faults_on && !shards.is_empty() && self.random.percent(CANCEL_PERCENT) {
+            let change = Change::Cancel(self.random.pick(&shards).0);
+            self.ask_placement_driver(OPERATOR, MetaRequest::ChangeAt(Some(registry.version), change));
+        }
+    }
+
+    fn switch_off(&mut self, node: NodeId) -> Result<(), Violation> {
+        if let Some(shard) = self.elastic.moves.shard_on(node) {
+            return Err(Violation::new(
+                "drained",
+                format!("{node} counts as gone, but {shard} has a replica there"),
+            ));
+        }
+        self.found.drains += 1;
+        self.condemn(index(node), "it is drained".into());
+        Ok(())
+    }
+}

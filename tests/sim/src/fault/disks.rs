@@ -1,0 +1,80 @@
+//! Disks that are slow, stuck, faulty or full for a while.
+
+use super::{Fault, LASTS_NS_MAX};
+use crate::clock::MS;
+use crate::cluster::{Cluster, Event};
+use crate::disk::CallKind;
+use crate::plan::FaultKind;
+use floe_os::space::Fill;
+use floe_raft::Nanos;
+
+impl Cluster {
+    pub(super) fn hinder_disk(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
+        let disk = &mut self.nodes[node].disk;
+        match kind {
+            FaultKind::SlowDisk => {
+                let slowness = *self.random.pick(&[10, 100, 3_000]);
+                return self.slow_disk(node, slowness, lasts);
+            }
+            FaultKind::StuckDisk => {
+                // Long enough now and then for others to take over.
+                let lasts = (lasts * *self.random.pick(&[1, 4])).min(LASTS_NS_MAX);
+                let nodes = if self.random.percent(25) { 0..self.nodes.len() } else { node..node + 1 };
+                return nodes.for_each(|node| self.stall_disk(node, lasts));
+            }
+            FaultKind::WriteErrors => {
+                disk.profile.write_error_ppm = *self.random.pick(&[3_000, 100_000]);
+            }
+            FaultKind::FailedCall => {
+                let (call, nth) = (*self.random.pick(&CallKind::ALL), self.random.skewed(8) + 1);
+                return self.fail_disk_call(node, call, nth);
+            }
+            _ => {
+                // Its cores are told of it, or find it out. Or the disk is only short.
+                let (fill, is_full) =
+                    *self.random.pick(&[(Fill::Roomy, true), (Fill::Short, false), (Fill::Full, true)]);
+                disk.profile.full = is_full;
+                disk.profile.overwrites_wait = is_full && self.random.percent(25);
+                self.nodes[node].disk_space.set(fill, 0);
+            }
+        }
+        self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
+    }
+
+    /// The n-th call of this kind to a node's disk fails, counted from now.
+    pub fn fail_disk_call(&mut self, node: usize, call: CallKind, nth: u64) {
+        self.nodes[node].disk.fails_at = Some((call, nth));
+    }
+
+    /// No call to a node's disk returns for a while.
+    pub fn stall_disk(&mut self, node: usize, lasts: Nanos) {
+        self.nodes[node].disk.profile.stuck = true;
+        self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
+    }
+
+    /// Calls to a node's disk that are issued from now on take so many times as long.
+    pub fn slow_disk(&mut self, node: usize, slowness: u64, lasts: Nanos) {
+        self.nodes[node].disk.profile.slowness = slowness;
+        self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
+    }
+
+    /// A node's disk keeps what it has left for deletes, flushes and compaction for a while.
+    pub fn shorten_disk(&mut self, node: usize, lasts: Nanos) {
+        self.nodes[node].disk_space.set(Fill::Short, 0);
+        self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
+    }
+
+    /// No file of a node's disk can be made for a while.
+    pub fn fill_disk(&mut self, node: usize, lasts: Nanos) {
+        self.nodes[node].disk.profile.full = true;
+        self.queue.after(lasts, Event::Undo(Fault::Disk(node)));
+    }
+
+    /// What a stuck disk held back comes now.
+    pub(super) fn release_held(&mut self, node: usize) {
+        for ticket in self.nodes[node].disk.take_held() {
+            let after = self.random.between(0, MS);
+            self.queue.after(after, Event::Disk(node, ticket));
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Replicas whose states are said to be wrong, so that repairs run amid all other faults.
+
+use crate::checker::Violation;
+use crate::cluster::Cluster;
+use crate::plan::FaultKind;
+use floe_shard::{MultiRaft, ShardId};
+
+const REASON: &str = "the simulator has spoiled it";
+
+impl Cluster {
+    /// Spoils one replica of a shard whose others are sound. It counts as a failed one, so no node may be gone.
+    pub(super) fn spoil_some_state(&mut self) {
+        let shards = Vec::from_iter(self.shard_ids());
+        let (shard, node) = (*self.random.pick(&shards), self.random.index(self.nodes.len()));
+        let is_sound = |multi: &MultiRaft| {
+            !multi.is_damaged(shard) && multi.raft(shard).is_none_or(|it| it.membership().voters.len() >= 3)
+        };
+        // An older leader repairs nothing, and a spoiled one leaves outcomes unknown.
+        let is_allowed = !self.has_older() && self.plan.stops_are_felt && !self.may_lack_a_node();
+        if is_allowed && self.multis().all(|(_, multi)| is_sound(multi)) {
+            let now = self.now();
+            self.trace.note(now, &[25, node as u64, shard.0], || {
+                format!("{shard} of node {} is spoiled", node + 1)
+            });
+            self.meddle(node, |multi| multi.note_damage(shard, REASON.into()));
+        }
+    }
+
+    /// Beside older nodes a lost snapshot may never be replaced, so the operator takes its node down.
+    pub(crate) fn maybe_give_up_on(&mut self, node: usize) {
+        if self.damaged.contains(&node) && self.has_older() && self.is_beyond_repair(node) {
+            self.condemn(node, "an older leader doesn't repair its replica".into());
+        }
+    }
+
+    fn may_lack_a_node(&self) -> bool {
+        let wipes = self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe);
+        wipes || !self.damaged.is_empty() || self.nodes.iter().any(|node| node.is_condemned)
+    }
+
+    /// Whether the node has a damaged replica that the others may be too few to repair. A restart makes it sound.
+    pub(super) fn is_beyond_repair(&self, node: usize) -> bool {
+        let mut own = self.multis().filter(|(of, _)| of.id == self.nodes[node].id);
+        own.any(|(_, multi)| multi.damaged_replicas() > 0)
+            && (self.may_lack_a_node() || self.saw_disk_errors(node))
+    }
+
+    fn saw_disk_errors(&self, node: usize) -> bool {
+        let node = &self.nodes[node];
+        node.process.as_ref().is_some_and(|process| node.disk.errors > process.disk_errors_before)
+    }
+
+    /// A repair must not hide a file that the node itself has lost.
+    pub(crate) fn damage_has_a_cause(
+        &self,
+        node: usize,
+        multi: &MultiRaft,
+        shard: ShardId,
+    ) -> Result<(), Violation> {
+        let fault = multi.is_damaged(shard).then(|| multi.status(shard)?.fault).flatten();
+        let Some(fault) = fault.filter(|fault| !fault.contains(REASON)) else { return Ok(()) };
+        let is_unread = self.saw_disk_errors(node) && fault.contains("can't be read");
+        if is_unread || self.nodes[node].disk.damaged_files().any(|path| fault.contains(&**path)) {
+            return Ok(());
+        }
+        Err(Violation::new("start", format!("{shard} of node {}: {fault}", node + 1)))
+    }
+}

@@ -1,0 +1,78 @@
+//! Leaders that nobody asks for: a shard has one before its first client comes. Clients would hide what is wrong
+//! here, since whoever asks a quiet group wakes it.
+
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Traffic, index};
+use crate::disk::Crash;
+use crate::run::LIVENESS_TIMEOUTS;
+use floe_raft::Nanos;
+use floe_shard::{ReplicaPlace, ReplicaRole, ShardId};
+
+/// How long groups may take to go quiet.
+const QUIET_NS_MAX: Nanos = 2 * SEC;
+/// How often it is looked whether they are.
+const LOOK_EVERY_NS: Nanos = 20 * MS;
+
+impl Cluster {
+    /// Waits until every shard has a leader.
+    pub(crate) fn demand_leaders(&mut self, within: Nanos) -> Result<(), Violation> {
+        let shards: Vec<ShardId> = self.shards.iter().map(|shard| shard.shard).collect();
+        let is_unled = |cluster: &Self| shards.iter().copied().find(|shard| cluster.leader(*shard).is_none());
+        self.run_until(within, |cluster| is_unled(cluster).is_none())?;
+        is_unled(self).map_or(Ok(()), |shard| Err(self.unled(shard, within)))
+    }
+
+    fn unled(&self, shard: ShardId, for_ns: Nanos) -> Violation {
+        let detail = format!("{shard} got no leader in {} ms:\n{}", for_ns / MS, self.describe(shard));
+        Violation::new("unled", detail)
+    }
+
+    /// A node that leads quiet groups starts again and again, and never lives long enough to be elected. The others
+    /// mustn't wait for it.
+    ///
+    /// # Errors
+    /// A shard that got no leader.
+    pub fn demand_leaders_beside_restarts(&mut self) -> Result<(), Violation> {
+        self.traffic = Traffic::None;
+        let quiet_by = self.now() + QUIET_NS_MAX;
+        while self.now() < quiet_by && !self.is_quiet() {
+            self.run_for(LOOK_EVERY_NS)?;
+        }
+        let shard = self.shards[self.random.index(self.shards.len())].shard;
+        let Some(node) = self.leader(shard).filter(|_| self.is_whole()) else { return Ok(()) };
+        let shards = self.led_without(node);
+        let least = self.plan.shard.raft.election_timeout_min_ns;
+        let within = LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let end = self.now() + within;
+        loop {
+            self.crash_node(node, Crash::Process, MS);
+            self.run_until(SEC, |cluster| cluster.nodes[node].is_started())?;
+            self.run_for(least / 2)?;
+            match shards.iter().copied().find(|shard| self.leader(*shard).is_none()) {
+                None => return Ok(()),
+                Some(shard) if self.now() >= end => return Err(self.unled(shard, within)),
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.multis().all(|(_, multi)| multi.quiet_replicas() == multi.shards().count())
+    }
+
+    /// Shards that a node leads, and whose other voters are a quorum.
+    fn led_without(&self, node: usize) -> Vec<ShardId> {
+        let shards = self.shards.iter().map(|descriptor| descriptor.shard);
+        let has_others = |shard: &ShardId| {
+            let places = self.descriptor(*shard).replicas;
+            let voters = places.iter().filter(|place| place.role != ReplicaRole::Learner);
+            let others = voters.clone().filter(|place| index(place.node) != node);
+            let serves =
+                |place: &&ReplicaPlace| !self.is_lost(*shard, place.replica) && !self.is_refused(place.node);
+            let live = others.filter(serves).count();
+            live > voters.count() / 2
+        };
+        shards.filter(|shard| self.leader(*shard) == Some(node)).filter(has_others).collect()
+    }
+}

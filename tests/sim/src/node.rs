@@ -1,0 +1,283 @@
+//! A node: its disk stays, its process comes and goes.
+
+use crate::addresses::first_address;
+use crate::client::ClientId;
+use crate::clock::{NodeClock, SEC};
+use crate::counter;
+use crate::disk::{Disk, DiskCopy};
+use crate::elastic::REPORT_EVERY_NS;
+use crate::hellos::Papers;
+use crate::machine::Machine;
+use crate::plan::{Meta, Plan};
+use floe_checker::random::Random;
+use floe_core::boot_record::Founding;
+use floe_core::metrics::CoreMetrics;
+use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
+use floe_core::seam::{Effects, Input};
+use floe_core::tuning::CoreTuning;
+use floe_core::views::read_cell::ReadCells;
+use floe_core::worker::{Worker, WorkerConfig};
+use floe_os::space::DiskSpace;
+use floe_raft::Nanos;
+use floe_shard::{CoreAddr, Descriptor, NodeId, RequestId, ShardConfig, ShardId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// One core of a running process.
+pub struct Core {
+    /// The production code.
+    pub worker: Worker,
+    /// What it will be given at its next step.
+    pub inbox: Vec<Input>,
+    /// What it wants done; reused.
+    pub effects: Effects,
+    /// Whether its next step is in the queue.
+    pub is_scheduled: bool,
+    /// When its timer is due; `MAX` = not set.
+    pub timer_at: Nanos,
+    /// Until when its last step takes.
+    pub free_at: Nanos,
+    /// Who waits for which answer.
+    pub clients: BTreeMap<RequestId, ClientId>,
+    /// The next request's number.
+    pub request_next: u64,
+}
+
+/// A running process.
+pub struct Process {
+    /// Its cores.
+    pub cores: Vec<Core>,
+    /// What its clients read without them.
+    pub cells: Arc<ReadCells>,
+    /// What it knows of its cluster.
+    pub cluster_state: Option<Arc<ClusterState>>,
+    /// How many have started.
+    pub started: usize,
+    /// How many have stopped.
+    pub stopped: usize,
+    /// It has failed or is being shut down.
+    pub is_ending: bool,
+    /// A fault has broken one of its replicas.
+    pub has_broken: bool,
+    /// Disk errors before it began: more since then explain a failure.
+    pub disk_errors_before: u64,
+}
+
+/// One node.
+pub struct Node {
+    /// Its id.
+    pub id: NodeId,
+    /// Where its process listens.
+    pub address: String,
+    /// Cores of its next process.
+    pub cores_next: u16,
+    /// Its disk.
+    pub disk: Disk,
+    /// What its cores are told of the disk's free space.
+    pub disk_space: Arc<DiskSpace>,
+    /// Its clock, a new one with each process.
+    pub clock: NodeClock,
+    /// Counts processes.
+    pub incarnation: u64,
+    /// The process, if it runs.
+    pub process: Option<Process>,
+    /// No core takes a step before this.
+    pub paused_until: Nanos,
+    /// It refused its disk as damaged, and never starts again.
+    pub is_condemned: bool,
+    /// Transferred states that the process was seen to have taken.
+    pub installs_seen: u64,
+    /// Boot epoch of each incarnation that started.
+    pub boot_epoch: BTreeMap<u64, u64>,
+    /// What its directory says of itself and of its peers.
+    pub papers: Papers,
+    /// An older copy of its directory.
+    pub copy: Option<(DiskCopy, Papers)>,
+    random: Random,
+}
+
+impl Node {
+    /// A node without a process.
+    pub fn new(id: NodeId, cores: u16, disk: Disk, random: Random) -> Self {
+        Self {
+            id,
+            address: first_address(id),
+            cores_next: cores,
+            disk,
+            disk_space: Arc::default(),
+            clock: NodeClock::new(0, SEC, 0),
+            incarnation: 0,
+            process: None,
+            paused_until: 0,
+            is_condemned: false,
+            installs_seen: 0,
+            boot_epoch: BTreeMap::new(),
+            papers: Papers::default(),
+            copy: None,
+            random,
+        }
+    }
+
+    /// The process, if it is still this one.
+    pub fn process_of(&mut self, incarnation: u64) -> Option<&mut Process> {
+        self.process.as_mut().filter(|_| self.incarnation == incarnation)
+    }
+
+    /// The cluster state of the process, if that runs.
+    pub fn cluster_state(&self) -> Option<&Arc<ClusterState>> {
+        self.process.as_ref()?.cluster_state.as_ref()
+    }
+
+    fn new_cluster_state(&self, plan: &Plan, founding: &Founding) -> Option<Arc<ClusterState>> {
+        let mut policy = match plan.meta {
+            Meta::Absent => return None,
+            Meta::Idle => Policy::new(Balance::Off, founding.replication),
+            Meta::Elastic => Policy::new(Balance::Full, plan.voters as u32),
+        };
+        policy.dead_after = std::time::Duration::from_secs(1);
+        match plan.seed % 5 {
+            0 if plan.splits => {
+                policy.split_bytes = u64::from(plan.load.keys) * (128 + plan.load.value_bytes_max / 4)
+                    / if plan.machine == Machine::Shelf { 4 } else { 1 }
+            }
+            1 if plan.splits => policy.split_load = 20,
+            _ => {}
+        }
+        if plan.merges {
+            policy.merge_after_seconds = 1;
+        }
+        let zones = plan.seed % 4;
+        let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
+        let listed = founding.members.iter().filter(|_| plan.lists(self.id));
+        let setup = ClusterStateSetup {
+            cluster: 0xF10E,
+            founding: founding.clone(),
+            node_info: NodeInfo {
+                node: self.id.0,
+                address: self.address.clone(),
+                labels,
+                ..NodeInfo::default()
+            },
+            listed: listed.map(|&node| (node, first_address(node))).collect(),
+            machine: String::new(),
+            can_split: true,
+            can_merge: true,
+            has_files: true,
+            release: plan.release_at(0),
+            finishes_alone: false,
+            policy,
+            interval_ns: REPORT_EVERY_NS,
+        };
+        let state = ClusterState::new(setup, self.papers.copy.as_deref().cloned());
+        self.papers.recovery.clone().into_iter().for_each(|plan| state.on_plan_saved(plan, 0));
+        Some(state)
+    }
+
+    /// Mostly as far off as it may be.
+    fn draw_drift(&mut self, ppm_max: u64) -> i64 {
+        let anywhere = self.random.between(0, 2 * ppm_max);
+        *self.random.pick(&[anywhere, 0, 2 * ppm_max]) as i64 - ppm_max as i64
+    }
+
+    /// From now on its clock runs at another rate.
+    pub fn change_drift(&mut self, now: Nanos, ppm_max: u64) {
+        let drift = self.draw_drift(ppm_max);
+        self.set_drift(now, drift);
+    }
+
+    /// From now on its clock runs so many millionths too fast.
+    pub fn set_drift(&mut self, now: Nanos, ppm: i64) {
+        self.clock = NodeClock::new(now, self.clock.local(now), ppm);
+    }
+
+    /// Whether all cores run and mean to.
+    pub fn is_started(&self) -> bool {
+        let runs = |process: &Process| !process.is_ending && process.started == process.cores.len();
+        self.process.as_ref().is_some_and(runs)
+    }
+}
+
+impl Process {
+    /// Transferred snapshots that its replicas have installed.
+    pub fn installs(&self) -> u64 {
+        self.cores.iter().filter_map(|core| core.worker.multi()).map(|multi| multi.stats().installs).sum()
+    }
+
+    /// Whether it runs the core of a shard, and that core has no replica of it.
+    pub fn has_destroyed(&self, shard: ShardId) -> bool {
+        let core = &self.cores[usize::from(shard.core(self.cores.len() as u16))];
+        core.worker.multi().is_some_and(|multi| multi.raft(shard).is_none())
+    }
+
+    /// A new process of a node; its cores' first effects wait to be carried out.
+    pub fn start(node: &mut Node, now: Nanos, plan: &Plan, shards: &Arc<Vec<Descriptor>>) -> Self {
+        node.incarnation += 1;
+        node.papers.start(node.id, node.incarnation);
+        node.installs_seen = 0;
+        let drift = node.draw_drift(plan.drift_ppm_max);
+        node.clock = NodeClock::new(now, node.random.between(1, 1_000) * SEC, drift);
+        let cores = node.cores_next;
+        let uuid = u128::from(node.random.next_u64()) << 64 | u128::from(node.id.0);
+        // Each start may be with another setting, and so with other promises.
+        let mut shard = plan.shard.clone();
+        let least = 2 * shard.raft.heartbeat_interval_ns + 1;
+        let tuned = &mut shard.raft.election_timeout_min_ns;
+        let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
+        *tuned = *node.random.pick(&[*tuned, other]);
+        let cells = ReadCells::new(node.id, node.incarnation, shards);
+        let founding = plan.founding();
+        let cluster_state = node.new_cluster_state(plan, &founding);
+        let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
+        let machines = if plan.load.counts {
+            counter::factory()
+        } else {
+            plan.machine.factory(plan, &node.disk.machine_files)
+        };
+        let start = |core| {
+            let config = WorkerConfig {
+                me: CoreAddr { node: node.id, core },
+                cores,
+                cluster: 0xF10E,
+                new_store_uuid: uuid,
+                founding: founding.clone(),
+                shard: ShardConfig { cores, ..shard.clone() },
+                wal: plan.wal.clone(),
+                bootstrap: shards.clone(),
+                machines: machines.clone(),
+                requests_max: plan.requests_max,
+                send_queue_bytes_max: 64 << 20,
+                cells: cells.clone(),
+                metrics: Arc::new(CoreMetrics::default()),
+                disk: node.disk_space.clone(),
+                cluster_state: cluster_state.clone(),
+            };
+            let (shard, wal, sessions) = (config.shard.clone(), plan.wal.clone(), plan.sessions);
+            // Only the limits of sessions differ from what a core starts with.
+            let tuning = CoreTuning { shard, wal, sessions, frame_gap_ns: 0, ..CoreTuning::default() };
+            let mut effects = Effects::default();
+            let seed = node.random.next_u64();
+            let worker = Worker::new(config, seed, node.clock.local(now), &mut effects);
+            Core {
+                worker,
+                inbox: Vec::from_iter(plan.splits.then(|| Input::Tune(Arc::new(tuning)))),
+                effects,
+                is_scheduled: false,
+                timer_at: Nanos::MAX,
+                free_at: now,
+                clients: BTreeMap::new(),
+                request_next: 0,
+            }
+        };
+        let cores = (0..cores).map(start).collect();
+        Self {
+            cores,
+            cells,
+            cluster_state,
+            started: 0,
+            stopped: 0,
+            is_ending: false,
+            has_broken: false,
+            disk_errors_before: node.disk.errors,
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! A node's directory is lost, and an older copy of it is put back. Its peers must not take it (`hellos.rs`).
+//!
+//! The fault is aimed at what a copy has forgotten. While the copy ages, one of the peers is cut off, so that others
+//! have acknowledged what it lacks; and when the copy comes back, so is that peer, and a leader is cut off instead.
+//!
+//! Not tried, since nobody could tell: a copy that is put back although some peer wasn't connected since it was taken.
+
+use crate::clock::MS;
+use crate::cluster::{Cluster, Event};
+use crate::disk::Crash;
+use crate::node::Node;
+use crate::plan::Meta;
+use floe_raft::Nanos;
+
+/// What is next for a node with a copy of its directory.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    /// The copy begins to age: a peer is cut off.
+    Age,
+    /// It is put back.
+    PutBack,
+}
+
+impl Cluster {
+    /// Copies a node's directory while the node is down for a moment, and puts the copy back some time later.
+    pub(crate) fn copy_directory(&mut self, node: usize, lasts: Nanos) {
+        if self.nodes[node].copy.is_some() || self.nodes[node].is_condemned {
+            return;
+        }
+        self.crash_node(node, Crash::Process, MS);
+        let Node { disk, papers, .. } = &self.nodes[node];
+        self.nodes[node].copy = Some((disk.copy(), papers.clone()));
+        self.queue.after(lasts.max(100 * MS), Event::OlderCopy(node, Step::Age));
+    }
+
+    pub(crate) fn age_copy(&mut self, node: usize, step: Step) {
+        if !self.faults_on || self.nodes[node].is_condemned {
+            self.nodes[node].copy = None;
+            return;
+        }
+        let timeout = self.plan.election_timeout_ns();
+        if !self.is_known_to_all(node) {
+            return self.queue.after(timeout, Event::OlderCopy(node, step));
+        }
+        match step {
+            Step::Age => {
+                let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
+                let other = *self.random.pick(&others);
+                self.isolate(other, false, false, 2 * timeout);
+                self.queue.after(2 * timeout, Event::OlderCopy(node, Step::PutBack));
+            }
+            Step::PutBack => self.put_back(node, 4 * timeout),
+        }
+    }
+
+    fn put_back(&mut self, node: usize, lasts: Nanos) {
+        let may_be_another = match self.plan.meta {
+            Meta::Elastic => self.may_lose_a_node() && self.is_on_every_record(node),
+            Meta::Absent | Meta::Idle => self.damaged.len() < self.plan.replication.saturating_sub(1) / 2,
+        };
+        let Some((disk, papers)) = self.nodes[node].copy.take() else { return };
+        if !may_be_another && !self.damaged.contains(&node) {
+            return;
+        }
+        self.damaged.insert(node);
+        self.end_node(node, Crash::Process);
+        let now = self.now();
+        self.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
+        self.nodes[node].disk.put_back(disk);
+        self.nodes[node].papers = papers.into_copy();
+        self.nodes[node].boot_epoch.clear();
+        let shard = self.shards[self.random.index(self.shards.len())].shard;
+        if let Some(leader) = self.leader(shard) {
+            self.isolate(leader, false, false, lasts);
+        }
+        let incarnation = self.nodes[node].incarnation;
+        self.queue.after(MS, Event::Restart(node, incarnation));
+    }
+
+    /// Whether all others have noted the start under way, or a later one than any copy knows.
+    fn is_known_to_all(&self, node: usize) -> bool {
+        let Some((_, copy)) = &self.nodes[node].copy else { return false };
+        let is_concerned = |other: &usize| *other != node && !self.nodes[*other].is_condemned;
+        let mut known = (0..self.nodes.len()).filter(is_concerned).map(|other| self.hello(other, node).known);
+        known.all(|start| start != 0 && !copy.incarnations.knows(start))
+    }
+}

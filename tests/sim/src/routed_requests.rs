@@ -1,0 +1,118 @@
+//! Where shards split, gets and writes are routed and retried as the engine's clients do it, by their node's routing
+//! table. Most writes are exactly-once. Their client sessions come and go, and have wrong clocks.
+
+use crate::client::{Call, ClientId};
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Event};
+use crate::transactions::TRANSACTIONS;
+use floe_core::routing::once::Handle;
+use floe_core::routing::routed_request::RoutedRequest;
+use floe_core::views::read_cell::ReadCells;
+use floe_shard::{Answer, CommandHead, Request, UnknownReason};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The number of client sessions that the clients share.
+const HANDLES: u32 = 3;
+
+#[derive(Default)]
+pub(crate) struct RoutedRequests {
+    under_way: BTreeMap<ClientId, UnderWay>,
+    /// Each with how far its clock is ahead.
+    handles: BTreeMap<u32, (Arc<Handle>, u64)>,
+}
+
+struct UnderWay {
+    routed_request: RoutedRequest,
+    node: usize,
+    /// The routing table of the process that was asked last.
+    cells: Arc<ReadCells>,
+    /// The checker's number for the write.
+    command: u64,
+    /// The write is an addition whose caller wants its sum.
+    wants_sum: bool,
+}
+
+impl Cluster {
+    /// Sends a call to a node, as a routed request if shards split.
+    pub(crate) fn send_call(&mut self, client: ClientId, node: usize, mut call: Call) {
+        let process = self.nodes[node].process.as_ref().filter(|_| self.plan.splits);
+        let Some((cells, (routing_key, command))) =
+            process.and_then(|it| Some((it.cells.clone(), self.clients.routing_key_of(client)?)))
+        else {
+            return self.send_copy(client, node, call);
+        };
+        let (mut once, mut wants_sum) = (None, false);
+        if let Request::Write { command, .. } = &mut call.request
+            && !self.plan.load.transacts
+            && self.random.percent(70)
+        {
+            // Counters have long replies, so their shards' tables are soon full.
+            let (head, payload) = CommandHead::split(command).expect("clients send commands");
+            wants_sum = self.plan.load.counts;
+            *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);
+            let fresh = (
+                Handle::new(self.random.next_u64().into()),
+                *self.random.pick(&[0, 0, 0, 100 * MS, 5 * SEC]),
+            );
+            let handle = self.routed_requests.handles.entry(client % HANDLES).or_insert(fresh.clone());
+            if self.random.percent(30) {
+                *handle = fresh;
+            }
+            once = handle.0.open(self.queue.now() + handle.1);
+        }
+        let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.patience_ns);
+        once.into_iter().for_each(|write| routed_request.count_once(write));
+        self.routed_requests
+            .under_way
+            .insert(client, UnderWay { routed_request, node, cells, command, wants_sum });
+        self.route(client);
+    }
+
+    /// Sends a routed request's next copy.
+    pub(crate) fn route(&mut self, client: ClientId) {
+        let now = self.now();
+        let UnderWay { routed_request, node, cells, command, .. } =
+            self.routed_requests.under_way.get_mut(&client).expect("it was paused");
+        self.nodes[*node].process.iter().for_each(|process| *cells = process.cells.clone());
+        if let Err(answer) = routed_request.reroute(&cells.routing_table) {
+            self.routed_requests.under_way.remove(&client);
+            return self.client_answer(client, Some(answer));
+        }
+        let ((request, deadline), node) = (routed_request.copy(|| now), *node);
+        if let Request::Write { command: copy, .. } = &request {
+            self.clients.durability.copied(*command, copy);
+        }
+        self.send_copy(client, node, Call { request, patience_ns: deadline.saturating_sub(now) });
+    }
+
+    /// Takes the answer to a copy; `None` = its node has died.
+    pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Answer>) {
+        if TRANSACTIONS.contains(&client) {
+            return self.on_transaction_answer(client, answer);
+        }
+        let Some(mut under_way) = self.routed_requests.under_way.remove(&client) else {
+            return self.client_answer(client, answer);
+        };
+        // A remote client's connection may break when all is done.
+        let answer = answer.filter(|_| !(self.faults_on && self.random.percent(3)));
+        let answer = answer.unwrap_or(Answer::Unknown(UnknownReason::Disconnected));
+        let is_in_doubt = matches!(answer, Answer::Unknown(_));
+        match under_way.routed_request.on_answer(self.now(), answer, &under_way.cells.routing_table) {
+            Ok(pause) => {
+                let late = if is_in_doubt { *self.random.pick(&[0, 0, 20 * MS, 400 * MS]) } else { 0 };
+                if is_in_doubt || self.nodes[under_way.node].process.is_none() {
+                    under_way.node = self.random.index(self.nodes.len());
+                }
+                self.found.second_copies += u64::from(is_in_doubt);
+                self.routed_requests.under_way.insert(client, under_way);
+                self.queue.after(pause + late, Event::RoutedRequest(client));
+            }
+            Err(answer) if under_way.wants_sum => match self.clients.take_sum(client, answer, &self.safety) {
+                Ok(answer) => self.client_answer(client, Some(answer)),
+                Err(violation) => self.break_promise(violation),
+            },
+            Err(answer) => self.client_answer(client, Some(answer)),
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Shards that split: by an operator's hand, by size and by load. Callers crowd around each split, and nodes crash in
+//! the middle of it.
+//!
+//! Checked here:
+//! - No snapshot gets past a split before the child has committed an entry.
+//! - No replica names a snapshot of its own past a split before the child's replica on its node has applied an entry.
+//! - A child's versions go on behind the split.
+//! - After healing all splits end, and every node knows all ranges.
+
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{BURSTS, Cluster, Event, PROBES, index};
+use crate::disk::Crash;
+use crate::elastic::OPERATOR;
+use crate::node::Node;
+use floe_core::placement::{Change, MetaRequest};
+use floe_core::worker::snapshots::snapshot_shard;
+use floe_raft::{Index, Nanos, ReplicaId};
+use floe_shard::{Descriptor, MultiRaft, ShardId, ShardMap, ShardStatus, Split, open_dump};
+use floe_wal::disk::DiskCall;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The operator asks for no split once there were so many.
+const SPLITS_MAX: u64 = 8;
+/// Calls that come when a split has entered a log.
+const CROWD: u32 = 16;
+
+/// What the simulator knows of splits.
+#[derive(Default)]
+pub(crate) struct Splits {
+    /// Children whose split was seen in some log.
+    proposed: BTreeSet<ShardId>,
+    /// Committed splits whose child has committed nothing.
+    unfinished: Vec<(Index, Split)>,
+    /// Snapshots that were looked at meanwhile, by node and incarnation.
+    snapshots_seen: BTreeSet<(usize, u64, String)>,
+    crowd: u32,
+    /// Each parent's children.
+    births: BTreeMap<ShardId, Vec<Birth>>,
+    /// The snapshot that each node's replica of a parent named when it was last looked at.
+    bases: BTreeMap<(usize, ShardId), Base>,
+    /// Until when a node's disk takes to save the snapshots of a child.
+    slow: BTreeMap<(usize, ShardId), Nanos>,
+}
+
+/// A committed split.
+struct Birth {
+    child: ShardId,
+    index: Index,
+    /// The replicas that create a split child when they apply it.
+    members: Vec<ReplicaId>,
+}
+
+struct Base {
+    index: Index,
+    /// The process, the replica, and how many leaders' snapshots its core has installed. While these stay, a newer
+    /// snapshot is the replica's own.
+    maker: (u64, ReplicaId, u64),
+}
+
+impl Splits {
+    /// How much longer than others a call to a node's disk takes.
+    pub(crate) fn delay_ns(&self, now: Nanos, node: usize, call: &DiskCall) -> Nanos {
+        let DiskCall::Save { path, .. } = call else { return 0 };
+        let shard = path.strip_prefix("dump/").and_then(snapshot_shard);
+        shard.and_then(|shard| self.slow.get(&(node, shard))).map_or(0, |until| until.saturating_sub(now))
+    }
+}
+
+impl Cluster {
+    /// The operator asks for some boundaries, and will again. Clients hear of earlier ones late.
+    pub(crate) fn ask_for_splits(&mut self) {
+        self.clients.remap(&self.shards);
+        if self.plan.merges {
+            self.ask_for_merges();
+        }
+        if self.faults_on && self.found.splits < SPLITS_MAX {
+            let keys = (0..*self.random.pick(&[1, 1, 3]))
+                .map(|_| self.random.below(self.clients.keys().into()) as u32);
+            let keys = Vec::from_iter(keys);
+            self.split_at(&keys);
+        }
+        let after = self.random.between(100 * MS, 2 * SEC);
+        self.queue.after(after, Event::AskForSplits);
+    }
+
+    /// Asks once for boundaries just before these keys, whatever comes of it.
+    pub fn split_at(&mut self, keys: &[u32]) {
+        let keys = keys.iter().map(|&key| self.clients.boundary_at(key).to_vec()).collect();
+        self.ask_placement_driver(OPERATOR, MetaRequest::Split(keys));
+    }
+
+    pub(crate) fn split_again(&mut self, key: Vec<u8>) {
+        if self.faults_on {
+            self.ask_placement_driver(OPERATOR, MetaRequest::Split(vec![key]));
+        }
+    }
+
+    /// One of the calls around a split.
+    pub(crate) fn crowd_in(&mut self, node: usize, key: u32) {
+        self.splits.crowd += 1;
+        let (now, client) = (self.now(), BURSTS.midpoint(PROBES) + self.splits.crowd);
+        if self.random.percent(50) {
+            let call = self.clients.get(now, client, key);
+            self.ask_core(client, node, call);
+        } else {
+            let call = self.clients.begin_in_burst(now, client);
+            self.send_call(client, node, call);
+        }
+    }
+
+    /// Follows the splits in all logs, after a step of a node.
+    pub(crate) fn follow_splits(&mut self, node: usize) -> Result<(), Violation> {
+        self.follow_cancels();
+        for (index, split, is_committed) in self.safety.open_splits() {
+            let Some(at) = self.shards.iter().position(|known| known.shard == split.shard) else { continue };
+            let Some([parent, child]) = split.halves(&self.shards[at]) else { continue };
+            let keys = self.clients.keys_of_shard(&child);
+            if self.splits.proposed.insert(child.shard) && self.faults_on && !keys.is_empty() {
+                for _ in 0..CROWD {
+                    let after = self.random.skewed(self.plan.disk.latency_ns);
+                    self.queue.after(after, Event::Crowd(node, keys.start));
+                }
+            }
+            if is_committed {
+                let replicas = self.descriptor(split.shard).replicas;
+                let members = replicas.iter().map(|place| place.replica).collect();
+                self.splits.births.entry(split.shard).or_default().push(Birth {
+                    child: split.child,
+                    index,
+                    members,
+                });
+                self.maybe_overtake(node, &parent, split.child);
+                let shards = Arc::make_mut(&mut self.shards);
+                shards[at] = parent;
+                shards.push(Descriptor { replicas, ..child });
+                self.on_split(index, split);
+            }
+        }
+        self.splits
+            .unfinished
+            .retain(|(index, split)| self.safety.committed(split.child, index + 1).is_none());
+        self.check_snapshots(node)?;
+        self.check_bases(node)
+    }
+
+    /// One follower's disk takes long to save a child's first snapshot, and the parent splits again meanwhile. So that
+    /// node has two unfinished splits, and finishes the second one first.
+    fn maybe_overtake(&mut self, leader: usize, parent: &Descriptor, child: ShardId) {
+        let keys = self.clients.keys_of_shard(parent);
+        let members = self.descriptor(parent.shard).replicas;
+        let slow = index(self.random.pick(&members).node);
+        if self.faults_on
+            && self.found.splits < SPLITS_MAX
+            && slow != leader
+            && keys.len() > 1
+            && self.random.percent(50)
+        {
+            let until = self.now() + self.random.between(SEC, 3 * SEC);
+            self.splits.slow.insert((slow, child), until);
+            let key = self.random.between((keys.start + 1).into(), (keys.end - 1).into());
+            self.split_at(&[key as u32]);
+        }
+    }
+
+    /// A split that is cancelled in time raises its shard's range epoch.
+    fn follow_cancels(&mut self) {
+        for at in (0..self.shards.len()).filter(|_| self.plan.splits) {
+            let next = self.shards[at].epoch.range + 1;
+            if self.safety.range_epochs(self.shards[at].shard).any(|(_, epoch)| epoch == next) {
+                Arc::make_mut(&mut self.shards)[at].epoch.range = next;
+                self.found.cancelled_splits += 1;
+            }
+        }
+    }
+
+    fn on_split(&mut self, index: Index, split: Split) {
+        self.trace
+            .note(self.queue.now(), &[28, split.child.0], || format!("committed at {index}: {split:?}"));
+        self.safety.bear(index, &split);
+        self.wipes.on_split(&self.descriptor(split.child), &split);
+        self.elastic.moves.on_split(&split);
+        self.splits.unfinished.push((index, split));
+        self.found.splits += 1;
+        if self.faults_on && self.random.percent(50) {
+            let after = self.random.skewed(2 * self.plan.disk.latency_ns);
+            self.queue.after(after, Event::AmidSplit);
+        }
+    }
+
+    /// Nodes that were away come back, and may need a snapshot, while others go.
+    pub(crate) fn strike_amid_split(&mut self) {
+        for node in (0..self.nodes.len()).filter(|_| self.faults_on).collect::<Vec<_>>() {
+            if self.nodes[node].process.is_none() {
+                self.queue.after(0, Event::Restart(node, self.nodes[node].incarnation));
+            } else if self.random.percent(40) {
+                let (crash, lasts) =
+                    (*self.random.pick(&[Crash::Process, Crash::Power]), self.random.between(MS, SEC));
+                self.crash_node(node, crash, lasts);
+                self.nodes[node].cores_next = self.random.between(1, 3) as u16;
+            }
+        }
+    }
+
+    fn check_snapshots(&mut self, node: usize) -> Result<(), Violation> {
+        let Node { id, incarnation, ref disk, .. } = self.nodes[node];
+        for (index, split) in &self.splits.unfinished {
+            let is_parents =
+                |path: &String| path.strip_prefix("dump/").and_then(snapshot_shard) == Some(split.shard);
+            for path in disk.listing().into_iter().map(|(path, _)| path).filter(is_parents) {
+                if self.splits.snapshots_seen.insert((node, incarnation, path.clone()))
+                    && disk
+                        .content(&path)
+                        .and_then(|snapshot| open_dump(&snapshot).ok())
+                        .is_some_and(|(head, _)| head.mark.index >= *index)
+                {
+                    return Err(Violation::new(
+                        "unfinished split",
+                        format!("{path} on {id} is from after {split:?}"),
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks at the parents on a node that have just had a turn.
+    fn check_bases(&mut self, node: usize) -> Result<(), Violation> {
+        let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return Ok(()) };
+        let workers = || process.cores.iter().map(|core| &core.worker);
+        let multis = || workers().filter_map(|worker| worker.multi());
+        let look = |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.stats().installs));
+        for parent in workers().flat_map(|worker| worker.turned()) {
+            let Some(births) = self.splits.births.get(parent) else { continue };
+            let Some((ShardStatus { replica, flushed, .. }, installs)) =
+                multis().find_map(|multi| look(multi, *parent))
+            else {
+                continue;
+            };
+            let maker = (*incarnation, replica, installs);
+            let before = self.splits.bases.insert((node, *parent), Base { index: flushed.index, maker });
+            let Some(before) = before.filter(|before| before.maker == maker) else { continue };
+            let is_passed = |birth: &&Birth| {
+                (before.index + 1..=flushed.index).contains(&birth.index) && birth.members.contains(&replica)
+            };
+            for Birth { child, index, .. } in births.iter().filter(is_passed) {
+                let status = multis().find_map(|multi| multi.status(*child));
+                if status.is_some_and(|status| status.replica == replica && status.applied.index <= *index) {
+                    let detail = format!(
+                        "{parent} on {id} names a snapshot at {flushed}, and {child} there is still at {index}"
+                    );
+                    return Err(Violation::new("unfinished split", detail));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns splits by size and by load off, and waits until all others have ended and every node knows of them.
+    ///
+    /// # Errors
+    /// What is left after a minute.
+    pub fn demand_end_of_splits(&mut self) -> Result<(), Violation> {
+        let (end, mut calm) = (self.now() + 60 * SEC, 0);
+        // The operator's last question may be under way for a second.
+        while self.plan.splits && calm < 15 {
+            self.run_for(100 * MS)?;
+            calm = match self.splits_left().or_else(|| self.merges_left()) {
+                None => calm + 1,
+                Some(what) if self.now() >= end => return Err(Violation::new("liveness", what)),
+                Some(_) => 0,
+            };
+        }
+        self.clients.remap(&self.shards);
+        Ok(())
+    }
+
+    fn splits_left(&mut self) -> Option<String> {
+        let Some(registry) = self.elastic.registry.clone() else {
+            return Some("there is no registry".into());
+        };
+        let mut policy = registry.policy.clone();
+        (policy.split_bytes, policy.split_load) = (0, 0);
+        if self.plan.merges {
+            policy.merge_after_seconds = 0;
+        }
+        if policy != registry.policy {
+            self.ask_for(Change::Policy(policy));
+            return Some("the policy can't be changed".into());
+        }
+        if let Some(split) =
+            registry.splits().next().or(self.splits.unfinished.first().map(|(_, split)| split.clone()))
+        {
+            return Some(format!(
+                "{split:?} doesn't end:\n{}\n{}",
+                self.describe(split.shard),
+                self.describe(split.child)
+            ));
+        }
+        let mut maps = self
+            .nodes
+            .iter()
+            .filter(|node| !node.is_condemned)
+            .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.routing_table.map())));
+        // Only callers learn the epoch that a cancel has raised.
+        let knows = |map: &ShardMap, shard: &Descriptor| {
+            map.locate(&shard.range.start)
+                .is_some_and(|it| (it.shard, &it.range) == (shard.shard, &shard.range) && it.epoch.range > 0)
+        };
+        let lacking = maps.find(|(_, map)| !self.shards.iter().all(|shard| knows(map, shard)));
+        lacking.map(|(node, map)| format!("{node} lacks ranges: {map:?}"))
+    }
+}

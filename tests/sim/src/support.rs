@@ -1,0 +1,180 @@
+//! Support between cores: which nodes take part in it, and what must hold of the leases that rest on it.
+
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, index};
+use crate::run::LIVENESS_TIMEOUTS;
+use floe_core::protocol::codec::{PROTOCOL_VERSION, SUPPORT_VERSION};
+use floe_raft::{Nanos, Raft, Term};
+use floe_shard::{CoreAddr, MultiRaft, ShardId};
+
+/// A cluster is quiet when no replica has taken a turn for so many heartbeat intervals.
+const QUIET_INTERVALS: Nanos = 10;
+/// How long leaders may go on spreading, and sessions expiring.
+const STIRS_NS_MAX: Nanos = 30 * SEC;
+
+/// Which nodes take no part in support. They run today's code, and their connections have an older protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Older {
+    /// All take part.
+    None,
+    /// The first node doesn't.
+    First,
+    /// A node takes part once it has restarted.
+    UntilRestart,
+    /// No node does.
+    All,
+}
+
+impl Older {
+    pub(crate) fn of_seed(seed: u64) -> Self {
+        match seed % 13 {
+            1 | 8 => Self::All,
+            3 => Self::First,
+            5 | 11 => Self::UntilRestart,
+            _ => Self::None,
+        }
+    }
+}
+
+impl Cluster {
+    fn is_older(&self, node: usize) -> bool {
+        match self.plan.older {
+            Older::None => false,
+            Older::First => node == 0,
+            Older::UntilRestart => self.nodes[node].incarnation <= 1,
+            Older::All => true,
+        }
+    }
+
+    pub(crate) fn has_older(&self) -> bool {
+        (0..self.nodes.len()).any(|node| self.is_older(node))
+    }
+
+    /// The protocol version of a connection.
+    pub(crate) fn version_between(&self, one: CoreAddr, other: CoreAddr) -> u16 {
+        let is_older = [one, other].iter().any(|end| self.is_older(index(end.node)));
+        if is_older { SUPPORT_VERSION - 1 } else { PROTOCOL_VERSION }
+    }
+
+    /// The term of the lease under which this node may read the shard as of now, by its own clock: on the core, or by
+    /// what that has published.
+    pub(crate) fn leased_term(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Option<Term> {
+        let local = self.nodes[node].clock.local(self.queue.now());
+        let on_core = multi.readable(shard).and_then(|it| it.lease).filter(|lease| local < lease.until);
+        let published = self.nodes[node].process.as_ref()?.cells.leased_term(shard, local);
+        on_core.map(|lease| lease.term).into_iter().chain(published).min()
+    }
+
+    /// A voter that the newest leader counts on is bound for as long as the support of its core runs.
+    pub(crate) fn confirmed_are_bound(
+        &self,
+        node: usize,
+        multi: &MultiRaft,
+        shard: ShardId,
+    ) -> Result<(), Violation> {
+        let is_newest = |raft: &&Raft| self.safety.leadership(shard, raft.term()).0 == raft.term();
+        let Some(raft) =
+            multi.raft(shard).filter(|_| multi.lease_supports(shard).is_some()).filter(is_newest)
+        else {
+            return Ok(());
+        };
+        let local = self.nodes[node].clock.local(self.queue.now());
+        let counted =
+            raft.confirmed().filter(|(id, it)| raft.membership().is_voter(*id) && local < it.until());
+        for (id, _) in counted {
+            // An older copy of a directory may have forgotten its promise. Its peers refuse it.
+            let sound = self.multis().filter(|(of, _)| !self.damaged.contains(&index(of.id)));
+            let mut replicas = sound.filter_map(|(_, multi)| multi.raft(shard));
+            if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
+                let detail =
+                    format!("{} counts on {id} in term {} of {shard}, which is free", raft.id(), raft.term());
+                return Err(Violation::new("support", detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// Demands that, with no client, every shard gets a leader with a lease. An idle group with a member on an older
+    /// node has none.
+    ///
+    /// # Errors
+    /// A shard that didn't.
+    pub fn demand_idle_leases(&mut self) -> Result<(), Violation> {
+        if self.has_older() {
+            return Ok(());
+        }
+        let within = 2 * LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let mut left = Vec::from_iter(self.shards.iter().map(|shard| shard.shard));
+        self.run_until(within, |cluster| {
+            left.retain(|&shard| cluster.lease_holder(shard).is_none());
+            left.is_empty()
+        })?;
+        let Some(&shard) = left.first() else { return Ok(()) };
+        let detail = format!("{shard} got no lease in {} ms:\n{}", within / MS, self.describe(shard));
+        Err(Violation::new("idle lease", detail))
+    }
+
+    /// The node that may read a shard under a lease.
+    pub(crate) fn lease_holder(&self, shard: ShardId) -> Option<usize> {
+        let mut multis = self.multis().map(|(of, multi)| (index(of.id), multi));
+        multis.find(|(node, multi)| self.leased_term(*node, multi, shard).is_some()).map(|(node, _)| node)
+    }
+
+    /// The shards that have no member on a damaged disk, in a lost directory, or on a node that is gone.
+    pub(crate) fn sound_shards(&self) -> Vec<ShardId> {
+        let is_sound = |shard: &ShardId| {
+            let descriptor = self.descriptor(*shard);
+            let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
+            let is_gone = |node: usize| self.nodes[node].is_condemned || self.damaged.contains(&node);
+            !self.counts_on_lost(&descriptor) && !nodes.any(|(id, node)| is_gone(node) || self.is_refused(id))
+        };
+        self.shards.iter().map(|descriptor| descriptor.shard).filter(is_sound).collect()
+    }
+
+    /// Demands that, with no client, every sound shard gets a leader with a lease and level followers, and that none of
+    /// their replicas takes a turn then. A group sends its messages only in turns.
+    ///
+    /// # Errors
+    /// A shard that didn't.
+    pub fn demand_quiet(&mut self) -> Result<(), Violation> {
+        if self.has_older() {
+            return Ok(());
+        }
+        let shards = self.sound_shards();
+        let quiet_ns = QUIET_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns;
+        let within = STIRS_NS_MAX + LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let mut stirred = (self.now(), None);
+        let is_quiet = self.run_until(within, |cluster| {
+            let turned = cluster.turned_among(&shards);
+            let is_due = cluster.now() >= stirred.0 + quiet_ns;
+            let lagging = || shards.iter().copied().find(|&shard| is_due && !cluster.is_level(shard));
+            let culprit = turned.map(|it| (it, "takes turns")).or_else(|| Some((lagging()?, "isn't level")));
+            if culprit.is_some() {
+                stirred = (cluster.now(), culprit);
+            }
+            is_due && culprit.is_none()
+        })?;
+        let Some((shard, what)) = stirred.1.filter(|_| !is_quiet) else { return Ok(()) };
+        let detail = format!("{shard} {what} after {} ms:\n{}", within / MS, self.describe(shard));
+        Err(Violation::new("quiet", detail))
+    }
+
+    /// One of these shards, of which a member took a turn in the last step of its core.
+    fn turned_among(&self, shards: &[ShardId]) -> Option<ShardId> {
+        self.nodes.iter().find_map(|node| {
+            let cores = node.process.iter().flat_map(|process| &process.cores);
+            let mut turned = cores.flat_map(|core| core.worker.turned()).copied();
+            turned.find(|&it| shards.contains(&it) && self.descriptor(it).replica_on(node.id).is_some())
+        })
+    }
+
+    /// Whether the leader has a lease, and all members are confirmed and have applied as much as it has.
+    fn is_level(&self, shard: ShardId) -> bool {
+        let Some(raft) = self.lease_holder(shard).and_then(|node| self.raft_on(node, shard)) else {
+            return false;
+        };
+        let states = self.states(shard);
+        raft.unsettled().next().is_none() && states.iter().all(|(_, state)| state.0 == raft.last_mark())
+    }
+}

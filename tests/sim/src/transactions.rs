@@ -1,0 +1,269 @@
+//! Transactions in the simulator. The engine's own coordinator and its client's `Transaction` run here, over ports
+//! whose time and requests are the simulator's (`port.rs`). `workload.rs` has what they do. Their keys lie between
+//! those of the other clients.
+
+mod port;
+mod workload;
+
+use self::port::{Job, SimPort, World};
+use crate::checker::Violation;
+use crate::client::{Call, ClientId};
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, Event, Traffic};
+use crate::plan::Plan;
+use bytes::Bytes;
+use floe_core::protocol::transaction::{TransactionResult, result_of};
+use floe_core::routing::port::Port;
+use floe_core::routing::slot::Slot;
+use floe_core::routing::task::spawn;
+use floe_core::seam::{Chore, StartReport};
+use floe_core::transaction::Coordinator;
+use floe_shard::{Answer, Descriptor, UnknownReason};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The numbers under which requests of transactions wait at cores.
+pub(crate) const TRANSACTIONS: Range<ClientId> = 1 << 24..1 << 31;
+const CLIENTS: u64 = 10;
+
+/// Where the outcome of a request goes.
+enum Awaited {
+    Answer(Arc<Slot>),
+    Result(Arc<Slot<TransactionResult>>),
+}
+
+#[derive(Default)]
+pub(crate) struct Transactions {
+    /// `None` = the run has no transactions.
+    world: Option<World>,
+    jobs: BTreeMap<ClientId, Job>,
+    awaited: BTreeMap<ClientId, Awaited>,
+    numbers: ClientId,
+    /// Of each node's last process that has started, with its incarnation.
+    coordinators: BTreeMap<usize, (u64, Arc<Coordinator>)>,
+    /// Clients' operations without an outcome.
+    under_way: u64,
+}
+
+impl Transactions {
+    pub(crate) fn new(plan: &Plan, foreign_keys: Vec<Bytes>) -> Self {
+        Self { world: plan.load.transacts.then(|| World::new(plan.seed, foreign_keys)), ..Self::default() }
+    }
+
+    fn next_number(&mut self) -> ClientId {
+        self.numbers += 1;
+        TRANSACTIONS.start + self.numbers
+    }
+}
+
+impl Cluster {
+    /// Runs what may wake the futures of transactions, and queues what they then ask for.
+    fn with_world(&mut self, run: impl FnOnce(&mut Self, &World)) {
+        let Some(world) = self.transactions.world.clone() else { return };
+        world.set_time(self.now(), self.faults_on);
+        run(self, &world);
+        let mut shared = world.lock();
+        for (after, job) in shared.jobs.drain(..) {
+            let number = self.transactions.next_number();
+            self.transactions.jobs.insert(number, job);
+            self.queue.after(after, Event::Job(number));
+        }
+        self.found.commits = shared.checker.moment() as u64;
+        self.found.snapshots = shared.snapshots;
+        shared.checker.violation.take().into_iter().for_each(|violation| self.break_promise(violation));
+    }
+
+    pub(crate) fn run_job(&mut self, number: ClientId) {
+        let job = self.transactions.jobs.remove(&number).expect("a job runs once");
+        self.with_world(|cluster, _| job(cluster));
+    }
+
+    pub(crate) fn start_coordinator(&mut self, node: usize, start: &StartReport) {
+        self.with_world(|cluster, world| {
+            let incarnation = cluster.nodes[node].incarnation;
+            let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
+            cluster
+                .transactions
+                .coordinators
+                .insert(node, (incarnation, Coordinator::new(port, start.store_uuid, start.boot_epoch)));
+        });
+    }
+
+    fn coordinator(&self, node: usize) -> Option<Arc<Coordinator>> {
+        let (incarnation, coordinator) = self.transactions.coordinators.get(&node)?;
+        (self.nodes[node].process.is_some() && self.nodes[node].incarnation == *incarnation)
+            .then(|| coordinator.clone())
+    }
+
+    /// Tells the checker what a core's step has applied, and does the core's chores.
+    pub(crate) fn follow_transactions(&mut self, node: usize, chores: Vec<Chore>) {
+        let applied = self.nodes[node].disk.machine_files.take_applied();
+        self.with_world(|cluster, world| {
+            for (shard, index, puts) in applied {
+                cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
+                puts.into_iter()
+                    .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
+            }
+            chores.into_iter().for_each(|chore| cluster.do_chore(node, chore, world));
+        });
+    }
+
+    fn do_chore(&mut self, node: usize, chore: Chore, world: &World) {
+        let Some(coordinator) = self.coordinator(node) else { return };
+        match chore {
+            Chore::Recover(recovery) => {
+                self.found.overdue_parts += u64::from(!recovery.has_record);
+                coordinator.recover(recovery);
+            }
+            Chore::Merge(order) => coordinator.merge(order),
+            Chore::Absorb(frozen) => {
+                // As from a leader that was cut off for long.
+                let (late, again) = (frozen.clone(), coordinator.clone());
+                world.after(self.random.below(3 * SEC), move |_| again.absorb(late));
+                coordinator.absorb(frozen);
+            }
+            Chore::SaveCheckpoint(..) | Chore::RemoveCheckpoint(_) => unreachable!("no backup is simulated"),
+        }
+    }
+
+    /// Lets what was begun before a loss end, and tells the checker that it may be undone.
+    pub(crate) fn doubt_transactions(&mut self) -> Result<(), Violation> {
+        if !self.run_until(60 * SEC, |cluster| cluster.transactions.under_way == 0)? {
+            return Err(Violation::new("one answer", "transactions outlast their deadlines after a loss"));
+        }
+        // A coordinator may go on for so long after its client's connection has broken.
+        self.run_for(3 * SEC)?;
+        self.with_world(|_, world| {
+            let keys = world.lock().keys;
+            world.lock().checker.on_loss((0..keys).map(|at| workload::key(at, keys).to_bytes()));
+        });
+        Ok(())
+    }
+
+    /// Hands a node a put whose outcome nobody asks for.
+    pub(crate) fn put_unawaited(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
+        let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited").expect("it is small");
+        let number = self.transactions.next_number();
+        self.transactions.awaited.insert(number, Awaited::Answer(Slot::new()));
+        let request = floe_shard::Request::Write { shard: shard.shard, command };
+        self.ask_core(number, node, Call { request, patience_ns: 100 * MS });
+    }
+
+    /// No transaction deletes these keys from now on.
+    pub(crate) fn spare_keys(&mut self, keys: impl Iterator<Item = super::disaster::Key>) {
+        self.with_world(|_, world| {
+            let foreign = &mut world.lock().foreign_keys;
+            foreign.extend(keys.map(|key| Bytes::copy_from_slice(&key)));
+            foreign.sort();
+        });
+    }
+
+    /// Sends one copy of a put of the last act.
+    pub(crate) fn put_last_row(&mut self, key: super::disaster::Key) {
+        let put = move |port: Arc<SimPort>| async move {
+            let Some((shard, epoch)) =
+                port.routing_table().map().locate(&key).map(|it| (it.shard, it.epoch.range))
+            else {
+                return;
+            };
+            let command = floe_shard::encode_put(epoch, &key, b"last").expect("it is small");
+            if let Answer::Written { version } =
+                port.send(floe_shard::Request::Write { shard, command }, port.now() + SEC).await
+            {
+                port.world.after(0, move |cluster| cluster.disaster.acknowledged.push((key, shard, version)));
+            }
+        };
+        self.operate(put, |_| {});
+    }
+
+    /// Takes the answer to a request of a transaction; `None` = its node has died.
+    pub(crate) fn on_transaction_answer(&mut self, number: ClientId, answer: Option<Answer>) {
+        let answer = answer.unwrap_or(Answer::Unknown(UnknownReason::Disconnected));
+        self.with_world(|cluster, _| {
+            match cluster.transactions.awaited.remove(&number).expect("it is answered once") {
+                Awaited::Answer(slot) => slot.answer(answer),
+                Awaited::Result(slot) => slot.answer(result_of(answer)),
+            }
+        });
+    }
+
+    pub(crate) fn on_transaction_result(&mut self, number: ClientId, result: TransactionResult) {
+        let Some(Awaited::Result(slot)) = self.transactions.awaited.remove(&number) else {
+            panic!("nobody awaits {result:?}")
+        };
+        self.with_world(|_, _| slot.answer(result));
+    }
+
+    pub(crate) fn start_transactions(&mut self) {
+        self.with_world(|_, world| {
+            (0..CLIENTS).for_each(|client| world.after(client * MS, Self::next_operation))
+        });
+    }
+
+    fn next_operation(&mut self) {
+        if self.traffic == Traffic::Load {
+            let longest = *self.random.pick(&[MS, 20 * MS, 100 * MS]);
+            let pause = self.random.below(longest);
+            self.operate(workload::any, move |world| world.after(pause, Self::next_operation));
+        }
+    }
+
+    /// Begins an operation of a client, if a node serves. `then` follows in any case.
+    fn operate<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        operation: impl FnOnce(Arc<SimPort>) -> F,
+        then: impl FnOnce(&World) + Send + 'static,
+    ) {
+        self.transactions.under_way += 1;
+        self.with_world(|cluster, world| {
+            let (operation, world) =
+                (SimPort::of_client(world, cluster).map(Arc::new).map(operation), world.clone());
+            spawn(async move {
+                if let Some(operation) = operation {
+                    operation.await;
+                }
+                world.after(0, |cluster| cluster.transactions.under_way -= 1);
+                then(&world);
+            });
+        });
+    }
+
+    /// After healing, the lock tables empty without any client. Opposed transactions then all end, and all is there.
+    pub(crate) fn demand_ends_of_transactions(&mut self) -> Result<(), Violation> {
+        if self.transactions.world.is_none() {
+            return Ok(());
+        }
+        self.demand_no_locks()?;
+        for client in 0..2 {
+            self.operate(|port| workload::opposed(port, client % 2 == 0), |_| {});
+        }
+        self.demand_no_locks()
+    }
+
+    pub(crate) fn demand_no_locks(&mut self) -> Result<(), Violation> {
+        // A replica that was removed may keep its table until it hears of that.
+        let locked = |cluster: &Self| {
+            Vec::from_iter(
+                cluster
+                    .multis()
+                    .map(|(node, it)| (node.id, it.lock_stats()))
+                    .filter(|(_, it)| it.table_bytes + it.optimistic_bytes > 0),
+            )
+        };
+        // An optimistic lock whose release was lost lasts for 30 s.
+        for _ in 0..500 {
+            self.run_for(SEC / 10)?;
+            if self.transactions.under_way == 0
+                && self.transactions.jobs.is_empty()
+                && locked(self).is_empty()
+            {
+                return Ok(());
+            }
+        }
+        Err(Violation::new(
+            "locks stay",
+            format!("{} operations are under way; {:?}", self.transactions.under_way, locked(self)),
+        ))
+    }
+}

@@ -1,0 +1,246 @@
+//! The way from the futures of transactions into the simulator. What they ask for becomes a job in the queue of events.
+//!
+//! While faults are on, a request may be late, also beyond a part's time to live, and so may a reply. A client's
+//! connection may break at any moment of a commit.
+
+use super::Awaited;
+use crate::checker::transactions::CommittedState;
+use crate::client::Call;
+use crate::clock::{MS, SEC, US};
+use crate::cluster::{Cluster, Traffic};
+use bytes::Bytes;
+use floe_checker::random::Random;
+use floe_core::protocol::transaction::{Failure, TransactionRequest, TransactionResult};
+use floe_core::routing::port::Port;
+use floe_core::routing::routing_table::{Position, RoutingTable};
+use floe_core::routing::slot::{Outcome, Slot, Wait};
+use floe_core::routing::task::spawn;
+use floe_core::seam::Input;
+use floe_core::views::read_cell::ReadCells;
+use floe_raft::Nanos;
+use floe_shard::transaction::{Recovery, STEP_VERSION, Step};
+use floe_shard::{Answer, CommandHead, Refusal, Request, UnknownReason};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
+
+/// A `Commit` that is held back for so long is barred: its parts are overdue, and have asked for its status.
+const HELD_NS: Nanos = 1_400 * MS;
+const BROKEN: TransactionResult = Err(Failure::Unknown(UnknownReason::Disconnected as u8));
+
+/// What the futures share with the cluster.
+#[derive(Clone)]
+pub(super) struct World(Arc<Mutex<Shared>>);
+
+pub(super) struct Shared {
+    now: Nanos,
+    faults_on: bool,
+    pub(super) random: Random,
+    /// How many keys the run has: with few, all transactions meet.
+    pub(super) keys: u64,
+    /// The other clients' keys, in order. Transactions read and lock them, but never write them.
+    pub(super) foreign_keys: Vec<Bytes>,
+    /// Each with its delay.
+    pub(super) jobs: Vec<(Nanos, Job)>,
+    pub(super) checker: CommittedState,
+    pub(super) snapshots: u64,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, foreign_keys: Vec<Bytes>) -> Self {
+        let mut random = Random::new(seed ^ 0x7A45);
+        let (keys, checker) = (*random.pick(&[8, 24, 64]), CommittedState::default());
+        Self(Arc::new(Mutex::new(Shared {
+            now: 0,
+            faults_on: false,
+            random,
+            keys,
+            foreign_keys,
+            jobs: Vec::new(),
+            checker,
+            snapshots: 0,
+        })))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.0.lock().expect("nobody panics with it")
+    }
+
+    pub(super) fn set_time(&self, now: Nanos, faults_on: bool) {
+        let shared = &mut *self.lock();
+        (shared.now, shared.faults_on) = (now, faults_on);
+    }
+
+    pub(super) fn after(&self, ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
+        self.lock().jobs.push((ns, Box::new(job)));
+    }
+
+    /// Runs a job when a message has travelled.
+    fn after_travel(&self, stalls: bool, job: impl FnOnce(&mut Cluster) + Send + 'static) {
+        let ns = {
+            let Shared { random, faults_on, .. } = &mut *self.lock();
+            let most = match random.below(1000) {
+                _ if *faults_on && stalls => 3 * SEC,
+                0 if *faults_on => 2 * SEC,
+                1..100 if *faults_on => 30 * MS,
+                _ => 50 * US,
+            };
+            random.below(most)
+        };
+        self.after(ns, job);
+    }
+}
+
+/// The port of a coordinator, or of one operation of a client.
+pub(super) struct SimPort {
+    pub(super) world: World,
+    cells: Arc<ReadCells>,
+    node: usize,
+    /// A coordinator lives as long as this process of its node. A client turns to another node.
+    incarnation: Option<u64>,
+}
+
+fn any_node(cluster: &mut Cluster) -> Option<usize> {
+    let serves = |node: &usize| {
+        cluster.coordinator(*node).is_some()
+            && !cluster.disaster.returned.contains(node)
+            && !cluster.is_refused(cluster.nodes[*node].id)
+    };
+    let nodes = Vec::from_iter((0..cluster.nodes.len()).filter(serves));
+    (!nodes.is_empty()).then(|| *cluster.random.pick(&nodes))
+}
+
+/// Whether a request is a `Commit` that is held back, in the last act. Just before it comes, its shard then gets a late
+/// `CheckStatus` for the coordinator's attempt before it.
+fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Request) -> bool {
+    if cluster.disaster.has_begun
+        && cluster.traffic == Traffic::Load
+        && let Request::Write { command, .. } = request
+        && CommandHead::version_of(command) == STEP_VERSION
+        && let Some((_, payload)) = CommandHead::split(command)
+        && let Some(Step::Commit { mut id, primary, others, .. }) = Step::decode(payload)
+        && let Some(sender) = cluster.coordinator(node)
+        && !others.is_empty()
+        && cluster.random.percent(3)
+    {
+        id.serial.1 -= 1;
+        let late = Recovery { id, primary, spans: Vec::new(), has_record: false, patience_ns: SEC };
+        world.after(HELD_NS - 50 * MS, move |_| sender.recover(late));
+        return true;
+    }
+    false
+}
+
+fn nobody() -> Refusal {
+    Refusal::Unavailable { reason: "nobody is there".into() }
+}
+
+impl SimPort {
+    pub(super) fn of_coordinator(world: &World, cluster: &Cluster, node: usize) -> Self {
+        let cells = cluster.nodes[node].process.as_ref().expect("it has started").cells.clone();
+        Self { world: world.clone(), cells, node, incarnation: Some(cluster.nodes[node].incarnation) }
+    }
+
+    pub(super) fn of_client(world: &World, cluster: &mut Cluster) -> Option<Self> {
+        let node = any_node(cluster)?;
+        Some(Self { incarnation: None, ..Self::of_coordinator(world, cluster, node) })
+    }
+
+    /// Has a request travel. `arrive` gets the node that it reaches, if any, and the time that it has left.
+    fn travel<A: Outcome + Send + 'static>(
+        &self,
+        deadline: Nanos,
+        stalls: bool,
+        arrive: impl FnOnce(&mut Cluster, Option<usize>, Nanos, Arc<Slot<A>>) + Send + 'static,
+    ) -> Wait<A> {
+        let (slot, node, incarnation) = (Slot::new(), self.node, self.incarnation);
+        let wait = Wait { slot: slot.clone(), deadline };
+        self.world.after_travel(stalls, move |cluster| {
+            let node = match incarnation {
+                Some(incarnation) => cluster.nodes[node].process_of(incarnation).map(|_| node),
+                None if cluster.coordinator(node).is_some() && cluster.random.percent(70) => Some(node),
+                None => any_node(cluster),
+            };
+            arrive(cluster, node, deadline.saturating_sub(cluster.now()), slot);
+        });
+        wait
+    }
+}
+
+impl Port for SimPort {
+    fn now(&self) -> Nanos {
+        self.world.lock().now
+    }
+
+    /// Clients' clocks differ.
+    fn wall(&self) -> u64 {
+        self.now() + self.node as u64 * 100 * MS
+    }
+
+    fn random(&self) -> u64 {
+        self.world.lock().random.next_u64()
+    }
+
+    fn sleep(&self, ns: Nanos) -> Wait {
+        let (slot, deadline) = (Slot::new(), self.now() + ns);
+        let wait = Wait { slot: slot.clone(), deadline };
+        self.world.after(ns, move |_| slot.answer(Answer::Done));
+        wait
+    }
+
+    fn routing_table(&self) -> &RoutingTable {
+        &self.cells.routing_table
+    }
+
+    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+        self.sleep(0)
+    }
+
+    fn send(&self, request: Request, deadline: Nanos) -> Wait {
+        // A write carries the time that it had left when it was sent. So a late one still takes effect.
+        let patience_ns = deadline.saturating_sub(self.now());
+        let stalls = matches!(request, Request::Write { .. }) && self.world.lock().random.percent(1);
+        let world = self.world.clone();
+        self.travel(deadline, stalls, move |cluster, node, _, slot| {
+            let Some(node) = node else { return slot.answer(Answer::Refused(nobody())) };
+            let number = cluster.transactions.next_number();
+            cluster.transactions.awaited.insert(number, Awaited::Answer(slot));
+            let is_held = !stalls && maybe_overtake_commit(cluster, &world, node, &request);
+            let send =
+                move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, patience_ns });
+            if is_held { world.after(HELD_NS, send) } else { send(cluster) }
+        })
+    }
+
+    fn ask(&self, request: TransactionRequest, deadline: Nanos) -> Wait<TransactionResult> {
+        let (world, is_client) = (self.world.clone(), self.incarnation.is_none());
+        self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot<TransactionResult>>| {
+            let Some(node) = node else { return slot.answer(Err(nobody().into())) };
+            let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
+                let (number, shard, request) =
+                    (cluster.transactions.next_number(), request.shard(), Arc::new(request));
+                cluster.transactions.awaited.insert(number, Awaited::Result(slot));
+                return cluster.post(number, node, shard, patience_ns, |id, deadline| Input::Transaction {
+                    id,
+                    deadline,
+                    park_until: deadline,
+                    request,
+                });
+            };
+            if matches!(request, TransactionRequest::Transact(_))
+                && cluster.faults_on
+                && cluster.random.percent(8)
+            {
+                let slot = slot.clone();
+                world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
+            }
+            let incarnation = cluster.nodes[node].incarnation;
+            spawn(async move {
+                let result = coordinator.serve(request, deadline).await;
+                world.after_travel(false, move |cluster| {
+                    slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result))
+                });
+            });
+        })
+    }
+}

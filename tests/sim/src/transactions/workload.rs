@@ -1,0 +1,298 @@
+//! What the clients of transactions do, and what they tell the checker. Every eighth key is a counter.
+
+use super::port::SimPort;
+use crate::checker::Violation;
+use crate::checker::transactions::{Reads, Rows};
+use crate::clock::{MS, SEC};
+use bytes::Bytes;
+use floe_core::error::{CommitOutcome, TransactError};
+use floe_core::protocol::transaction::{HolderRequest, TransactionReply, TransactionRequest};
+use floe_core::routing::once::Handle;
+use floe_core::routing::port::Port;
+use floe_core::routing::slot::{Slot, Wait};
+use floe_core::routing::task::spawn;
+use floe_core::scan_options::ScanOptions;
+use floe_core::transaction::{Caller, Transaction};
+use floe_shard::transaction::{Change, Check, Part, SmallBytes, Span};
+use floe_shard::{Answer, Consistency, KeyRange, NodeId, Query, Request, Row, ShardId, ViewId};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+/// One operation of any kind.
+pub(super) async fn any(port: Arc<SimPort>) {
+    match port.below(100) {
+        0..42 => port.transact().await,
+        42..45 => port.overtake().await,
+        45..70 => port.write_across().await,
+        70..78 => port.snapshot().await,
+        _ => port.read_plainly().await,
+    }
+}
+
+/// Reads all keys, and writes the first and the last one in either order, until that commits.
+pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
+    let (until, last) = (port.now() + 30 * SEC, port.world.lock().keys - 2);
+    let mut changes = [0, last].map(|at| Change::Put(port.key(at), "".into()));
+    changes.rotate_left(usize::from(is_reversed));
+    let mut failure = None;
+    while port.now() < until {
+        let attempt = Attempt::begin(&port);
+        let done = async {
+            attempt.read(Span::from(KeyRange::all()), 0, is_reversed).await?;
+            attempt.commit(changes.to_vec()).await
+        };
+        let Err(error) = done.await else { return };
+        failure = Some(error);
+        port.sleep(port.below(100 * MS)).await;
+    }
+    port.world
+        .lock()
+        .checker
+        .violation
+        .get_or_insert(Violation::new("liveness", format!("no commit: {failure:?}")));
+}
+
+/// One of so many keys.
+pub(super) fn key(at: u64, keys: u64) -> SmallBytes {
+    let prefix = (at * 65_536 / keys).min(65_535) as u16;
+    [&prefix.to_be_bytes()[..], b"tx"].concat()[..].into()
+}
+
+/// The rows of these clients' keys. Those of the other clients lie between them.
+fn own(rows: Vec<Row>) -> Rows {
+    rows.into_iter().filter(|row| row.key.ends_with(b"tx")).map(|row| (row.key, row.value.value)).collect()
+}
+
+fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
+    (Span::Key(key.clone()).to_range(), value.map(|value| (key.to_bytes(), value)).into_iter().collect())
+}
+
+fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Query {
+    Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view }
+}
+
+/// One attempt at a transaction, with all that it has been shown.
+#[derive(Clone)]
+struct Attempt {
+    port: Arc<SimPort>,
+    transaction: Transaction,
+    since: usize,
+    reads: Arc<Mutex<Reads>>,
+}
+
+impl Attempt {
+    fn begin(port: &Arc<SimPort>) -> Self {
+        Self {
+            port: port.clone(),
+            transaction: port.caller().begin(),
+            since: port.moment(),
+            reads: Arc::default(),
+        }
+    }
+
+    async fn read(&self, span: Span, limit: usize, reverse: bool) -> Result<(), TransactError> {
+        let read = match span {
+            Span::Key(key) => found(key.clone(), self.transaction.get(key).await?),
+            range => {
+                let KeyRange { mut start, mut end } = range.to_range();
+                let rows = self
+                    .transaction
+                    .scan(ScanOptions { start: start.clone(), end: end.clone(), limit, reverse })
+                    .await?;
+                match rows.last().filter(|_| rows.len() == limit) {
+                    Some(last) if reverse => start = last.key.clone(),
+                    Some(last) => end = SmallBytes::from(&last.key).successor().to_bytes(),
+                    None => {}
+                }
+                (KeyRange { start, end }, own(rows))
+            }
+        };
+        let mut reads = self.reads.lock().expect("nobody panics with it");
+        reads.push(read);
+        self.port.world.lock().checker.on_read("opacity", self.since, &reads);
+        Ok(())
+    }
+
+    async fn commit(&self, mut changes: Vec<Change>) -> Result<(), TransactError> {
+        let reads = self.reads.lock().expect("nobody panics with it").clone();
+        let writer = self.port.world.lock().checker.begin(reads, &mut changes);
+        for change in changes {
+            match change {
+                Change::Put(key, value) => self.transaction.put(key.to_bytes(), value.to_bytes()),
+                Change::Delete(key) => self.transaction.delete(key.to_bytes()),
+                Change::DeleteRange(start, end) => {
+                    self.transaction.delete_range(start.to_bytes(), end.to_bytes())
+                }
+                Change::Add(key, amount) => self.transaction.add(key.to_bytes(), amount),
+            }
+        }
+        let outcome = self.transaction.clone().commit().await;
+        if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
+            self.port.world.lock().checker.on_outcome(writer, outcome.is_ok());
+        }
+        outcome
+    }
+}
+
+impl SimPort {
+    fn below(&self, bound: u64) -> u64 {
+        self.world.lock().random.below(bound)
+    }
+
+    fn moment(&self) -> usize {
+        self.world.lock().checker.moment()
+    }
+
+    fn caller(self: &Arc<Self>) -> Caller {
+        let once = (self.below(2) == 0).then(|| Handle::new(self.random().into()));
+        Caller { port: self.clone(), timeout_ns: [300 * MS, 300 * MS, 3 * SEC][self.below(3) as usize], once }
+    }
+
+    fn key(&self, at: u64) -> SmallBytes {
+        key(at, self.world.lock().keys)
+    }
+
+    fn any_place(&self) -> u64 {
+        let keys = self.world.lock().keys;
+        self.below(keys)
+    }
+
+    fn any_range(&self, keys_max: u64) -> KeyRange {
+        let first = self.any_place();
+        Span::Range(self.key(first), self.key(first + 1 + self.below(keys_max))).to_range()
+    }
+
+    /// The first is a put that none of the others replaces.
+    fn any_changes(&self) -> Vec<Change> {
+        let first = self.any_place();
+        let first = Change::Put(self.key(first - u64::from(first % 8 == 7)), "".into());
+        let others = (0..self.below(4)).map(|_| match (self.any_place(), self.below(10)) {
+            (_, 0) => {
+                let KeyRange { start, end } = self.any_range(4);
+                let foreign =
+                    self.world.lock().foreign_keys.iter().find(|key| (&start..&end).contains(key)).cloned();
+                Change::DeleteRange(start.into(), foreign.unwrap_or(end).into())
+            }
+            (at, 1..3) => Change::Delete(self.key(at)),
+            (at, _) if at % 8 == 7 => Change::Add(self.key(at), 1),
+            (at, _) => Change::Put(self.key(at), "".into()),
+        });
+        [first.clone()]
+            .into_iter()
+            .chain(others.filter(|other| !other.span().overlaps(&first.span())))
+            .collect()
+    }
+
+    /// Reads one after another or all at once, and mostly writes.
+    async fn transact(self: Arc<Self>) {
+        let (attempt, is_parallel, mut under_way) = (Attempt::begin(&self), self.below(3) == 0, Vec::new());
+        for _ in 0..=self.below(4) {
+            let span = if self.below(3) == 0 {
+                self.any_range(8).into()
+            } else {
+                Span::Key(self.key(self.any_place()))
+            };
+            let (limit, reverse, attempt, slot) =
+                (self.below(4) as usize, self.below(2) == 0, attempt.clone(), Slot::new());
+            under_way.push(Wait { slot: slot.clone(), deadline: 0 });
+            spawn(async move {
+                // A careless caller goes on after an error.
+                drop(attempt.read(span, limit, reverse).await);
+                slot.answer(Answer::Done);
+            });
+            if let Some(read) = under_way.pop_if(|_| !is_parallel) {
+                read.await;
+                self.sleep(if self.below(20) == 0 { self.below(SEC) } else { 0 }).await;
+            }
+        }
+        for read in under_way {
+            read.await;
+        }
+        if self.below(4) > 0 {
+            drop(attempt.commit(self.any_changes()).await);
+        }
+    }
+
+    /// The answer to one read is overtaken by a commit on two keys, and by the read of the other key.
+    async fn overtake(self: Arc<Self>) {
+        let keys = [(); 2].map(|()| self.key(self.any_place() & !1));
+        let attempt = Attempt::begin(&self);
+        let [mut slow, quick] = keys.clone().map(|key| Box::pin(attempt.read(Span::Key(key), 1, false)));
+        if slow.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            drop(Attempt::begin(&self).commit(keys.map(|key| Change::Put(key, "".into())).into()).await);
+            drop((quick.await, slow.await));
+        }
+    }
+
+    /// A batch in one shard becomes a plain write.
+    async fn write_across(self: Arc<Self>) {
+        let (since, mut changes, mut reads) = (self.moment(), self.any_changes(), Reads::new());
+        let checks = Vec::from_iter((0..self.below(3)).map(|_| {
+            let key = self.key(self.any_place());
+            let value = self.world.lock().checker.get(&key.to_bytes());
+            reads.push(found(key.clone(), value.clone()));
+            value.map_or(Check::Absent(key.clone()), |value| Check::Equals(key, value.into()))
+        }));
+        let writer = self.world.lock().checker.begin(reads.clone(), &mut changes);
+        let outcome = self.caller().commit(Part { checks, changes }, None).await;
+        let checker = &mut self.world.lock().checker;
+        if let Ok(CommitOutcome::ConditionFailed { condition }) = outcome {
+            checker.on_condition_failed(since, &vec![reads.swap_remove(condition as usize)]);
+        }
+        if outcome.as_ref().err().is_none_or(|error| error.is_surely_not_done()) {
+            checker.on_outcome(writer, outcome == Ok(CommitOutcome::Committed));
+        }
+    }
+
+    async fn snapshot(&self) {
+        let span = Span::from(if self.below(2) == 0 { KeyRange::all() } else { self.any_range(16) });
+        let (since, request) =
+            (self.moment(), TransactionRequest::Snapshot { spans: vec![span.clone()], backup: None });
+        let Ok(TransactionReply::Snapshot(id, views)) = self.ask(request, self.now() + SEC / 2).await else {
+            return;
+        };
+        let mut reads = Reads::new();
+        for view in &views {
+            let range = span.clip(&view.span.to_range()).expect("the snapshot has no needless view");
+            let query = scan(range.clone(), Some(ViewId { node: NodeId(view.node), number: view.number }));
+            let request = Request::Read {
+                shard: ShardId(view.shard),
+                range_epoch: 1,
+                query,
+                consistency: Consistency::Linearizable,
+            };
+            if let Answer::Rows { rows, .. } = self.send(request, self.now() + 100 * MS).await {
+                reads.push((range, own(rows)));
+            }
+        }
+        for view in &views {
+            self.ask(TransactionRequest::Holder(view.node, HolderRequest::Release(id)), self.now() + SEC);
+        }
+        let shared = &mut *self.world.lock();
+        shared.snapshots += u64::from(reads.len() > 1);
+        shared.checker.on_read("snapshot", since, &reads);
+    }
+
+    /// A get, or a scan of one shard, on a leader or on a follower.
+    async fn read_plainly(&self) {
+        let (key, stale) = (self.key(self.any_place()), Consistency::Stale { max: Duration::from_secs(1) });
+        let shard = self.routing_table().map().locate(&key).expect("the map covers every key").clone();
+        let consistency =
+            [Consistency::Linearizable, Consistency::LinearizableLocal, stale][self.below(3) as usize];
+        let query = if self.below(2) == 0 {
+            scan(shard.range.clone(), None)
+        } else {
+            Query::Get { key: key.to_bytes() }
+        };
+        let since = if consistency == stale { 0 } else { self.moment() };
+        let request =
+            Request::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
+        let read = match self.send(request, self.now() + 300 * MS).await {
+            Answer::Rows { rows, .. } => (shard.range, own(rows)),
+            Answer::Value(value) => found(key, value.map(|it| it.value)),
+            _ => return,
+        };
+        self.world.lock().checker.on_read("atomic visibility", since, &vec![read]);
+    }
+}

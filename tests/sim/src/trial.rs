@@ -1,0 +1,264 @@
+//! One more fault, when the cluster is healed and quiet. An idle group has no timers, so it relies on its cores to
+//! notice a failure. Under load, requests and further faults would hide that they don't.
+
+use crate::checker::Violation;
+use crate::clock::{MS, SEC};
+use crate::cluster::{Cluster, index};
+use crate::fault::Fault;
+use crate::plan::Meta;
+use crate::run::LIVENESS_TIMEOUTS;
+use floe_raft::{Nanos, Raft};
+use floe_shard::{MemberChange, ReplicaRole, Seat, ShardId};
+
+/// A fault of this length lasts until its trial ends it.
+const LONG_NS: Nanos = 3_600 * SEC;
+/// A leader tells a removed replica for fewer heartbeat intervals than this.
+const FAREWELL_INTERVALS: Nanos = 80;
+
+/// What happens to an idle shard, and what must come of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trial {
+    /// The leader's node is cut off. Another one gets the lease.
+    SilentLeader,
+    /// The leader's node hears nothing. Its followers are free within three election timeouts, and elect another one.
+    DeafLeader,
+    /// The leader reaches only one follower, whose vote the others need. They get it. This takes four voters or more.
+    HeldMinority,
+    /// The leader breaks, and its first releases are lost with their connections. Another one gets the lease.
+    LostRelease,
+    /// The leader breaks, and its releases overtake its last append. Another one gets the lease.
+    LateAppend,
+    /// A follower is removed, and gets only urgent frames of its leader. It destroys itself.
+    UntoldRemoval,
+    /// A follower is cut off and misses a write. It catches up.
+    AbsentFollower,
+    /// All supports lapse, and the leader's resume first. The term stays.
+    Lapse,
+    /// All disks stall while a write waits. The term stays.
+    Stall,
+}
+
+impl Trial {
+    /// Every trial.
+    pub const ALL: [Self; 9] = [
+        Self::SilentLeader,
+        Self::DeafLeader,
+        Self::HeldMinority,
+        Self::LostRelease,
+        Self::LateAppend,
+        Self::UntoldRemoval,
+        Self::AbsentFollower,
+        Self::Lapse,
+        Self::Stall,
+    ];
+}
+
+/// A shard, and the nodes of its voters.
+struct Group {
+    shard: ShardId,
+    leader: usize,
+    /// Two or more, in a drawn order.
+    followers: Vec<usize>,
+}
+
+impl Cluster {
+    /// Runs a drawn trial. Not where older nodes keep timers, where the planner would replace a node that is cut off,
+    /// or where no outcome may be unknown.
+    pub(crate) fn run_some_trial(&mut self) -> Result<(), Violation> {
+        if self.has_older() || self.plan.meta == Meta::Elastic || !self.plan.stops_are_felt {
+            return Ok(());
+        }
+        // Few clusters have enough voters for a held minority.
+        let is_large = self.plan.replication > 3 && self.random.percent(30);
+        let trial = if is_large { Trial::HeldMinority } else { *self.random.pick(&Trial::ALL) };
+        self.run_trial(trial).map(|_| ())
+    }
+
+    /// Runs a trial on some shard of a quiet cluster, ends its fault, and demands that the cluster is quiet again.
+    /// Returns whether a shard was fit for it.
+    ///
+    /// # Errors
+    /// The promise that was broken.
+    pub fn run_trial(&mut self, trial: Trial) -> Result<bool, Violation> {
+        let Some(group) = self.group_fit_for(trial) else { return Ok(false) };
+        let (now, Group { shard, leader, .. }) = (self.now(), &group);
+        self.trace
+            .note(now, &[29, trial as u64], || format!("{trial:?}: {shard}, led by node {}", leader + 1));
+        let outcome = match trial {
+            Trial::SilentLeader => {
+                self.isolate(group.leader, false, false, LONG_NS);
+                self.demand_successor(&group)
+            }
+            Trial::DeafLeader => self.deafen_leader(&group),
+            Trial::HeldMinority => self.hold_minority(&group),
+            Trial::LostRelease => self.lose_releases(&group),
+            Trial::LateAppend => self.overtake_append(&group),
+            Trial::UntoldRemoval => self.remove_untold(&group),
+            Trial::AbsentFollower => self.write_without_follower(&group),
+            Trial::Lapse => self.lapse_without_vote(&group),
+            Trial::Stall => self.stall_all_disks(&group),
+        };
+        let outcome = outcome.and_then(|()| {
+            self.network.slow_lines.clear();
+            self.network.open_all(self.queue.now());
+            self.pump_network();
+            self.undo(&Fault::Broken(group.leader));
+            self.wait_until_started()?;
+            self.demand_quiet()
+        });
+        let name =
+            |it: Violation| Violation::new(it.property, format!("{trial:?} of {shard}: {}", it.detail));
+        outcome.map(|()| true).map_err(name)
+    }
+
+    fn group_fit_for(&mut self, trial: Trial) -> Option<Group> {
+        let mut shards = self.sound_shards();
+        self.random.shuffle(&mut shards);
+        let followers_min = if trial == Trial::HeldMinority { 3 } else { 2 };
+        let mut group = shards.into_iter().find_map(|shard| {
+            let (leader, places) = (self.lease_holder(shard)?, self.descriptor(shard).replicas);
+            let voters = places.iter().filter(|place| place.role == ReplicaRole::Voter);
+            let followers = Vec::from_iter(voters.map(|place| index(place.node)).filter(|it| *it != leader));
+            let is_joint = self.raft_on(leader, shard)?.membership().is_joint();
+            (followers.len() >= followers_min && !is_joint).then_some(Group { shard, leader, followers })
+        })?;
+        self.random.shuffle(&mut group.followers);
+        Some(group)
+    }
+
+    fn deafen_leader(&mut self, group: &Group) -> Result<(), Violation> {
+        let deaf = self.raft_on(group.leader, group.shard).map(Raft::id);
+        self.isolate(group.leader, false, true, LONG_NS);
+        // Sooner than its silent connections are closed, which frees the followers, too.
+        self.demand(group, "held", 3 * self.plan.election_timeout_ns(), |cluster| {
+            let mut rafts = group.followers.iter().filter_map(|&node| cluster.raft_on(node, group.shard));
+            !rafts.any(|raft| raft.is_supporting() && raft.tied_to().map(|(leader, _)| leader) == deaf)
+        })?;
+        self.demand_successor(group)
+    }
+
+    fn hold_minority(&mut self, group: &Group) -> Result<(), Violation> {
+        let majority = group.followers.len().div_ceil(2) + 1;
+        for &node in &group.followers[1..majority] {
+            self.part(group.leader, node, LONG_NS);
+        }
+        for &node in &group.followers[majority..] {
+            self.isolate(node, false, false, LONG_NS);
+        }
+        self.demand_successor(group)
+    }
+
+    fn lose_releases(&mut self, group: &Group) -> Result<(), Violation> {
+        group.followers.iter().for_each(|&node| self.stick(group.leader, node));
+        self.break_leader(group.leader, group.shard, LONG_NS);
+        self.run_for(self.plan.shard.raft.heartbeat_interval_ns + MS)?;
+        self.cut_connections(group.leader);
+        self.demand_successor(group)
+    }
+
+    fn overtake_append(&mut self, group: &Group) -> Result<(), Violation> {
+        // It arrives after the releases, and mostly before the followers' timers have run out.
+        let delay_ns = 2 * self.plan.shard.raft.heartbeat_interval_ns;
+        self.slow_lines(self.lines_from(group.leader), delay_ns, LONG_NS);
+        self.write_to(group);
+        self.run_for(MS)?;
+        self.break_leader(group.leader, group.shard, LONG_NS);
+        self.demand_successor(group)
+    }
+
+    fn remove_untold(&mut self, group: &Group) -> Result<(), Violation> {
+        let (shard, follower) = (group.shard, group.followers[0]);
+        let line = (self.nodes[group.leader].id, self.nodes[follower].id);
+        let changes = vec![MemberChange { node: line.1, to: Seat::Vacant }];
+        if !self.may_be(&self.descriptor(shard), &changes) {
+            return Ok(());
+        }
+        self.slow_lines(vec![line], LONG_NS, LONG_NS);
+        self.ask_for_members(group.leader, shard, changes, false);
+        self.run_for(FAREWELL_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns)?;
+        self.network.slow_lines.clear();
+        self.cut_connections(follower);
+        self.demand(group, "removed", self.patience_ns(), |cluster| {
+            cluster.raft_on(follower, shard).is_none()
+                || cluster.descriptor(shard).replica_on(line.1).is_some()
+        })
+    }
+
+    fn write_without_follower(&mut self, group: &Group) -> Result<(), Violation> {
+        self.isolate(group.followers[0], false, false, LONG_NS);
+        self.write_to(group);
+        self.run_for(4 * self.plan.election_timeout_ns())?;
+        // What was held back is lost: the append, and the follower's pre-votes.
+        self.cut_connections(group.followers[0]);
+        Ok(())
+    }
+
+    fn lapse_without_vote(&mut self, group: &Group) -> Result<(), Violation> {
+        let lapse_ns = 2 * self.plan.election_timeout_ns();
+        for (one, other) in (0..self.nodes.len()).flat_map(|one| (0..one).map(move |other| (one, other))) {
+            self.part(one, other, if [one, other].contains(&group.leader) { lapse_ns } else { LONG_NS });
+        }
+        // A leader that takes an entry in the lapse, as for sessions that expire, misses its quorum.
+        let last = self.raft_on(group.leader, group.shard).map(Raft::last_mark);
+        self.demand_same_term(group, lapse_ns, |raft| Some(raft.last_mark()) != last)
+    }
+
+    fn stall_all_disks(&mut self, group: &Group) -> Result<(), Violation> {
+        let lasts = self.random.between(1, 3) * SEC;
+        (0..self.nodes.len()).for_each(|node| self.stall_disk(node, lasts));
+        self.write_to(group);
+        self.demand_same_term(group, lasts + self.plan.election_timeout_ns(), |_| false)
+    }
+
+    /// Demands that the leader has its lease after `lasts`, in the same term, unless it hands over or is excused.
+    fn demand_same_term(
+        &mut self,
+        group: &Group,
+        lasts: Nanos,
+        is_excused: impl Fn(&Raft) -> bool,
+    ) -> Result<(), Violation> {
+        let Some(term) = self.raft_on(group.leader, group.shard).map(Raft::term) else { return Ok(()) };
+        let end = self.now() + lasts;
+        self.demand(group, "needless election", lasts + self.patience_ns(), |cluster| {
+            let raft = cluster.raft_on(group.leader, group.shard);
+            raft.filter(|raft| raft.is_leader() && raft.term() == term).is_some_and(|raft| {
+                let is_back = cluster.now() >= end && cluster.lease_holder(group.shard).is_some();
+                is_back || raft.status().transfer_to.is_some() || is_excused(raft)
+            })
+        })
+    }
+
+    fn demand_successor(&mut self, group: &Group) -> Result<(), Violation> {
+        self.demand(group, "unled", self.patience_ns(), |cluster| {
+            cluster.lease_holder(group.shard).is_some_and(|node| node != group.leader)
+        })
+    }
+
+    fn demand(
+        &mut self,
+        group: &Group,
+        property: &'static str,
+        within: Nanos,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Result<(), Violation> {
+        if self.run_until(within, |cluster| holds(cluster))? {
+            return Ok(());
+        }
+        let (ms, replicas) = (within / MS, self.describe(group.shard));
+        Err(Violation::new(property, format!("node {} led it; {ms} ms later:\n{replicas}", group.leader + 1)))
+    }
+
+    fn patience_ns(&self) -> Nanos {
+        2 * LIVENESS_TIMEOUTS * self.plan.election_timeout_ns()
+    }
+
+    /// Sends the leader one write, if the clients have a key in its shard.
+    fn write_to(&mut self, group: &Group) {
+        let descriptor = self.shards.iter().find(|descriptor| descriptor.shard == group.shard);
+        if let Some(key) = descriptor.and_then(|descriptor| self.clients.keys_of_shard(descriptor).last()) {
+            let client = self.operator();
+            let call = self.clients.put(self.queue.now(), client, key);
+            self.send_call(client, group.leader, call);
+        }
+    }
+}

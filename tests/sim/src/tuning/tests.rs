@@ -1,0 +1,104 @@
+//! What tuning promises, on three nodes with one shard. The checkers look at every step, as in any run.
+
+use super::*;
+use crate::disk::Crash;
+use crate::plan::Plan;
+use floe_raft::{Nanos, Raft};
+use floe_shard::ShardId;
+
+const SHARD: ShardId = ShardId(1);
+
+/// The cluster, its leader and its followers.
+fn led() -> (Cluster, usize, [usize; 2]) {
+    let mut plan = Plan { cores: vec![1; 3], shards: 1, retunes: false, ..Plan::quiet(1, 3) };
+    plan.shard.quiet_after_ns = Nanos::MAX;
+    plan.load.clients = 64;
+    let mut cluster = Cluster::new(plan);
+    cluster.run_for(2 * SEC).unwrap();
+    let leader = cluster.leader(SHARD).unwrap();
+    (cluster, leader, [(leader + 1) % 3, (leader + 2) % 3])
+}
+
+fn patient(tuning: &mut CoreTuning) {
+    let raft = &mut tuning.shard.raft;
+    (raft.election_timeout_min_ns, raft.election_timeout_max_ns) = (5 * SEC, 6 * SEC);
+}
+
+fn raft(cluster: &Cluster, node: usize) -> &Raft {
+    cluster.nodes[node].process.as_ref().unwrap().cores[0].worker.multi().unwrap().raft(SHARD).unwrap()
+}
+
+fn lease_left(cluster: &Cluster, node: usize) -> Nanos {
+    raft(cluster, node).lease().unwrap().until - cluster.nodes[node].clock.local(cluster.now())
+}
+
+#[test]
+fn a_promise_outlasts_lower_timeouts_and_a_restart() {
+    let (mut cluster, leader, followers) = led();
+    (0..3).for_each(|node| cluster.tune(node, patient));
+    cluster.run_for(SEC).unwrap();
+    assert!(lease_left(&cluster, leader) > 4 * SEC);
+    cluster.isolate(leader, false, false, 60 * SEC);
+    followers.into_iter().for_each(|node| cluster.tune(node, |_| {}));
+    cluster.run_for(SEC).unwrap();
+    followers.into_iter().for_each(|node| cluster.crash_node(node, Crash::Power, MS));
+    cluster.run_for(10 * SEC).unwrap();
+    assert!(followers.iter().any(|&node| raft(&cluster, node).is_leader()), "the promises end");
+}
+
+#[test]
+fn a_longer_promise_is_given_only_once_it_is_durable() {
+    let (mut cluster, leader, followers) = led();
+    for node in followers {
+        cluster.nodes[node].disk.profile.stuck = true;
+        cluster.tune(node, patient);
+    }
+    cluster.run_for(SEC).unwrap();
+    assert!(lease_left(&cluster, leader) < 150 * MS);
+    cluster.heal();
+    cluster.run_for(SEC).unwrap();
+    assert!(lease_left(&cluster, leader) > 4 * SEC);
+}
+
+#[test]
+fn timeouts_that_all_nodes_raise_and_lower_cost_no_election() {
+    let (mut cluster, leader, _) = led();
+    let term = raft(&cluster, leader).term();
+    for _ in 0..5 {
+        for node in 0..3 {
+            cluster.tune(node, |tuning| {
+                patient(tuning);
+                tuning.shard.raft.heartbeat_interval_ns = 2 * SEC;
+            });
+        }
+        cluster.run_for(9 * SEC).unwrap();
+        (0..3).for_each(|node| cluster.tune(node, |_| {}));
+        cluster.run_for(7 * SEC).unwrap();
+    }
+    assert_eq!((cluster.leader(SHARD), raft(&cluster, leader).term()), (Some(leader), term));
+}
+
+#[test]
+fn the_log_keeps_to_a_tuned_limit_on_frames_and_recovers_under_another() {
+    for frames in [1, 9] {
+        let (mut cluster, leader, _) = led();
+        cluster.tune(leader, |tuning| tuning.wal.frames_in_flight = frames);
+        cluster.nodes[leader].disk.profile.stuck = true;
+        cluster.start_clients();
+        cluster.run_for(100 * MS).unwrap();
+        assert_eq!(cluster.nodes[leader].disk.in_flight().len(), frames as usize);
+        cluster.power_cut_all(MS);
+        cluster.heal();
+        cluster.wait_until_started().unwrap();
+        cluster.demand_fresh_writes().unwrap();
+        cluster.finish().unwrap();
+    }
+}
+
+#[test]
+fn some_seeds_tune_their_nodes() {
+    let mut plan = (0..100).map(Plan::draw).find(|plan| plan.tunes_live).unwrap();
+    plan.load.operations = 200;
+    let report = crate::run::run(plan);
+    assert!(report.failure.is_none() && report.found.tunings > 5, "{report:?}");
+}

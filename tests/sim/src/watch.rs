@@ -1,0 +1,232 @@
+//! What the checkers look at after each step of a core: its replicas one by one, and, across nodes, that nobody
+//! reads under a lease while another replica leads in a later term.
+//!
+//! In a cluster of many shards that would be the square of their number. There a step's checkers look at the replicas
+//! that took a turn in it, as nothing else changes one, and at all of them now and then.
+
+use crate::checker::votes::Ballot;
+use crate::checker::{Violation, recovery};
+use crate::cluster::{Cluster, Event, index};
+use crate::coverage::Role;
+use crate::node::{Node, Process};
+use crate::plan::Meta;
+use floe_raft::{Index, Mark, Raft};
+use floe_shard::{MultiRaft, ShardId};
+
+/// Up to so many shards, every replica of a core is looked at after each of its steps. No seed draws more.
+const SHARDS_ALWAYS_LOOKED_AT: usize = 64;
+/// With more, every replica is looked at after one step of so many. So it is where shards split, and there also
+/// whenever support is heard of.
+const STEPS_PER_LOOK_AT_ALL: u64 = 256;
+
+/// A leader takes a change of members when the one before it is committed (thesis §4.1).
+fn one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violation> {
+    let mut open = raft.membership_entries(raft.commit()).map(|entry| entry.mark);
+    let (first, last) = (open.next(), open.last());
+    match (first, last) {
+        (Some(first), Some(last)) if raft.is_leader() && last.term == raft.term() => {
+            let detail = format!("{shard}: {} took the change at {last} while {first} was open", raft.id());
+            Err(Violation::new("one change at a time", detail))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Cluster {
+    /// Lets the checkers look at the replicas of a core that has taken a step. One that has heard of support may have
+    /// extended leases of replicas that took no turn.
+    pub(crate) fn check_core(&mut self, node: usize, core: u16, has_heard_support: bool) {
+        if self.disaster.has_struck {
+            return;
+        }
+        let elections = self.safety.elections;
+        // A replica that waits for its turn may have committed entries, which that turn applies and drops.
+        let has_work =
+            self.nodes[node].process.as_ref().is_some_and(|it| it.cores[usize::from(core)].worker.has_work());
+        let looks_at_all = self.shards.len() <= SHARDS_ALWAYS_LOOKED_AT
+            && (has_heard_support || has_work || !self.plan.splits)
+            || self.steps.is_multiple_of(STEPS_PER_LOOK_AT_ALL);
+        if let Err(violation) = self
+            .follow_merges(node, core)
+            .and_then(|()| self.follow_registry(node))
+            .and_then(|()| self.look_at_core(node, core, looks_at_all))
+        {
+            self.break_promise(violation);
+        }
+        if self.plan.splits
+            && let Err(violation) = self.follow_splits(node)
+        {
+            self.break_promise(violation);
+        }
+        if self.safety.elections > elections {
+            self.maybe_make_rival(node);
+            self.maybe_strike_new_leader(node);
+        }
+        self.maybe_strike_first_commit(node);
+        let installs = self.nodes[node].process.as_ref().map_or(0, Process::installs)
+            + self.nodes[node].disk.machine_files.removed();
+        if installs > std::mem::replace(&mut self.nodes[node].installs_seen, installs) {
+            self.maybe_strike_new_state(node);
+        }
+        if self.armed.is_some() && self.roles(node).contains(&Role::Candidate) {
+            self.queue.after(0, Event::Candidate(node));
+        }
+    }
+
+    /// A leadership on this node under which nothing is committed yet, and what is committed there by then.
+    pub(crate) fn new_leadership(&self, node: usize) -> Option<(usize, ShardId, Index)> {
+        let here = self.multis().filter(|(of, _)| index(of.id) == node);
+        let rafts =
+            here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?))));
+        let is_new = |raft: &Raft| raft.is_leader() && raft.term_at(raft.commit()) != Some(raft.term());
+        rafts.filter(|(_, raft)| is_new(raft)).map(|(shard, raft)| (node, shard, raft.commit())).next()
+    }
+
+    /// A new leader that was spared until it commits something has: what it commits first may be of an older term, and
+    /// its own entries may be nowhere else yet.
+    fn maybe_strike_first_commit(&mut self, node: usize) {
+        let Some((_, shard, before)) = self.spared.filter(|(of, ..)| *of == node) else { return };
+        let commits = |(of, multi): (&Node, &MultiRaft)| {
+            index(of.id) == node && multi.raft(shard).is_some_and(|raft| raft.commit() > before)
+        };
+        if self.multis().any(commits) {
+            self.spared = None;
+            self.queue.after(0, Event::NewLeader(node));
+        }
+    }
+
+    /// Lets the checkers look at every replica.
+    ///
+    /// # Errors
+    /// A promise that was broken.
+    pub fn look_at_all(&mut self) -> Result<(), Violation> {
+        for node in 0..self.nodes.len() {
+            let cores = self.nodes[node].process.as_ref().map_or(0, |process| process.cores.len());
+            (0..cores as u16).try_for_each(|core| self.look_at_core(node, core, true))?;
+        }
+        Ok(())
+    }
+
+    fn look_at_core(&mut self, node: usize, core: u16, looks_at_all: bool) -> Result<(), Violation> {
+        self.maybe_give_up_on(node);
+        let Node { id, incarnation, ref process, .. } = self.nodes[node];
+        let Some(process) = process else { return Ok(()) };
+        let worker = &process.cores[usize::from(core)].worker;
+        let Some(multi) = worker.multi() else { return Ok(()) };
+        let elections = self.safety.elections;
+        let shards: Vec<ShardId> =
+            if looks_at_all { multi.shards().collect() } else { worker.turned().to_vec() };
+        for &shard in &shards {
+            self.damage_has_a_cause(node, multi, shard)?;
+            let (Some(raft), Some(state)) = (multi.raft(shard), state_of(multi, shard)) else { continue };
+            // Nothing of a split child is durable before its first record.
+            if self.safety.is_at_birth(shard, state.0.index)?
+                && raft.last_mark() == state.0
+                && !multi.is_damaged(shard)
+                && multi.status(shard).is_some_and(|it| it.fault.is_some())
+            {
+                continue;
+            }
+            // An older copy of the directory brings such replicas back. Its peers refuse it.
+            if self.is_lost(shard, raft.id()) && !self.nodes[node].papers.is_copy {
+                let detail =
+                    format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
+                return Err(Violation::new("founded once", detail));
+            }
+            self.safety.observe_raft(id, shard, raft, state)?;
+            one_change_at_a_time(shard, raft)?;
+            let (term, vote) = (raft.hard_state().term, raft.hard_state().vote);
+            let (replica, leads) = (raft.id(), raft.is_leader().then(|| raft.membership()));
+            self.votes.observe(shard, Ballot { replica, incarnation, term, vote, leads })?;
+            if !self.damaged.contains(&node) {
+                let view = recovery::View {
+                    replica,
+                    incarnation,
+                    ballot: (term, vote),
+                    durable_ballot: raft.durable_ballot(),
+                    durable: raft.durable(),
+                    first: raft.first_index(),
+                    term_at: &|index| raft.term_at(index),
+                };
+                self.recovery.observe(id, shard, &view)?;
+            }
+            let Some(descriptor) = multi.descriptor(shard).filter(|_| state.1.is_some()) else { continue };
+            if shard != ShardId::META {
+                self.ranges.observe(descriptor)?;
+            }
+            if shard == ShardId::META || self.plan.meta == Meta::Elastic && !self.merges.over.contains(&shard)
+            {
+                self.elastic.moves.observe(descriptor, raft, state.0.index)?;
+            }
+        }
+        if self.plan.meta == Meta::Elastic && !self.damaged.contains(&node) {
+            let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
+            for shard in self.shard_ids().filter(is_own) {
+                self.elastic.moves.on_seen((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
+            }
+        }
+        nothing_is_refused(id, core, multi)?;
+        let is_new_leader = self.safety.elections > elections;
+        shards.iter().try_for_each(|&shard| {
+            self.confirmed_are_bound(node, multi, shard)?;
+            self.leases_exclude(node, multi, shard)?;
+            // A new leader may be elected while another node still reads, even by what a destroyed replica published.
+            let mut others = self.multis().filter(|_| is_new_leader);
+            others.try_for_each(|(of, other)| self.leases_exclude(index(of.id), other, shard))
+        })
+    }
+
+    /// A lease means that nobody leads in a later term, and that the owner's state has all that was committed
+    /// in earlier ones.
+    fn leases_exclude(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Result<(), Violation> {
+        let Some(term) = self.leased_term(node, multi, shard) else { return Ok(()) };
+        let (latest, committed) = self.safety.leadership(shard, term);
+        let lacks = multi.state_hash(shard).is_some_and(|(applied, _)| applied.index < committed);
+        if term < latest || lacks {
+            let detail = format!(
+                "{} reads {shard} under a lease of term {term}, though {latest} has a leader; \
+                 it must have applied {committed}, and lacks it: {lacks}",
+                self.nodes[node].id,
+            );
+            return Err(Violation::new("lease", detail));
+        }
+        Ok(())
+    }
+
+    /// All cores of a node have started: every replica that was durable there is there again, unless it was
+    /// removed.
+    pub(crate) fn check_started(&mut self, node: usize) {
+        let Node { id, incarnation, .. } = self.nodes[node];
+        if self.damaged.contains(&node) || self.disaster.has_struck {
+            return self.recovery.forget(id);
+        }
+        let is_here =
+            |shard: ShardId| self.multis().any(|(of, multi)| of.id == id && multi.raft(shard).is_some());
+        let was_removed =
+            |shard, replica| self.safety.members(shard).is_some_and(|now| !now.contains(replica));
+        let is_lost = |&(shard, replica): &_| {
+            !is_here(shard) && !was_removed(shard, replica) && !self.merges.over.contains(&shard)
+        };
+        let lost = self.recovery.missing(id, incarnation).find(is_lost);
+        if let Some((shard, replica)) = lost {
+            let detail = format!("{replica} of {shard} is not on {id} any more");
+            self.break_promise(Violation::new("durable state", detail));
+        }
+    }
+}
+
+/// What a replica has applied, and the hash of its state unless that is lost.
+fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
+    let known = multi.state_hash(shard).map(|(applied, hash)| (applied, Some(hash)));
+    known.or_else(|| Some((multi.status(shard)?.applied, None)))
+}
+
+/// All nodes run the same code: what one of them refuses as nonsense, another really said.
+fn nothing_is_refused(id: floe_shard::NodeId, core: u16, multi: &MultiRaft) -> Result<(), Violation> {
+    let refused = multi.stats().messages_refused;
+    if refused > 0 {
+        let detail = format!("{id} core {core} refused {refused} messages of working replicas");
+        return Err(Violation::new("nonsense", detail));
+    }
+    Ok(())
+}

@@ -1,0 +1,260 @@
+//! What a core says to its peers as it stops, and what it makes of such a word: a real core, and a peer that is only
+//! played.
+
+use floe_checker::random::Random;
+use floe_core::boot_record::{Founding, Stage};
+use floe_core::protocol::codec;
+use floe_core::protocol::codec::{FrameKind, OutFrame};
+use floe_core::protocol::control::{ControlMessage, ControlReply, ControlRequest};
+use floe_core::seam::{Effects, Event, Input};
+use floe_core::views::read_cell::ReadCells;
+use floe_core::worker::{Worker, WorkerConfig};
+use floe_raft::Nanos;
+use floe_shard::command::encode_put;
+use floe_shard::peer::{ALL_OTHERS, PeerBatch, PeerMessage};
+use floe_shard::{
+    Answer, CoreAddr, MemoryStore, NodeId, Refusal, Request, RequestId, ShardConfig, ShardId, pre_split,
+};
+use floe_sim::clock::{MS, SEC};
+use floe_sim::disk::{Disk, DiskProfile};
+use floe_sim::network::receive_any;
+use floe_wal::WalSettings;
+use std::sync::Arc;
+
+const SHARD: ShardId = ShardId(1);
+/// Asked about this, a node answers for itself.
+const NODE: ShardId = ShardId(0);
+const ME: NodeId = NodeId(1);
+const PEER: CoreAddr = CoreAddr { node: NodeId(2), core: 0 };
+const WRITTEN: Answer = Answer::Written { version: 9 };
+
+/// Core 0 of node 1, with its disk.
+struct Core {
+    worker: Worker,
+    disk: Disk,
+    calls: Vec<u64>,
+    inputs: Vec<Input>,
+    now: Nanos,
+    answers: Vec<(RequestId, Answer)>,
+    has_stopped: bool,
+    /// The peer's protocol version. From 6 on, a farewell is a control message.
+    version: u16,
+}
+
+impl Core {
+    /// Connected to the peer. The only shard is on one of the two nodes.
+    fn start(members: &[NodeId], holder: NodeId, version: u16) -> Self {
+        let shards = Arc::new(pre_split(&[holder], 1, 1));
+        let config = WorkerConfig {
+            cluster_state: None,
+            me: CoreAddr { node: ME, core: 0 },
+            cores: 1,
+            cluster: 5,
+            new_store_uuid: 7,
+            founding: Founding {
+                members: members.to_vec(),
+                shards: 1,
+                replication: 1,
+                boundaries: Vec::new(),
+            },
+            shard: ShardConfig::default(),
+            wal: WalSettings::default(),
+            cells: ReadCells::new(ME, 1, &shards),
+            bootstrap: shards,
+            machines: Arc::new(|_| Box::new(MemoryStore::new())),
+            requests_max: 10,
+            send_queue_bytes_max: 64 << 20,
+            metrics: Arc::default(),
+            disk: Arc::default(),
+        };
+        let mut effects = Effects::default();
+        let worker = Worker::new(config, 1, SEC, &mut effects);
+        let disk = Disk::new(Random::new(1), DiskProfile::default());
+        let inputs = vec![Input::PeerUp { peer: PEER, cores: 1, version }];
+        let (calls, answers) = (Vec::new(), Vec::new());
+        let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false, version };
+        core.carry_out(&mut effects);
+        while core.worker.multi().is_none() {
+            core.turn();
+        }
+        core
+    }
+
+    /// A millisecond passes. Returns what the core says to its peer, but for heartbeats and questions about the
+    /// founding.
+    fn turn(&mut self) -> Vec<PeerMessage> {
+        self.now += MS;
+        if !self.disk.profile.stuck {
+            self.calls.extend(self.disk.take_held());
+        }
+        for call in std::mem::take(&mut self.calls) {
+            self.inputs.extend(self.disk.complete(call).map(|(_, op, result)| Input::Disk { op, result }));
+        }
+        let mut effects = Effects::default();
+        self.worker.step(self.now, &mut self.inputs, &mut effects);
+        self.carry_out(&mut effects)
+    }
+
+    fn carry_out(&mut self, effects: &mut Effects) -> Vec<PeerMessage> {
+        self.calls.extend(effects.disk.drain(..).map(|(op, call)| self.disk.issue(0, op, call).0));
+        self.answers.append(&mut effects.answers);
+        self.has_stopped |= effects.events.iter().any(|event| matches!(event, Event::Stopped));
+        let sent: Vec<_> = effects.sends.drain(..).flat_map(|(_, frame)| self.messages_in(&frame)).collect();
+        let (questions, said): (Vec<_>, _) = sent.into_iter().partition(
+            |message| matches!(message, PeerMessage::Request { request, .. } if request.shard() == NODE),
+        );
+        for question in questions {
+            let PeerMessage::Request { id, .. } = question else { unreachable!() };
+            // The peer's cluster was founded before.
+            self.hear(PeerMessage::Answer {
+                id,
+                answer: Answer::Refused(Refusal::NoSuchShard { shard: NODE }),
+            });
+        }
+        said
+    }
+
+    fn messages_in(&mut self, frame: &OutFrame) -> Vec<PeerMessage> {
+        let (kind, body) = receive_any(frame);
+        if kind == FrameKind::Batch {
+            let messages = codec::decode(body).unwrap().messages;
+            assert!(self.version < 6 || !messages.contains(&farewell()), "a farewell in the older encoding");
+            return messages;
+        }
+        assert!(self.version >= 6, "a control frame for an older peer");
+        match ControlMessage::decode(&body).unwrap() {
+            ControlMessage::Farewell => return vec![farewell()],
+            ControlMessage::Request { id, request: ControlRequest::Founding, .. } => self
+                .hear_control(&ControlMessage::Reply(id, Ok(ControlReply::Founding(Stage::Founded, None)))),
+            other => panic!("{other:?}"),
+        }
+        Vec::new()
+    }
+
+    fn hear_control(&mut self, message: &ControlMessage) {
+        let (kind, body) = receive_any(&OutFrame { parts: vec![message.encode().unwrap().into()] });
+        self.inputs.push(Input::of_frame(PEER, kind, body));
+    }
+
+    /// Goes on until it says something that `is_awaited`.
+    fn await_word(&mut self, is_awaited: impl Fn(&PeerMessage) -> bool) -> PeerMessage {
+        let mut turns = (0..1000).flat_map(|_| self.turn());
+        turns.find(is_awaited).expect("not within a second")
+    }
+
+    /// The peer says something.
+    fn hear(&mut self, message: PeerMessage) {
+        if self.version >= 6 && message == farewell() {
+            return self.hear_control(&ControlMessage::Farewell);
+        }
+        let frame = codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() });
+        self.inputs.push(Input::Frame { from: PEER, body: receive_any(&frame).1 });
+    }
+}
+
+fn write() -> Request {
+    Request::Write { shard: SHARD, command: encode_put(1, b"k", b"v").unwrap() }
+}
+
+/// The peer forwards a write.
+fn forwarded(id: u64) -> PeerMessage {
+    PeerMessage::Request { id, origin: PEER.node, remaining_ns: 10 * SEC, request: write() }
+}
+
+fn farewell() -> PeerMessage {
+    PeerMessage::Answer { id: ALL_OTHERS, answer: Answer::Refused(Refusal::NotLeader { leader: None }) }
+}
+
+/// A core that was told to stop while a write that its peer has forwarded is on its way to the disk.
+fn stopping(version: u16) -> Core {
+    let mut core = Core::start(&[ME], ME, version);
+    while core.worker.multi().is_some_and(|multi| multi.leaders() == 0) {
+        core.turn();
+    }
+    core.disk.profile.stuck = true;
+    core.hear(forwarded(7));
+    core.turn();
+    core.inputs.push(Input::Shutdown);
+    for _ in 0..1000 {
+        assert_eq!(core.turn(), [], "the write is still under way");
+    }
+    core
+}
+
+#[test]
+fn a_core_that_stops_says_farewell_behind_its_last_answer_and_waits_for_the_reply() {
+    for version in [5, 6] {
+        let mut core = stopping(version);
+        core.disk.profile.stuck = false;
+        let said: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
+        assert!(matches!(said[0], PeerMessage::Answer { id: 7, answer: Answer::Written { .. } }), "{said:?}");
+        assert_eq!(said[1..], [farewell()]);
+        // What the peer had sent before it heard that.
+        core.hear(forwarded(8));
+        let refused = |message: &PeerMessage| {
+            matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) })
+        };
+        assert!(core.turn().iter().all(refused));
+        assert!(!core.has_stopped, "the peer may not have read it yet");
+        core.hear(farewell());
+        for _ in 0..10 {
+            assert_eq!(core.turn(), [], "once is enough");
+        }
+        assert!(core.has_stopped);
+    }
+}
+
+#[test]
+fn a_peer_that_may_lack_an_answer_hears_no_farewell() {
+    for version in [5, 6] {
+        for is_last in [false, true] {
+            let mut core = stopping(version);
+            core.disk.profile.stuck = false;
+            if !is_last {
+                core.inputs.push(Input::FrameDropped { peer: PEER });
+            }
+            core.await_word(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
+            if is_last {
+                core.inputs.push(Input::FrameDropped { peer: PEER });
+            }
+            while !core.has_stopped {
+                assert_eq!(core.turn(), [], "it would take its write for refused: {is_last}");
+            }
+        }
+    }
+}
+
+#[test]
+fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
+    for version in [5, 6] {
+        let mut core = Core::start(&[ME, PEER.node], PEER.node, version);
+        let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
+        let id = RequestId(3);
+        let deadline = core.now + 10 * SEC;
+        core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write() });
+        core.await_word(is_request);
+        core.hear(farewell());
+        assert_eq!(core.turn(), [farewell()], "the peer waits for it");
+        for _ in 0..100 {
+            assert_eq!(core.turn(), [], "it takes nothing any more");
+        }
+        core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1, version }]);
+        core.turn();
+        assert_eq!(core.answers, [], "nothing is in doubt");
+        core.inputs.push(Input::Arriving { from: PEER });
+        let PeerMessage::Request { id: again, .. } = core.await_word(is_request) else { unreachable!() };
+        core.hear(PeerMessage::Answer { id: again, answer: WRITTEN });
+        core.turn();
+        assert_eq!(core.answers, [(id, WRITTEN)]);
+    }
+}
+
+/// The driver may drop a long frame with answers and still take the short one behind it.
+#[test]
+fn a_farewell_never_leaves_in_the_turn_of_an_answer() {
+    let mut core = stopping(6);
+    let is_given_up =
+        |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 7, answer: Answer::Unknown(_) });
+    let turn = (0..10_000).map(|_| core.turn()).find(|said| said.iter().any(is_given_up)).unwrap();
+    assert_eq!((turn.len(), core.turn()), (1, vec![farewell()]));
+}

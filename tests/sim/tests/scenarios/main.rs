@@ -1,0 +1,14 @@
+//! Named scenarios, and a budgeted swarm of seeds.
+
+#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+
+mod check_history;
+mod farewell;
+mod many_groups;
+mod members;
+mod missed_voters;
+mod old_streams;
+mod scenarios;
+mod stalls;
+mod swarm;
+mod trials;

@@ -1,0 +1,555 @@
+//! Scenarios named after the promise that they test. Each ends with the demands of every run: fresh
+//! writes on every shard, all operations answered, equal replicas, a linearizable history.
+
+use floe_core::seam::Input;
+use floe_raft::Nanos;
+use floe_shard::{Answer, CoreAddr, NodeId, PeerMessage, Rest, ShardConfig};
+use floe_sim::checker::Violation;
+use floe_sim::client::{Call, ClientId, Clients};
+use floe_sim::clock::{MS, SEC};
+use floe_sim::cluster::{Cluster, PROBES};
+use floe_sim::disk::{CallKind, Crash};
+use floe_sim::plan::{FaultKind, Plan};
+use floe_wal::WalSettings;
+
+/// Runs the load until so many operations have begun.
+pub(crate) fn load(cluster: &mut Cluster, operations: u64) -> Result<(), Violation> {
+    let done = cluster.run_until(120 * SEC, |cluster| cluster.clients.counts.begun >= operations)?;
+    assert!(done, "only {:?} operations in two minutes", cluster.clients.counts);
+    Ok(())
+}
+
+pub(crate) fn heal_and_judge(cluster: &mut Cluster) -> Result<Nanos, Violation> {
+    cluster.heal();
+    cluster.wait_until_started()?;
+    let recovery_ns = cluster.demand_fresh_writes()?;
+    cluster.finish()?;
+    Ok(recovery_ns)
+}
+
+/// Runs a scenario on a few seeds; a broken promise names the seed.
+pub(crate) fn on_seeds(nodes: usize, scenario: impl Fn(&mut Cluster) -> Result<(), Violation>) {
+    on_plans(|seed| Plan::quiet(seed, nodes), scenario);
+}
+
+pub(crate) fn on_plans(plan: impl Fn(u64) -> Plan, scenario: impl Fn(&mut Cluster) -> Result<(), Violation>) {
+    for seed in 1..=3 {
+        let mut cluster = Cluster::new(plan(seed));
+        cluster.start_clients();
+        if let Err(violation) = scenario(&mut cluster) {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
+#[test]
+fn a_clean_run_carries_out_everything() {
+    on_seeds(3, |cluster| {
+        // Give the first elections time, so that nothing runs into a deadline.
+        load(cluster, 1_000)?;
+        heal_and_judge(cluster)?;
+        let counts = cluster.clients.counts;
+        assert!(counts.unknown == 0, "nothing went wrong, but outcomes are unknown: {counts:?}");
+        assert!(counts.written > 300 && counts.read > 300, "{counts:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn acknowledged_writes_survive_a_power_cut_of_all_nodes() {
+    on_seeds(3, |cluster| {
+        for operations in [200, 400, 600, 800] {
+            load(cluster, operations)?;
+            cluster.power_cut_all(50 * MS);
+            cluster.run_for(SEC)?;
+        }
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// Runs one call on a cluster without other load. Returns whether it was carried out.
+fn is_served(
+    cluster: &mut Cluster,
+    node: usize,
+    call: impl FnOnce(&mut Clients, Nanos, ClientId) -> Call,
+) -> Result<bool, Violation> {
+    let (now, before) = (cluster.now(), cluster.clients.counts);
+    let client = PROBES + 50_000 + before.begun as ClientId;
+    let call = call(&mut cluster.clients, now, client);
+    cluster.ask(client, node, call);
+    assert!(cluster.run_until(10 * SEC, |cluster| !cluster.clients.is_waiting(client))?);
+    let after = cluster.clients.counts;
+    Ok(after.read + after.written > before.read + before.written)
+}
+
+/// The old leader is asked all the time while it is cut off, and again after the others have overwritten the key.
+#[test]
+fn isolated_leader_serves_no_stale_read() {
+    let scenario = |cluster: &mut Cluster| {
+        cluster.wait_until_started()?;
+        cluster.demand_fresh_writes()?;
+        let (shard, get) = (cluster.clients.shard_of(0), |it: &mut Clients, now, id| it.get(now, id, 0));
+        let old = cluster.leader(shard).unwrap();
+        assert!(is_served(cluster, old, get)?);
+        cluster.isolate(old, false, false, 600 * SEC);
+        let until = cluster.now() + 60 * SEC;
+        while is_served(cluster, old, get)? {
+            let next = cluster.leader(shard).filter(|&next| next != old);
+            assert!(next.is_none() && cluster.now() < until, "{old} still serves reads, and {next:?} leads");
+            cluster.run_for(MS)?;
+        }
+        assert!(cluster.run_until(60 * SEC, |cluster| cluster.leader(shard).is_some_and(|it| it != old))?);
+        let next = cluster.leader(shard).unwrap();
+        assert!(is_served(cluster, next, |it, now, id| it.put(now, id, 0))?);
+        assert!(!is_served(cluster, old, get)?, "{old} has served a read after {next} wrote");
+        heal_and_judge(cluster).map(drop)
+    };
+    for seed in 1..=3 {
+        if let Err(violation) = scenario(&mut Cluster::new(Plan::quiet(seed, 3))) {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
+#[test]
+fn writes_go_on_within_two_election_timeouts_after_a_leader_stops() {
+    on_seeds(3, |cluster| {
+        load(cluster, 200)?;
+        let shard = cluster.shards[0].shard;
+        let leader = cluster.leader(shard).expect("the load has found one");
+        cluster.crash_node(leader, Crash::Process, 60 * SEC);
+        let recovery_ns = cluster.demand_fresh_writes()?;
+        let bound = 2 * cluster.plan.election_timeout_ns();
+        assert!(recovery_ns <= bound, "{recovery_ns} ns, at most {bound}");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// As a TCP connection can be without either end's noticing: the follower closes it, and what it lacks arrives on the
+/// next one.
+#[test]
+fn a_connection_that_brings_nothing_any_more_is_replaced() {
+    on_seeds(3, |cluster| {
+        load(cluster, 200)?;
+        let shard = cluster.shards[0].shard;
+        let leader = cluster.leader(shard).expect("the load has found one");
+        cluster.stick(leader, (leader + 1) % 3);
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// At 100 Mbit/s a value of 4 MiB is on its way for longer than an election timeout. Heartbeats overtake it.
+#[test]
+fn large_values_on_a_slow_network_cost_no_leadership() {
+    let plan = |seed| {
+        let mut plan = Plan::quiet(seed, 3);
+        plan.network.byte_ns = 80;
+        plan.load.clients = 4;
+        plan.load.value_bytes_max = 4 << 20;
+        plan.wal = WalSettings::default();
+        plan.shard = ShardConfig::default();
+        plan
+    };
+    on_plans(plan, |cluster| {
+        load(cluster, 20)?;
+        let elections = cluster.safety.elections;
+        load(cluster, 100)?;
+        assert_eq!(cluster.safety.elections, elections, "leaders were elected");
+        let counts = cluster.clients.counts;
+        assert!(counts.written > 20, "{counts:?}");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// A core whose disk doesn't answer doesn't heartbeat, but it says something.
+#[test]
+fn a_stuck_disk_costs_no_connection() {
+    on_seeds(3, |cluster| {
+        load(cluster, 200)?;
+        let shard = cluster.shards[0].shard;
+        let leader = cluster.leader(shard).expect("the load has found one");
+        let before = cluster.network.connections_made();
+        cluster.slow_disk(leader, 500_000, 10 * SEC);
+        cluster.run_for(10 * SEC)?;
+        assert_eq!(cluster.network.connections_made(), before, "connections were made anew");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// Its core notices after an election timeout that nothing comes back, and stops leading; another node leads
+/// after another one.
+#[test]
+fn writes_go_on_while_the_leaders_disk_is_stuck() {
+    on_seeds(3, |cluster| {
+        load(cluster, 200)?;
+        let shard = cluster.shards[0].shard;
+        let leader = cluster.leader(shard).expect("the load has found one");
+        cluster.slow_disk(leader, 50_000, SEC);
+        let (stalled_at, bound) = (cluster.now(), 3 * cluster.plan.election_timeout_ns());
+        // A write that the stuck leader has taken waits for its disk.
+        cluster.run_until(bound, |cluster| {
+            cluster.multis().all(|(of, it)| of.id != NodeId(leader as u64 + 1) || it.leaders() == 0)
+        })?;
+        cluster.demand_fresh_writes()?;
+        let recovery_ns = cluster.now() - stalled_at;
+        assert!(recovery_ns <= bound, "{recovery_ns} ns, at most {bound}");
+        let next = cluster.leader(shard);
+        assert!(next.is_some_and(|next| next != leader), "{next:?} leads after {leader}");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// Single writes take longer than an election timeout, but others come back meanwhile.
+#[test]
+fn a_slow_disk_that_answers_keeps_its_leaderships() {
+    on_seeds(3, |cluster| {
+        load(cluster, 200)?;
+        let shard = cluster.shards[0].shard;
+        let leader = cluster.leader(shard).expect("the load has found one");
+        let elections = cluster.safety.elections;
+        cluster.slow_disk(leader, 1_000, 5 * SEC);
+        cluster.run_for(5 * SEC)?;
+        assert_eq!(cluster.safety.elections, elections, "leaders were elected");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+#[test]
+fn a_half_deaf_leader_is_replaced() {
+    on_seeds(3, |cluster| {
+        load(cluster, 100)?;
+        let shard = cluster.shards[0].shard;
+        let leader = cluster.leader(shard).expect("the load has found one");
+        cluster.isolate(leader, true, false, 10 * SEC);
+        cluster.run_for(5 * SEC)?;
+        let next = cluster.leader(shard);
+        assert!(next.is_some_and(|next| next != leader), "{next:?} leads after {leader}");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+#[test]
+fn a_restart_with_another_core_count_keeps_everything() {
+    on_seeds(3, |cluster| {
+        let rounds = [(0, 1), (1, 3), (2, 1), (0, 3)];
+        for (round, (node, cores)) in (1..).zip(rounds) {
+            load(cluster, 200 * round)?;
+            cluster.set_cores(node, cores);
+            match round % 2 {
+                0 => cluster.restart_cleanly(node, 10 * MS),
+                _ => cluster.crash_node(node, Crash::Power, 10 * MS),
+            }
+            cluster.run_for(500 * MS)?;
+        }
+        heal_and_judge(cluster)?;
+        assert!(cluster.found().rehomed > 0, "no replica moved to another core");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_starting_core_goes_by_the_core_count_of_each_peers_newest_process() {
+    on_seeds(3, |cluster| {
+        load(cluster, 100)?;
+        cluster.crash_node(0, Crash::Process, 10 * MS);
+        cluster.slow_disk(0, 1_000, SEC);
+        cluster.run_until(SEC, |cluster| cluster.node(0).process.is_some())?;
+        // Former processes of both peers had nine cores. Their last connections end only after this node's start.
+        let tell = |cluster: &mut Cluster, input: fn(CoreAddr) -> Input| {
+            for peer in [2, 3].map(|node| CoreAddr { node: NodeId(node), core: 8 }) {
+                cluster.input(0, cluster.node(0).incarnation, 0, input(peer));
+            }
+        };
+        tell(cluster, |peer| Input::PeerUp {
+            peer,
+            cores: 9,
+            version: floe_core::protocol::codec::PROTOCOL_VERSION,
+        });
+        cluster.wait_until_started()?;
+        tell(cluster, |peer| Input::PeerDown { peer });
+        load(cluster, cluster.clients.counts.begun + 100)?;
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+#[test]
+fn a_lagging_follower_catches_up_through_a_snapshot() {
+    let plan = |seed| {
+        let mut plan = Plan::quiet(seed, 3);
+        plan.shard.flush_log_bytes = 4 << 10;
+        plan.shard.log_bytes_max = 8 << 10;
+        plan.shard.dump_chunk_bytes = 4 << 10;
+        plan
+    };
+    on_plans(plan, |cluster| {
+        load(cluster, 100)?;
+        cluster.crash_node(2, Crash::Process, 60 * SEC);
+        load(cluster, 900)?;
+        heal_and_judge(cluster)?;
+        assert!(cluster.found().installs > 0, "nobody needed a snapshot");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_clean_shutdown_of_each_node_in_turn_loses_nothing() {
+    on_seeds(3, |cluster| {
+        for node in 0..3 {
+            load(cluster, 200 * (node as u64 + 1))?;
+            cluster.restart_cleanly(node, 10 * MS);
+            cluster.run_for(2 * SEC)?;
+        }
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// Each node is stopped and started again while all clients go on. Whatever was under way has an outcome; and then
+/// every node leads its part again.
+#[test]
+fn planned_stops_are_felt_by_nobody_and_leaders_spread_again() {
+    on_plans(
+        |seed| {
+            let mut plan = Plan { shards: 12, ..Plan::quiet(seed, 3) };
+            // It goes on for half a minute.
+            plan.load.think_ns = 20 * MS;
+            plan
+        },
+        |cluster| {
+            load(cluster, 200)?;
+            for round in 0..6 {
+                cluster.restart_cleanly(round % 3, 10 * MS);
+                cluster.run_for(2 * SEC)?;
+                cluster.wait_until_started()?;
+            }
+            let counts = cluster.clients.counts;
+            assert!(counts.unknown == 0 && counts.written > 1_000, "{counts:?}");
+            cluster.run_for(20 * SEC)?;
+            let shards: Vec<_> = cluster.shards.iter().map(|shard| shard.shard).collect();
+            let leaders: Vec<_> = shards.into_iter().map(|shard| cluster.leader(shard)).collect();
+            let led = [0, 1, 2].map(|node| leaders.iter().filter(|leader| **leader == Some(node)).count());
+            // Each core spreads what is its own.
+            assert!(led.iter().all(|led| (3..=5).contains(led)), "{led:?}");
+            heal_and_judge(cluster).map(|_| ())
+        },
+    );
+}
+
+#[test]
+fn leaders_come_to_rest_on_nodes_with_different_numbers_of_cores() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 17, cores: vec![2, 3, 1], ..Plan::quiet(1, 3) });
+    cluster.run_for(20 * SEC)?;
+    let before = cluster.safety.elections;
+    cluster.run_for(5 * SEC)?;
+    assert_eq!(cluster.safety.elections, before);
+    Ok(())
+}
+
+#[test]
+fn five_replicas_survive_two_crashes() {
+    let plan = |seed| Plan { replication: 5, ..Plan::quiet(seed, 5) };
+    on_plans(plan, |cluster| {
+        load(cluster, 200)?;
+        cluster.crash_node(0, Crash::Power, 60 * SEC);
+        cluster.crash_node(1, Crash::Process, 60 * SEC);
+        cluster.run_for(2 * SEC)?;
+        load(cluster, 800)?;
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// Once the logs have no space left, writes are refused for that reason and reads go on. No restart is needed after it.
+#[test]
+fn a_full_disk_refuses_and_recovers() {
+    let plan = |seed| {
+        let mut plan = Plan::quiet(seed, 3);
+        plan.load.value_bytes_max = 16 << 10;
+        plan
+    };
+    on_plans(plan, |cluster| {
+        load(cluster, 100)?;
+        let processes = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.node(node).incarnation);
+        let before_fault = processes(cluster);
+        (0..3).for_each(|node| cluster.fill_disk(node, 600 * SEC));
+        loop {
+            let before = cluster.clients.counts;
+            load(cluster, before.begun + 200)?;
+            let after = cluster.clients.counts;
+            if after.written == before.written {
+                assert!(
+                    after.disk_full > before.disk_full && after.read > before.read,
+                    "{before:?}, {after:?}"
+                );
+                break;
+            }
+            assert!(after.begun < 10_000, "full disks still take writes: {after:?}");
+        }
+        heal_and_judge(cluster)?;
+        assert_eq!(processes(cluster), before_fault, "a node has stopped");
+        Ok(())
+    });
+}
+
+#[test]
+fn disks_that_are_nearly_full_take_deletes_and_nothing_that_grows() {
+    on_seeds(3, |cluster| {
+        load(cluster, 200)?;
+        (0..3).for_each(|node| cluster.shorten_disk(node, 600 * SEC));
+        // What was taken in before is done by then.
+        cluster.run_for(5 * SEC)?;
+        let before = cluster.clients.counts;
+        load(cluster, before.begun + 600)?;
+        let counts = cluster.clients.counts;
+        let (written, busy) = (counts.written - before.written, counts.busy - before.busy);
+        assert!(written > 0 && busy > written, "{written} written, {busy} busy");
+        heal_and_judge(cluster).map(|_| ())
+    });
+}
+
+/// A snapshot that found no room, or was cut off, mustn't take up what is left.
+#[test]
+fn what_a_full_disk_cut_off_is_removed() {
+    on_seeds(3, |cluster| {
+        load(cluster, 300)?;
+        (0..3).for_each(|node| cluster.fill_disk(node, 2 * SEC));
+        load(cluster, 900)?;
+        heal_and_judge(cluster)?;
+        cluster.run_for(2 * SEC)?;
+        for node in 0..3 {
+            let files = cluster.node(node).disk.listing();
+            let cut_off =
+                files.iter().filter(|(path, _)| path.starts_with("dump/") && path.ends_with(".new"));
+            assert_eq!(cut_off.count(), 0, "{files:?}");
+        }
+        Ok(())
+    });
+}
+
+/// One damaged disk of three: its node says which file, stays down, and nothing is lost.
+#[test]
+fn a_damaged_disk_is_refused_by_name_and_served_by_the_others() {
+    for kind in [FaultKind::BitRot, FaultKind::LostWrite, FaultKind::Misdirected] {
+        on_seeds(3, |cluster| {
+            load(cluster, 300)?;
+            let node = cluster.leader(cluster.shards[0].shard).expect("the load has found one");
+            // Enough for something that is needed to be among it.
+            (0..20).for_each(|_| cluster.strike_at(kind, node));
+            cluster.crash_node(node, Crash::Power, 10 * MS);
+            load(cluster, 600)?;
+            heal_and_judge(cluster)?;
+            assert_eq!(cluster.found().condemned, 1, "{kind:?}: the damage was not found");
+            Ok(())
+        });
+    }
+}
+
+/// Whichever call to the disk fails, and whenever: at most that core stops, by name, and comes back.
+#[test]
+fn no_failed_disk_call_loses_anything() {
+    for nth in [1, 2, 3, 5, 8, 13] {
+        on_seeds(3, |cluster| {
+            load(cluster, 100)?;
+            for (round, kind) in (1..).zip(CallKind::ALL) {
+                let node = round as usize % 3;
+                cluster.fail_disk_call(node, kind, nth);
+                load(cluster, 100 + 50 * round)?;
+                // Reads are made at starts, most of the others by a running process.
+                cluster.crash_node(node, Crash::Process, 10 * MS);
+                load(cluster, 120 + 50 * round)?;
+            }
+            heal_and_judge(cluster).map(|_| ())
+        });
+    }
+}
+
+#[test]
+fn an_overload_is_refused_early_and_loses_nothing() {
+    on_plans(
+        |seed| Plan { requests_max: 60, ..Plan::quiet(seed, 3) },
+        |cluster| {
+            load(cluster, 200)?;
+            for node in 0..3 {
+                cluster.strike_at(FaultKind::Overload, node);
+                cluster.run_for(50 * MS)?;
+            }
+            load(cluster, 600)?;
+            heal_and_judge(cluster)?;
+            let counts = cluster.clients.counts;
+            assert!(counts.burst >= 3 * 2 * 60 && counts.busy > 10, "{counts:?}");
+            assert_eq!(counts.unknown, 0, "whoever was taken in was served: {counts:?}");
+            Ok(())
+        },
+    );
+}
+
+/// The leader answers forwarded requests with what is no answer to them. Whoever asked is told that a
+/// write's outcome isn't known and that a read failed; the request ends there, and the node goes on.
+#[test]
+fn an_answer_of_the_wrong_kind_is_no_outcome() {
+    for seed in 1..=3 {
+        let mut cluster = Cluster::new(Plan::quiet(seed, 3));
+        let mut run = || {
+            cluster.wait_until_started()?;
+            cluster.demand_fresh_writes()?;
+            let shard = cluster.clients.shard_of(0);
+            let leader = cluster.leader(shard).unwrap();
+            let other = (leader + 1) % 3;
+            for (client, answer) in [
+                (PROBES + 1, Answer::Done),
+                (PROBES + 2, Answer::Value(None)),
+                (PROBES + 3, Answer::Written { version: 1 }),
+                (PROBES + 4, Answer::Rows { rows: Vec::new(), rest: Rest::More }),
+            ] {
+                let (now, before) = (cluster.now(), cluster.clients.counts);
+                let reads = client > PROBES + 2;
+                let call = match reads {
+                    true => cluster.clients.get(now, client, 0),
+                    false => cluster.clients.put(now, client, 0),
+                };
+                cluster.ask(client, other, call);
+                // Whichever number the request has there; one that isn't under way is ignored.
+                let numbers = (0..64).flat_map(|usage| (0..4).map(move |slot| usage << 32 | slot));
+                let forged: Vec<_> =
+                    numbers.map(|id| PeerMessage::Answer { id, answer: answer.clone() }).collect();
+                for _ in 0..5 {
+                    cluster.run_for(10_000)?;
+                    cluster.forge(other, leader, shard, forged.clone());
+                }
+                cluster.run_until(SEC, |cluster| !cluster.clients.is_waiting(client))?;
+                let after = cluster.clients.counts;
+                let (unknown, refused) = (after.unknown - before.unknown, after.refused - before.refused);
+                assert_eq!((unknown, refused), (u64::from(!reads), u64::from(reads)), "{answer:?}");
+            }
+            heal_and_judge(&mut cluster).map(|_| ())
+        };
+        if let Err(violation) = run() {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
+#[test]
+fn a_node_with_an_older_copy_of_its_directory_is_kept_out() {
+    let plan = |seed| Plan { faults: vec![(FaultKind::OlderCopy, 1)], ..Plan::quiet(seed, 3) };
+    on_plans(plan, |cluster| {
+        cluster.start_faults();
+        let is_out = cluster.run_until(120 * SEC, |cluster| cluster.found().condemned > 0)?;
+        assert!(is_out, "nobody has refused an older copy");
+        heal_and_judge(cluster).map(drop)
+    });
+}
+
+#[test]
+fn an_older_copy_is_kept_out_also_after_an_empty_directory() {
+    on_seeds(3, |cluster| {
+        cluster.start_faults();
+        cluster.run_for(SEC)?;
+        cluster.strike_at(FaultKind::OlderCopy, 1);
+        cluster.run_for(SEC / 2)?;
+        cluster.wipe(1, MS);
+        assert!(
+            cluster.run_until(10 * SEC, |cluster| cluster.found().condemned > 0)?,
+            "nobody has refused it"
+        );
+        cluster.run_for(SEC)
+    });
+}

@@ -1,0 +1,102 @@
+//! A budget of seeds with everything drawn: fixed ones, so that a change can be compared, and fresh ones.
+//! `FLOE_SIM_SEEDS` sets how many of each.
+
+use floe_sim::plan::Plan;
+use floe_sim::run::{Report, run};
+
+/// Fewer operations than the `sim` binary's: many short runs find more than few long ones.
+fn run_seed(seed: u64) -> Report {
+    let mut plan = Plan::draw(seed);
+    plan.load.operations = 500;
+    run(plan)
+}
+
+fn budget() -> u64 {
+    std::env::var("FLOE_SIM_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(20)
+}
+
+fn all_pass(seeds: impl Iterator<Item = u64>) {
+    let failed: Vec<Report> = seeds.map(run_seed).filter(|report| report.failure.is_some()).collect();
+    let failures: Vec<_> = failed.iter().map(|report| (report.seed, &report.failure)).collect();
+    assert!(failures.is_empty(), "replay with `cargo run -p floe-sim -- --ops 500 --seed N`: {failures:#?}");
+}
+
+#[test]
+fn same_seed_same_hash() {
+    for seed in [1, 2, 3, 50] {
+        let (first, second) = (run_seed(seed), run_seed(seed));
+        assert_eq!(first.hash, second.hash, "seed {seed}");
+        assert_eq!(first.operations, second.operations, "seed {seed}");
+    }
+    assert_ne!(run_seed(1).hash, run_seed(2).hash);
+}
+
+#[test]
+fn fixed_seeds_pass() {
+    all_pass(1_000..1_000 + budget());
+}
+
+#[test]
+fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
+    let mut found = floe_sim::cluster::Found::default();
+    for seed in 0..20 {
+        let mut plan = Plan::draw(seed);
+        plan.make_splitting();
+        plan.load.operations = 500;
+        let report = run(plan);
+        assert_eq!(report.failure, None, "replay with `sim --splits --ops 500 --seed {seed}`");
+        found += report.found;
+        if found.expiries > 0 && found.refused_at_bound > 0 {
+            return;
+        }
+    }
+    panic!("{found:?}");
+}
+
+#[test]
+fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
+    let mut found = floe_sim::cluster::Found::default();
+    for seed in 1..4 {
+        let [first, second] = [(); 2].map(|()| {
+            let mut plan = Plan::draw(seed);
+            plan.make_transacting();
+            run(plan)
+        });
+        assert_eq!(
+            (first.failure, first.hash),
+            (None, second.hash),
+            "replay with `sim --transactions --seed {seed}`"
+        );
+        found += first.found;
+    }
+    assert!(found.commits > 50 && found.snapshots > 0 && found.overdue_parts > 0, "{found:?}");
+}
+
+#[test]
+fn some_seeds_start_replicas_from_checkpoints() {
+    let restores = |seed| {
+        let report = run(Plan::draw(seed));
+        assert_eq!(report.failure, None, "replay with `sim --seed {seed}`");
+        report.found.checkpoints > 0
+    };
+    assert!((1..200).step_by(2).any(restores));
+}
+
+#[test]
+fn fresh_seeds_pass() {
+    let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let first = clock.expect("the clock is past 1970").as_millis() as u64;
+    println!("fresh seeds {first}..{}", first + budget());
+    all_pass(first..first + budget());
+}
+
+/// Replay with `sim --spoil --ops 700 --seed N`.
+#[test]
+fn spoiled_replicas_are_repaired_amid_other_faults() {
+    for seed in 0..budget() {
+        let mut plan = Plan::draw(seed);
+        (plan.load.operations, plan.spoils_states) = (700, true);
+        let failure = run(plan).failure;
+        assert!(failure.is_none(), "seed {seed}: {failure:?}");
+    }
+}

@@ -1,0 +1,81 @@
+//! The modules of the larger crates: a folder each, with a file of its name beside it. They depend on each other
+//! in one direction.
+
+use super::{Source, offenders, sources};
+use std::collections::{BTreeMap, BTreeSet};
+
+const CORE: &str = "engine/core/src/";
+
+/// The module below `root` that a file of production code is in.
+fn module<'a>(root: &str, source: &'a Source) -> Option<&'a str> {
+    let path = source.path.strip_prefix(root).filter(|_| !source.is_test)?;
+    let module = path.split('/').next()?.trim_end_matches(".rs");
+    (!["lib", "bin"].contains(&module)).then_some(module)
+}
+
+/// The modules that each module imports.
+fn named(root: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let sources = sources();
+    let modules: BTreeSet<&str> = sources.iter().filter_map(|source| module(root, source)).collect();
+    let mut named = BTreeMap::<String, BTreeSet<String>>::new();
+    for source in &sources {
+        let Some(from) = module(root, source) else { continue };
+        for (_, line) in &source.lines {
+            let code = line.split("//").next().unwrap_or(line);
+            for rest in code.split("crate::").skip(1) {
+                let to = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+                assert!(!rest.starts_with('{'), "{}: one `use crate::` per module: {line}", source.path);
+                if to != from && modules.contains(to) {
+                    named.entry(from.into()).or_default().insert(to.into());
+                }
+            }
+        }
+    }
+    named
+}
+
+#[test]
+fn modules_depend_on_each_other_in_one_direction() {
+    assert_no_circle(named("engine/src/"), "driver", "mailbox");
+    assert_no_circle(named(CORE), "worker", "seam");
+    assert_no_circle(named("bench/src/"), "cluster", "load");
+}
+
+/// `from` is known to import `to`.
+fn assert_no_circle(mut named: BTreeMap<String, BTreeSet<String>>, from: &str, to: &str) {
+    assert!(named[from].contains(to), "imports are found: {named:?}");
+    // Removes each module that names none of the remaining ones, until only cycles remain.
+    while let Some(module) = named
+        .iter()
+        .find(|(_, to)| !to.iter().any(|to| named.contains_key(to)))
+        .map(|(module, _)| module.clone())
+    {
+        named.remove(&module);
+    }
+    assert!(named.is_empty(), "these modules depend on each other in a circle: {named:#?}");
+}
+
+/// The simulator runs these modules unchanged.
+#[test]
+fn a_core_knows_no_clock_thread_or_unordered_map() {
+    let words = [
+        "HashMap",
+        "HashSet",
+        "Instant",
+        "SystemTime",
+        "thread::",
+        "rand::",
+        "std::fs",
+        "std::net",
+        "clock::now",
+    ];
+    let found = offenders(|source, code| {
+        // Callers' threads block in two files.
+        let blocks = source.path.ends_with("routing/slot.rs") || source.path.ends_with("routing/task.rs");
+        let is_pure = [CORE, "engine/wal/src/"].iter().any(|root| source.path.starts_with(root))
+            && !source.is_test
+            && !blocks;
+        is_pure && words.iter().any(|word| code.contains(word))
+    });
+    assert!(found.is_empty(), "the core's own code gets time and I/O through the seam: {found:#?}");
+}
