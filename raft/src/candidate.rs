@@ -5,12 +5,11 @@
 
 use crate::faults::Faults;
 use crate::message::{Body, Message};
-use crate::planted::{self, Planted};
 use crate::quorum::{self, VoteResult};
 use crate::raft::{Raft, Role};
 use crate::types::{Nanos, ReplicaId, Term};
-use crate::validation::Nonsense;
 use crate::writes::Ballot;
+use crate::{if_planted, planted::wrong};
 
 /// Answers to a campaign so far; each voter once.
 #[derive(Debug, Default)]
@@ -47,10 +46,7 @@ impl Raft {
     fn other_voters(&self) -> Vec<ReplicaId> {
         let is_other_voter = |id: &ReplicaId| *id != self.id && self.members.current.is_voter(*id);
         let mut voters: Vec<_> = self.members.current.members().into_iter().filter(is_other_voter).collect();
-        if planted::is(Planted::RemovedVoteCounted) {
-            let gone = self.members.removed_voters();
-            voters.extend(gone.into_iter().filter(|id| *id != self.id));
-        }
+        if_planted!(Planted::RemovedVoteCounted => voters.extend(wrong::removed_voters(self)));
         voters
     }
 
@@ -100,28 +96,15 @@ impl Raft {
         }
     }
 
-    /// A planted bug lets the replica answer in its predecessor's name.
-    pub(crate) fn step_as(&mut self, id: ReplicaId, now: Nanos, message: Message) -> Result<(), Nonsense> {
-        let me = std::mem::replace(&mut self.id, id);
-        let outcome = self.step(now, message);
-        self.id = me;
-        outcome
-    }
-
-    /// Whether a planted bug lets votes of replicas that were removed win.
-    fn is_won_by_the_removed(&self, votes: &Votes) -> bool {
-        let yes = 1 + votes.0.iter().filter(|(_, granted)| *granted).count();
-        planted::is(Planted::RemovedVoteCounted) && yes >= quorum::majority(self.members.current.voters.len())
-    }
-
     /// Counts the votes: called on every answer, and when a ballot became durable.
     pub(crate) fn maybe_win(&mut self) {
         let Role::Candidate(votes) = &self.role else { return };
         let own = Ballot { term: self.term, vote: Some(self.id) };
         let own_is_durable = self.writes.durable_ballot() == own;
         let vote = |voter| if voter == self.id { own_is_durable.then_some(true) } else { votes.of(voter) };
-        let result = quorum::vote_result_joint(&self.members.current, vote);
-        match if self.is_won_by_the_removed(votes) { VoteResult::Won } else { result } {
+        let mut result = quorum::vote_result_joint(&self.members.current, vote);
+        if_planted!(Planted::RemovedVoteCounted => wrong::count_all(self, &votes.0, &mut result));
+        match result {
             VoteResult::Won if own_is_durable => self.become_leader(),
             VoteResult::Lost => self.become_follower(self.term, None),
             VoteResult::Won | VoteResult::Pending => {}

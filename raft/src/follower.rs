@@ -1,5 +1,6 @@
 //! What a replica does when others lead: vote, take appends, acknowledge, install snapshots.
 
+use crate::if_planted;
 use crate::lazy::Lazy;
 use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp, LeaderStamp, Message};
@@ -270,8 +271,8 @@ impl Raft {
         let (durable, commit) = (self.writes.durable(), self.commit);
         let Role::Follower(follower) = &mut self.role else { return None };
         let leader = follower.leader.filter(|_| follower.ack_owed)?;
-        let is_known = !planted::is(Planted::AckOfUnknown);
-        let matched = if is_known { durable.min(follower.known.max(commit)) } else { durable };
+        let mut matched = durable.min(follower.known.max(commit));
+        if_planted!(Planted::AckOfUnknown => matched = durable);
         follower.ack_owed = false;
         follower.acked = matched;
         let echo_ns = follower.leader_sent_at_ns;

@@ -19,6 +19,7 @@
 //! A confirmed read index gives the same bound, counted from when it was requested. A leader's own state is as fresh as
 //! the last time that a quorum confirmed it, with or without a lease.
 
+use crate::if_planted;
 use crate::leader::{Leader, View};
 use crate::planted::{self, Planted};
 use crate::raft::Raft;
@@ -116,12 +117,8 @@ impl Stamps {
 impl Leader {
     /// Until when, by our clock, surely nobody else led.
     fn led_at(&self, view: &View<'_>) -> Nanos {
-        let unproven = planted::is(Planted::StampOfDeposedLeader);
-        if unproven {
-            view.now
-        } else {
-            self.quorum_of(view, view.now, |peer| peer.answered_at).min(view.now)
-        }
+        if_planted!(Planted::StampOfDeposedLeader => return view.now);
+        self.quorum_of(view, view.now, |peer| peer.answered_at).min(view.now)
     }
 
     /// Makes the stamps ready for their echo that rules 1 and 2 allow. Returns the time until which no other replica

@@ -6,6 +6,7 @@
 use crate::config::Config;
 use crate::error::Refused;
 use crate::feed::{feed_probe, feed_replicate, send_heartbeat};
+use crate::if_planted;
 use crate::lazy::Lazy;
 use crate::lease;
 use crate::lend::SendAppend;
@@ -223,11 +224,8 @@ impl Leader {
     /// Answers the rounds that a quorum has confirmed.
     pub(crate) fn confirm_reads(&mut self, view: &View<'_>, outbox: &mut Outbox) {
         let newest = self.reads.newest_round();
-        let confirmed = if planted::is(Planted::ReadWithoutRound) {
-            newest
-        } else {
-            self.quorum_of(view, newest, |peer| peer.read_round)
-        };
+        let mut confirmed = self.quorum_of(view, newest, |peer| peer.read_round);
+        if_planted!(Planted::ReadWithoutRound => confirmed = newest);
         while let Some(round) = self.reads.pop_confirmed(confirmed) {
             for asked in round.asked {
                 self.answer_read(asked, round.index, view, outbox);

@@ -29,6 +29,7 @@
 //! they are told only what the leader has handed out to apply, and the leader has no lease until it has applied that.
 
 use crate::config::Config;
+use crate::if_planted;
 use crate::leader::{Leader, View};
 use crate::planted::{self, Planted};
 use crate::raft::{Raft, Role};
@@ -95,11 +96,8 @@ impl Raft {
 
     /// When the last promise ends; never, while the replica is tied to a support that runs.
     pub(crate) fn bound_until(&self) -> Nanos {
-        match () {
-            () if planted::is(Planted::PromiseBroken) => 0,
-            () if self.is_supporting() => Nanos::MAX,
-            () => self.promise.until,
-        }
+        if_planted!(Planted::PromiseBroken => return 0);
+        if self.is_supporting() { Nanos::MAX } else { self.promise.until }
     }
 
     /// What an answer promises to the leader; 0 = nothing. An answer may leave long after the message came. If the

@@ -23,7 +23,7 @@ pub(crate) struct MembershipLog {
     /// Index of its entry; that of the state it was stored with, if it has none.
     pub(crate) since: Index,
     /// Older ones, with where they began.
-    replaced: Lazy<Vec<(Index, Arc<Membership>)>>,
+    pub(crate) replaced: Lazy<Vec<(Index, Arc<Membership>)>>,
 }
 
 /// The membership in an entry that was checked before.
@@ -86,15 +86,6 @@ impl MembershipLog {
         }
         self.replaced.retain(|(since, _)| *since > base);
         self.replaced.insert(0, (base, Arc::new(stored)));
-    }
-
-    /// Voters of the memberships that were replaced, but not of the one in force. For a planted bug.
-    pub(crate) fn removed_voters(&self) -> Vec<ReplicaId> {
-        let mut gone: Vec<_> = self.replaced.iter().flat_map(|(_, old)| old.voters.clone()).collect();
-        gone.retain(|id| !self.current.is_voter(*id));
-        gone.sort_unstable();
-        gone.dedup();
-        gone
     }
 
     /// Where memberships after `after`, which isn't below the log's base, came into force.

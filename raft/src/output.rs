@@ -136,8 +136,7 @@ impl Raft {
     fn put_write(&mut self, out: &mut Ready) -> Range<Index> {
         let ballot = self.ballot();
         if ballot != self.writes.handed_ballot() {
-            let keep = !planted::is(Planted::VoteNotPersisted);
-            let vote = ballot.vote.filter(|_| keep);
+            let vote = ballot.vote.filter(|_| !planted::is(Planted::VoteNotPersisted));
             out.hard_state = Some(HardState { term: ballot.term, vote, commit: self.commit });
         }
         let handed = self.writes.handed();

@@ -3,6 +3,28 @@
 //! [`is`] is always false and is compiled away.
 //!
 //! Add new bugs to [`Bug`]. [`Planted`] and the length of [`Planted::ALL`] are released, so neither may grow.
+//!
+//! A bug takes one line of the product's code: a condition that asks [`Bug::is_planted`], or an `if_planted!`. Longer
+//! wrong logic lies in a module named `planted`. Ask for the bug last in a condition: asking counts as reaching it.
+
+pub(crate) mod wrong;
+
+/// Runs a wrong statement if the bug is planted: `if_planted!(Bug::NoCall if is_tied => return)`.
+/// The guard is optional.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! if_planted {
+    (Planted::$bug:ident $(if $guard:expr)? => $wrong:expr) => {
+        if $($guard &&)? $crate::is_planted($crate::Planted::$bug) {
+            $wrong;
+        }
+    };
+    (Bug::$bug:ident $(if $guard:expr)? => $wrong:expr) => {
+        if $($guard &&)? $crate::Bug::$bug.is_planted() {
+            $wrong;
+        }
+    };
+}
 
 /// One known way to break the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -498,7 +520,18 @@ impl Bug {
     /// Whether it is planted on this thread.
     #[cfg(feature = "planted")]
     pub fn is_planted(self) -> bool {
-        PLANTED.get() == Some(self)
+        let is_planted = PLANTED.get() == Some(self);
+        if is_planted {
+            REACHED.set(true);
+        }
+        is_planted
+    }
+
+    /// Whether code on this thread has asked for the planted bug since the last call.
+    #[cfg(feature = "planted")]
+    #[doc(hidden)]
+    pub fn take_reached() -> bool {
+        REACHED.take()
     }
 
     /// Whether it is planted: never.
@@ -511,6 +544,7 @@ impl Bug {
 #[cfg(feature = "planted")]
 thread_local! {
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    static REACHED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 /// Plants one bug in everything that runs on this thread, or none.
@@ -529,4 +563,17 @@ pub fn is(bug: Planted) -> bool {
 #[cfg(not(feature = "planted"))]
 pub const fn is(_bug: Planted) -> bool {
     false
+}
+
+#[cfg(test)]
+mod tests {
+    #[cfg(feature = "planted")]
+    #[test]
+    fn only_the_site_of_the_planted_bug_counts_as_reached() {
+        use super::Bug;
+        Bug::plant(Some(Bug::NoCall));
+        assert!(!Bug::ReleaseOnce.is_planted() && !Bug::take_reached());
+        assert!(Bug::NoCall.is_planted() && Bug::take_reached());
+        assert!(!Bug::take_reached());
+    }
 }

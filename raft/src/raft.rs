@@ -10,6 +10,7 @@ use crate::error::Refused;
 use crate::faults::Faults;
 use crate::follower::{Follower, Installing};
 use crate::freshness::Freshness;
+use crate::if_planted;
 use crate::lazy::Lazy;
 use crate::leader::{Leader, View};
 use crate::lease::Promise;
@@ -17,7 +18,7 @@ use crate::log::Log;
 use crate::membership_log::MembershipLog;
 use crate::message::{Body, FollowerStamp, Message};
 use crate::output::Outbox;
-use crate::planted::{self, Bug, Planted};
+use crate::planted::{self, Bug, Planted, wrong};
 use crate::read_index::{Asked, Forwarded};
 use crate::restored::Restored;
 use crate::status::RoleKind;
@@ -220,9 +221,7 @@ impl Raft {
     pub fn step(&mut self, now: Nanos, message: Message) -> Result<(), Nonsense> {
         self.advance_clock(now);
         let Message { from, to, term, .. } = message;
-        if to != self.id && planted::is(Planted::HeardForPredecessor) {
-            return self.step_as(to, now, message);
-        }
+        if_planted!(Planted::HeardForPredecessor if to != self.id => return wrong::step_as(self, now, message));
         if to != self.id || from == self.id || !self.may_speak(&message) {
             return Ok(());
         }
@@ -376,10 +375,8 @@ impl Raft {
 
     /// Time never goes back.
     pub(crate) fn advance_clock(&mut self, now: Nanos) {
-        /// What a planted bug takes for the longest time between two turns.
-        const STEP_NS: Nanos = 10_000_000;
-        let step = if planted::is(Planted::TimeInSteps) { STEP_NS } else { Nanos::MAX };
-        self.now = self.now.max(now.min(self.now.saturating_add(step)));
+        let now = if planted::is(Planted::TimeInSteps) { wrong::next_step(self.now, now) } else { now };
+        self.now = self.now.max(now);
     }
 
     /// What a leader's functions see of the rest.

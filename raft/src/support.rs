@@ -165,7 +165,7 @@ impl Raft {
     fn tie_to(&mut self, leader: ReplicaId, given: &Arc<Given>) {
         let term = self.term;
         let is_released = self.is_released(leader, term) && !Bug::TieAfterRelease.is_planted();
-        if is_released || Bug::LearnerUntied.is_planted() && !self.members.current.is_voter(self.id) {
+        if is_released || !self.members.current.is_voter(self.id) && Bug::LearnerUntied.is_planted() {
             return;
         }
         // A leader sends all followers to sleep if one of them is on an older node. A tied one needs no sleep.

@@ -9,8 +9,8 @@
 //!
 //! Invariants: `durable <= handed`; every write in flight vouches for at most `handed`.
 
+use crate::if_planted;
 use crate::lazy::Lazy;
-use crate::planted::{self, Planted};
 use crate::short_queue::ShortQueue;
 use crate::types::{Index, ReplicaId, Term, WriteId};
 use std::collections::VecDeque;
@@ -80,10 +80,8 @@ impl Writes {
         let keep = from - 1;
         self.handed = self.handed.min(keep);
         self.durable = self.durable.min(keep);
-        if !planted::is(Planted::OlderWriteVouches) {
-            let vouches = self.in_flight.iter_mut().map(|write| &mut write.vouches_to);
-            vouches.for_each(|to| *to = keep.min(*to));
-        }
+        if_planted!(Planted::OlderWriteVouches => return);
+        self.in_flight.iter_mut().for_each(|write| write.vouches_to = keep.min(write.vouches_to));
     }
 
     /// A snapshot at `index` is in place: the log up to it needs no write. With `all`, whatever lay
@@ -117,9 +115,7 @@ impl Writes {
         }
         while let Some(write) = self.in_flight.pop_if(|write| write.id <= id) {
             self.durable = self.durable.max(write.vouches_to);
-            if planted::is(Planted::OlderWriteVouches) {
-                self.durable = self.durable.min(self.handed);
-            }
+            if_planted!(Planted::OlderWriteVouches => self.durable = self.durable.min(self.handed));
         }
         assert!(self.durable <= self.handed, "durable {} is above handed out {}", self.durable, self.handed);
     }

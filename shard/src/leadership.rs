@@ -27,6 +27,7 @@ mod older;
 mod passes;
 mod pauses;
 mod peers;
+mod planted;
 mod spreading;
 mod stall;
 pub mod support;

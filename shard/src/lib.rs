@@ -84,6 +84,7 @@ pub mod output;
 pub mod ownership;
 pub mod peer;
 mod placement;
+mod planted;
 mod query;
 mod repair;
 pub mod request;

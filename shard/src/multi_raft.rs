@@ -14,6 +14,7 @@
 mod calls;
 mod check;
 mod ownership;
+mod planted;
 mod receive;
 mod repair;
 mod replicas;

@@ -39,7 +39,7 @@ pub use expiry::Expiry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
-use floe_raft::{Index, Part, Planted, is_planted};
+use floe_raft::{Index, Part, if_planted};
 
 use crate::command::Stamp;
 use crate::cursor::Cursor;
@@ -230,10 +230,9 @@ impl Results {
 
     fn end_session(&mut self, handle: u128) {
         let Some(session) = self.sessions.remove(&handle) else { return };
-        if !is_planted(Planted::HorizonStays) {
-            self.horizon = self.horizon.max(session.newest());
-        }
         self.size -= session.size();
+        if_planted!(Planted::HorizonStays => return);
+        self.horizon = self.horizon.max(session.newest());
     }
 
     /// Whether the table has had its first [`Expiry`].

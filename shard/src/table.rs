@@ -8,6 +8,7 @@
 //! of the core looks at no other replica.
 
 mod lap;
+mod planted;
 mod prefetch;
 mod ready_queue;
 mod slots;
@@ -317,15 +318,6 @@ impl Table {
     /// The replica whose turn has come.
     pub(crate) fn pop_ready(&mut self) -> Option<usize> {
         self.queue.pop().inspect(|&slot| self.note_changed(slot))
-    }
-
-    /// The replica gets no turn before [`Table::resume_turns`].
-    pub(crate) fn put_off_turn(&mut self, slot: usize) {
-        self.queue.hold(slot);
-    }
-
-    pub(crate) fn resume_turns(&mut self) {
-        self.queue.release_held();
     }
 
     /// No replica's timer runs out before this.

@@ -77,8 +77,8 @@ impl Replica {
     /// Proposes a change of the members.
     pub(crate) fn change_members(&mut self, now: Nanos, asked: &AskedChange) -> Result<Asked, Refusal> {
         self.check_leads()?;
-        let may_be_second = is_planted(Planted::SecondChangeUncommitted);
-        if self.raft.membership_index() > self.applied.index && !may_be_second {
+        let is_pending = self.raft.membership_index() > self.applied.index;
+        if is_pending && !is_planted(Planted::SecondChangeUncommitted) {
             // The descriptor is behind, and with it the next replica id.
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
@@ -203,8 +203,8 @@ impl Replica {
             && self.install.is_none()
             && !self.raft.is_leader()
             && self.descriptor.has_removed(self.id)
-// It may have seized the shard later in its log.
-&& self.raft.membership().voters != [self.id]
+            // A recovery may have made it the only voter later in its log.
+            && self.raft.membership().voters != [self.id]
     }
 }
 

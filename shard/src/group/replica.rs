@@ -24,7 +24,8 @@ use crate::snapshot::{Incoming, Install, SaveState};
 use crate::transaction::{STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{
-    Bug, Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, is_planted,
+    Bug, Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, if_planted,
+    is_planted,
 };
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -236,9 +237,7 @@ impl Replica {
     pub(crate) fn begin_leave(&mut self) {
         assert!(self.install.is_none(), "{}: leaves while a snapshot is installed", self.shard);
         (self.lifecycle, self.work.splitting) = (Lifecycle::Leaving, None);
-        if is_planted(Planted::FilesGoneBeforeTombstone) {
-            self.machine.destroy();
-        }
+        if_planted!(Planted::FilesGoneBeforeTombstone => self.machine.destroy());
         self.work.own_records.clear();
         let record = LogWrite::Tombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
         self.write_own(record, Some(OnDurable::Leave));

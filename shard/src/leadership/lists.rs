@@ -155,7 +155,7 @@ impl Leadership {
             replica.raft.tick(now);
             // A leader that succeeds itself finishes a hand-over.
             outbox.stats.hand_overs += u64::from(replica.raft.is_candidate());
-            self.release_early(replica);
+            floe_raft::if_planted!(Bug::ReleaseBeforePublish => self.release_early(replica));
         }
         self.list_or_touch(slot, table);
     }

@@ -67,13 +67,6 @@ impl Leadership {
         led && !leads
     }
 
-    /// A planted bug releases the followers of a leader that has stepped down, and doesn't wait for its turn.
-    pub(crate) fn release_early(&mut self, replica: &Replica) {
-        if Bug::ReleaseBeforePublish.is_planted() && replica.leads && !replica.raft.is_leader() {
-            self.release_members(replica);
-        }
-    }
-
     /// A change of members is applied: the leader releases those who are removed.
     pub(crate) fn on_members_changed(&mut self, replica: &Replica) {
         self.spreading.on_change();
@@ -84,7 +77,7 @@ impl Leadership {
         }
     }
 
-    fn release_members(&mut self, leader: &Replica) {
+    pub(super) fn release_members(&mut self, leader: &Replica) {
         for (to, node) in leader.members().filter(|(id, _)| *id != leader.id) {
             self.release(leader, to, node);
         }

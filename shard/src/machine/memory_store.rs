@@ -27,7 +27,7 @@ use crate::ids::ShardId;
 use crate::query::Query;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
-use floe_raft::{Mark, Planted, is_planted};
+use floe_raft::{Mark, Planted, if_planted, is_planted};
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -101,8 +101,8 @@ impl MemoryStore {
             Ok(sums) => sums,
             Err(failed) => return CommandResult::ConditionFailed(failed),
         };
-        let most = if is_planted(Planted::FirstEffectOnly) { 1 } else { usize::MAX };
-        for (place, effect) in batch.command.effects.iter().enumerate().take(most) {
+        for (place, effect) in batch.command.effects.iter().enumerate() {
+            if_planted!(Planted::FirstEffectOnly if place > 0 => break);
             match effect {
                 EffectView::DeleteRange { .. } if is_planted(Planted::RangeDeleteIgnored) => {}
                 EffectView::Put { key, value } => self.put(key, sums.value(place, value), at.index),
@@ -157,11 +157,7 @@ impl StateMachine for MemoryStore {
     /// Shares the rows. What is put before the snapshot is written copies what it touches.
     fn dump(&self) -> Box<dyn Dump> {
         let mut rows = self.rows.clone();
-        if is_planted(Planted::DumpLosesRow)
-            && let Some((key, _)) = self.rows.last()
-        {
-            rows.remove(key);
-        }
+        if_planted!(Planted::DumpLosesRow => self.rows.last().map(|(key, _)| rows.remove(key)));
         Box::new(RowsSnapshot(rows))
     }
 

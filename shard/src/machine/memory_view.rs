@@ -6,7 +6,7 @@ use super::state_machine::{QueryResult, View};
 use super::stored_key::StoredKey;
 use crate::descriptor::KeyRange;
 use crate::query::{Query, Row, Versioned};
-use floe_raft::{Planted, is_planted};
+use floe_raft::if_planted;
 
 impl View for RowTree<Slot> {
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
@@ -42,11 +42,7 @@ impl RowTree<Slot> {
                 };
                 let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
                 let mut found = scan(self, &low, high.as_ref(), *reverse, limit, *bytes_max as usize);
-                if let QueryResult::Rows(rows, _) = &mut found
-                    && is_planted(Planted::BoundaryRowSkipped)
-                {
-                    rows.retain(|row| row.key != range.start);
-                }
+                if_planted!(Planted::BoundaryRowSkipped => crate::planted::skip_row(&mut found, &range.start));
                 found
             }
         }

@@ -500,30 +500,4 @@ impl MultiRaft {
     pub fn take_conflicts(&mut self) -> u64 {
         std::mem::take(&mut self.outbox.conflicts)
     }
-
-    // --- faults that the simulator can't cause from outside with a few shards
-
-    /// The replica gets no turn before [`MultiRaft::resume_turns`], as if a long queue were ahead of it. It still takes
-    /// messages and requests.
-    #[doc(hidden)]
-    pub fn put_off_turn(&mut self, shard: ShardId) {
-        if let Some(slot) = self.table.running(shard) {
-            self.table.put_off_turn(slot);
-        }
-    }
-
-    /// Ends every [`MultiRaft::put_off_turn`].
-    #[doc(hidden)]
-    pub fn resume_turns(&mut self) {
-        self.table.resume_turns();
-    }
-
-    /// A leader breaks down, as at an entry that it can't apply. It takes no part until its node restarts.
-    #[doc(hidden)]
-    pub fn break_leader(&mut self, shard: ShardId) {
-        if let Some(slot) = self.table.running(shard).filter(|&slot| self.table[slot].raft.is_leader()) {
-            self.table[slot].break_down("a test has broken it".to_owned());
-            self.table.touch(slot);
-        }
-    }
 }

@@ -9,7 +9,7 @@ use crate::leadership::support::{Release, SupportMessage};
 use crate::output::{Fault, RefusedMessage};
 use crate::peer::{Beat, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
 use crate::table::PREFETCHED_MAX;
-use floe_raft::{Body, Bug, Message, Nanos, Nonsense, ReplicaId};
+use floe_raft::{Body, Message, Nanos, Nonsense, ReplicaId, if_planted};
 
 impl MultiRaft {
     /// Takes everything that one core of another node sent in one turn. Forwarded requests and their answers are
@@ -129,18 +129,18 @@ impl MultiRaft {
                 }
             }
             self.outbox.stats.hand_overs += u64::from(is_hand_over && self.table[slot].raft.is_candidate());
-            self.leadership.release_early(&self.table[slot]);
+            if_planted!(Bug::ReleaseBeforePublish => self.leadership.release_early(&self.table[slot]));
         }
     }
 
     /// Returns whether the lease may have changed, so that readers must be told in a turn.
-    fn step_raft(&mut self, slot: usize, peer: CoreAddr, message: Message) -> Result<bool, Nonsense> {
+    fn step_raft(&mut self, slot: usize, mut peer: CoreAddr, message: Message) -> Result<bool, Nonsense> {
         let (now, replica, supports) = (self.table.now(), &mut self.table[slot], self.leadership.supports());
         let Some(given) = supports.given(peer) else {
             return replica.raft.step(now, message).map(|()| true);
         };
-        let route = Bug::SupportByRoute.is_planted().then(|| replica.route(message.from)).flatten();
-        replica.raft.step_supported(now, message, given, supports.support(route.unwrap_or(peer)))
+        if_planted!(Bug::SupportByRoute => peer = replica.route(message.from).unwrap_or(peer));
+        replica.raft.step_supported(now, message, given, supports.support(peer))
     }
 
     /// Whether a node may speak for a replica: not if the descriptor places that on another node. Otherwise one

@@ -12,7 +12,7 @@ use crate::ownership::MergeRequest;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
 use crate::transaction::{LeaderRequest, STEP_VERSION, Step};
 use bytes::Bytes;
-use floe_raft::{EntryKind, Nanos, Planted, is_planted};
+use floe_raft::{EntryKind, Nanos, if_planted};
 
 /// The backpressure that the worker has asked for.
 #[derive(Default)]
@@ -45,12 +45,7 @@ impl MultiRaft {
                 let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
                 stamp.and_then(|stamp| self.table[slot].sessions.get(stamp)).map_or(Ok(()), Err)?;
                 self.submit_write(slot, id, command, stamp).map_err(Answer::Refused)?;
-                if is_planted(Planted::AnswerBeforeCommit) {
-                    self.outbox.callers.opened();
-                    self.outbox.callers.abandon(id);
-                    self.table.touch(slot);
-                    return Err(Answer::Written { version: self.table[slot].raft.last_mark().index });
-                }
+                if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
             }
             Request::Read { range_epoch, query, consistency, .. } => {
                 self.submit_read(
@@ -88,18 +83,13 @@ impl MultiRaft {
         request: LeaderRequest,
     ) -> Result<(), Answer> {
         let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
+        if_planted!(Bug::ShownBeforeApplied => self.show_merge_early(slot, &request));
         let replica = &mut self.table[slot];
         let is_able = match (&request, self.admission.refused_for) {
             (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => Err(Refusal::Busy(reason)),
             (LeaderRequest::Merge(_), _) => Ok(()),
             _ => replica.check_takes_transactions(),
         };
-        if floe_raft::Bug::ShownBeforeApplied.is_planted()
-            && let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = &request
-            && let Ok((right, _)) = crate::open_dump(snapshot)
-        {
-            self.splits.on_descriptor(&replica.descriptor.merged_with(&right.descriptor));
-        }
         is_able.and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
         let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(Box::new(request)));
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };

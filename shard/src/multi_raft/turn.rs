@@ -15,7 +15,7 @@ use crate::peer::PeerMessage;
 use crate::sink::{Cloning, Sink};
 use crate::snapshot::end_transfers;
 use crate::table::PREFETCHED_MAX;
-use floe_raft::{EntryKind, Index, Message, Nanos, Planted, Ready, SnapshotInstall, WriteId, is_planted};
+use floe_raft::{EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
 use std::ops::Range;
 
 /// What turns keep for themselves.
@@ -291,9 +291,7 @@ impl MultiRaft {
         replica.skip_proposals(&mut self.outbox, out);
         self.splits.on_descriptor(&replica.descriptor);
         self.table.refresh_routes(slot, self.leadership.peers());
-        if is_planted(Planted::InstallBeforeRecord) {
-            self.finish_install(slot);
-        }
+        if_planted!(Planted::InstallBeforeRecord => self.finish_install(slot));
     }
 
     fn send(&self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {

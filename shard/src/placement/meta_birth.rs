@@ -15,13 +15,13 @@ use crate::descriptor::{Descriptor, KeyRange, ReplicaRole};
 use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
 use crate::table::Table;
-use floe_raft::{EntryKind, Planted, is_planted};
+use floe_raft::{EntryKind, Planted, if_planted, is_planted};
 
 const FIRST: ShardId = ShardId(1);
 
 fn names_founders(first: &Descriptor) -> bool {
-    let is_any = is_planted(Planted::MetaBornTwice) && first.feature_level > 0;
-    u64::from(first.feature_level) == first.epoch.membership || is_any
+    if_planted!(Planted::MetaBornTwice if first.feature_level > 0 => return true);
+    u64::from(first.feature_level) == first.epoch.membership
 }
 
 /// The first descriptor of the meta shard, if the first shard's replica here knows it.

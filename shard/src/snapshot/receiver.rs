@@ -18,7 +18,7 @@ use crate::results::Results;
 use crate::table::Table;
 use bytes::Bytes;
 use floe_raft::{
-    Body, LeaderStamp, Mark, Message, Nanos, Planted, ReplicaId, SnapshotInstall, Term, WriteId, is_planted,
+    Body, LeaderStamp, Mark, Message, Nanos, ReplicaId, SnapshotInstall, Term, WriteId, if_planted,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
@@ -307,9 +307,7 @@ impl Receiver {
             replica.break_down(format!("the snapshot at {mark} can't be restored: {why}; {hint}"));
             return None;
         }
-        if is_planted(Planted::FormerFilesGone) {
-            replica.machine.installed();
-        }
+        if_planted!(Planted::FormerFilesGone => replica.machine.installed());
         let descriptor = head.descriptor.encode();
         // What waited to be applied, and the job it waited for, belong to the state that is gone.
         (replica.applied, replica.apply_to, replica.work.fetching) = (mark, mark.index, None);

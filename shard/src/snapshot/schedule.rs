@@ -28,6 +28,7 @@ use crate::machine::Export;
 use crate::machine::{Dump, DumpHead};
 use crate::outbox::Outbox;
 use crate::output::{DumpSave, Output};
+use crate::planted;
 use crate::table::Table;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Planted, is_planted};
@@ -364,7 +365,7 @@ impl Replica {
             && !self.incoming.as_ref().is_some_and(|incoming| incoming.has_generation())
             && self.applied.index > 0
             // A state that was lost at the start must not take the place of its files.
- && (!self.is_lost() || self.save.unsaved_bytes > 0)
+            && (!self.is_lost() || self.save.unsaved_bytes > 0)
     }
 
     /// Until a split is finished, the log is all that can make the new shard's replicas.
@@ -381,7 +382,7 @@ impl Replica {
 
     /// `None` = the machine doesn't want to flush now.
     fn start_snapshot(&mut self, kind: SnapshotKind, export: Option<Arc<dyn Export>>) -> Option<DumpSave> {
-        let mark = self.snapshot_mark();
+        let mark = if is_planted(Planted::DumpMarkTooOld) { planted::older_mark(self) } else { self.applied };
         let membership = self.raft.membership_at(self.applied.index).clone();
         assert!(
             membership == self.descriptor.membership(),
@@ -430,14 +431,5 @@ impl Replica {
         let body = checkpoint.or_else(|| self.machine.flush_with(head, sessions.clone()))?;
         self.save.needs_flush = false;
         Some(body)
-    }
-
-    /// The mark of the state that is saved.
-    fn snapshot_mark(&self) -> Mark {
-        let before = self.applied.index - 1;
-        match self.raft.term_at(before) {
-            Some(term) if is_planted(Planted::DumpMarkTooOld) => Mark::new(term, before),
-            _ => self.applied,
-        }
     }
 }

@@ -9,7 +9,7 @@
 //! acknowledged anything, so it is one that lags. It doesn't campaign before it has a state. Replacing it would need a
 //! leader, and the shard may need this very vote to get one. So a split needn't wait for laggards either.
 
-use floe_raft::{Index, Planted, is_planted};
+use floe_raft::{Index, Planted, if_planted, is_planted};
 
 use super::Splits;
 use super::parent::SavedState;
@@ -58,19 +58,17 @@ impl Splits {
         had_one: bool,
         table: &mut Table,
     ) -> Option<NewChild> {
-        let SavedState { mark, descriptor, machine, sessions } = child.state;
-        let (shard, machine) = (descriptor.shard, machine.into_inner().expect("nobody has locked it"));
+        let SavedState { mut mark, descriptor, machine, mut sessions } = child.state;
+        let (shard, mut machine) = (descriptor.shard, machine.into_inner().expect("nobody has locked it"));
         self.awaited.insert(shard, (child.parent, mark.index));
-        if let Some(slot) = table.running(shard).filter(|_| is_planted(Planted::HalfReplacesReplica)) {
-            table[slot].machine = machine;
-        } else if let Some(replica) = table.get(shard) {
+        if_planted!(Planted::HalfReplacesReplica => machine = crate::planted::replace(shard, machine, table)?);
+        if let Some(replica) = table.get(shard) {
             self.on_progress(shard, replica.applied.index);
         } else if had_one && !is_planted(Planted::HalfIgnoresTombstone) {
             self.on_progress(shard, Index::MAX);
         } else {
-            let mark = if is_planted(Planted::VersionsBeginAnew) { FOUNDED_AT } else { mark };
-            let sessions =
-                if is_planted(Planted::ResultsNotInherited) { Results::default() } else { sessions };
+            if_planted!(Planted::VersionsBeginAnew => mark = FOUNDED_AT);
+            if_planted!(Planted::ResultsNotInherited => sessions = Results::default());
             let place = descriptor.replica_on(me).expect("only a member makes a split child");
             let state = ShardState::first(&descriptor, place.replica, mark);
             let head_starts = if child.is_heir { HEIR_STARTS } else { 0 };

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 /// A queue of slots without duplicates.
 #[derive(Default)]
 pub(crate) struct ReadyQueue {
-    order: VecDeque<usize>,
+    pub(super) order: VecDeque<usize>,
     queued: Vec<bool>,
 }
 
@@ -33,21 +33,6 @@ impl ReadyQueue {
         let slot = self.order.pop_front()?;
         self.queued[slot] = false;
         Some(slot)
-    }
-
-    /// The slot counts as queued, but isn't popped before [`Self::release_held`]. O(slots).
-    pub(crate) fn hold(&mut self, slot: usize) {
-        self.push(slot);
-        self.order.retain(|&other| other != slot);
-    }
-
-    /// Held slots go to the end of the queue. O(slots * length).
-    pub(crate) fn release_held(&mut self) {
-        for slot in 0..self.queued.len() {
-            if self.queued[slot] && !self.order.contains(&slot) {
-                self.order.push_back(slot);
-            }
-        }
     }
 
     /// Gives back half of the memory, if most of it is unused.

@@ -1,0 +1,47 @@
+//! For tests only: faults that the simulator can't cause from outside, and the wrong logic of planted bugs.
+
+use super::MultiRaft;
+use crate::ownership::MergeRequest;
+use crate::transaction::LeaderRequest;
+use crate::{Answer, RequestId, ShardId};
+
+#[doc(hidden)]
+impl MultiRaft {
+    /// The replica gets no turn before [`MultiRaft::resume_turns`], as if a long queue were ahead of it. It still takes
+    /// messages and requests.
+    pub fn put_off_turn(&mut self, shard: ShardId) {
+        if let Some(slot) = self.table.running(shard) {
+            self.table.put_off_turn(slot);
+        }
+    }
+
+    /// Ends every [`MultiRaft::put_off_turn`].
+    pub fn resume_turns(&mut self) {
+        self.table.resume_turns();
+    }
+
+    /// A leader breaks down, as at an entry that it can't apply. It takes no part until its node restarts.
+    pub fn break_leader(&mut self, shard: ShardId) {
+        if let Some(slot) = self.table.running(shard).filter(|&slot| self.table[slot].raft.is_leader()) {
+            self.table[slot].break_down("a test has broken it".to_owned());
+            self.table.touch(slot);
+        }
+    }
+
+    /// Answers a write that is only proposed.
+    pub(super) fn answer_early(&mut self, slot: usize, id: RequestId) -> Answer {
+        self.outbox.callers.opened();
+        self.outbox.callers.abandon(id);
+        self.table.touch(slot);
+        Answer::Written { version: self.table[slot].raft.last_mark().index }
+    }
+
+    /// Tells the maps of a merge that is only asked for.
+    pub(super) fn show_merge_early(&mut self, slot: usize, request: &LeaderRequest) {
+        if let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = request
+            && let Ok((right, _)) = crate::open_dump(snapshot)
+        {
+            self.splits.on_descriptor(&self.table[slot].descriptor.merged_with(&right.descriptor));
+        }
+    }
+}
