@@ -13,7 +13,7 @@ pub trait Part: Default + 'static {
 }
 
 /// A boxed value that is allocated on the first mutable access, and freed by [`Lazy::give_back`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Lazy<T: Part>(Option<Box<T>>);
 
 impl<T: Part> Default for Lazy<T> {
@@ -40,6 +40,10 @@ impl<T: Part> DerefMut for Lazy<T> {
 }
 
 impl<T: Part> Lazy<T> {
+    /// The default, for constants.
+    #[doc(hidden)]
+    pub const NONE: Self = Self(None);
+
     /// Frees the allocation if the value is empty.
     pub fn give_back(&mut self) {
         self.0.take_if(|part| part.is_empty());

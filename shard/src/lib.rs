@@ -89,6 +89,7 @@ mod query;
 mod repair;
 pub mod request;
 mod results;
+mod session_table;
 mod sessions;
 mod sink;
 mod snapshot;
@@ -131,7 +132,8 @@ pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
-pub use results::{Expiry, Results};
+pub use results::Results;
+pub use session_table::Expiry;
 #[doc(hidden)]
 pub use sink::Sink;
 pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};

@@ -160,7 +160,7 @@ impl MultiRaft {
             placement.check_changes(slot, leadership.peers(), table, outbox);
             split::advance_order(slot, placement.awaits_meta(&table[slot]), table);
             snapshots.schedule.maybe_start_first(slot, table, outbox);
-            if table[slot].work.merging.is_some() {
+            if table[slot].work.merge.is_under_way() {
                 table.enqueue(slot);
             }
             if table[slot].needs_watching() {
@@ -305,7 +305,8 @@ impl MultiRaft {
             }
             Waiter::Page(shard, page) => {
                 let slot = table.running(shard).inspect(|&slot| table.enqueue(slot));
-                page.finish(done, slot.map(|slot| &mut table[slot]), outbox);
+                let participant = slot.map(|slot| &mut table[slot].work.participant);
+                page.finish(done, participant, outbox);
             }
             Waiter::FileRead(shard) => crate::snapshot::on_file_read(shard, token, table, outbox),
             Waiter::SplitKey(shard) => self.splits.finder.on_job(shard, token, done, table),

@@ -1,6 +1,6 @@
 //! How keys get another owner, other than by a split: two shards merge, or one is recovered without its majority.
 //!
-//! - `entry`: their log entries; `apply`: what a replica does with them;
+//! - `entry`: their log entries; `replica`: how a replica proposes and applies them;
 //! - `merge`: what the leaders of two neighbours do;
 //! - `recovery`: what a survivor reports, and what it is ordered to do.
 //!
@@ -8,21 +8,20 @@
 //! of two applied descriptors that hold one key, the one with the higher range epoch is right. A replica whose first
 //! key belongs to another shard by that rule is *superseded*, and destroys itself.
 
-mod apply;
 mod entry;
 mod merge;
 mod recovery;
+mod replica;
 
-use floe_raft::Index;
+use floe_raft::{Index, Mark};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
 use crate::ids::ShardId;
 
 pub(crate) use entry::OWNERSHIP_VERSION;
 pub use entry::{OwnershipEntry, Piece, Release};
-pub(crate) use merge::{Awaited, Merging};
+pub(crate) use merge::{Awaited, Merge};
 pub use merge::{Frozen, MERGE_BYTES_MAX, MergeRequest};
 pub use recovery::{PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, Salvage, Seizure};
 
@@ -38,8 +37,7 @@ pub enum Service {
     Held,
 }
 
-/// What merges and recoveries add to a shard's replicated state. It travels in the session table, because the
-/// descriptor is a released format.
+/// What merges and recoveries add to a shard's replicated state.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ownership {
     /// A write's version is its log index plus this.
@@ -59,16 +57,15 @@ impl Ownership {
         self.version_offset = self.version_offset.max(version.saturating_sub(index));
     }
 
-    pub(crate) fn encode(self) -> [[u8; 8]; 4] {
-        [self.version_offset, self.end_epoch, self.service as u64, 0].map(u64::to_le_bytes)
+    #[inline]
+    pub(crate) fn is_serving(&self) -> bool {
+        self.service == Service::Serving
     }
 
-    pub(crate) fn decode(cursor: &mut Cursor<'_>) -> Option<Self> {
-        let (version_offset, end_epoch) = (cursor.u64()?, cursor.u64()?);
-        let service = *[Service::Serving, Service::Frozen, Service::Held].get(cursor.u64()? as usize)?;
-        (cursor.u64()? == 0)
-            .then_some(Self { version_offset, end_epoch, service })
-            .filter(|it| *it != Self::FIRST)
+    /// An entry's mark as the machine gets it: with the version of its writes in place of its index.
+    #[inline]
+    pub(crate) fn versioned(&self, at: Mark) -> Mark {
+        Mark::new(at.term, at.index + self.version_offset)
     }
 }
 

@@ -126,7 +126,9 @@ impl Placement {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
         let founds_a_shard = replica.raft.is_leader()
-            && (self.awaits_meta(replica) || replica.is_splitting() || replica.service() == Service::Held);
+            && (self.awaits_meta(replica)
+                || replica.is_splitting()
+                || replica.system.ownership.service == Service::Held);
         let is_too_early = founds_a_shard || matches!(replica.change_members(now, &asked)?, Asked::TooEarly);
         // A move looks at the descriptor anew before each try.
         if is_too_early && asked.id.is_some() {

@@ -1,4 +1,4 @@
-//! What a core does about its replicas' session tables ([`Results`](crate::Results)): it counts their memory, refuses
+//! What a core does about its replicas' session tables: it counts their memory, refuses
 //! writes when that is used up, and proposes the entries that end sessions.
 //!
 //! Only a replica with sessions is watched. It notes the time and its applied index. When `expire_after_ns` has passed,
@@ -13,7 +13,7 @@ use crate::command::Stamp;
 use crate::config::SessionLimits;
 use crate::group::Replica;
 use crate::request::{BusyReason, Refusal};
-use crate::results::{EXPIRY_VERSION, Expiry};
+use crate::session_table::{EXPIRY_VERSION, Expiry};
 use crate::table::Table;
 use floe_raft::{EntryKind, Index, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,11 +59,11 @@ impl Sessions {
 
     /// The replica's session table may have changed.
     pub(crate) fn count(&mut self, slot: usize, table: &Table) {
-        let Replica { sessions, applied, .. } = &table[slot];
-        if !sessions.is_there() {
+        let Replica { system, applied, .. } = &table[slot];
+        if !system.is_there() {
             return;
         }
-        let bytes @ 1.. = sessions.memory_bytes() else { return self.forget(slot) };
+        let bytes @ 1.. = system.sessions.memory_bytes() else { return self.forget(slot) };
         let usage = self.usage.entry(slot).or_insert_with(|| {
             self.queue.insert((table.now(), slot));
             Usage { bytes: 0, since: table.now(), applied: applied.index }
@@ -102,30 +102,31 @@ impl Sessions {
 
     /// Lets a leader take an exactly-once write. The shard's first [`Expiry`] goes ahead of it.
     ///
-    /// The session table judges the write again when it is applied, since writes in the log don't count yet.
+    /// The session table checks the write again when it is applied, since writes in the log don't count yet.
     pub(crate) fn admit(&self, slot: usize, stamp: Stamp, table: &mut Table) -> Result<(), Refusal> {
         let replica = &table[slot];
         if !self.may_expire(replica) {
             return Ok(());
         }
-        let is_full = self.bytes >= self.limits.core_bytes_max || !replica.sessions.has_room(stamp);
-        if is_full && !replica.sessions.is_relieved_by(stamp) {
+        let sessions = &replica.system.sessions;
+        let is_full = self.bytes >= self.limits.core_bytes_max || !sessions.has_room(stamp);
+        if is_full && !sessions.is_relieved_by(stamp) {
             return Err(Refusal::Busy(BusyReason::LogMemory));
         }
-        if replica.sessions.expires() || replica.has_unapplied(EXPIRY_VERSION) {
+        if sessions.expires() || replica.has_unapplied(EXPIRY_VERSION) {
             return Ok(());
         }
         self.propose_expiry(slot, 0, table)
     }
 
     fn may_expire(&self, replica: &Replica) -> bool {
-        self.is_expiry_known && replica.machine.takes_long_results() || replica.sessions.expires()
+        self.is_expiry_known && replica.machine.takes_long_results() || replica.system.sessions.expires()
     }
 
     fn propose_expiry(&self, slot: usize, through: Index, table: &mut Table) -> Result<(), Refusal> {
         let (now, data) = (table.now(), Expiry::new(through, self.limits.shard_bytes_max).encode());
         let proposed = table[slot].raft.propose(now, EntryKind::Admin, EXPIRY_VERSION, data);
         table.touch(slot);
-        proposed.map(drop).map_err(|why| table[slot].refusal(why))
+        proposed.map(drop).map_err(|why| table[slot].descriptor.refusal(why))
     }
 }

@@ -95,7 +95,7 @@ impl Replica {
             }
             Err(Refused::VotersUnheard) => Ok(Asked::TooEarly),
             Err(Refused::PromotesTooEarly) if now < asked.patient_until => Ok(Asked::TooEarly),
-            Err(why) => Err(self.refusal(why)),
+            Err(why) => Err(self.descriptor.refusal(why)),
         }
     }
 

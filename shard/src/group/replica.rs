@@ -6,6 +6,7 @@
 //!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`] and if it is lost (`repair.rs`).
 
+use super::SystemState;
 use super::detach::Attached;
 use super::proposals::Proposals;
 use super::work::Work;
@@ -18,7 +19,7 @@ use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
 use crate::outbox::Outbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
-use crate::results::{Expiry, Results};
+use crate::session_table::Expiry;
 use crate::sink::Sink;
 use crate::snapshot::{Incoming, Install, SaveState};
 use crate::transaction::{STEP_VERSION, Step};
@@ -93,8 +94,7 @@ pub(crate) struct Replica {
     pub(crate) id: ReplicaId,
     pub(crate) raft: Raft,
     pub(crate) machine: Box<dyn StateMachine>,
-    /// The session table: the part of the state that the machine knows nothing of.
-    pub(crate) sessions: Lazy<Results>,
+    pub(crate) system: Lazy<SystemState>,
     /// The descriptor that is in force at `applied`.
     pub(crate) descriptor: Descriptor,
     /// The last entry that is applied.
@@ -172,7 +172,7 @@ impl Replica {
             generation_next: state.generation + 1,
             raft,
             machine,
-            sessions: Lazy::default(),
+            system: Lazy::default(),
             descriptor,
             lifecycle: Lifecycle::Running,
             own_write_next: 0,
@@ -207,7 +207,7 @@ impl Replica {
         self.has_transfer_or_change()
             || self.work.split_order.is_some()
             || self.work.is_unborn
-            || self.work.merging.is_some()
+            || self.work.merge.is_under_way()
             || self.work.kept_export.is_some()
     }
 
@@ -224,7 +224,10 @@ impl Replica {
         self.detach_applied();
         self.proposals.give_back();
         self.work.give_back();
-        self.sessions.give_back();
+        if self.system.locks.is_there() {
+            self.system.locks.give_back();
+        }
+        self.system.give_back();
         self.raft.shrink();
     }
 
@@ -245,11 +248,17 @@ impl Replica {
 
     pub(crate) fn destroy_state(&mut self) {
         self.machine.destroy();
-        (self.machine, self.sessions) = (Box::new(MemoryStore::new()), Lazy::default());
+        (self.machine, self.system) = (Box::new(MemoryStore::new()), Lazy::default());
     }
 
     pub(crate) fn takes_part(&self) -> bool {
         self.lifecycle == Lifecycle::Running
+    }
+
+    /// Whether the shard serves a request that was routed by this range epoch.
+    #[inline]
+    pub(crate) fn serves(&self, range_epoch: u64) -> bool {
+        range_epoch == self.descriptor.epoch.range && self.system.ownership.is_serving()
     }
 
     /// Whether it leads at this moment. [`Replica::leads`] follows with its next turn.
@@ -430,7 +439,9 @@ impl Replica {
         match entry.kind {
             EntryKind::Admin if entry.version <= ADMIN_VERSION => self.apply_admin(entry),
             EntryKind::Admin => {
-                Expiry::of(entry).into_iter().for_each(|it| self.sessions.expire(entry.mark.index, it));
+                Expiry::of(entry)
+                    .into_iter()
+                    .for_each(|it| self.system.sessions.expire(entry.mark.index, it));
             }
             EntryKind::Membership => self.apply_membership(entry),
             EntryKind::Noop | EntryKind::Command => {}
@@ -444,16 +455,16 @@ impl Replica {
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
             return Applied::Command(CommandResult::Malformed);
         };
-        if let Some(answer) = head.stamp.and_then(|stamp| self.sessions.recall(stamp)) {
+        if let Some(answer) = head.stamp.and_then(|stamp| self.system.sessions.recall(stamp)) {
             return Applied::Answered(Box::new(answer));
         }
         let is_routed_right = self.serves(head.range_epoch);
-        if is_routed_right && head.stamp.is_some_and(|stamp| !self.sessions.admit(stamp)) {
+        if is_routed_right && head.stamp.is_some_and(|stamp| !self.system.sessions.admit(stamp)) {
             return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
-        let (index, at) = (entry.mark.index, self.versioned(entry.mark));
+        let (index, at) = (entry.mark.index, self.system.ownership.versioned(entry.mark));
         let version = at.index;
-        let is_blocked = || self.sessions.locks().is_some_and(|locks| locks.blocks(payload));
+        let is_blocked = || self.system.locks.is_there() && self.system.locks.blocks(payload);
         let applied = if !is_routed_right {
             Applied::WrongEpoch
         } else if entry.version == STEP_VERSION {
@@ -463,8 +474,9 @@ impl Replica {
             Applied::Locked
         } else {
             let applied = execute(&mut *self.machine, at, payload, &self.descriptor.range);
-            if self.work.tenure.is_some() && matches!(applied, Applied::Command(CommandResult::Written)) {
-                self.work.tenure.iter_mut().for_each(|tenure| tenure.on_written(payload));
+            let is_written = matches!(applied, Applied::Command(CommandResult::Written));
+            if is_written && self.work.participant.has_leader_locks() {
+                self.work.participant.on_written(payload);
             }
             applied
         };
@@ -481,7 +493,7 @@ impl Replica {
             }
             _ => return applied,
         };
-        head.stamp.into_iter().for_each(|stamp| self.sessions.note_at(index, stamp, &answer));
+        head.stamp.into_iter().for_each(|stamp| self.system.sessions.note_at(index, stamp, &answer));
         Applied::Answered(Box::new(answer.without_long_reply()))
     }
 
@@ -522,30 +534,17 @@ impl Replica {
             Applied::Command(CommandResult::ConditionFailed(condition)) => {
                 Answer::ConditionFailed { condition: *condition }
             }
-            Applied::Command(CommandResult::OutOfRange) => Answer::Refused(self.out_of_range()),
+            Applied::Command(CommandResult::OutOfRange) => Answer::Refused(self.descriptor.out_of_range()),
             Applied::Command(CommandResult::Malformed) => Answer::Refused(Refusal::BadCommand {
                 reason: "not a command of this shard's state machine".into(),
             }),
             Applied::Command(CommandResult::Pending) | Applied::Awaits(_) | Applied::Locked => {
                 panic!("{}: nobody is answered before the command is applied", self.shard)
             }
-            Applied::WrongEpoch => Answer::Refused(self.wrong_epoch()),
+            Applied::WrongEpoch => Answer::Refused(self.descriptor.wrong_epoch()),
             Applied::Answered(answer) => (**answer).clone(),
             Applied::Nothing => Answer::Done,
         }
-    }
-
-    pub(crate) fn wrong_epoch(&self) -> Refusal {
-        Refusal::WrongEpoch { descriptor: Box::new(self.descriptor.clone()) }
-    }
-
-    pub(crate) fn out_of_range(&self) -> Refusal {
-        Refusal::OutOfRange { descriptor: Box::new(self.descriptor.clone()) }
-    }
-
-    /// The refusal that names the leader's node.
-    pub(crate) fn not_leader(&self, leader: Option<ReplicaId>) -> Refusal {
-        Refusal::NotLeader { leader: leader.and_then(|id| self.descriptor.node_of(id)) }
     }
 }
 

@@ -11,14 +11,14 @@ use crate::outbox::{DeferredRead, Outbox, Waiter};
 use crate::output::Output;
 use crate::ownership::Service;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
-use crate::transaction::STEP_VERSION;
+use crate::transaction::{Participant, STEP_VERSION};
 use bytes::Bytes;
-use floe_raft::{Bug, ChangeError, EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, is_planted};
+use floe_raft::{EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, if_planted, is_planted};
 use std::time::Duration;
 
 impl Replica {
     pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
-        if self.raft.is_leader() { Ok(()) } else { Err(self.not_leader(self.raft.leader())) }
+        if self.raft.is_leader() { Ok(()) } else { Err(self.descriptor.not_leader(self.raft.leader())) }
     }
 
     /// Checks a command's epoch, form, limits and range.
@@ -31,7 +31,7 @@ impl Replica {
             return Err(malformed(format!("exactly-once writes aren't possible here: {LACKS_SESSIONS}")));
         }
         if !self.serves(head.range_epoch) {
-            return Err(self.wrong_epoch());
+            return Err(self.descriptor.wrong_epoch());
         }
         let is_step = CommandHead::version_of(command) == STEP_VERSION;
         if self.is_damaged() && (is_step || !self.machine.takes_despite_damage(payload)) {
@@ -43,7 +43,7 @@ impl Replica {
         }
         self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {
             BadPayload::OutOfRange if is_planted(Planted::RangeNotChecked) => Ok(()),
-            BadPayload::OutOfRange => Err(self.out_of_range()),
+            BadPayload::OutOfRange => Err(self.descriptor.out_of_range()),
             BadPayload::Malformed(reason) => Err(malformed(reason)),
         })
     }
@@ -56,7 +56,7 @@ impl Replica {
         version: u8,
         data: Bytes,
     ) -> Result<(), Refusal> {
-        let mark = self.raft.propose(now, kind, version, data).map_err(|why| self.refusal(why))?;
+        let mark = self.raft.propose(now, kind, version, data).map_err(|why| self.descriptor.refusal(why))?;
         self.proposals.push(mark, id);
         Ok(())
     }
@@ -105,13 +105,16 @@ impl Replica {
     }
 
     fn fits_turn(&self, command: &[u8], bytes_max: usize) -> bool {
-        (self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max) && !self.holds_writers()
+        (self.turn_bytes == 0 || self.turn_bytes + command.len() <= bytes_max)
+            && !self.work.merge.holds_writers()
     }
 
     fn propose_command(&mut self, now: Nanos, it: HeldCommand, outbox: &mut Outbox) -> Result<(), Refusal> {
         let HeldCommand { id, mut command } = it;
         if self.has_transactions() {
-            let Some(passed) = self.pass_command(id, command, outbox)? else { return Ok(()) };
+            self.check_leads()?;
+            let passed = self.with_participant(now, outbox, |it, cx| it.pass_command(id, command, cx))?;
+            let Some(passed) = passed else { return Ok(()) };
             command = passed;
         }
         self.turn_bytes += command.len();
@@ -133,7 +136,9 @@ impl Replica {
                     self.hold(id, entry.data.clone());
                     continue;
                 }
-                Fate::Applied => self.answer_for(applied, self.versioned(self.applied).index),
+                Fate::Applied => {
+                    self.answer_for(applied, self.system.ownership.versioned(self.applied).index)
+                }
                 Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
             };
             outbox.callers.answer(id, answer, out);
@@ -147,12 +152,12 @@ impl Replica {
             outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
         }
         self.settle_proposals(&Applied::Nothing, outbox, out);
-        self.work.verdict = None;
+        self.work.participant.on_restored();
     }
 
     /// Answers everybody who waits, because the replica is about to be destroyed.
-    pub(crate) fn fail_requests(&mut self, outbox: &mut Outbox) {
-        self.maybe_end_tenure(outbox);
+    pub(crate) fn fail_requests(&mut self, now: Nanos, outbox: &mut Outbox) {
+        self.with_participant(now, outbox, Participant::check_term);
         let work = &mut *self.work;
         let waiting = work.held.drain(..).map(|held| held.id).chain(work.reads.drain().map(|read| read.id));
         let waiting = waiting.chain(work.handing_over.take().map(|(id, _)| id));
@@ -161,29 +166,12 @@ impl Replica {
         }
         work.held_bytes = 0;
         // No command behind a freeze has an effect.
-        let answer = match self.service() {
-            Service::Frozen => Answer::Refused(self.wrong_epoch()),
+        let answer = match self.system.ownership.service {
+            Service::Frozen => Answer::Refused(self.descriptor.wrong_epoch()),
             _ => Answer::Unknown(UnknownReason::LeadershipLost),
         };
         while let Some(id) = self.proposals.skip(Index::MAX) {
             outbox.answer(id, answer.clone());
-        }
-    }
-
-    pub(crate) fn refusal(&self, why: Refused) -> Refusal {
-        match why {
-            Refused::NotLeader { leader } => self.not_leader(leader),
-            Refused::TransferInProgress { .. } => Refusal::Busy(BusyReason::Transfer),
-            Refused::TooManyUncommittedBytes => Refusal::Busy(BusyReason::UncommittedBytes),
-            Refused::TooManyReads => Refusal::Busy(BusyReason::Requests),
-            Refused::ChangePending { .. } | Refused::NothingCommittedYet | Refused::VotersUnheard => {
-                Refusal::Busy(BusyReason::MemberChange)
-            }
-            Refused::Change(ChangeError::AlreadyJoint { .. })
-            | Refused::LosesQuorum
-            | Refused::PromotesTooEarly => Refusal::BadChange { reason: why.to_string() },
-            Refused::Change(_) => Refusal::BadCommand { reason: why.to_string() },
-            why => Refusal::Unavailable { reason: why.to_string() },
         }
     }
 
@@ -201,7 +189,9 @@ impl Replica {
             Consistency::Stale { .. } => {
                 Refusal::TooStale { age: self.age_ns(now).map(Duration::from_nanos) }
             }
-            Consistency::Linearizable | Consistency::LinearizableLocal => self.not_leader(self.raft.leader()),
+            Consistency::Linearizable | Consistency::LinearizableLocal => {
+                self.descriptor.not_leader(self.raft.leader())
+            }
         }
     }
 
@@ -209,9 +199,10 @@ impl Replica {
         if self.defers_to_others() || self.is_lost() {
             return Err(self.damage_refusal());
         }
-        let is_planted = Bug::FrozenShardRead.is_planted() && read.range_epoch == self.descriptor.epoch.range;
-        if !self.serves(read.range_epoch) && !is_planted {
-            return Err(self.wrong_epoch());
+        let mut serves = self.serves(read.range_epoch);
+        if_planted!(Bug::FrozenShardRead if !serves => serves = read.range_epoch == self.descriptor.epoch.range);
+        if !serves {
+            return Err(self.descriptor.wrong_epoch());
         }
         let Reading::Query(query) = &read.reading else { return Ok(()) };
         let key = match (query.as_custom(), query) {
@@ -223,7 +214,7 @@ impl Replica {
             (_, Query::Get { key }) => key,
             _ => return Ok(()),
         };
-        if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.out_of_range()) }
+        if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.descriptor.out_of_range()) }
     }
 
     /// Reads the state as it is now. `None` = the answer follows: the read waits for room, a lock or a job, or has a
@@ -235,7 +226,9 @@ impl Replica {
         }
         let passed = match self.check_read(&read) {
             Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Err(refusal),
-            _ if self.has_transactions() => self.pass_read(read, outbox).transpose()?,
+            _ if self.has_transactions() => {
+                self.with_participant(now, outbox, |it, cx| it.pass_read(read, cx)).transpose()?
+            }
             _ => Ok(read),
         };
         let answer = match passed.map(|read| (read.id, read.reading)) {
@@ -277,7 +270,7 @@ impl Replica {
             Ok(value) => {
                 QueryResult::Value(Some(Versioned { version: 0, value })).into_answer(query, || None)
             }
-            Err(BadPayload::OutOfRange) => Answer::Refused(self.out_of_range()),
+            Err(BadPayload::OutOfRange) => Answer::Refused(self.descriptor.out_of_range()),
             Err(BadPayload::Malformed(reason)) => Answer::Refused(Refusal::BadCommand { reason }),
         }
     }
@@ -329,7 +322,7 @@ impl Replica {
         }
         self.raft.transfer_leadership(now, target).map_err(|why| match why {
             Refused::NotAVoter => not_a_member(),
-            why => Answer::Refused(self.refusal(why)),
+            why => Answer::Refused(self.descriptor.refusal(why)),
         })?;
         self.work.handing_over = Some((id, target));
         Ok(())
@@ -349,8 +342,11 @@ impl Replica {
         let Some(leader) = new.leader else { return self.detach_unapplied() };
         self.head_starts = 0;
         if let Some((id, target)) = self.work.handing_over.take_if(|_| !new.is_self) {
-            let answer =
-                if leader == target { Answer::Done } else { Answer::Refused(self.not_leader(new.leader)) };
+            let answer = if leader == target {
+                Answer::Done
+            } else {
+                Answer::Refused(self.descriptor.not_leader(new.leader))
+            };
             outbox.callers.answer(id, answer, out);
         }
     }

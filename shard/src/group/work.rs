@@ -5,16 +5,15 @@ use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
 use super::replica::{HeldCommand, OnDurable};
 use crate::output::LogWrite;
-use crate::ownership::Merging;
+use crate::ownership::Merge;
 use crate::placement::Move;
 use crate::repair::Damage;
 use crate::request::RequestId;
 use crate::snapshot::{KeptExport, Outgoing};
 use crate::split::{SplitOrder, Splitting};
-use crate::transaction::{AwaitedVerdict, Tenure};
+use crate::transaction::Participant;
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
 use std::collections::VecDeque;
-use std::sync::Weak;
 
 /// A replica's unfinished business.
 #[derive(Default)]
@@ -44,8 +43,7 @@ pub(crate) struct Work {
     pub(crate) split_order: Option<Box<SplitOrder>>,
     /// Splits that the replica has applied, and that aren't finished on this node.
     pub(crate) splitting: Option<Box<Splitting>>,
-    /// The merge into its left neighbour that this replica carries out as the leader.
-    pub(crate) merging: Option<Box<Merging>>,
+    pub(crate) merge: Merge,
     /// The replica was split off, and its first snapshot isn't saved yet.
     pub(crate) is_unborn: bool,
     /// Snapshots on their way to followers.
@@ -54,12 +52,7 @@ pub(crate) struct Work {
     pub(crate) kept_export: Option<Box<KeptExport>>,
     /// Removed replicas that are still to be told so by whoever leads.
     pub(crate) farewells: Vec<Farewell>,
-    /// What the replica keeps for transactions as the leader.
-    pub(crate) tenure: Option<Box<Tenure>>,
-    /// What a job has found out about the entry after `applied`.
-    pub(crate) verdict: Option<AwaitedVerdict>,
-    /// Lives while a backup's checkpoint has yet to link the machine's files.
-    pub(crate) flush_guard: Weak<()>,
+    pub(crate) participant: Participant,
 }
 
 /// The job that brings what a replica's next command needs.
@@ -86,14 +79,12 @@ impl Part for Work {
             moving: None,
             split_order: None,
             splitting: None,
-            merging: None,
+            merge: Merge::IDLE,
             is_unborn: false,
             outgoing: Vec::new(),
             kept_export: None,
             farewells: Vec::new(),
-            tenure: None,
-            verdict: None,
-            flush_guard: Weak::new(),
+            participant: Participant::IDLE,
         };
         &EMPTY
     }
@@ -111,13 +102,11 @@ impl Part for Work {
             && self.moving.is_none()
             && self.split_order.is_none()
             && self.splitting.is_none()
-            && self.merging.is_none()
+            && !self.merge.is_under_way()
             && !self.is_unborn
             && self.outgoing.is_empty()
             && self.kept_export.is_none()
             && self.farewells.is_empty()
-            && self.tenure.is_none()
-            && self.verdict.is_none()
-            && self.flush_guard.strong_count() == 0
+            && self.participant.is_idle()
     }
 }

@@ -46,7 +46,7 @@ impl Leadership {
 
     /// Notes that a leadership has begun or ended, and releases the members of one that has ended. Called in the
     /// replica's turn, before the descriptor changes and after. Returns whether a leadership has just ended.
-    pub(crate) fn note_tenure(&mut self, slot: usize, replica: &mut Replica) -> bool {
+    pub(crate) fn note_role(&mut self, slot: usize, replica: &mut Replica) -> bool {
         let leads = replica.is_leading();
         let led = std::mem::replace(&mut replica.leads, leads);
         if led != leads {

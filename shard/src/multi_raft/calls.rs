@@ -8,7 +8,7 @@ use crate::leadership::Liveness;
 use crate::leadership::support::SupportMessage;
 use crate::machine::{Pressure, StateView};
 use crate::placement::{self, Move};
-use crate::request::{Refusal, RequestId};
+use crate::request::RequestId;
 use crate::split::{self, Split, SplitEvent, SplitLimits};
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
 use crate::transaction::{Event, LockStats};
@@ -63,7 +63,7 @@ impl MultiRaft {
         self.table
             .get(shard)
             .filter(|it| !it.is_lost())
-            .map(|it| (it.applied, it.machine.state_hash() ^ it.sessions.summary()))
+            .map(|it| (it.applied, it.machine.state_hash() ^ it.system.summary()))
     }
 
     /// What the states take, in memory and in files. O(shards of this core).
@@ -91,10 +91,7 @@ impl MultiRaft {
     pub fn view(&self, shard: ShardId) -> Option<StateView> {
         let replica = Some(&self.table[self.table.running(shard)?]).filter(|it| !it.is_lost())?;
         let StateView { view, range } = replica.view()?;
-        Some(StateView {
-            view: if let Some(locks) = replica.sessions.locks() { locks.guard(view) } else { view },
-            range,
-        })
+        Some(StateView { view: replica.system.locks.guard(view), range })
     }
 
     /// Says which replicas get requests next; only the first 32 count. It changes nothing but the time that those take.
@@ -344,7 +341,8 @@ impl MultiRaft {
     /// A split is finished on this node.
     pub fn finish_split(&mut self, parent: ShardId, child: ShardId) {
         let Some(slot) = self.table.running(parent) else { return };
-        if self.table[slot].finish_split(child) && self.table[slot].machine.has_files() {
+        let finished = self.table[slot].work.splitting.take_if(|splitting| splitting.finish(child));
+        if finished.is_some() && self.table[slot].machine.has_files() {
             // A flush lets the machine drop the child's rows from its files.
             self.snapshots.schedule.want(slot, &mut self.table);
         }
@@ -471,8 +469,10 @@ impl MultiRaft {
     /// Takes a request back if it waits for a lock or a pause. It then surely has no effect, and gets no answer.
     #[doc(hidden)]
     pub fn withdraw(&mut self, shard: ShardId, id: RequestId) -> bool {
+        let slot =
+            self.table.slot(shard).filter(|&slot| self.table[slot].work.participant.has_leader_locks());
         let has_waited =
-            self.table.slot(shard).is_some_and(|slot| self.table[slot].withdraw(id, &mut self.outbox));
+            slot.is_some_and(|slot| self.table[slot].work.participant.withdraw(id, &mut self.outbox));
         if has_waited {
             self.outbox.callers.close(id);
         }
@@ -481,11 +481,9 @@ impl MultiRaft {
 
     /// Refuses those of the blocked requests whose time is over. O(blocked requests and their shards).
     #[doc(hidden)]
-    pub fn refuse_blocked(&mut self, mut is_late: impl FnMut(RequestId) -> bool) {
+    pub fn refuse_blocked(&mut self, is_late: impl FnMut(RequestId) -> bool) {
         if self.blocked_requests() > 0 {
-            for slot in self.transactions.slots() {
-                self.table[slot].refuse_waiting(&mut is_late, &Refusal::DeadlinePassed, &mut self.outbox);
-            }
+            self.transactions.refuse_late(is_late, &mut self.table, &mut self.outbox);
         }
     }
 

@@ -13,7 +13,7 @@ use crate::ownership::{Frozen, RecoveryOrder, ReplicaReport, Service};
 impl MultiRaft {
     /// Whether the shard serves, as its replica here knows.
     pub fn service(&self, shard: ShardId) -> Option<Service> {
-        self.table.get(shard).map(|replica| replica.service())
+        self.table.get(shard).map(|replica| replica.system.ownership.service)
     }
 
     /// Whether the shard is led here, and has too many requests to merge by itself.
@@ -43,7 +43,9 @@ impl MultiRaft {
         for (_, replica) in self.table.range(..) {
             match replica.lifecycle {
                 _ if replica.is_lost() => tombstones.push((replica.shard.0, u64::MAX)),
-                Lifecycle::Booting | Lifecycle::Running => reports.push(replica.report(self.table.now())),
+                Lifecycle::Booting | Lifecycle::Running => {
+                    reports.push(ReplicaReport::of(replica, self.table.now()))
+                }
                 Lifecycle::Leaving | Lifecycle::Broken => tombstones.push((replica.shard.0, u64::MAX)),
             }
         }
@@ -61,16 +63,12 @@ impl MultiRaft {
         let (now, me, slot) =
             (self.advance_clock(now), self.leadership.peers().me().node, self.table.running(shard));
         match (order, slot) {
-            (RecoveryOrder::Seize(seizure), Some(slot)) => self.table[slot].seize(now, me, seizure),
-            (RecoveryOrder::Release(release), Some(slot)) => self.table[slot].propose_release(now, release),
-            (RecoveryOrder::Salvage(salvage), Some(slot)) => {
-                self.table[slot].salvage(now, me, salvage, &mut self.splits)
-            }
             (RecoveryOrder::Found(descriptor), _) => {
                 if let Some(descriptor) = Descriptor::decode(descriptor).ok().filter(|it| it.shard == shard) {
                     self.found_held(descriptor, machine());
                 }
             }
+            (_, Some(slot)) => order.carry_out(now, me, &mut self.table[slot], &mut self.splits),
             (_, None) => {}
         }
         slot.into_iter().for_each(|slot| self.table.touch(slot));

@@ -72,7 +72,7 @@ impl MultiRaft {
     #[doc(alias = "restore_sessions")]
     pub fn restore_results(&mut self, shard: ShardId, results: Results) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
-        *self.table[slot].sessions = results;
+        *self.table[slot].system = results.0;
     }
 
     /// Creates the replica that an order of its leader asks for ([`crate::Output::creates`]). The replica holds
@@ -102,11 +102,11 @@ impl MultiRaft {
     pub fn adopt(&mut self, now: Nanos, half: Half) {
         let (me, had_one) = (self.leadership.peers().me(), self.placement.has_tombstone(half.shard()));
         let Some(child) = self.splits.adopt(half, me.node, had_one, &mut self.table) else { return };
-        let NewChild { state, descriptor, machine, sessions, head_starts } = child;
+        let NewChild { state, descriptor, machine, system, head_starts } = child;
         self.advance_clock(now);
         let slot = self.add(state, descriptor, machine, Origin::Split);
         let replica = &mut self.table[slot];
-        (replica.work.is_unborn, replica.head_starts, *replica.sessions) = (true, head_starts, sessions);
+        (replica.work.is_unborn, replica.head_starts, *replica.system) = (true, head_starts, system);
         self.table.begin_boot(slot);
         self.table.watch(slot);
         self.leadership.add_starter(slot);
@@ -213,8 +213,8 @@ impl MultiRaft {
         self.leadership.on_awake(slot);
         self.snapshots.on_leaving(slot, &mut self.table, &mut self.outbox);
         self.table[slot].begin_leave();
-        self.table[slot].fail_requests(&mut self.outbox);
         let now = self.table.now();
+        self.table[slot].fail_requests(now, &mut self.outbox);
         self.table[slot].advance_merge(now, &mut self.outbox);
         self.table.touch(slot);
     }

@@ -43,7 +43,7 @@ impl MultiRaft {
             Request::Write { command, .. } => {
                 // What was applied stays true, whoever leads and wherever the keys are by now.
                 let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
-                stamp.and_then(|stamp| self.table[slot].sessions.get(stamp)).map_or(Ok(()), Err)?;
+                stamp.and_then(|stamp| self.table[slot].system.sessions.get(stamp)).map_or(Ok(()), Err)?;
                 self.submit_write(slot, id, command, stamp).map_err(Answer::Refused)?;
                 if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
             }
@@ -223,7 +223,7 @@ impl MultiRaft {
         let replica = &mut self.table[slot];
         let current = &replica.descriptor;
         if !descriptor.epoch.is_newer_than(current.epoch) || descriptor.replicas != current.replicas {
-            return Err(Answer::Refused(replica.wrong_epoch()));
+            return Err(Answer::Refused(replica.descriptor.wrong_epoch()));
         }
         let data = descriptor.encode();
         replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(Answer::Refused)?;

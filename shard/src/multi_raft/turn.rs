@@ -11,6 +11,7 @@ use crate::ids::ShardId;
 use crate::leadership::post;
 use crate::outbox::Waiter;
 use crate::output::{LogWrite, Output, PersistToken};
+use crate::ownership::OwnershipEntry;
 use crate::peer::PeerMessage;
 use crate::sink::{Cloning, Sink};
 use crate::snapshot::end_transfers;
@@ -110,7 +111,7 @@ impl MultiRaft {
         } else {
             self.leadership.on_campaign_over(slot);
         }
-        self.note_tenure(slot);
+        self.note_role(slot);
         if !self.table[slot].takes_part() {
             self.transactions.after_turn(slot, &mut self.table, &mut self.outbox);
             return self.leadership.note_progress(slot, &mut self.table);
@@ -176,7 +177,7 @@ impl MultiRaft {
     }
 
     fn end_step(&mut self, slot: usize) {
-        self.note_tenure(slot);
+        self.note_role(slot);
         if self.admission.is_memory_short || self.table[slot].is_damaged() {
             self.update_throttle(slot);
         }
@@ -205,7 +206,7 @@ impl MultiRaft {
         self.leadership.note_progress(slot, table);
         let replica = &mut table[slot];
         let has_more = replica.raft.has_ready()
-            || !replica.work.held.is_empty() && !replica.holds_writers()
+            || !replica.work.held.is_empty() && !replica.work.merge.holds_writers()
             || !replica.work.own_records.is_empty();
         if replica.raft.is_quiet() || replica.raft.is_at_rest() {
             replica.shrink();
@@ -221,8 +222,8 @@ impl MultiRaft {
     }
 
     /// A replica whose leadership has ended sends no more snapshots.
-    fn note_tenure(&mut self, slot: usize) {
-        if self.leadership.note_tenure(slot, &mut self.table[slot]) {
+    fn note_role(&mut self, slot: usize) {
+        if self.leadership.note_role(slot, &mut self.table[slot]) {
             end_transfers(slot, &mut self.table, &mut self.outbox);
         }
     }
@@ -337,7 +338,8 @@ impl MultiRaft {
                 None => replica.apply_command(now, outbox),
                 Some(entry)
                     if self.splits.maybe_apply(replica, entry)
-                        && replica.maybe_change_ownership(entry, &mut self.splits) =>
+                        && OwnershipEntry::of(entry)
+                            .is_none_or(|it| it.apply(mark, replica, &mut self.splits)) =>
                 {
                     Applied::Nothing
                 }

@@ -21,18 +21,18 @@ use std::io::{self, Write};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use floe_raft::{Bug, EntryKind, Index, Nanos};
+use floe_raft::{Bug, Index, Nanos, if_planted};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{OWNERSHIP_VERSION, OwnershipEntry, Service};
+use super::Service;
 use crate::command::BATCH_BYTES_MAX;
 use crate::descriptor::Descriptor;
-use crate::group::Replica;
+use crate::group::{Context, SystemState};
 use crate::machine::{Dump, DumpHead, JobDone};
-use crate::outbox::{Outbox, Waiter};
+use crate::outbox::Waiter;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
-use crate::snapshot::{SnapshotFile, open_dump};
-use crate::transaction::{LeaderReply, LockTable, TransactionId};
+use crate::snapshot::SnapshotFile;
+use crate::transaction::{LockTable, TransactionId};
 
 /// The largest snapshot of a shard that merges into its left neighbour.
 pub const MERGE_BYTES_MAX: usize = 8 << 20;
@@ -40,7 +40,7 @@ pub const MERGE_BYTES_MAX: usize = 8 << 20;
 const PATIENCE_NS: Nanos = 1_000_000_000;
 /// For how long an attempt waits for locks while writers go on, and the pause after one that has held them in vain.
 const REST_NS: Nanos = 4 * PATIENCE_NS;
-const NOT_NOW: Refusal = Refusal::Busy(BusyReason::MemberChange);
+pub(super) const NOT_NOW: Refusal = Refusal::Busy(BusyReason::MemberChange);
 
 /// What a leader is asked for a merge. Each may be repeated.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -65,187 +65,150 @@ pub struct Frozen {
 /// Where a job leaves a snapshot.
 pub(crate) type Awaited = Arc<OnceLock<io::Result<Bytes>>>;
 
-/// What the right shard's leader has under way.
-pub(crate) enum Merging {
-    /// These transactions had a part or a record here when the request came.
-    AwaitingLocks {
-        asker: RequestId,
-        range_epoch: u64,
-        holders: Vec<TransactionId>,
-        until: Nanos,
-    },
-    /// The state is measured while writers go on. If it fits but has changed, they wait while it is measured again.
-    Measuring {
-        asker: RequestId,
-        range_epoch: u64,
-        holds_until: Option<Nanos>,
-        job: Option<(Index, Awaited)>,
-    },
-    /// No attempt begins before this time.
-    Resting(Nanos),
-    Sending(Awaited),
-    Sent {
-        again_at: Nanos,
-    },
+/// The merge into its left neighbour that a replica carries out as the leader.
+#[derive(Default)]
+pub(crate) struct Merge(Option<Box<Stage>>);
+
+/// The request to freeze.
+#[derive(Clone, Copy)]
+pub(super) struct Asker {
+    pub(super) id: RequestId,
+    pub(super) range_epoch: u64,
 }
 
-impl Replica {
-    /// Serves a request that has passed the range epoch.
-    pub(crate) fn serve_merge(
-        &mut self,
-        now: Nanos,
-        id: RequestId,
-        request: MergeRequest,
-        outbox: &mut Outbox,
-    ) -> Result<(), Refusal> {
-        let (range_epoch, never) = (self.descriptor.epoch.range, |reason| Refusal::BadCommand { reason });
-        if !self.machine.can_merge() || !self.keeps_sessions() {
-            return Err(never(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
-        }
-        match request {
-            MergeRequest::MayAbsorb(start, epoch) if self.may_absorb(&start, epoch) => {
-                outbox.reply(id, LeaderReply::Done)
-            }
-            MergeRequest::Freeze
-                if self.work.merging.is_none() && !self.descriptor.range.start.is_empty() =>
-            {
-                let holders = self.sessions.locks().into_iter().flat_map(LockTable::holders).collect();
-                let merging =
-                    Merging::AwaitingLocks { asker: id, range_epoch, holders, until: now + REST_NS };
-                self.work.merging = Some(Box::new(merging));
-            }
-            MergeRequest::Absorb(snapshot) if !self.has_unapplied(OWNERSHIP_VERSION) => {
-                let right = open_dump(&snapshot).map_err(|error| never(error.to_string()))?.0.descriptor;
-                self.may_absorb(&right.range.start, right.epoch.range).then_some(()).ok_or(NOT_NOW)?;
-                let entry = OwnershipEntry::Absorb(range_epoch, snapshot).encode();
-                self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
-            }
-            _ => return Err(NOT_NOW),
-        }
-        Ok(())
+enum Stage {
+    /// These transactions had a part or a record here when the request came.
+    AwaitingLocks { asker: Asker, holders: Vec<TransactionId>, until: Nanos },
+    /// The state is measured while writers go on. If it fits but has changed, they wait while it is measured again.
+    Measuring(Asker, Measurement),
+    /// No attempt begins before this time.
+    Resting(Nanos),
+    /// A job writes the frozen state.
+    Sending(Awaited),
+    /// The frozen state is to be sent at this time.
+    Due(Nanos),
+}
+
+#[derive(Default)]
+struct Measurement {
+    holds_until: Option<Nanos>,
+    job: Option<(Index, Awaited)>,
+}
+
+impl Merge {
+    pub(crate) const IDLE: Self = Self(None);
+
+    pub(crate) fn is_under_way(&self) -> bool {
+        self.0.is_some()
     }
 
     /// Whether commands have to wait for a freeze.
     #[inline]
     pub(crate) fn holds_writers(&self) -> bool {
-        matches!(self.work.merging.as_deref(), Some(Merging::Measuring { holds_until: Some(_), .. }))
+        matches!(self.0.as_deref(), Some(Stage::Measuring(_, it)) if it.holds_until.is_some())
     }
 
-    /// Takes the next step of a merge. Returns whether one is under way, so that each heartbeat has to bring a turn.
-    #[inline]
-    pub(crate) fn advance_merge(&mut self, now: Nanos, outbox: &mut Outbox) -> bool {
-        if self.work.merging.is_some() || self.service() == Service::Frozen {
-            let merging = self.work.merging.take().map_or(Merging::Sent { again_at: now }, |it| *it);
-            self.work.merging = self.next_step(now, merging, outbox).map(Box::new);
+    pub(super) fn begin(&mut self, now: Nanos, asker: Asker, locks: &LockTable) -> Result<(), Refusal> {
+        self.0.is_none().then_some(()).ok_or(NOT_NOW)?;
+        let (holders, until) = (locks.holders().collect(), now + REST_NS);
+        self.0 = Some(Box::new(Stage::AwaitingLocks { asker, holders, until }));
+        Ok(())
+    }
+
+    /// Takes all steps that are due. Returns the request for which `Freeze` is to be proposed now.
+    pub(super) fn advance(&mut self, is_splitting: bool, cx: &mut Context<'_>) -> Option<RequestId> {
+        let (now, service, mut freeze) = (cx.now, cx.system.ownership.service, None);
+        let stage = &mut **self.0.get_or_insert_with(|| Box::new(Stage::Due(now)));
+        if let Stage::AwaitingLocks { asker, holders, until } = stage {
+            while holders.pop_if(|id| !cx.system.locks.has(*id)).is_some() {}
+            if holders.is_empty() || may_freeze(cx.system) {
+                *stage = Stage::Measuring(*asker, Measurement::default());
+            } else if now >= *until || !cx.is_leading {
+                cx.outbox.answer(asker.id, Answer::Refused(NOT_NOW));
+                self.0 = None;
+                return None;
+            }
         }
-        self.work.merging.is_some()
-    }
-
-    fn next_step(&mut self, now: Nanos, mut merging: Merging, outbox: &mut Outbox) -> Option<Merging> {
-        match &mut merging {
-            &mut Merging::AwaitingLocks { asker, range_epoch, ref mut holders, until } => {
-                while holders.pop_if(|id| self.sessions.locks().is_none_or(|locks| !locks.has(*id))).is_some()
-                {
-                }
-                if holders.is_empty() || self.may_freeze() {
-                    let next = Merging::Measuring { asker, range_epoch, holds_until: None, job: None };
-                    return self.next_step(now, next, outbox);
-                } else if now >= until || !self.is_leading() {
-                    outbox.answer(asker, Answer::Refused(NOT_NOW));
-                    return None;
-                }
+        if let Stage::Measuring(asker, measurement) = stage {
+            let is_late = measurement.holds_until.is_some_and(|until| now >= until);
+            let serves = service == Service::Serving && asker.range_epoch == cx.descriptor.epoch.range;
+            let may_go_on = cx.is_leading && serves && !is_late && !is_splitting;
+            match if may_go_on { measurement.advance(cx) } else { Err(NOT_NOW) } {
+                Ok(false) => return None,
+                Ok(true) => freeze = Some(asker.id),
+                Err(refusal) => cx.outbox.answer(asker.id, Answer::Refused(refusal)),
             }
-            Merging::Measuring { asker, range_epoch, holds_until, job } => {
-                let is_late = holds_until.is_some_and(|until| now >= until);
-                let is_measured = match self.is_leading() && self.serves(*range_epoch) && !is_late {
-                    true => self.measure(now, holds_until, job, outbox),
-                    false => Err(NOT_NOW),
-                };
-                if is_measured != Ok(false) {
-                    let entry = OwnershipEntry::Freeze(self.applied.index).encode();
-                    is_measured
-                        .and_then(|_| self.propose(now, *asker, EntryKind::Admin, OWNERSHIP_VERSION, entry))
-                        .unwrap_or_else(|refusal| outbox.answer(*asker, Answer::Refused(refusal)));
-                    // An earlier `Freeze` may have ended this attempt, and an idle shard gets no further turn.
-                    return self.next_step(
-                        now,
-                        Merging::Resting(if is_late { now + REST_NS } else { now }),
-                        outbox,
-                    );
-                }
-            }
-            Merging::Resting(until) if now < *until && self.service() == Service::Serving => {}
-            Merging::Resting(_) => return self.next_step(now, Merging::Sent { again_at: now }, outbox),
-            _ if !self.is_leading() || self.service() != Service::Frozen => return None,
+            // An earlier `Freeze` may have ended this attempt. An idle shard gets no further turn, so go on.
+            *stage = Stage::Resting(if is_late { now + REST_NS } else { now });
+        }
+        match stage {
+            Stage::AwaitingLocks { .. } | Stage::Measuring(..) => {}
+            Stage::Resting(until) if now < *until && service == Service::Serving => {}
+            _ if !cx.is_leading || service != Service::Frozen => self.0 = None,
+            Stage::Due(at) if now < *at => {}
             // Another replica's snapshot may be a little longer than the one that was measured.
-            Merging::Sent { again_at } if now >= *again_at => {
-                merging = Merging::Sending(self.start_job(BATCH_BYTES_MAX, outbox))
+            Stage::Resting(_) | Stage::Due(_) => *stage = Stage::Sending(start_job(BATCH_BYTES_MAX, cx)),
+            Stage::Sending(job) => {
+                let frozen = |snapshot| Frozen { descriptor: cx.descriptor.clone(), snapshot };
+                cx.outbox.frozen.extend(job.get()?.iter().cloned().map(frozen));
+                if_planted!(Bug::FrozenShardThaws => cx.system.ownership.service = Service::Serving);
+                *stage = Stage::Due(now + PATIENCE_NS);
             }
-            Merging::Sending(job) if job.get().is_some() => {
-                let snapshot = job.get().into_iter().flatten().cloned();
-                outbox.frozen.extend(
-                    snapshot.map(|snapshot| Frozen { descriptor: self.descriptor.clone(), snapshot }),
-                );
-                if Bug::FrozenShardThaws.is_planted() {
-                    self.sessions.ownership.service = Service::Serving;
-                }
-                merging = Merging::Sent { again_at: now + PATIENCE_NS };
-            }
-            _ => {}
         }
-        Some(merging)
+        freeze
     }
+}
 
-    /// Whether the state at the log's end is known to fit.
-    fn measure(
-        &self,
-        now: Nanos,
-        holds_until: &mut Option<Nanos>,
-        job: &mut Option<(Index, Awaited)>,
-        outbox: &mut Outbox,
-    ) -> Result<bool, Refusal> {
-        let is_still = self.applied == self.raft.last_mark() && self.may_freeze();
-        if self.is_splitting() {
-            return Err(NOT_NOW);
-        }
-        if let Some((index, snapshot)) = job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
+impl Measurement {
+    /// Returns whether the state at the log's end is known to fit.
+    fn advance(&mut self, cx: &mut Context<'_>) -> Result<bool, Refusal> {
+        let is_still = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
+        if let Some((index, snapshot)) = self.job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
             if let Some(Err(error)) = snapshot.get() {
-                return Err(Refusal::BadCommand {
-                    reason: format!("the right side, shard {}, {error}", self.shard.0),
-                });
+                let reason = format!("the right side, shard {}, {error}", cx.descriptor.shard.0);
+                return Err(Refusal::BadCommand { reason });
             }
-            if is_still && index == self.applied.index {
+            if is_still && index == cx.applied.index {
                 return Ok(true);
             }
-            holds_until.get_or_insert(now + PATIENCE_NS);
+            self.holds_until.get_or_insert(cx.now + PATIENCE_NS);
         }
-        if job.is_none() && (is_still || holds_until.is_none()) {
-            *job = Some((self.applied.index, self.start_job(MERGE_BYTES_MAX, outbox)));
+        if self.job.is_none() && (is_still || self.holds_until.is_none()) {
+            self.job = Some((cx.applied.index, start_job(MERGE_BYTES_MAX, cx)));
         }
         Ok(false)
     }
+}
 
-    /// Has a job write the state into memory.
-    fn start_job(&self, bytes_max: usize, outbox: &mut Outbox) -> Awaited {
-        let (descriptor, awaited) = (self.descriptor.clone(), Awaited::default());
-        let head = DumpHead {
-            shard: self.shard,
-            mark: self.applied,
-            membership: descriptor.membership(),
-            descriptor,
-        };
-        let (file, result) =
-            (SnapshotFile::new(&head, &self.sessions.encode(), self.machine.dump()), Arc::clone(&awaited));
-        let job = move || {
-            let mut out = Bounded { bytes: Vec::new(), bytes_max };
-            match result.get_or_init(|| Box::new(file).write(&mut out).map(|()| out.bytes.into())) {
-                Err(error) if error.kind() != io::ErrorKind::FileTooLarge => Err(error.to_string()),
-                _ => Ok(JobDone::Done),
-            }
-        };
-        outbox.start_job(Waiter::Merge(self.shard, Arc::clone(&awaited)), Box::new(job));
-        awaited
-    }
+/// Nobody could resolve a prepared part or a commit record of a frozen shard.
+pub(super) fn may_freeze(system: &SystemState) -> bool {
+    system.ownership.is_serving() && (system.locks.bytes() == 0 || Bug::FreezeIgnoresLocks.is_planted())
+}
+
+/// Whether the shard may take in one that begins at `start`, and is frozen under `range_epoch`.
+///
+/// A part that a split has left with a range beyond the shard's end would delete rows there a second time.
+pub(super) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], range_epoch: u64) -> bool {
+    !start.is_empty()
+        && left.range.end == start
+        && (range_epoch > system.ownership.end_epoch || Bug::AbsorbedTwice.is_planted())
+        && !system.locks.writes_from(start)
+}
+
+/// Has a job write the state into memory.
+fn start_job(bytes_max: usize, cx: &mut Context<'_>) -> Awaited {
+    let (head, awaited) = (DumpHead::at(cx.applied, cx.descriptor), Awaited::default());
+    let file = SnapshotFile::new(&head, &cx.system.encode(), cx.machine.dump());
+    let result = Arc::clone(&awaited);
+    let job = move || {
+        let mut out = Bounded { bytes: Vec::new(), bytes_max };
+        match result.get_or_init(|| Box::new(file).write(&mut out).map(|()| out.bytes.into())) {
+            Err(error) if error.kind() != io::ErrorKind::FileTooLarge => Err(error.to_string()),
+            _ => Ok(JobDone::Done),
+        }
+    };
+    cx.outbox.start_job(Waiter::Merge(head.shard, Arc::clone(&awaited)), Box::new(job));
+    awaited
 }
 
 struct Bounded {

@@ -1,10 +1,10 @@
 //! A replica's part in a recovery. The engine gathers the reports of all survivors, and plans the orders.
 //!
 //! A shard is recovered in place, so that needs nothing of its machine and no copy. The survivor with the newest log
-//! *seizes* it: it appends `Hold`, and a membership in which it votes alone. Raft then commits its whole log, with the
-//! splits and merges in that. Only then is it known which keys are left to it, and `Release` says so.
+//! forces a new quorum: it appends `Hold`, and a membership in which it votes alone. Raft then commits its whole log,
+//! with the splits and merges in that. Only then is it known which keys are left to it, and `Release` says so.
 //!
-//! A replica that lags behind a split may have the last copy of a lost child's rows, which a seizure would drop. It
+//! A replica that lags behind a split may have the last copy of a lost child's rows, which that would drop. It
 //! *salvages* them first: it makes a held shard of them, as a split makes its child.
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use floe_raft::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
-use crate::descriptor::Descriptor;
+use crate::descriptor::{Descriptor, KeyRange};
 use crate::group::{Replica, encode_newcomers};
 use crate::ids::NodeId;
 use crate::snapshot::open_dump;
@@ -80,7 +80,7 @@ pub struct PendingSplit {
     pub key: Bytes,
 }
 
-/// An order to seize a shard. It has no effect unless the replica's log still ends at `last`.
+/// An order to force a new quorum. It has no effect unless the replica's log still ends at `last`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Seizure {
     /// The replica.
@@ -125,100 +125,75 @@ impl OwnershipEntry {
     }
 }
 
-impl Replica {
-    pub(crate) fn report(&self, now: Nanos) -> ReplicaReport {
-        let (raft, last) = (&self.raft, self.raft.last_mark());
+impl ReplicaReport {
+    pub(crate) fn of(replica: &Replica, now: Nanos) -> Self {
+        let (raft, last) = (&replica.raft, replica.raft.last_mark());
         let placed = |voters: &Vec<ReplicaId>| {
-            let node_of = |id| self.members().find(|(member, _)| *member == id).map_or(0, |(_, node)| node.0);
+            let node_of =
+                |id| replica.members().find(|(member, _)| *member == id).map_or(0, |(_, node)| node.0);
             Vec::from_iter(voters.iter().map(|&id| (id.get(), node_of(id))))
         };
-        let absorbs = self.uncommitted().filter_map(|entry| {
+        let uncommitted = || raft.slice(raft.commit() + 1..last.index + 1).into_iter().flatten();
+        let absorbs = uncommitted().filter_map(|entry| {
             let OwnershipEntry::Absorb(before, snapshot) = OwnershipEntry::of(entry)? else { return None };
             let right = open_dump(&snapshot).ok()?.0.descriptor;
             let epochs = (before, before.max(right.epoch.range) + 1);
-            Some(PendingAbsorb {
-                index: entry.mark.index,
-                boundary: right.range.start,
-                end: right.range.end,
-                epochs,
-            })
+            let KeyRange { start: boundary, end } = right.range;
+            Some(PendingAbsorb { index: entry.mark.index, boundary, end, epochs })
         });
-        let splits = self.uncommitted().filter_map(|entry| {
+        let splits = uncommitted().filter_map(|entry| {
             let Split { range_epoch, key, .. } = Split::of(entry)?;
             Some(PendingSplit { index: entry.mark.index, range_epoch, key })
         });
         let removal = Some(raft.membership_index()).filter(|&index| index > raft.commit()).map(|index| {
-            let removed = raft
-                .membership_at(index - 1)
-                .members()
-                .into_iter()
-                .filter(|&id| !raft.membership().contains(id));
+            let before = raft.membership_at(index - 1).members();
+            let removed = before.into_iter().filter(|&id| !raft.membership().contains(id));
             (index, removed.map(ReplicaId::get).collect())
         });
-        ReplicaReport {
-            descriptor: self.descriptor.encode(),
-            ownership: self.sessions.ownership,
-            replica: self.id.get(),
+        Self {
+            descriptor: replica.descriptor.encode(),
+            ownership: replica.system.ownership,
+            replica: replica.id.get(),
             term: raft.term(),
             last: (last.term, last.index),
             uncommitted: last.index - raft.commit(),
             voters: [&raft.membership().voters, &raft.membership().voters_outgoing].map(placed),
-            may_stand: self.is_fed() && raft.may_stand(),
-            leads: self.is_leading(),
+            may_stand: replica.is_fed() && raft.may_stand(),
+            leads: replica.is_leading(),
             has_lease: raft.lease().is_some_and(|lease| now < lease.until),
-            is_settled: self.is_leading() && self.has_final_descriptor() && !self.is_splitting(),
+            is_settled: replica.is_leading() && replica.has_final_descriptor() && !replica.is_splitting(),
             absorbs: absorbs.collect(),
             splits: splits.collect(),
             removal,
-            parts: self
-                .sessions
-                .locks()
-                .into_iter()
-                .flat_map(|locks| locks.keys_of_parts())
-                .take(PARTS_MAX)
-                .collect(),
+            parts: replica.system.locks.keys_of_parts().take(PARTS_MAX).collect(),
         }
     }
+}
 
-    fn uncommitted(&self) -> impl Iterator<Item = &Entry> {
-        self.raft.slice(self.raft.commit() + 1..self.raft.last_mark().index + 1).into_iter().flatten()
-    }
-
-    /// If the log has to be applied first, the next plan has the order again.
-    pub(crate) fn salvage(&mut self, now: Nanos, me: NodeId, order: &Salvage, splits: &mut Splits) {
-        if self.id.get() != order.replica || order.through > self.raft.last_mark().index {
-            return;
-        }
-        self.raft.assume_committed(now, order.through);
-        if let Ok(descriptor) = Descriptor::decode(&order.descriptor)
-            && self.applied.index >= order.through
-            && descriptor.replica_on(me).is_some()
-            && self.descriptor.range.covers(&descriptor.range)
-        {
-            splits.copy_off(
-                self,
-                descriptor,
-                Ownership { service: Service::Held, ..self.sessions.ownership },
-            );
-        }
-    }
-
-    pub(crate) fn seize(&mut self, now: Nanos, me: NodeId, order: &Seizure) {
-        if (self.id.get(), self.raft.last_mark()) == (order.replica, Mark::new(order.last.0, order.last.1)) {
-            let hold = OwnershipEntry::hold_after(order.through, order.floor);
-            self.raft.seize(now, hold, &encode_newcomers(&[(self.id, me)]));
-        }
-    }
-
-    pub(crate) fn propose_release(&mut self, now: Nanos, release: &Release) {
-        if self.service() != Service::Serving && self.has_final_descriptor() {
-            // After a refusal the next plan has the order again.
-            _ = self.raft.propose(
-                now,
-                EntryKind::Admin,
-                OWNERSHIP_VERSION,
-                OwnershipEntry::Release(release.clone()).encode(),
-            );
+impl RecoveryOrder {
+    /// Carries the order out on an existing replica. If that can't be done yet, the next plan has the order again.
+    pub(crate) fn carry_out(&self, now: Nanos, me: NodeId, replica: &mut Replica, splits: &mut Splits) {
+        let (id, last, ownership) = (replica.id, replica.raft.last_mark(), replica.system.ownership);
+        match self {
+            Self::Seize(order) if order.replica == id.get() && order.last == (last.term, last.index) => {
+                let hold = OwnershipEntry::hold_after(order.through, order.floor);
+                replica.raft.seize(now, hold, &encode_newcomers(&[(id, me)]));
+            }
+            Self::Release(release) if !ownership.is_serving() && replica.has_final_descriptor() => {
+                let entry = OwnershipEntry::Release(release.clone()).encode();
+                _ = replica.raft.propose(now, EntryKind::Admin, OWNERSHIP_VERSION, entry);
+            }
+            Self::Salvage(order) if order.replica == id.get() && order.through <= last.index => {
+                replica.raft.assume_committed(now, order.through);
+                if let Ok(descriptor) = Descriptor::decode(&order.descriptor)
+                    && replica.applied.index >= order.through
+                    && descriptor.replica_on(me).is_some()
+                    && replica.descriptor.range.covers(&descriptor.range)
+                {
+                    splits.copy_off(replica, descriptor, Ownership { service: Service::Held, ..ownership });
+                }
+            }
+            _ => {}
         }
     }
 }

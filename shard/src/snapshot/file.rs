@@ -19,9 +19,10 @@
 
 use crate::cursor::Cursor;
 use crate::descriptor::Descriptor;
+use crate::group::SystemState;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead};
-use crate::results::{ENCODED_BYTES_MAX, Results};
+use crate::results::{ENCODED_BYTES_MAX, Results, is_extended};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};
@@ -81,6 +82,13 @@ impl fmt::Display for DumpError {
 }
 
 impl std::error::Error for DumpError {}
+
+impl DumpHead {
+    pub(crate) fn at(mark: Mark, descriptor: &Descriptor) -> Self {
+        let (shard, membership) = (descriptor.shard, descriptor.membership());
+        Self { shard, mark, descriptor: descriptor.clone(), membership }
+    }
+}
 
 /// A whole snapshot file, to be written in the background.
 pub(crate) struct SnapshotFile {
@@ -143,12 +151,7 @@ pub fn encode_dump_with(head: &DumpHead, results: &[u8], body: &Bytes) -> Vec<u8
 fn version_for(sessions: &[u8]) -> u32 {
     match sessions {
         [] => VERSION,
-        _ if Results::is_expiring(sessions)
-            || Results::has_locks(sessions)
-            || Results::has_ownership(sessions) =>
-        {
-            VERSION_WITH_EXPIRY
-        }
+        _ if is_extended(sessions) => VERSION_WITH_EXPIRY,
         _ => VERSION_WITH_SESSIONS,
     }
 }
@@ -194,7 +197,7 @@ pub fn open_dump(bytes: &Bytes) -> Result<(DumpHead, Bytes), DumpError> {
 pub fn open_dump_with(bytes: &Bytes) -> Result<(DumpHead, Results, Bytes), DumpError> {
     let mut reader = SnapshotReader::new(bytes.len() as u64);
     let body = reader.take(bytes)?;
-    Ok((reader.finish()?.clone(), reader.sessions, body))
+    Ok((reader.finish()?.clone(), Results(reader.system), body))
 }
 
 /// Takes a snapshot's file apart as it comes in, in parts that are cut anywhere. Only its head is gathered in
@@ -205,8 +208,8 @@ pub(crate) struct SnapshotReader {
     /// The head's bytes, until all of them are here.
     head_bytes: Vec<u8>,
     head: Option<DumpHead>,
-    /// They come with the head.
-    pub(crate) sessions: Results,
+    /// It comes with the head.
+    pub(super) system: SystemState,
     head_len: usize,
     digest: Digest,
     foot: Vec<u8>,
@@ -214,17 +217,8 @@ pub(crate) struct SnapshotReader {
 
 impl SnapshotReader {
     pub(crate) fn new(len: u64) -> Self {
-        let (head_bytes, foot) = (Vec::new(), Vec::new());
-        Self {
-            len,
-            read: 0,
-            head_bytes,
-            head: None,
-            sessions: Results::default(),
-            head_len: 0,
-            digest: new_digest(),
-            foot,
-        }
+        let (head_bytes, foot, system) = Default::default();
+        Self { len, read: 0, head_bytes, head: None, system, head_len: 0, digest: new_digest(), foot }
     }
 
     /// Bytes read so far.
@@ -262,7 +256,7 @@ impl SnapshotReader {
             return Ok(part.len());
         }
         let (head, sessions) = decode_head(&self.head_bytes).ok_or(DumpError::Head)?;
-        (self.head, self.sessions) = (Some(head), sessions);
+        (self.head, self.system) = (Some(head), sessions.0);
         self.head_len = head_len;
         self.head_bytes = Vec::new();
         Ok(head_len - before)

@@ -8,13 +8,13 @@ use super::file::{SnapshotFile, SnapshotReader};
 use super::file_pulls::FilePulls;
 use super::sender::Chunk;
 use crate::group::Replica;
+use crate::group::SystemState;
 use crate::ids::ShardId;
 use crate::machine::FilePlace;
 use crate::machine::{Dump, DumpHead, JobDone, Stage};
 use crate::outbox::{Outbox, Waiter};
 use crate::output::{DumpSave, LogWrite};
 use crate::peer::PeerMessage;
-use crate::results::Results;
 use crate::table::Table;
 use bytes::Bytes;
 use floe_raft::{
@@ -84,7 +84,7 @@ struct Received {
     /// The number that this replica saves it under.
     generation: u64,
     head: DumpHead,
-    sessions: Results,
+    system: SystemState,
     /// What the machine is to restore.
     body: Bytes,
     /// Length of what is saved, if a follower could be sent that, too.
@@ -187,7 +187,7 @@ impl Receiver {
         match done {
             Ok(JobDone::Staged(body)) => {
                 let head = reader.head().expect("it was read before all was staged").clone();
-                let file = SnapshotFile::new(&head, &reader.sessions.encode(), Box::new(body.clone()));
+                let file = SnapshotFile::new(&head, &reader.system.encode(), Box::new(body.clone()));
                 replica.save_received(Box::new(file), head, body, None, outbox);
             }
             Ok(_) => {
@@ -299,7 +299,7 @@ impl Receiver {
             panic!("{shard}: {mark} is installed before it is received")
         };
         self.incoming -= 1;
-        let Received { generation, head, sessions, body, snapshot_len, is_saved } = *received;
+        let Received { generation, head, system, body, snapshot_len, is_saved } = *received;
         assert!(is_saved, "{shard}: {mark} is installed before it is saved");
         assert!(offer.mark == mark, "{shard}: {} was saved, but {mark} is installed", offer.mark);
         if let Err(why) = replica.machine.restore(&body) {
@@ -311,7 +311,7 @@ impl Receiver {
         let descriptor = head.descriptor.encode();
         // What waited to be applied, and the job it waited for, belong to the state that is gone.
         (replica.applied, replica.apply_to, replica.work.fetching) = (mark, mark.index, None);
-        *replica.sessions = sessions;
+        *replica.system = system;
         // A leader sends a snapshot from after a split only once that is finished.
         replica.work.splitting = None;
         replica.change_descriptor(head.descriptor);
@@ -453,8 +453,8 @@ impl Replica {
     ) {
         let generation = self.take_generation();
         let (offer, pulling) = pulling(&mut self.incoming).expect("its last chunk has just come");
-        let sessions = std::mem::take(&mut pulling.reader.sessions);
-        let received = Box::new(Received { generation, head, sessions, body, snapshot_len, is_saved: false });
+        let system = std::mem::take(&mut pulling.reader.system);
+        let received = Box::new(Received { generation, head, system, body, snapshot_len, is_saved: false });
         self.incoming = Some(Box::new(Incoming { offer, state: State::Received(received) }));
         outbox.save_snapshot(DumpSave {
             shard: self.shard,

@@ -375,8 +375,8 @@ impl Replica {
 
     /// Most of what the replica's snapshot holds was deleted since.
     fn has_outgrown_snapshot(&self) -> bool {
-        let least =
-            (self.machine.size_bytes() + self.sessions.memory_bytes() as u64) * 2 + SNAPSHOT_SHRINKS_MIN;
+        let least = (self.machine.size_bytes() + self.system.sessions.memory_bytes() as u64) * 2
+            + SNAPSHOT_SHRINKS_MIN;
         self.base.snapshot_len.is_some_and(|len| len.get() > least)
     }
 
@@ -394,21 +394,20 @@ impl Replica {
         let splitting = self.work.splitting.as_ref().filter(|_| kind == SnapshotKind::ForFollower);
         let before =
             splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
-        let (mark, descriptor, sessions) = before
-            .map_or((mark, &self.descriptor, &*self.sessions), |it| (it.mark, &it.descriptor, &it.sessions));
-        let sessions = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { sessions.encode() };
-        let membership = descriptor.membership();
-        let head = DumpHead { shard: self.shard, mark, descriptor: descriptor.clone(), membership };
+        let (mark, descriptor, system) = before
+            .map_or((mark, &self.descriptor, &*self.system), |it| (it.mark, &it.descriptor, &it.system));
+        let system = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { system.encode() };
+        let head = DumpHead::at(mark, descriptor);
         let body = match before {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
-            None if kind == SnapshotKind::FileNames => self.flush(&head, &sessions)?,
+            None if kind == SnapshotKind::FileNames => self.flush(&head, &system)?,
             None => match export.clone() {
                 Some(export) => Box::new(Manifest(export)),
                 None => self.machine.dump(),
             },
         };
         let generation = self.take_generation();
-        let data = Box::new(SnapshotFile::new(&head, &sessions, body));
+        let data = Box::new(SnapshotFile::new(&head, &system, body));
         self.save.saving = Some(Box::new(SavingSnapshot {
             generation,
             mark,
@@ -422,13 +421,13 @@ impl Replica {
     }
 
     /// Takes a checkpoint if that is enough and the machine offers one; else flushes.
-    fn flush(&mut self, head: &DumpHead, sessions: &Bytes) -> Option<Box<dyn Dump>> {
-        if self.work.flush_guard.strong_count() > 0 {
+    fn flush(&mut self, head: &DumpHead, system: &Bytes) -> Option<Box<dyn Dump>> {
+        if self.work.participant.bars_flush() {
             return None;
         }
         let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.is_unborn;
         let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
-        let body = checkpoint.or_else(|| self.machine.flush_with(head, sessions.clone()))?;
+        let body = checkpoint.or_else(|| self.machine.flush_with(head, system.clone()))?;
         self.save.needs_flush = false;
         Some(body)
     }

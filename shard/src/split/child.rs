@@ -14,11 +14,11 @@ use floe_raft::{Index, Planted, if_planted, is_planted};
 use super::Splits;
 use super::parent::SavedState;
 use crate::descriptor::Descriptor;
+use crate::group::SystemState;
 use crate::group::{FOUNDED_AT, Replica};
 use crate::ids::{NodeId, ShardId};
 use crate::machine::StateMachine;
 use crate::output::ShardState;
-use crate::results::Results;
 use crate::table::Table;
 
 /// Campaigns that an heir may begin ahead of time: at its start, with greetings, and with heartbeats.
@@ -45,7 +45,7 @@ pub(crate) struct NewChild {
     pub(crate) state: ShardState,
     pub(crate) descriptor: Descriptor,
     pub(crate) machine: Box<dyn StateMachine>,
-    pub(crate) sessions: Results,
+    pub(crate) system: SystemState,
     pub(crate) head_starts: u8,
 }
 
@@ -58,7 +58,7 @@ impl Splits {
         had_one: bool,
         table: &mut Table,
     ) -> Option<NewChild> {
-        let SavedState { mut mark, descriptor, machine, mut sessions } = child.state;
+        let SavedState { mut mark, descriptor, machine, mut system } = child.state;
         let (shard, mut machine) = (descriptor.shard, machine.into_inner().expect("nobody has locked it"));
         self.awaited.insert(shard, (child.parent, mark.index));
         if_planted!(Planted::HalfReplacesReplica => machine = crate::planted::replace(shard, machine, table)?);
@@ -68,11 +68,11 @@ impl Splits {
             self.on_progress(shard, Index::MAX);
         } else {
             if_planted!(Planted::VersionsBeginAnew => mark = FOUNDED_AT);
-            if_planted!(Planted::ResultsNotInherited => sessions = Results::default());
+            if_planted!(Planted::ResultsNotInherited => system = SystemState::default());
             let place = descriptor.replica_on(me).expect("only a member makes a split child");
             let state = ShardState::first(&descriptor, place.replica, mark);
             let head_starts = if child.is_heir { HEIR_STARTS } else { 0 };
-            return Some(NewChild { state, descriptor, machine, sessions, head_starts });
+            return Some(NewChild { state, descriptor, machine, system, head_starts });
         }
         None
     }

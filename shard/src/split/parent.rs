@@ -5,16 +5,16 @@
 
 use std::sync::Mutex;
 
-use floe_raft::{Bug, Entry, Mark, Planted, is_planted};
+use floe_raft::{Bug, Entry, Mark, Planted, if_planted, is_planted};
 
 use super::order::{Split, is_of_split};
 use super::{Half, SplitEvent, Splits};
 use crate::descriptor::Descriptor;
 use crate::group::Replica;
+use crate::group::SystemState;
 use crate::ids::ShardId;
 use crate::machine::StateMachine;
 use crate::ownership::Ownership;
-use crate::results::Results;
 
 /// A shard's state at one mark, outside of any replica.
 pub(crate) struct SavedState {
@@ -22,7 +22,7 @@ pub(crate) struct SavedState {
     pub(crate) descriptor: Descriptor,
     /// The lock only makes it `Sync`, as all of a replica's `Work` has to be.
     pub(crate) machine: Mutex<Box<dyn StateMachine>>,
-    pub(crate) sessions: Results,
+    pub(crate) system: SystemState,
 }
 
 /// Splits that a replica has applied, and that aren't finished. One that catches up may have several.
@@ -32,24 +32,22 @@ pub(crate) struct Splitting {
     pub(crate) before: SavedState,
 }
 
-impl Replica {
-    fn saved_state(&self, mark: Mark, descriptor: Descriptor) -> Option<SavedState> {
-        let machine = Mutex::new(self.machine.split(descriptor.shard, &descriptor.range)?);
-        let mut sessions = self.sessions.clone();
-        let is_lost = descriptor.shard != self.shard && Bug::LocksNotInherited.is_planted();
-        sessions.change_locks(|locks| {
-            *locks = if is_lost { Default::default() } else { locks.within(&descriptor.range) }
-        });
-        Some(SavedState { mark, descriptor, machine, sessions })
+impl SavedState {
+    /// The part of a replica's state that the descriptor names; `None` if its machine can't split.
+    fn of(replica: &Replica, mark: Mark, (descriptor, ownership): (Descriptor, Ownership)) -> Option<Self> {
+        let machine = Mutex::new(replica.machine.split(descriptor.shard, &descriptor.range)?);
+        let mut system = SystemState::clone(&replica.system);
+        system.narrow(&descriptor.range, ownership);
+        if_planted!(Bug::LocksNotInherited if descriptor.shard != replica.shard => system.locks = <_>::default());
+        Some(Self { mark, descriptor, machine, system })
     }
+}
 
+impl Splitting {
     /// The split that made `child` is finished on this node. Returns whether it was the last unfinished one.
-    pub(crate) fn finish_split(&mut self, child: ShardId) -> bool {
-        let is_last = |splitting: &mut Box<Splitting>| {
-            splitting.children.retain(|&other| other != child);
-            splitting.children.is_empty()
-        };
-        self.work.splitting.take_if(is_last).is_some()
+    pub(crate) fn finish(&mut self, child: ShardId) -> bool {
+        self.children.retain(|&other| other != child);
+        self.children.is_empty()
     }
 }
 
@@ -71,7 +69,7 @@ impl Splits {
         };
         parent.epoch.range -= u64::from(is_planted(Planted::SplitKeepsEpoch));
         // A shard that has never merged keeps the state that older releases know.
-        let whole = replica.sessions.ownership;
+        let whole = replica.system.ownership;
         let end_epoch = if whole.end_epoch > 0 { child.epoch.range } else { 0 };
         self.divide(replica, entry.mark, vec![(parent, Ownership { end_epoch, ..whole }), (child, whole)]);
     }
@@ -90,32 +88,22 @@ impl Splits {
             return replica.break_down(format!("entry {at} splits the shard, {why}"));
         }
         replica.machine.shrink(&parent.range);
-        replica.sessions.change_locks(|locks| *locks = locks.within(&parent.range));
-        replica.sessions.ownership = ownership;
+        replica.system.narrow(&parent.range, ownership);
         replica.change_descriptor(parent);
     }
 
     /// Makes a shard of a part of the replica's state, on this node alone. The replica stays as it is.
     pub(crate) fn copy_off(&mut self, replica: &Replica, descriptor: Descriptor, ownership: Ownership) {
-        if let Some(mut state) = replica.saved_state(replica.applied, descriptor) {
-            state.sessions.ownership = ownership;
-            self.events.push(SplitEvent::Half(Box::new(Half {
-                parent: replica.shard,
-                state,
-                is_heir: true,
-            })));
+        if let Some(state) = SavedState::of(replica, replica.applied, (descriptor, ownership)) {
+            let copy = Half { parent: replica.shard, state, is_heir: true };
+            self.events.push(SplitEvent::Half(Box::new(copy)));
         }
     }
 
-    fn split_off(
-        &mut self,
-        replica: &mut Replica,
-        at: Mark,
-        (child, ownership): (Descriptor, Ownership),
-    ) -> Option<()> {
-        let before = replica.saved_state(replica.applied, replica.descriptor.clone())?;
-        let mut state = replica.saved_state(at, child)?;
-        state.sessions.ownership = ownership;
+    fn split_off(&mut self, replica: &mut Replica, at: Mark, child: (Descriptor, Ownership)) -> Option<()> {
+        let whole = (replica.descriptor.clone(), replica.system.ownership);
+        let before = SavedState::of(replica, replica.applied, whole)?;
+        let state = SavedState::of(replica, at, child)?;
         self.on_descriptor(&state.descriptor);
         // A replica that came to the shard later may have been fed a state from before the split.
         if state.descriptor.node_of(replica.id).is_some() {

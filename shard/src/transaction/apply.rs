@@ -1,147 +1,131 @@
 //! How a replica applies a [`Step`].
 //!
 //! Locks and the table's bound are tested here, and not only where an entry is proposed, because entries in flight
-//! don't see each other. Nothing changes before the verdict is there, so an entry that waits for the disk never meets
-//! its own locks.
+//! don't see each other. Nothing changes before the conditions are evaluated, so an entry that waits for the disk
+//! never meets its own locks.
 
-use super::judge::{Verdict, judge, judge_now};
+use super::evaluate::{Evaluation, evaluate, evaluate_now};
 use super::lock_table::{Prepared, Record};
+use super::optimistic::OptimisticLocks;
 use super::part::{Change, Part};
 use super::request::{Event, Recovery};
 use super::span::Span;
 use super::step::{Cleanup, Step, TransactionId};
-use super::waiting::Blocker;
 use super::watch::PATIENCE_MIN_NS;
 use crate::command::COMMAND_HEAD_BYTES;
-use crate::group::{Applied, Replica};
+use crate::group::{Applied, Context};
 use crate::machine::{CommandResult, JobDone};
-use crate::outbox::Outbox;
 use crate::request::{Answer, BusyReason, Refusal};
-use floe_raft::{Bug, Index, Mark, Nanos};
+use floe_raft::{Bug, Index, Mark, if_planted};
 use std::sync::{Arc, OnceLock};
 
-/// Where a job leaves its verdict on the entry at this index.
-pub(crate) struct AwaitedVerdict(Index, Arc<OnceLock<Verdict>>);
+/// Where a job leaves its evaluation of the entry at this index.
+pub(super) struct Pending(Index, Arc<OnceLock<Evaluation>>);
+
+/// Applies the step at one mark.
+pub(super) struct Applier<'a, 'b> {
+    pub(super) at: Mark,
+    pub(super) cx: &'a mut Context<'b>,
+    pub(super) optimistic: Option<&'a mut OptimisticLocks>,
+    pub(super) pending: &'a mut Option<Pending>,
+    /// Why the replica has to break down.
+    pub(super) failure: Option<String>,
+}
 
 fn refused(refusal: Refusal) -> Applied {
     Applied::Answered(Box::new(Answer::Refused(refusal)))
 }
 
-impl Replica {
-    /// Applies the step at `at`, which has passed the range epoch and the session table.
-    pub(crate) fn apply_step(&mut self, now: Nanos, at: Mark, step: Step, outbox: &mut Outbox) -> Applied {
-        if !step.lies_in(&self.descriptor.range) {
+impl Applier<'_, '_> {
+    /// The step has passed the range epoch and the session table.
+    pub(super) fn apply(&mut self, step: Step) -> Applied {
+        if !step.lies_in(&self.cx.descriptor.range) {
             return Applied::Command(CommandResult::OutOfRange);
         }
-        if let (Some(part), Some(locks)) = (step.part(), self.sessions.locks())
-            && part.spans().any(|(span, access)| locks.holder(span.borrowed(), access).is_some())
+        if let Some(part) = step.part()
+            && part
+                .spans()
+                .any(|(span, access)| self.cx.system.locks.holder(span.borrowed(), access).is_some())
         {
             return if step.may_wait() { Applied::Locked } else { refused(Refusal::Locked { leader: None }) };
         }
         let done = match step {
-            Step::Prepare { id, primary, time_to_live_ms, part } => self.judged(at, part).and_then(|part| {
+            Step::Prepare { id, primary, time_to_live_ms, part } => self.evaluate(part).and_then(|part| {
                 let reads = read_locks(&part);
                 self.prepare(id, Prepared { primary, time_to_live_ms, reads, changes: part.changes })
             }),
-            Step::Commit { id, primary, others, part } => {
-                self.commit(at, id, Record { primary, others }, part, outbox)
-            }
-            Step::Cleanup(cleanup) => self.clean_up(now, at, cleanup, outbox),
+            Step::Commit { others, part, .. } if others.is_empty() => self.write_part(part),
+            Step::Commit { id, primary, others, part } => self.commit(id, Record { primary, others }, part),
+            Step::Cleanup(cleanup) => self.clean_up(cleanup),
         };
         done.err().unwrap_or(Applied::Command(CommandResult::Written))
     }
 
     fn prepare(&mut self, id: TransactionId, part: Prepared) -> Result<(), Applied> {
         self.check_room(part.size())?;
+        if_planted!(Bug::WriteLockKeepsReaders => self.optimistic = None);
         // The primary may commit at any moment from now on, so a write lock counts as a write.
-        if !Bug::WriteLockKeepsReaders.is_planted() {
-            self.break_optimistic_locks(&part.changes);
-        }
-        self.sessions.change_locks(|locks| locks.add_part(id, part));
+        self.break_optimistic_locks(&part.changes);
+        self.cx.system.locks.add_part(id, part);
         Ok(())
     }
 
-    fn commit(
-        &mut self,
-        at: Mark,
-        id: TransactionId,
-        record: Record,
-        part: Part,
-        outbox: &mut Outbox,
-    ) -> Result<(), Applied> {
-        let is_alone = record.others.is_empty();
-        if !is_alone {
-            if self.sessions.locks().is_some_and(|it| it.is_barred(id)) && !Bug::WatermarkIgnored.is_planted()
-            {
-                return Err(refused(Refusal::Aborted));
-            }
-            self.check_room(record.size())?;
+    fn commit(&mut self, id: TransactionId, record: Record, part: Part) -> Result<(), Applied> {
+        if self.cx.system.locks.is_barred(id) && !Bug::WatermarkIgnored.is_planted() {
+            return Err(refused(Refusal::Aborted));
         }
-        let part = self.judged(at, part)?;
-        self.write_changes(at, part.changes);
-        if !is_alone {
-            if self.raft.is_leader() {
-                let Record { primary, others: spans } = record.clone();
-                let recovery =
-                    Recovery { id, primary, spans, has_record: true, patience_ns: PATIENCE_MIN_NS };
-                outbox.transaction_events.push(Event::Recover(recovery));
-            }
-            self.sessions.change_locks(|locks| locks.add_record(id, record));
+        self.check_room(record.size())?;
+        self.write_part(part)?;
+        if self.cx.raft.is_leader() {
+            let Record { primary, others: spans } = record.clone();
+            let recovery = Recovery { id, primary, spans, has_record: true, patience_ns: PATIENCE_MIN_NS };
+            self.cx.outbox.transaction_events.push(Event::Recover(recovery));
         }
+        self.cx.system.locks.add_record(id, record);
         Ok(())
     }
 
-    fn clean_up(
-        &mut self,
-        now: Nanos,
-        at: Mark,
-        cleanup: Cleanup,
-        outbox: &mut Outbox,
-    ) -> Result<(), Applied> {
+    fn clean_up(&mut self, cleanup: Cleanup) -> Result<(), Applied> {
+        let locks = &mut self.cx.system.locks;
         match cleanup {
             Cleanup::Resolve { id, commits } => {
-                if let Some(part) =
-                    self.sessions.change_locks(|locks| locks.take_part(id)).filter(|_| commits)
-                {
-                    self.write_changes(at, part.changes);
+                if let Some(part) = locks.take_part(id).filter(|_| commits) {
+                    self.write_changes(part.changes);
                 }
-                self.wake(now, Blocker::Part(id), outbox);
             }
+            Cleanup::CheckStatus { id, .. } if locks.records().contains_key(&id) => {}
             Cleanup::CheckStatus { id, .. } => {
-                if self.sessions.locks().is_none_or(|locks| !locks.records().contains_key(&id)) {
-                    self.sessions.change_locks(|locks| locks.bar(id));
-                    return Err(refused(Refusal::Aborted));
-                }
+                locks.bar(id);
+                return Err(refused(Refusal::Aborted));
             }
-            Cleanup::Forget(ids) => {
-                self.sessions.change_locks(|locks| ids.iter().for_each(|id| locks.forget(*id)))
-            }
+            Cleanup::Forget(ids) => ids.into_iter().for_each(|id| locks.forget(id)),
         }
         Ok(())
     }
 
     fn check_room(&self, bytes: usize) -> Result<(), Applied> {
-        match self.sessions.locks().unwrap_or(&Default::default()).has_room_for(bytes) {
-            true => Ok(()),
-            false => Err(refused(Refusal::Busy(BusyReason::LogMemory))),
-        }
+        let has_room = self.cx.system.locks.has_room_for(bytes);
+        has_room.then_some(()).ok_or_else(|| refused(Refusal::Busy(BusyReason::LogMemory)))
+    }
+
+    fn write_part(&mut self, part: Part) -> Result<(), Applied> {
+        self.evaluate(part).map(|part| self.write_changes(part.changes))
     }
 
     /// The part with puts for its additions, if its conditions hold.
-    fn judged(&mut self, at: Mark, mut part: Part) -> Result<Part, Applied> {
-        let awaited = self.work.verdict.is_some().then(|| self.work.verdict.take()).flatten();
-        let awaited = awaited.filter(|it| it.0 == at.index).and_then(|it| it.1.get().cloned());
-        let state = self.transaction_view();
-        let Some(verdict) = awaited.or_else(|| judge_now(&part, &state)) else {
+    fn evaluate(&mut self, mut part: Part) -> Result<Part, Applied> {
+        let of_job =
+            self.pending.take().filter(|it| it.0 == self.at.index).and_then(|it| it.1.get().cloned());
+        let state = self.cx.view();
+        let Some(result) = of_job.or_else(|| evaluate_now(&part, &state)) else {
             let place = Arc::new(OnceLock::new());
-            self.work.verdict = Some(AwaitedVerdict(at.index, Arc::clone(&place)));
+            *self.pending = Some(Pending(self.at.index, Arc::clone(&place)));
             return Err(Applied::Awaits(Box::new(move || {
-                place.set(judge(&part, &state)?).expect("only this job sets it");
+                place.set(evaluate(&part, &state)?).expect("only this job sets it");
                 Ok(JobDone::Done)
             })));
         };
-        let mut sums =
-            verdict.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
+        let mut sums = result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
         for change in &mut part.changes {
             if let Change::Add(key, _) = change {
                 let sum = sums.next().expect("each addition has a sum");
@@ -152,9 +136,9 @@ impl Replica {
     }
 
     /// Has the machine apply puts and deletes, as a plain command without conditions.
-    fn write_changes(&mut self, at: Mark, mut changes: Vec<Change>) {
+    fn write_changes(&mut self, mut changes: Vec<Change>) {
         self.break_optimistic_locks(&changes);
-        let range = &self.descriptor.range;
+        let (at, range) = (self.at, &self.cx.descriptor.range);
         for change in &mut changes {
             if let Change::DeleteRange(start, end) = change
                 && let Some(own) = Span::Range(start.clone(), end.clone()).clip(range)
@@ -166,17 +150,16 @@ impl Replica {
             return;
         }
         let command = Part { checks: Vec::new(), changes }.encode_plain(0);
-        let result = command.map(|command| self.machine.apply(at, &command[COMMAND_HEAD_BYTES..], range));
+        let result = command.map(|command| self.cx.machine.apply(at, &command[COMMAND_HEAD_BYTES..], range));
         if result != Some(CommandResult::Written) {
-            self.break_down(format!(
-                "entry {at} commits a transaction, but the state machine says {result:?}"
-            ));
+            self.failure =
+                Some(format!("entry {at} commits a transaction, but the state machine says {result:?}"));
         }
     }
 
     fn break_optimistic_locks(&mut self, changes: &[Change]) {
-        if let Some(tenure) = self.work.tenure.is_some().then(|| self.work.tenure.as_mut()).flatten() {
-            changes.iter().for_each(|change| tenure.optimistic.on_write(change.span().borrowed()));
+        if let Some(locks) = &mut self.optimistic {
+            changes.iter().for_each(|change| locks.on_write(change.span().borrowed()));
         }
     }
 }

@@ -1,5 +1,5 @@
 //! [`LockTable`]: a shard's prepared parts, commit records and abort watermarks. It is replicated state, and is saved
-//! with the session table, as one rkyv archive of three lists.
+//! as one rkyv archive of three lists.
 //!
 //! Invariants:
 //! - A watermark never falls and is never dropped. Otherwise a `Commit` that `CheckStatus` has overtaken would succeed.
@@ -64,7 +64,22 @@ impl PartialEq for LockTable {
     }
 }
 
-impl Eq for LockTable {}
+impl floe_raft::Part for LockTable {
+    fn empty() -> &'static Self {
+        static EMPTY: LockTable = LockTable {
+            parts: BTreeMap::new(),
+            records: BTreeMap::new(),
+            watermarks: BTreeMap::new(),
+            locks: Claims::EMPTY,
+            bytes: 0,
+        };
+        &EMPTY
+    }
+
+    fn is_empty(&self) -> bool {
+        self.bytes == 0 && self.watermarks.is_empty()
+    }
+}
 
 impl Prepared {
     /// One of its keys, for operators.
@@ -106,10 +121,6 @@ impl LockTable {
     /// What the parts and records take; 0 if there are none.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.bytes == 0 && self.watermarks.is_empty()
     }
 
     pub(super) fn has_room_for(&self, bytes: usize) -> bool {
@@ -184,10 +195,9 @@ impl LockTable {
 
     /// Takes in the watermarks of a frozen shard, which has nothing else.
     pub(crate) fn absorb(&mut self, other: &Self) {
-        other
-            .watermarks
-            .iter()
-            .for_each(|(&coordinator, &serial)| self.bar(TransactionId { coordinator, serial }));
+        for (&coordinator, &serial) in &other.watermarks {
+            self.bar(TransactionId { coordinator, serial });
+        }
     }
 
     /// A key and the primary key of each part.

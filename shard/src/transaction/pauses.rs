@@ -4,17 +4,17 @@
 //! A view is taken when the log from before the pause is applied, and no write lock lies in its spans. A pause breaks
 //! at its time limit, and with the leader's term or range.
 
-use super::request::{Checkpoint, Event, LeaderReply, Resumed, Token};
+use super::request::{Checkpoint, LeaderReply, Resumed, Token};
 use super::span::{Access, Span};
 use super::span_index::SpanIndex;
-use super::waiting::Blocker;
-use crate::group::Replica;
+use super::waiting::{Blocker, Waiting};
+use crate::group::Context;
 use crate::machine::DumpHead;
 use crate::outbox::Outbox;
 use crate::request::{Answer, Refusal, RequestId};
 use floe_raft::{Bug, Index, Nanos};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 /// Pauses of one shard at a time.
 const PAUSES_MAX: usize = 256;
@@ -54,8 +54,8 @@ impl Pauses {
     }
 
     /// When the next one breaks.
-    pub(super) fn deadline(&self) -> Nanos {
-        self.all.values().map(|pause| pause.until).min().unwrap_or(Nanos::MAX)
+    pub(super) fn deadline(&self) -> Option<Nanos> {
+        self.all.values().map(|pause| pause.until).min()
     }
 
     /// The requests that wait for their views.
@@ -64,85 +64,61 @@ impl Pauses {
             .values()
             .filter_map(|it| if let Stage::Settling { id, .. } = it.stage { Some(id) } else { None })
     }
-}
 
-impl Replica {
     /// Begins a pause, unless writers wait for another one: a chain of pauses would starve them.
-    pub(super) fn pause(&mut self, pause: Pause, outbox: &mut Outbox) -> Result<(), Refusal> {
-        let (token, tenure) = (self.new_token(outbox), self.tenure(outbox));
-        let Pauses { all, index } = &mut tenure.pauses;
-        let holds_writers = |other: &Token| tenure.waiting.behind(Blocker::Pause(*other)).next().is_some();
-        if all.len() >= PAUSES_MAX || all.keys().any(holds_writers) {
+    pub(super) fn begin(&mut self, token: Token, pause: Pause, waiting: &Waiting) -> Result<(), Refusal> {
+        let holds_writers = |other: &Token| waiting.behind(Blocker::Pause(*other)).next().is_some();
+        if self.all.len() >= PAUSES_MAX || self.all.keys().any(holds_writers) {
             return Err(LOCKED);
         }
-        pause.spans.iter().for_each(|span| index.insert(span.clone(), token));
-        all.insert(token, pause);
+        pause.spans.iter().for_each(|span| self.index.insert(span.clone(), token));
+        self.all.insert(token, pause);
         Ok(())
     }
 
-    pub(super) fn resume(
+    /// Takes the views that can be taken. Breaks the pauses that are late, and returns them.
+    pub(super) fn advance(
         &mut self,
-        now: Nanos,
-        id: RequestId,
-        pause: Token,
-        keeps_view: bool,
-        outbox: &mut Outbox,
-    ) {
-        match self.end_pause(now, pause, outbox).filter(|_| keeps_view) {
-            Some(resumed) => outbox.transaction_events.push(Event::Resumed(id, resumed)),
-            None => outbox.reply(id, LeaderReply::Broken),
-        }
-    }
-
-    /// Takes the views that can be taken, and breaks the pauses that are late.
-    pub(super) fn advance_pauses(&mut self, now: Nanos, outbox: &mut Outbox) {
-        for token in Vec::from_iter(self.work.tenure.iter().flat_map(|it| it.pauses.all.keys().copied())) {
-            let Some(tenure) = &self.work.tenure else { return };
-            let (pause, locks) = (&tenure.pauses.all[&token], self.sessions.locks());
-            let holder = pause.spans.iter().find_map(|span| locks?.holder(span.borrowed(), Access::Read));
-            if now >= pause.until || holder.is_some_and(|id| tenure.waiting.is_overdue(Blocker::Part(id))) {
-                self.end_pause(now, token, outbox);
+        waiting: &Waiting,
+        guard: &mut Weak<()>,
+        cx: &mut Context<'_>,
+    ) -> Vec<Token> {
+        let mut broken = Vec::new();
+        for (&token, pause) in &mut self.all {
+            let holder =
+                pause.spans.iter().find_map(|it| cx.system.locks.holder(it.borrowed(), Access::Read));
+            if cx.now >= pause.until || holder.is_some_and(|id| waiting.is_overdue(Blocker::Part(id))) {
+                broken.push(token);
             } else if let Stage::Settling { id, index, snapshot, is_for_backup } = pause.stage
-                && self.applied.index >= index
+                && cx.applied.index >= index
                 && (holder.is_none() || Bug::PauseIgnoresLocks.is_planted())
             {
-                let checkpoint = is_for_backup.then(|| self.checkpoint());
-                let resumed = Resumed {
-                    snapshot,
-                    index: self.applied.index,
-                    state: self.transaction_view(),
-                    checkpoint,
-                };
-                self.tenure(outbox)
-                    .pauses
-                    .all
-                    .entry(token)
-                    .and_modify(|it| it.stage = Stage::Taken(resumed.into()));
-                outbox.reply(id, LeaderReply::Paused(token));
+                let checkpoint = is_for_backup.then(|| checkpoint(guard, cx));
+                let resumed = Resumed { snapshot, index: cx.applied.index, state: cx.view(), checkpoint };
+                pause.stage = Stage::Taken(resumed.into());
+                cx.outbox.reply(id, LeaderReply::Paused(token));
             }
         }
+        broken.iter().for_each(|&token| drop(self.end(token, cx.outbox)));
+        broken
     }
 
-    /// Lets the writers go on. Returns the view, if the pause was there and had one.
-    fn end_pause(&mut self, now: Nanos, token: Token, outbox: &mut Outbox) -> Option<Box<Resumed>> {
-        let Pauses { all, index } = &mut self.tenure(outbox).pauses;
-        let pause = all.remove(&token)?;
-        pause.spans.iter().for_each(|span| index.remove(span.borrowed(), token));
-        self.wake(now, Blocker::Pause(token), outbox);
+    /// Returns the view, if the pause was there and had one.
+    pub(super) fn end(&mut self, token: Token, outbox: &mut Outbox) -> Option<Box<Resumed>> {
+        let pause = self.all.remove(&token)?;
+        pause.spans.iter().for_each(|span| self.index.remove(span.borrowed(), token));
         match pause.stage {
             Stage::Taken(resumed) => return Some(resumed),
             Stage::Settling { id, .. } => outbox.answer(id, Answer::Refused(LOCKED)),
         }
         None
     }
+}
 
-    fn checkpoint(&mut self) -> Checkpoint {
-        let (shard, descriptor) = (self.shard, self.descriptor.clone());
-        let machine =
-            self.machine.split(shard, &descriptor.range).expect("a machine with transactions splits");
-        let flush_guard = self.work.flush_guard.upgrade().unwrap_or_default();
-        self.work.flush_guard = Arc::downgrade(&flush_guard);
-        let head = DumpHead { shard, mark: self.applied, membership: descriptor.membership(), descriptor };
-        Checkpoint { head, machine: Mutex::new(machine), flush_guard }
-    }
+fn checkpoint(guard: &mut Weak<()>, cx: &Context<'_>) -> Checkpoint {
+    let machine = cx.machine.split(cx.descriptor.shard, &cx.descriptor.range);
+    let machine = Mutex::new(machine.expect("a machine with transactions splits"));
+    let flush_guard = guard.upgrade().unwrap_or_default();
+    *guard = Arc::downgrade(&flush_guard);
+    Checkpoint { head: DumpHead::at(cx.applied, cx.descriptor), machine, flush_guard }
 }

@@ -10,7 +10,7 @@ use super::step::{Cleanup, TransactionId};
 use crate::machine::{DumpHead, StateMachine, StateView};
 use crate::ownership::MergeRequest;
 use crate::request::RequestId;
-use floe_raft::{Index, Nanos, Term};
+use floe_raft::{Bug, Index, Nanos, Term};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::{Arc, Mutex};
 
@@ -43,6 +43,20 @@ pub enum LeaderRequest {
 }
 
 impl LeaderRequest {
+    /// Whether the leader has to confirm its term first.
+    pub(crate) fn needs_confirming(&self) -> bool {
+        match self {
+            Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
+            Self::Read { .. } | Self::Ping | Self::Merge(MergeRequest::MayAbsorb(..)) => true,
+            Self::Resume { keeps_view, .. } => *keeps_view,
+            Self::Release { .. }
+            | Self::Pause { .. }
+            | Self::Cleanup(_)
+            | Self::RaiseVersions(_)
+            | Self::Merge(_) => false,
+        }
+    }
+
     /// Whether it frees a lock, a pause or frozen keys. No backpressure refuses it then.
     pub fn frees(&self) -> bool {
         matches!(

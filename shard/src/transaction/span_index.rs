@@ -29,13 +29,15 @@ pub(super) struct SpanIndex<O> {
     inserted: u64,
 }
 
-impl<O> Default for SpanIndex<O> {
+impl<O: Copy + Ord> Default for SpanIndex<O> {
     fn default() -> Self {
-        Self { root: None, inserted: 0 }
+        Self::EMPTY
     }
 }
 
 impl<O: Copy + Ord> SpanIndex<O> {
+    const EMPTY: Self = Self { root: None, inserted: 0 };
+
     pub(super) fn is_empty(&self) -> bool {
         self.root.is_none()
     }
@@ -162,13 +164,15 @@ pub(super) struct Claims<O> {
     pub(super) writes: SpanIndex<O>,
 }
 
-impl<O> Default for Claims<O> {
+impl<O: Copy + Ord> Default for Claims<O> {
     fn default() -> Self {
-        Self { reads: SpanIndex::default(), writes: SpanIndex::default() }
+        Self::EMPTY
     }
 }
 
 impl<O: Copy + Ord> Claims<O> {
+    pub(super) const EMPTY: Self = Self { reads: SpanIndex::EMPTY, writes: SpanIndex::EMPTY };
+
     pub(super) fn of(&mut self, access: Access) -> &mut SpanIndex<O> {
         if access == Access::Read { &mut self.reads } else { &mut self.writes }
     }

@@ -36,7 +36,7 @@ pub struct TransactionId {
 /// One step of a commit, in one shard. `primary` is the *primary key*: the shard that has it decides.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Judges and locks a part. After `time_to_live_ms` its leader asks the primary what became of it.
+    /// Evaluates and locks a part. After `time_to_live_ms` its leader asks the primary what became of it.
     Prepare { id: TransactionId, primary: SmallBytes, time_to_live_ms: u32, part: Part },
     /// Applies the primary's part, and with that commits the prepared parts, which lie in `others`.
     Commit { id: TransactionId, primary: SmallBytes, others: Vec<Span>, part: Part },

@@ -1,17 +1,19 @@
 //! [`Watch`]: what a core does about its replicas' transactions. It counts their memory, and notices parts and records
 //! that stay.
 //!
-//! Only a replica with something of transactions is watched. It gets a turn ten times per second, also if its group is
+//! Only a replica with locks, records or pauses is watched. It gets a turn ten times per second, also if its group is
 //! quiet. A part's age counts from the first such look, on followers too, so a new leader doesn't begin anew.
 //! Pauses alone need no looks. A snapshot may pause all shards, and their turns would keep the core from ending it.
 
+use super::Participant;
 use super::request::{Event, Recovery};
 use super::span::Span;
 use super::step::TransactionId;
 use super::waiting::Blocker;
-use crate::group::Replica;
+use crate::group::Context;
 use crate::ids::ShardId;
 use crate::outbox::Outbox;
+use crate::request::{Refusal, RequestId};
 use crate::table::Table;
 use bytes::Bytes;
 use floe_raft::Nanos;
@@ -42,7 +44,7 @@ pub struct OverdueLock {
     pub age_ns: Nanos,
 }
 
-/// What a core's replicas have of transactions.
+/// The locks of a core's replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockStats {
     /// Prepared parts in the shards that are led here.
@@ -74,7 +76,7 @@ struct Watched {
     optimistic_bytes: usize,
 }
 
-/// The replicas of a core that have something of transactions.
+/// The replicas of a core that have locks, commit records, pauses or blocked requests.
 #[derive(Default)]
 pub(crate) struct Watch {
     by_slot: BTreeMap<usize, Watched>,
@@ -88,8 +90,18 @@ impl Watch {
         self.queue.first().map_or(Nanos::MAX, |(at, _)| *at)
     }
 
-    pub(crate) fn slots(&self) -> impl Iterator<Item = usize> {
-        self.by_slot.keys().copied()
+    /// Refuses the blocked requests whose time is over.
+    pub(crate) fn refuse_late(
+        &self,
+        mut is_late: impl FnMut(RequestId) -> bool,
+        table: &mut Table,
+        outbox: &mut Outbox,
+    ) {
+        for &slot in self.by_slot.keys() {
+            if table[slot].work.participant.has_leader_locks() {
+                table[slot].work.participant.refuse_waiting(&mut is_late, &Refusal::DeadlinePassed, outbox);
+            }
+        }
     }
 
     pub(crate) fn is_full(&self, table: &Table) -> bool {
@@ -117,28 +129,24 @@ impl Watch {
         let (now, budget) = (table.now(), NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores));
         let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
         let replica = &mut table[slot];
-        replica.maybe_end_tenure(outbox);
+        replica.with_participant(now, outbox, Participant::check_term);
         let watched = self.by_slot.entry(slot).or_default();
         let is_due = now >= watched.look_at;
         if !replica.takes_part() || is_due && !replica.has_transactions() {
             return self.forget(slot);
         }
         if is_due {
-            watched.look(now, replica, outbox);
+            replica.with_participant(now, outbox, |it, cx| watched.look(it, cx));
         }
-        replica.advance_pauses(now, outbox);
-        let table_bytes = replica.sessions.locks().map_or(0, |locks| locks.bytes());
-        let (mut turn_at, mut optimistic_bytes) = (watched.look_at, 0);
-        if replica.work.tenure.is_some() {
-            let tenure = replica.tenure(outbox);
-            tenure.optimistic.shrink_to(share);
-            optimistic_bytes = tenure.optimistic.bytes();
-            turn_at = match tenure.pauses.is_empty() || table_bytes + optimistic_bytes > 0 {
-                true => turn_at.min(tenure.pauses.deadline()),
-                false => tenure.pauses.deadline(),
-            };
-            replica.work.tenure.take_if(|tenure| tenure.is_empty());
+        let (table_bytes, mut optimistic_bytes, mut breaks_at) = (replica.system.locks.bytes(), 0, None);
+        if replica.work.participant.has_leader_locks() {
+            for pause in replica.with_participant(now, outbox, Participant::advance_pauses) {
+                replica.wake(now, Blocker::Pause(pause), outbox);
+            }
+            (optimistic_bytes, breaks_at) = replica.work.participant.shrink_to(share);
         }
+        let look_at = if table_bytes + optimistic_bytes > 0 { watched.look_at } else { Nanos::MAX };
+        let turn_at = breaks_at.map_or(watched.look_at, |at| at.min(look_at));
         self.table_bytes = self.table_bytes + table_bytes - watched.table_bytes;
         self.optimistic_bytes = self.optimistic_bytes + optimistic_bytes - watched.optimistic_bytes;
         (watched.table_bytes, watched.optimistic_bytes) = (table_bytes, optimistic_bytes);
@@ -158,18 +166,14 @@ impl Watch {
 
     /// O(parts of this core).
     pub(crate) fn stats(&self, table: &Table) -> LockStats {
-        let mut stats = LockStats {
-            table_bytes: self.table_bytes,
-            optimistic_bytes: self.optimistic_bytes,
-            ..LockStats::default()
-        };
+        let Self { table_bytes, optimistic_bytes, .. } = *self;
+        let mut stats = LockStats { table_bytes, optimistic_bytes, ..LockStats::default() };
         if self.table_bytes == 0 {
             return stats;
         }
-        for (&slot, watched) in self.by_slot.iter().filter(|(_, watched)| watched.table_bytes > 0) {
-            let Some(locks) = table[slot].sessions.locks().filter(|_| table[slot].is_leading()) else {
-                continue;
-            };
+        let led = self.by_slot.iter().filter(|(slot, it)| it.table_bytes > 0 && table[**slot].is_leading());
+        for (&slot, watched) in led {
+            let locks = &table[slot].system.locks;
             stats.parts += locks.parts().len();
             let aged =
                 locks.parts().iter().filter_map(|(id, part)| Some((watched.ages.get(id)?.since, part)));
@@ -177,12 +181,8 @@ impl Watch {
             let (shard, age_ns) = (table[slot].shard, table.now() - since);
             stats.oldest_ns = stats.oldest_ns.max(age_ns);
             if age_ns >= Nanos::from(part.time_to_live_ms) * MS && stats.overdue.len() < NAMED_MAX {
-                stats.overdue.push(OverdueLock {
-                    shard,
-                    key: part.key(),
-                    primary: part.primary.to_bytes(),
-                    age_ns,
-                });
+                let (key, primary) = (part.key(), part.primary.to_bytes());
+                stats.overdue.push(OverdueLock { shard, key, primary, age_ns });
             }
         }
         stats
@@ -191,14 +191,12 @@ impl Watch {
 
 impl Watched {
     /// Notes new parts and records. A leader has those recovered that have stayed for too long.
-    fn look(&mut self, now: Nanos, replica: &mut Replica, outbox: &mut Outbox) {
+    fn look(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
+        let (now, leads, locks) = (cx.now, cx.is_leading, &cx.system.locks);
         self.look_at = now + LOOK_EVERY_NS;
-        if replica.work.tenure.is_some() {
-            replica.tenure(outbox).optimistic.expire(now);
-        }
-        let (before, leads, mut overdue) = (std::mem::take(&mut self.ages), replica.is_leading(), Vec::new());
-        let Some(locks) = replica.sessions.locks() else { return };
-        let own = [Span::from(replica.descriptor.range.clone())];
+        participant.optimistic_locks().into_iter().for_each(|locks| locks.expire(now));
+        let (before, mut overdue) = (std::mem::take(&mut self.ages), Vec::new());
+        let own = [Span::from(cx.descriptor.range.clone())];
         let parts =
             locks.parts().iter().map(|(id, it)| (id, &it.primary, &own[..], Some(it.time_to_live_ms)));
         let records = locks.records().iter().map(|(id, it)| (id, &it.primary, &it.others[..], None));
@@ -209,20 +207,14 @@ impl Watched {
             let mut age = before.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
             if leads && now >= age.due_at {
                 let patience_ns = (now - age.since).clamp(PATIENCE_MIN_NS, PATIENCE_MAX_NS);
-                let (primary, spans, has_record) =
-                    (primary.clone(), spans.to_vec(), time_to_live_ms.is_none());
-                outbox.transaction_events.push(Event::Recover(Recovery {
-                    id,
-                    primary,
-                    spans,
-                    has_record,
-                    patience_ns,
-                }));
+                let (primary, has_record) = (primary.clone(), time_to_live_ms.is_none());
+                let recovery = Recovery { id, primary, spans: spans.to_vec(), has_record, patience_ns };
+                cx.outbox.transaction_events.push(Event::Recover(recovery));
                 age.due_at = now + patience_ns;
             }
             overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));
             self.ages.insert(id, age);
         }
-        overdue.into_iter().for_each(|id| replica.tenure(outbox).waiting.on_overdue(Blocker::Part(id)));
+        overdue.into_iter().for_each(|id| participant.on_overdue(id, cx));
     }
 }

@@ -1,7 +1,7 @@
-//! Judges a part's conditions, and works out its sums, in a view of the shard.
+//! Evaluates a part's conditions, and works out its sums, in a view of the shard.
 //!
-//! A shard applies nothing while a job judges its next entry. So the job's verdict is the one that the core would have
-//! come to, and no row has to be kept for it.
+//! A shard applies nothing while a job evaluates its next entry. So the job gets the result that the core would have
+//! got, and no row has to be kept for it.
 
 use super::part::{Change, Check, Part};
 use super::small_bytes::SmallBytes;
@@ -17,29 +17,34 @@ pub(super) const QUICK_ROWS_MAX: u32 = 64;
 const PAGE_BYTES: u32 = 1 << 20;
 
 /// The sums of the additions, or the number of the condition that fails.
-pub(super) type Verdict = Result<Vec<i64>, u32>;
+pub(super) type Evaluation = Result<Vec<i64>, u32>;
 
-/// The verdict, if it takes few rows and no wait.
-pub(super) fn judge_now(part: &Part, state: &StateView) -> Option<Verdict> {
-    Judge { state, quick_rows: Some(QUICK_ROWS_MAX) }.verdict(part).ok()
+/// The result, if it takes few rows and no wait.
+pub(super) fn evaluate_now(part: &Part, state: &StateView) -> Option<Evaluation> {
+    Evaluator { state, quick_rows: Some(QUICK_ROWS_MAX) }.evaluate(part).ok()
 }
 
-/// The verdict. May wait for the disk.
-pub(super) fn judge(part: &Part, state: &StateView) -> Result<Verdict, String> {
-    Judge { state, quick_rows: None }.verdict(part).map_err(Option::unwrap_or_default)
+/// The result. May wait for the disk.
+pub(super) fn evaluate(part: &Part, state: &StateView) -> Result<Evaluation, String> {
+    Evaluator { state, quick_rows: None }.evaluate(part).map_err(|error| match error {
+        ReadError::Io(why) => why,
+        ReadError::WouldBlock => unreachable!("a job may block"),
+    })
 }
 
-/// Why the disk can't be read; `None` = a job has to read it.
-type Unread = Option<String>;
+enum ReadError {
+    WouldBlock,
+    Io(String),
+}
 
-struct Judge<'a> {
+struct Evaluator<'a> {
     state: &'a StateView,
     /// The rows that a core may still read; `None` in a job.
     quick_rows: Option<u32>,
 }
 
-impl Judge<'_> {
-    fn verdict(&mut self, part: &Part) -> Result<Verdict, Unread> {
+impl Evaluator<'_> {
+    fn evaluate(&mut self, part: &Part) -> Result<Evaluation, ReadError> {
         for (check, number) in part.checks.iter().zip(0..) {
             let holds = match check {
                 Check::Equals(key, value) => self.get(key)?.is_some_and(|row| row.value == **value),
@@ -62,18 +67,18 @@ impl Judge<'_> {
         Ok(sum_up(part, counters))
     }
 
-    fn get(&mut self, key: &SmallBytes) -> Result<Option<Versioned>, Unread> {
-        let Some(rows) = &mut self.quick_rows else { return Ok(self.state.view.get(key)?) };
-        *rows = rows.checked_sub(1).ok_or(None)?;
-        self.state.view.get_now(key).ok_or(None)
+    fn get(&mut self, key: &SmallBytes) -> Result<Option<Versioned>, ReadError> {
+        let Some(rows) = &mut self.quick_rows else { return self.state.view.get(key).map_err(ReadError::Io) };
+        *rows = rows.checked_sub(1).ok_or(ReadError::WouldBlock)?;
+        self.state.view.get_now(key).ok_or(ReadError::WouldBlock)
     }
 
-    fn scan(&mut self, start: &SmallBytes, end: &SmallBytes, limit: u32) -> Result<QueryResult, Unread> {
+    fn scan(&mut self, start: &SmallBytes, end: &SmallBytes, limit: u32) -> Result<QueryResult, ReadError> {
         let (StateView { view, range }, start, end) = (self.state, start.to_bytes(), end.to_bytes());
         let query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
-        let Some(rows) = &mut self.quick_rows else { return Ok(view.read(&query, range)?) };
-        *rows = rows.checked_sub(limit).ok_or(None)?;
-        view.read_now(&query, range).ok_or(None)
+        let Some(rows) = &mut self.quick_rows else { return view.read(&query, range).map_err(ReadError::Io) };
+        *rows = rows.checked_sub(limit).ok_or(ReadError::WouldBlock)?;
+        view.read_now(&query, range).ok_or(ReadError::WouldBlock)
     }
 
     fn has_rows(
@@ -81,7 +86,7 @@ impl Judge<'_> {
         (mut start, end): (SmallBytes, SmallBytes),
         mut count: u32,
         version_max: u64,
-    ) -> Result<bool, Unread> {
+    ) -> Result<bool, ReadError> {
         loop {
             let QueryResult::Rows(rows, has_more) = self.scan(&start, &end, count.saturating_add(1))? else {
                 return Ok(false);
@@ -99,7 +104,7 @@ impl Judge<'_> {
 }
 
 /// Each addition sees the effects before it. A counter is `None` while it holds no number.
-fn sum_up<'a>(part: &'a Part, mut counters: BTreeMap<&'a SmallBytes, Option<i64>>) -> Verdict {
+fn sum_up<'a>(part: &'a Part, mut counters: BTreeMap<&'a SmallBytes, Option<i64>>) -> Evaluation {
     let mut sums = Vec::new();
     for change in &part.changes {
         match change {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::Results;
 use crate::query::Versioned;
 
 const WRITTEN: Answer = Answer::Written { version: 7 };
@@ -82,7 +83,7 @@ fn the_first_expiry_keeps_the_results_and_the_horizon_of_the_older_rules() {
         table.note(stamp(number.into(), number, number), &WRITTEN);
     }
     assert!(table.get(stamp(1, 1, 1)).is_none() && write(&mut table, 1500, stamp(1, 2000, 1)));
-    assert!(!Results::is_expiring(&table.encode()) && table.encode().len() <= 8 + (64 << 10));
+    assert!(!SessionTable::is_expiring(&table.encode()) && table.encode().len() <= 8 + (64 << 10));
     table.expire(1501, Expiry::new(1500, 1 << 20));
     assert_eq!(table.get(stamp(1400, 1400, 1400)), Some(WRITTEN));
     assert!(!write(&mut table, 1502, stamp(1, 1, 1)));

@@ -1,0 +1,38 @@
+//! [`Context`]: what a replica lends to one of the owners in its [`Work`], for one call. An owner can't reach the other
+//! owners, and changes neither the log nor the descriptor. It returns what the replica has to do.
+
+use super::work::Work;
+use super::{Replica, SystemState};
+use crate::descriptor::Descriptor;
+use crate::machine::{StateMachine, StateView};
+use crate::outbox::Outbox;
+use floe_raft::{Lazy, Mark, Nanos, Raft};
+
+pub(crate) struct Context<'a> {
+    pub(crate) now: Nanos,
+    pub(crate) raft: &'a Raft,
+    pub(crate) is_leading: bool,
+    pub(crate) applied: Mark,
+    pub(crate) descriptor: &'a Descriptor,
+    pub(crate) machine: &'a mut dyn StateMachine,
+    pub(crate) system: &'a mut Lazy<SystemState>,
+    pub(crate) outbox: &'a mut Outbox,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn of(
+        replica: &'a mut Replica,
+        now: Nanos,
+        outbox: &'a mut Outbox,
+    ) -> (Self, &'a mut Lazy<Work>) {
+        let (is_leading, applied) = (replica.is_leading(), replica.applied);
+        let Replica { raft, descriptor, machine, system, work, .. } = replica;
+        (Self { now, raft, is_leading, applied, descriptor, machine: &mut **machine, system, outbox }, work)
+    }
+
+    /// The state of a machine that takes transactions.
+    pub(crate) fn view(&self) -> StateView {
+        let view = self.machine.view().expect("a machine with transactions has views");
+        StateView { view, range: self.descriptor.range.clone() }
+    }
+}

@@ -1,0 +1,124 @@
+//! How a replica proposes and applies an [`OwnershipEntry`].
+
+use bytes::Bytes;
+use floe_raft::{EntryKind, Mark, Nanos, if_planted};
+
+use super::merge::{Asker, NOT_NOW, may_absorb, may_freeze};
+use super::{MergeRequest, OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
+use crate::group::{Context, Replica};
+use crate::ids::ShardId;
+use crate::outbox::Outbox;
+use crate::request::{Answer, Refusal, RequestId};
+use crate::snapshot::{open_dump, open_dump_with};
+use crate::split::Splits;
+use crate::transaction::LeaderReply;
+
+impl Replica {
+    /// Serves a request that has passed the range epoch.
+    pub(crate) fn serve_merge(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        request: MergeRequest,
+        outbox: &mut Outbox,
+    ) -> Result<(), Refusal> {
+        let (range_epoch, never) = (self.descriptor.epoch.range, |reason| Refusal::BadCommand { reason });
+        if !self.machine.can_merge() || !self.keeps_sessions() {
+            return Err(never(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
+        }
+        let fits = |start: &[u8], epoch| may_absorb(&self.descriptor, &self.system, start, epoch);
+        match request {
+            MergeRequest::MayAbsorb(start, epoch) if fits(&start, epoch) => {
+                outbox.reply(id, LeaderReply::Done)
+            }
+            MergeRequest::Freeze if !self.descriptor.range.start.is_empty() => {
+                self.work.merge.begin(now, Asker { id, range_epoch }, &self.system.locks)?;
+            }
+            MergeRequest::Absorb(snapshot) if !self.has_unapplied(OWNERSHIP_VERSION) => {
+                let right = open_dump(&snapshot).map_err(|error| never(error.to_string()))?.0.descriptor;
+                fits(&right.range.start, right.epoch.range).then_some(()).ok_or(NOT_NOW)?;
+                let entry = OwnershipEntry::Absorb(range_epoch, snapshot).encode();
+                self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
+            }
+            _ => return Err(NOT_NOW),
+        }
+        Ok(())
+    }
+
+    /// Takes the next step of a merge. Returns whether one is under way, so that each heartbeat has to bring a turn.
+    #[inline]
+    pub(crate) fn advance_merge(&mut self, now: Nanos, outbox: &mut Outbox) -> bool {
+        if self.work.merge.is_under_way() || self.system.ownership.service == Service::Frozen {
+            let (is_splitting, (mut cx, work)) = (self.is_splitting(), Context::of(self, now, outbox));
+            if let Some(id) = work.merge.advance(is_splitting, &mut cx) {
+                let entry = OwnershipEntry::Freeze(self.applied.index).encode();
+                self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)
+                    .unwrap_or_else(|refusal| outbox.answer(id, Answer::Refused(refusal)));
+            }
+        }
+        self.work.merge.is_under_way()
+    }
+}
+
+impl OwnershipEntry {
+    /// Applies the entry at `at`. Returns false if the replica can't.
+    pub(crate) fn apply(self, at: Mark, replica: &mut Replica, splits: &mut Splits) -> bool {
+        let (mut next, is_serving) = (replica.descriptor.clone(), replica.system.ownership.is_serving());
+        match self {
+            Self::Freeze(measured) if measured + 1 == at.index && may_freeze(&replica.system) => {
+                (next.epoch.range, replica.system.ownership.service) =
+                    (next.epoch.range + 1, Service::Frozen);
+                replica.change_descriptor(next);
+            }
+            Self::Absorb(range_epoch, snapshot) if replica.serves(range_epoch) => {
+                if let Err(why) = absorb(replica, at, &snapshot) {
+                    replica.break_down(format!("entry {at} merges two shards, but {why}"));
+                }
+            }
+            Self::Hold(floor) => {
+                next.epoch.membership = next.epoch.membership.max(floor);
+                next.next_replica_id = next.next_replica_id.max(floor);
+                replica.change_descriptor(next);
+                if replica.shard != ShardId::META && is_serving {
+                    replica.system.ownership.service = Service::Held;
+                }
+            }
+            Self::Release(release) if !is_serving => release.apply(at, replica, splits),
+            Self::RaiseVersions(floor) if is_serving => {
+                replica.system.ownership.raise_versions(at.index, floor);
+            }
+            _ => {}
+        }
+        splits.on_descriptor(&replica.descriptor);
+        replica.takes_part()
+    }
+}
+
+impl Release {
+    fn apply(&self, at: Mark, replica: &mut Replica, splits: &mut Splits) {
+        let Some(descriptors) = self.descriptors(&replica.descriptor) else { return };
+        let mut ownership = Ownership { service: Service::Serving, ..replica.system.ownership };
+        ownership.raise_versions(at.index, self.version);
+        let ownerships =
+            self.pieces.iter().map(|piece| Ownership { end_epoch: piece.end_epoch, ..ownership });
+        splits.divide(replica, at, descriptors.into_iter().zip(ownerships).collect());
+    }
+}
+
+fn absorb(replica: &mut Replica, at: Mark, snapshot: &Bytes) -> Result<(), String> {
+    let (head, results, rows) = open_dump_with(snapshot).map_err(|error| format!("it holds {error}"))?;
+    let (right, mut theirs) = (head.descriptor, results.0);
+    if !may_absorb(&replica.descriptor, &replica.system, &right.range.start, right.epoch.range) {
+        return Ok(());
+    }
+    let (own, mut version) = (&mut *replica.system, theirs.ownership.versioned(head.mark).index);
+    if_planted!(Bug::VersionsNotRaised => version = 0);
+    own.ownership.raise_versions(at.index, version);
+    own.ownership.end_epoch = theirs.ownership.end_epoch.max(1);
+    if_planted!(Bug::SessionsNotAbsorbed => theirs = Default::default());
+    own.sessions.absorb(at.index, theirs.sessions);
+    own.locks.absorb(&theirs.locks);
+    replica.machine.merge(own.ownership.versioned(at), &right.range, &rows).map_err(|why| why.to_string())?;
+    replica.change_descriptor(replica.descriptor.merged_with(&right));
+    Ok(())
+}

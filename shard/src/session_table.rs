@@ -1,0 +1,241 @@
+//! [`SessionTable`]: the results of exactly-once writes, so that a repeated write gets its first result.
+//!
+//! The table is a part of a shard's replicated state. Snapshots hold it, and both shards of a split keep all of it. It
+//! has one session for each exactly-once client that writes to the shard.
+//!
+//! A session ends when an [`Expiry`] in the log says so. That entry also sets the table's bound, at which new writes
+//! are refused. Before its first `Expiry` a table follows the rules of older releases: nothing expires, nothing is
+//! refused, and beyond 64 KiB the session with the lowest numbers is dropped.
+//!
+//! Only "written" and "condition failed" are kept. That is why an addition fails as a condition. Sessions end by a log
+//! index and never by a time, so all replicas refuse the same writes. An ended session raises the horizon, so none of
+//! its writes is executed again.
+//!
+//! Invariant: of a write that was executed, the table has the result, or the write's number is below its session's
+//! lowest open one, or it isn't above the *horizon*. Clocks make the numbers, but they never decide what is executed.
+//!
+//! ```text
+//! before an Expiry:  horizon u64 | sessions                                      nothing if the table is empty
+//! since:             horizon u64 | 20 zeros | bound u32 | 0xFFFFFFFF | sessions  no session has that count
+//!
+//! session:  handle u128 | lowest open number u64 | count u32 | since an Expiry: index of its last use u64 | results
+//! result:   number u64 | kind u8: 0 written, 1 written with a reply, 2 condition failed
+//!           | version or condition u64 | length u32 | reply
+//! ```
+
+mod expiry;
+mod session;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use expiry::EXPIRY_VERSION;
+pub use expiry::Expiry;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::BufMut;
+use floe_raft::{Index, Part, if_planted};
+
+use crate::command::Stamp;
+use crate::cursor::Cursor;
+use crate::request::{Answer, REPLY_BYTES_MAX, Refusal};
+use session::{Noted, Session, Size};
+
+/// Most bytes of the encoded sessions before the first [`Expiry`].
+const UNEXPIRING_BYTES_MAX: usize = 64 << 10;
+/// The highest bound that an [`Expiry`] can set.
+pub(crate) const BOUND_MAX: u32 = 32 << 20;
+/// No encoded table is longer. The last write that was let in may have gone beyond the bound.
+pub(crate) const SESSIONS_BYTES_MAX: usize = BOUND_MAX as usize + REPLY_BYTES_MAX + 1024;
+pub(crate) const HEAD_BYTES: usize = 36;
+
+/// A shard's session table: the results of its exactly-once writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SessionTable {
+    sessions: BTreeMap<u128, Session>,
+    horizon: u64,
+    size: Size,
+    /// The bound on [`SessionTable::memory_bytes`]; 0 before the first [`Expiry`].
+    bound: u32,
+}
+
+impl SessionTable {
+    pub(crate) const EMPTY: Self = Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0 };
+
+    /// The result of an earlier copy of the write.
+    pub(crate) fn get(&self, stamp: Stamp) -> Option<Answer> {
+        self.sessions.get(&stamp.handle)?.get(stamp.number)
+    }
+
+    /// The answer to a write that isn't to be executed, because an earlier copy was, or may have been.
+    pub(crate) fn recall(&self, stamp: Stamp) -> Option<Answer> {
+        let horizon = self.horizon_of(stamp.handle);
+        self.get(stamp)
+            .or((stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon })))
+    }
+
+    /// No write of this session is executed up to this number.
+    fn horizon_of(&self, handle: u128) -> u64 {
+        match self.sessions.get(&handle) {
+            // The session began above the horizon, so the end of other sessions doesn't concern it.
+            Some(session) if self.expires() => session.lowest_open.saturating_sub(1),
+            Some(session) => session.lowest_open.saturating_sub(1).max(self.horizon),
+            None => self.horizon,
+        }
+    }
+
+    /// Takes in the table of a frozen neighbour, at `index`. Neither shard's writes are executed again. O(sessions).
+    pub(crate) fn absorb(&mut self, index: Index, mut other: Self) {
+        let used_at = if self.expires() || other.expires() { index } else { 0 };
+        for handle in BTreeSet::from_iter(self.sessions.keys().chain(other.sessions.keys()).copied()) {
+            let lowest_open = self.horizon_of(handle).max(other.horizon_of(handle)).saturating_add(1);
+            let session = self.sessions.entry(handle).or_insert_with(|| {
+                self.size += Size::SESSION;
+                Session::new(0)
+            });
+            (session.lowest_open, session.used_at) = (lowest_open, used_at);
+            for noted in other.sessions.remove(&handle).into_iter().flat_map(Session::into_results) {
+                self.size += session.insert(noted);
+            }
+        }
+        (self.horizon, self.bound) = (self.horizon.max(other.horizon), self.bound.max(other.bound));
+        let oldest_first =
+            BTreeSet::from_iter(self.sessions.iter().map(|(handle, it)| (it.newest(), *handle)));
+        for (_, handle) in oldest_first {
+            if self.memory_bytes() > BOUND_MAX as usize
+                || !self.expires() && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
+            {
+                self.end_session(handle);
+            }
+        }
+    }
+
+    /// Whether there is room for the result of a write that [`SessionTable::recall`] had no answer for. If not, the write
+    /// must not be executed, and the results that its client no longer waits for are dropped.
+    ///
+    /// If there is room, nothing changes: the write may still have to wait for the disk.
+    pub(crate) fn admit(&mut self, stamp: Stamp) -> bool {
+        let has_room = self.has_room(stamp);
+        if !has_room && let Some(session) = self.sessions.get_mut(&stamp.handle) {
+            self.size -= session.advance(stamp.lowest_open);
+        }
+        has_room
+    }
+
+    /// New writes get three quarters of the bound. The rest is for those that let results be dropped.
+    pub(crate) fn has_room(&self, stamp: Stamp) -> bool {
+        let (bytes, bound) = (self.memory_bytes(), self.bound as usize);
+        let answered = || self.sessions[&stamp.handle].answered(stamp.lowest_open).memory_bytes();
+        !self.expires()
+            || bytes < bound - bound / 4
+            || self.is_relieved_by(stamp) && bytes - answered() < bound
+    }
+
+    /// Whether the write lets results be dropped, at once or when it is done: the results of the writes that have
+    /// overtaken it can't be dropped before.
+    pub(crate) fn is_relieved_by(&self, stamp: Stamp) -> bool {
+        let session = self.sessions.get(&stamp.handle);
+        session.is_some_and(|it| it.is_late(stamp.number) || it.answered(stamp.lowest_open) != Size::ZERO)
+    }
+
+    /// Notes the answer to the write at `index`, which was [admitted](SessionTable::admit). A refusal isn't noted: the next
+    /// copy may fare better.
+    pub(crate) fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
+        let expires = self.expires();
+        let Some(noted) = Noted::of(stamp.number, answer, expires) else { return };
+        let session = self.sessions.entry(stamp.handle).or_insert_with(|| {
+            self.size += Size::SESSION;
+            Session::new(if expires { self.horizon.saturating_add(1) } else { 0 })
+        });
+        session.used_at = if expires { index } else { 0 };
+        self.size += session.insert(noted);
+        self.size -= session.advance(stamp.lowest_open);
+        while !expires
+            && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
+            && let Some((&handle, _)) = self.sessions.iter().min_by_key(|(_, session)| session.newest())
+        {
+            self.end_session(handle);
+        }
+    }
+
+    /// Applies the [`Expiry`] at `index`. O(sessions).
+    pub(crate) fn expire(&mut self, index: Index, expiry: Expiry) {
+        if !self.expires() {
+            for session in self.sessions.values_mut() {
+                session.used_at = index;
+                session.lowest_open = session.lowest_open.max(self.horizon.saturating_add(1));
+            }
+        }
+        self.bound = expiry.bound;
+        let unused = self.sessions.iter().filter(|(_, session)| session.used_at <= expiry.through);
+        for handle in Vec::from_iter(unused.map(|(handle, _)| *handle)) {
+            self.end_session(handle);
+        }
+        if self.sessions.is_empty() {
+            // An emptied tree keeps its root.
+            self.sessions = BTreeMap::new();
+        }
+    }
+
+    fn end_session(&mut self, handle: u128) {
+        let Some(session) = self.sessions.remove(&handle) else { return };
+        self.size -= session.size();
+        if_planted!(Planted::HorizonStays => return);
+        self.horizon = self.horizon.max(session.newest());
+    }
+
+    /// Whether the table has had its first [`Expiry`].
+    pub(crate) fn expires(&self) -> bool {
+        self.bound > 0
+    }
+
+    /// About what the sessions take in memory; 0 if there is none. It is equal on all replicas at one mark.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.size.memory_bytes()
+    }
+
+    /// A cheap summary, equal on all replicas at one mark; 0 for an empty table.
+    pub(crate) fn summary(&self) -> u64 {
+        self.horizon.rotate_left(20) ^ self.size.unexpiring_bytes() as u64 ^ (u64::from(self.bound) << 32)
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.reserve(HEAD_BYTES + self.size.unexpiring_bytes() + 8 * self.sessions.len());
+        out.put_u64_le(self.horizon);
+        if self.expires() {
+            out.put_bytes(0, 20);
+            out.put_u32_le(self.bound);
+            out.put_u32_le(u32::MAX);
+        }
+        for (handle, session) in &self.sessions {
+            out.put_u128_le(*handle);
+            session.encode(self.expires(), out);
+        }
+    }
+
+    /// Whether an encoded table has had its first [`Expiry`].
+    pub(crate) fn is_expiring(encoded: &[u8]) -> bool {
+        encoded.get(HEAD_BYTES - 4..HEAD_BYTES) == Some(&[0xFF; 4])
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mut cursor, mut table) = (Cursor::new(bytes), Self::default());
+        table.horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
+        if Self::is_expiring(bytes) {
+            let (zeros, bound, _) = (cursor.array()?, cursor.u32()?, cursor.u32()?);
+            table.bound = (zeros == [0; 20] && (1..=BOUND_MAX).contains(&bound)).then_some(bound)?;
+        }
+        if bytes.len() > if table.expires() { SESSIONS_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX } {
+            return None;
+        }
+        while !cursor.is_empty() {
+            let handle = u128::from_le_bytes(cursor.array()?);
+            let session = Session::decode(table.expires(), &mut cursor)?;
+            table.size += session.size();
+            if table.sessions.insert(handle, session).is_some() {
+                return None;
+            }
+        }
+        Some(table)
+    }
+}
