@@ -235,7 +235,7 @@ numbers! {
         counter transaction_conflicts,
         /// Parts of transactions that hold locks in the shards that are led here.
         gauge prepared_parts,
-        /// The age of the oldest of these parts, in steps of about 100 ms.
+        /// The age of the oldest lock in the shards that are led here, in steps of about 100 ms.
         highest oldest_lock_age_milliseconds,
         /// Bytes of prepared parts and commit records, in all replicas.
         gauge lock_table_bytes,

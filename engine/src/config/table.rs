@@ -60,7 +60,8 @@ table! {
     /// The keys at which the first shards begin, in place of `shards`: "orders/,users/" makes three shards. Write a
     /// comma, a backslash or any other byte as \xNN. "auto" = none. The same on all nodes.
     "boundaries": [boundaries], Text, 0..=ANY, Never;
-    /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes.
+    /// Replicas of each shard, or the number of nodes if that is smaller. The same on all nodes. In a running cluster,
+    /// `floe balance --replication` changes the number.
     "replication": [config.replication], Count, 1..=7, Never;
     /// Whether a lone node without an address finishes an upgrade when it starts. If not, its former release can open
     /// the directory until the program calls `Admin::finish_upgrade`.

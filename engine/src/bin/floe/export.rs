@@ -39,8 +39,8 @@ pub struct ExportArgs {
     /// Write to this file [default: standard output]. The file is compressed if its name ends in .gz or .zst.
     #[arg(long)]
     output: Option<PathBuf>,
-    /// Format of the rows [default: by the output's extension, or ndjson]. tsv: key and value, with \t,
-    /// , \r, \\, \xNN for what would break lines. csv: the columns of a spreadsheet, text only. ndjson: {"key": ...,
+    /// Format of the rows [default: by the output's extension, or ndjson]. tsv: key and value, with \t, \n, \r,
+    /// \\, \xNN for what would break lines. csv: the columns of a spreadsheet, text only. ndjson: {"key": ...,
     /// "value": ...}.
     #[arg(long)]
     format: Option<Format>,

@@ -72,8 +72,8 @@ pub struct ImportArgs {
     /// Encoding of a text that isn't UTF-8 and has no byte-order mark, as windows-1252 or utf-16le.
     #[arg(long, value_parser = encoding)]
     encoding: Option<&'static Encoding>,
-    /// TSV: columns use the escapes \t,
-    /// , \r, \\ and \xNN, as `floe export` writes them [default: if every backslash in them begins such an escape].
+    /// TSV: columns use the escapes \t, \n, \r, \\ and \xNN, as `floe export` writes them [default: if every
+    /// backslash in them begins such an escape].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     escaped: Option<bool>,
     /// The first line names the columns [default: if a column is given by name, or if a CSV file seems to have a
