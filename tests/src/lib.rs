@@ -4,7 +4,24 @@ pub mod fuzz;
 pub mod ports;
 pub mod proxy;
 
-/// The examples of the manual's page on transactions compile.
+/// The pages with Rust blocks, which compile as doc tests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/src/transactions.md")]
-struct TransactionsPage;
+mod pages {
+    #[doc = include_str!("../../README.md")]
+    struct Readme;
+
+    #[doc = include_str!("../../docs/src/embedding.md")]
+    struct Embedding;
+
+    #[doc = include_str!("../../docs/src/growing.md")]
+    struct Growing;
+
+    #[doc = include_str!("../../docs/src/state-machines.md")]
+    struct StateMachines;
+
+    #[doc = include_str!("../../docs/src/transactions.md")]
+    struct Transactions;
+
+    #[doc = include_str!("../../docs/src/tuning.md")]
+    struct Tuning;
+}

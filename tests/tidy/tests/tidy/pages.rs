@@ -100,3 +100,16 @@ fn the_summary_names_every_page_of_the_guide() {
         );
     }
 }
+
+#[test]
+fn every_rust_block_is_a_doc_test() {
+    let included = std::fs::read_to_string(workspace().join("tests/src/lib.rs")).unwrap();
+    for page in pages() {
+        let text = std::fs::read_to_string(&page).unwrap();
+        let name = page.strip_prefix(workspace()).unwrap().display();
+        for fence in text.lines().filter(|line| line.trim_start().starts_with("```rust")) {
+            assert!(!fence.contains("ignore"), "{name} has a block that isn't compiled");
+            assert!(included.contains(&format!("../{name}\")")), "tests/src/lib.rs doesn't include {name}");
+        }
+    }
+}
