@@ -1,6 +1,6 @@
 //! The tables of the documents: which figure of which job stands where.
 
-use crate::text::{micros, whole};
+use crate::text::whole;
 
 /// A table. A document shows it between the markers of its name.
 pub struct Table {
@@ -35,6 +35,23 @@ fn bytes(number: f64) -> String {
 
 fn megabytes(number: f64) -> String {
     bytes(number * 1e6)
+}
+
+/// A time with at most three digits, like a count.
+fn micros(number: f64) -> String {
+    let (number, unit) = match number {
+        ..99.95 => return format!("{number:.1} us"),
+        ..999.5 => (number, "us"),
+        ..999_500.0 => (number / 1e3, "ms"),
+        _ => (number / 1e6, "s"),
+    };
+    let decimals = usize::from(number < 99.95) + usize::from(number < 9.995);
+    format!("{number:.decimals$} {unit}")
+}
+
+/// For steps whose end is measured only to the second.
+fn whole_seconds(number: f64) -> String {
+    format!("{number:.0} s")
 }
 
 fn seconds(number: f64) -> String {
@@ -75,6 +92,7 @@ pub const HEADLINE: Table = Table {
             FIRST,
         ),
         row("**remote gets** of 14 MB; 1,024 callers of one client, over loopback TCP", "remote", SECOND),
+        row("**transactions** that read and write two rows in two shards; 1,024 callers", "bank", ""),
         row("**10,000 shards**: puts as above, all shards in use", "shards", FIRST),
     ],
 };
@@ -216,7 +234,7 @@ pub const TABLES: [Table; 15] = [
         rows: &[
             row("shards before", "merge", "/shards_before"),
             row("shards after", "merge", "/shards_after"),
-            Row("all merges take", "merge", "/seconds", seconds),
+            Row("all merges take", "merge", "/seconds", whole_seconds),
             Row("the callers' p99 meanwhile", "merge", "/p99_us", micros),
         ],
     },
@@ -224,7 +242,7 @@ pub const TABLES: [Table; 15] = [
         name: "elastic",
         title: "A cluster that changes",
         columns: &[
-            Column("takes", "/seconds", Some(seconds)),
+            Column("takes", "/seconds", Some(whole_seconds)),
             Column("the callers' p99", "/p99_us", Some(micros)),
         ],
         rows: &[
