@@ -51,6 +51,7 @@ mod power_cuts;
 mod process_faults;
 mod processes;
 mod recovery;
+mod reference;
 mod released;
 mod remote;
 mod scale;
