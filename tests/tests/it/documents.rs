@@ -44,11 +44,13 @@ fn run(example: &str) -> String {
 
 #[test]
 fn examples_do_what_they_say_and_are_shown_as_they_are() {
-    // tests/examples/released_*.rs are the examples of 9cf9372 and 64bff7d, byte for byte. Only `custom` differed.
-    assert_eq!(run("released_embed"), "ice/berg towers\nice/floe drifts\n");
-    assert_eq!(run("released_cluster"), "read on node 3: Some(\"world\")\n");
-    for example in ["released_custom_9cf9372", "released_custom_64bff7d"] {
-        assert_eq!(run(example), "visits: 3\nweight: 60\n");
+    // tests/examples/released_*.rs are the releases' examples, byte for byte. 64bff7d changed only `custom`.
+    for release in ["9cf9372", "b15f867"] {
+        assert_eq!(run(&format!("released_embed_{release}")), "ice/berg towers\nice/floe drifts\n");
+        assert_eq!(run(&format!("released_cluster_{release}")), "read on node 3: Some(\"world\")\n");
+    }
+    for release in ["9cf9372", "64bff7d", "b15f867"] {
+        assert_eq!(run(&format!("released_custom_{release}")), "visits: 3\nweight: 60\n");
     }
     assert_eq!(run("embed"), "ice/berg towers\nice/floe drifts\n");
     assert_eq!(run("cluster"), "read on node 3: Some(\"world\")\n");
