@@ -1,5 +1,5 @@
 //! Paths that the first release showed in its documentation. The crate's root re-exports them, so that programs which
-//! use them still compile. `.ci/semver` checks that none is missing.
+//! use them still compile. `tests/tests/api` checks that none is missing.
 
 #[cfg(feature = "cli")]
 pub use crate::cli::rows;

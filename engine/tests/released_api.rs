@@ -1,5 +1,5 @@
-//! A program as it was written against the first release: it must compile and work with every later build. What is here
-//! is only ever added to.
+//! A program as it was written against the first release: it must compile and work with every later build. It checks
+//! behaviour and type inference. `tests/tests/api` pins the paths and signatures.
 
 use bytes::Bytes;
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
@@ -177,17 +177,6 @@ fn keys_of_any_kind_that_became_bytes_still_do() {
     add(&mut batch, "f", String::new());
     let ranges = [("a", "b")].map(|(start, end)| ScanOptions::range(start, end));
     assert_eq!((batch.keys().count(), ranges[0].end.clone()), (14, Bytes::from("b")));
-}
-
-#[test]
-fn an_engine_is_shut_down_by_value() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let open = || Engine::open(Config::embedded(dir.path())).expect("nothing is wrong");
-    [open()].into_iter().for_each(Engine::shutdown);
-    let engine = open();
-    // Without `move`: it takes the engine because `shutdown` does.
-    std::thread::spawn(|| engine.shutdown()).join().expect("nobody panics");
-    Box::new(open()).shutdown();
 }
 
 /// What callers match on.

@@ -1,5 +1,5 @@
 //! What was released stays: directories of the first release open whole, and its commands, settings and metrics are
-//! there. (The API of the library: `engine/tests/released_api.rs`.)
+//! there. (The API of the library: `tests/tests/api`.)
 //!
 //! `tests/released/` was written by that release, commit 9cf9372: the directories by `tests/examples/fixture.rs`, the
 //! lists by its command. `floemet1.tar.gz` is a node of commit 6200137, whose meta shard knew no splits.
