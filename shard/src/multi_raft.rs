@@ -33,7 +33,7 @@ use crate::placement::Placement;
 use crate::repair::Repairs;
 use crate::request::{Answer, Refusal};
 use crate::sessions::Sessions;
-use crate::snapshot::{RETRY_AFTER_NS, Snapshots};
+use crate::snapshot::{RETRY_AFTER_NS, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
 use crate::table::{PREFETCHED_MAX, Table};
 use crate::transaction::Watch;
@@ -118,7 +118,8 @@ impl MultiRaft {
             let (replica, raft) = (&self.table[slot], &self.table[slot].raft);
             let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
             // Only what is in flight can be lost.
-            if let Some(id) = replica.member_at(peer).filter(|&id| lags(id) || replica.has_business()) {
+            if let Some(id) = replica.routes.member_at(peer).filter(|&id| lags(id) || replica.has_business())
+            {
                 self.table[slot].raft.report_unreachable(id);
                 self.snapshots.on_unreachable(slot, id, &mut self.table, &mut self.outbox);
                 self.table.touch(slot);
@@ -215,7 +216,7 @@ impl MultiRaft {
     fn raft_persisted(&mut self, slot: usize, write: WriteId) {
         let replica = &mut self.table[slot];
         replica.raft.persisted(write);
-        if replica.install.as_ref().is_some_and(|install| install.write <= write) {
+        if replica.incoming.is_committed_by(write) {
             self.finish_install(slot);
         } else if replica.raft.owes_only_ack() && !replica.work.is_there() {
             return self.turn.owe_ack(slot);
@@ -228,7 +229,9 @@ impl MultiRaft {
             match what {
                 OnDurable::Boot => self.finish_boot(slot),
                 OnDurable::Remove(generation) => {
-                    self.table[slot].release_snapshot(generation, &mut self.outbox)
+                    with_outgoing(slot, &mut self.table, &mut self.outbox, |it, cx| {
+                        it.release(generation, cx)
+                    })
                 }
                 OnDurable::Leave => self.finish_leave(slot),
             }
@@ -237,11 +240,10 @@ impl MultiRaft {
     }
 
     fn finish_install(&mut self, slot: usize) {
+        finish_install(slot, &mut self.table, &mut self.outbox);
+        self.repairs.on_installed(slot, &mut self.table, &mut self.outbox);
         // A replica that was created empty may campaign from now on, even if the snapshot is from before a split.
-        if self.table[slot].finish_install(&mut self.outbox) {
-            self.repairs.on_installed(slot, &mut self.table, &mut self.outbox);
-            self.leadership.maybe_let_lead(slot, &mut self.table);
-        }
+        self.leadership.maybe_let_lead(slot, &mut self.table);
     }
 
     /// A snapshot was saved durably, and has this length in bytes; or it couldn't be saved.
@@ -308,7 +310,10 @@ impl MultiRaft {
                 let participant = slot.map(|slot| &mut table[slot].work.participant);
                 page.finish(done, participant, outbox);
             }
-            Waiter::FileRead(shard) => crate::snapshot::on_file_read(shard, token, table, outbox),
+            Waiter::FileRead(shard) => {
+                let Some(slot) = table.running(shard) else { return };
+                with_outgoing(slot, table, outbox, |it, leader| it.on_file_read(token, leader));
+            }
             Waiter::SplitKey(shard) => self.splits.finder.on_job(shard, token, done, table),
             Waiter::Merge(shard, snapshot) => {
                 snapshot.get_or_init(|| Err(std::io::Error::other(done.err().unwrap_or_default())));

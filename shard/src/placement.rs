@@ -171,7 +171,7 @@ impl Replica {
     pub(crate) fn order_placements(&mut self, peers: &Peers, outbox: &mut Outbox) {
         for &ReplicaPlace { replica, role, .. } in &*self.descriptor.replicas {
             if (role == ReplicaRole::Learner || self.has_split()) && self.raft.is_unheard(replica) {
-                outbox.send(self.route(replica), self.placement(replica));
+                outbox.send(self.routes.to(replica), self.placement(replica));
             }
         }
         for at in 0..self.work.farewells.len() {

@@ -191,7 +191,7 @@ impl Repairs {
             for read in replica.work.reads.drain() {
                 outbox.answer(read.id, Answer::Refused(Refusal::NoSuchShard { shard: replica.shard }));
             }
-            if now >= damage.ask_at && replica.incoming.is_none() && replica.install.is_none() {
+            if now >= damage.ask_at && replica.incoming.is_idle() {
                 damage.ask_at = now.saturating_add(timeout);
                 let (shard, body) = (replica.shard.0, RepairBody::Request(replica.applied.index));
                 let message = RepairMessage { shard, from: replica.id.get(), to: leader.get(), body };
@@ -311,7 +311,7 @@ impl Replica {
             return true;
         }
         let is_untried = |id: &ReplicaId| !damage.unable.contains_key(id) && !damage.offered.contains_key(id);
-        let able = self.other_voters().filter(|&id| self.route(id).is_some()).filter(is_untried);
+        let able = self.other_voters().filter(|&id| self.routes.to(id).is_some()).filter(is_untried);
         let Some(to) = able.max_by_key(|&id| self.raft.matched(id)) else { return false };
         damage.offered.insert(to, unable_until(now, timeout));
         self.raft.transfer_leadership(now, to).is_ok()
@@ -321,7 +321,7 @@ impl Replica {
     fn source_of_repair(&self, damage: &Damage) -> Option<(ReplicaId, CoreAddr)> {
         let owes_answers = self.proposals.len() > 0 && !damage.is_lost && !self.has_failed_fetch();
         let leader = self.raft.leader().filter(|id| !damage.unable.contains_key(id))?;
-        (self.takes_part() && !owes_answers).then_some(leader).zip(self.route(leader))
+        (self.takes_part() && !owes_answers).then_some(leader).zip(self.routes.to(leader))
     }
 
     fn has_failed_fetch(&self) -> bool {

@@ -34,7 +34,7 @@ pub use expiry::Expiry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BufMut;
-use floe_raft::{Index, Part, if_planted};
+use floe_raft::{Index, if_planted};
 
 use crate::command::Stamp;
 use crate::cursor::Cursor;

@@ -4,7 +4,8 @@
 //! - `schedule`: when a shard is saved, and how many at a time; `saved`: what becomes of the file;
 //! - `log_cut`: how the log becomes shorter then;
 //! - `log_budget`: what the logs in memory of all shards of a core may take, and which is saved or cut first;
-//! - `sender`, `receiver`: the two sides of a transfer; `file_reads`, `file_pulls`: their parts in one of files;
+//! - `sender`, `receiver`: the two sides of a transfer; `download`: the chunks that a follower pulls;
+//! - `file_reads`, `file_pulls`: both sides' parts in a transfer of files;
 //! - `file`: the format of a snapshot's file.
 //!
 //! # A transfer
@@ -37,6 +38,7 @@
 //! - A shard saves one snapshot at a time. Own and received ones share one counter, and none is begun while a received
 //!   one has its generation. So what is installed is always the newest.
 
+mod download;
 mod file;
 mod file_pulls;
 mod file_reads;
@@ -49,9 +51,9 @@ mod sender;
 
 pub(crate) use file::SnapshotFile;
 pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
-pub(crate) use receiver::{Incoming, Install};
+pub(crate) use receiver::{Incoming, finish_install};
 pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};
-pub(crate) use sender::{KeptExport, Outgoing, end_transfers, on_file_read};
+pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
 
 use crate::config::ShardConfig;
 use crate::ids::CoreAddr;
@@ -93,7 +95,7 @@ impl Snapshots {
         let now = table.now();
         match message {
             PeerMessage::DumpOffer { from, term, generation, mark, len, .. }
-                if table[slot].route(from) == Some(peer) =>
+                if table[slot].routes.to(from) == Some(peer) =>
             {
                 let offer = Offer { from, term, generation, mark, len };
                 self.receiver.on_offer(slot, offer, table, outbox);
@@ -118,14 +120,17 @@ impl Snapshots {
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
-        if sender::begin(slot, to, takes_files, table, outbox) {
+        if table[slot].routes.to(to).is_some() {
+            table.watch(slot);
+        }
+        if with_outgoing(slot, table, outbox, |it, leader| it.begin(to, takes_files, leader)) {
             self.schedule.want_for_follower(slot, table);
         }
     }
 
     /// A damaged follower asks for a snapshot. It gets a new one, since it has applied what the newest holds.
     pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut Table) {
-        if table[slot].add_waiting(to) {
+        if table[slot].work.outgoing.add_waiting(to, true) {
             table.watch(slot);
             self.schedule.want_for_follower(slot, table);
         }
@@ -134,7 +139,7 @@ impl Snapshots {
     /// Once per heartbeat: gives up transfers that are silent, and keeps alive those that take long.
     pub(crate) fn check_transfers(&mut self, slot: usize, table: &mut Table, outbox: &mut Outbox) {
         let silent_since = table.now().saturating_sub(PATIENCE * table.config().raft.election_timeout_max_ns);
-        sender::check(slot, silent_since, table, outbox);
+        with_outgoing(slot, table, outbox, |it, leader| it.check(silent_since, leader));
         self.receiver.check(&mut table[slot], silent_since, outbox);
     }
 
@@ -146,7 +151,7 @@ impl Snapshots {
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
-        sender::fail(slot, |outgoing| outgoing.to() == peer, table, outbox);
+        sender::fail(slot, |transfer| transfer.to == peer, table, outbox);
         self.receiver.on_unreachable(&mut table[slot], peer, outbox);
     }
 

@@ -166,7 +166,7 @@ impl Replica {
 
     fn percent_moved(&self) -> Option<u8> {
         let newcomer = self.descriptor.replica_on(self.work.moving?.to?)?.replica;
-        let sent = || self.work.outgoing.iter().find_map(|outgoing| outgoing.percent_sent_to(newcomer));
+        let sent = || self.work.outgoing.percent_sent_to(newcomer);
         if self.raft.matched(newcomer) > 0 { Some(100) } else { sent() }
     }
 

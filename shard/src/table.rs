@@ -288,8 +288,8 @@ impl Table {
     }
 
     pub(crate) fn drop_routes_to(&mut self, peer: CoreAddr) {
-        for replica in self.replicas.iter_mut().filter(|replica| replica.member_at(peer).is_some()) {
-            replica.routes = replica.routes.iter().copied().filter(|(_, addr)| *addr != peer).collect();
+        for replica in self.replicas.iter_mut().filter(|replica| replica.routes.member_at(peer).is_some()) {
+            replica.routes.forget(peer);
             self.interner.share(replica);
         }
     }

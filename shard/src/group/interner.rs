@@ -55,7 +55,7 @@ impl Interner {
         let membership = self.memberships.one(replica.raft.shared_membership());
         replica.raft.share_membership(membership);
         replica.descriptor.replicas = self.places.one(&replica.descriptor.replicas);
-        replica.routes = self.routes.one(&replica.routes);
+        replica.routes.all = self.routes.one(&replica.routes.all);
     }
 }
 

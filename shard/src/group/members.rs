@@ -200,7 +200,7 @@ impl Replica {
     /// *yet*.
     pub(crate) fn is_to_leave(&self) -> bool {
         self.takes_part()
-            && self.install.is_none()
+            && !self.incoming.is_installing()
             && !self.raft.is_leader()
             && self.descriptor.has_removed(self.id)
             // A recovery may have made it the only voter later in its log.

@@ -6,14 +6,14 @@
 //!   busy shard that holds only right after a snapshot: see `snapshot/log_cut.rs`.
 //! - The machine's state is the one at `applied`, except in [`Lifecycle::Broken`] and if it is lost (`repair.rs`).
 
-use super::SystemState;
 use super::detach::Attached;
 use super::proposals::Proposals;
 use super::work::Work;
+use super::{Routes, SystemState};
 use crate::check::CHECK_VERSION;
 use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
-use crate::ids::{CoreAddr, NodeId, ShardId};
+use crate::ids::{NodeId, ShardId};
 use crate::leadership::Peers;
 use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
 use crate::outbox::Outbox;
@@ -21,7 +21,7 @@ use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
 use crate::session_table::Expiry;
 use crate::sink::Sink;
-use crate::snapshot::{Incoming, Install, SaveState};
+use crate::snapshot::{Incoming, SaveState};
 use crate::transaction::{STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{
@@ -29,7 +29,6 @@ use floe_raft::{
     is_planted,
 };
 use std::num::NonZeroU64;
-use std::sync::Arc;
 
 /// Ids of writes with this bit are this crate's own. Raft never gets that far.
 const OWN_WRITE: u64 = 1 << 63;
@@ -59,7 +58,7 @@ pub(crate) enum Lifecycle {
 
 /// What is durable of a replica besides its Raft group.
 pub(crate) struct Base {
-    pub(crate) home_epoch: u64,
+    home_epoch: u64,
     /// The snapshot `generation` holds the state up to here.
     pub(crate) flushed: Mark,
     /// Number of that snapshot; 0 = there is none, because the state at `flushed` is empty.
@@ -68,8 +67,18 @@ pub(crate) struct Base {
     /// merely names files of this node.
     pub(crate) snapshot_len: Option<NonZeroU64>,
     /// Encoded descriptor as of `flushed`; `None` = the one in force.
-    pub(crate) descriptor: Option<Box<Bytes>>,
-    pub(crate) lowest_replica: u64,
+    descriptor: Option<Box<Bytes>>,
+    lowest_replica: u64,
+    /// The next snapshot gets this number, which is above that of every snapshot that a record names. A file that no
+    /// record names may be written over.
+    generation_next: u64,
+}
+
+impl Base {
+    pub(crate) fn take_generation(&mut self) -> u64 {
+        self.generation_next += 1;
+        self.generation_next - 1
+    }
 }
 
 /// What happens when a record of this crate's own is durable.
@@ -101,19 +110,13 @@ pub(crate) struct Replica {
     pub(crate) applied: Mark,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) base: Base,
-    /// The next snapshot gets this number, which is above that of every snapshot that a record names. A file that no
-    /// record names may be written over.
-    pub(crate) generation_next: u64,
     own_write_next: u64,
     /// Proposals whose fate isn't known.
     pub(crate) proposals: Lazy<Proposals>,
     /// Bytes proposed since the last turn.
     pub(crate) turn_bytes: usize,
     pub(crate) work: Lazy<Work>,
-    /// Where the other replicas can be reached. Those that can't be are missing.
-    pub(crate) routes: Arc<[(ReplicaId, CoreAddr)]>,
-    /// `routes` were made for the membership at this index.
-    pub(crate) routes_since: Index,
+    pub(crate) routes: Routes,
     /// It led at its last turn.
     pub(crate) leads: bool,
     /// The last term that it has led in this boot; 0 = none.
@@ -129,8 +132,7 @@ pub(crate) struct Replica {
     pub(crate) save: SaveState,
     /// Bytes that count for this replica in the core's budget: see `snapshot/log_budget.rs`.
     pub(crate) log_bytes_counted: usize,
-    pub(crate) incoming: Option<Box<Incoming>>,
-    pub(crate) install: Option<Box<Install>>,
+    pub(crate) incoming: Incoming,
 }
 
 /// What came of one entry, before it is known whether somebody waits for it.
@@ -168,8 +170,8 @@ impl Replica {
                 snapshot_len: None,
                 descriptor: None,
                 lowest_replica: state.lowest_replica,
+                generation_next: state.generation + 1,
             },
-            generation_next: state.generation + 1,
             raft,
             machine,
             system: Lazy::default(),
@@ -179,8 +181,7 @@ impl Replica {
             proposals: Lazy::default(),
             turn_bytes: 0,
             work: Lazy::default(),
-            routes: Arc::default(),
-            routes_since: 0,
+            routes: Routes::default(),
             leads: false,
             led_term: 0,
             owes_releases: false,
@@ -188,8 +189,7 @@ impl Replica {
             attached: Attached::default(),
             save: SaveState::default(),
             log_bytes_counted: 0,
-            incoming: None,
-            install: None,
+            incoming: Incoming::default(),
         }
     }
 
@@ -198,7 +198,7 @@ impl Replica {
         !self.work.held.is_empty()
             || self.work.reads.len() > 0
             || self.work.fetching.is_some()
-            || self.install.is_some()
+            || self.incoming.is_installing()
             || self.has_transfer_or_change()
     }
 
@@ -208,12 +208,12 @@ impl Replica {
             || self.work.split_order.is_some()
             || self.work.is_unborn
             || self.work.merge.is_under_way()
-            || self.work.kept_export.is_some()
+            || !self.work.outgoing.is_idle()
     }
 
     fn has_transfer_or_change(&self) -> bool {
-        !self.work.outgoing.is_empty()
-            || self.incoming.is_some()
+        self.work.outgoing.has_transfers()
+            || self.incoming.is_receiving()
             || self.work.handing_over.is_some()
             || self.work.asked_change.is_some()
             || self.work.moving.is_some()
@@ -238,7 +238,7 @@ impl Replica {
 
     /// The replica says nothing more, and writes its tombstone. Its files go once that is durable.
     pub(crate) fn begin_leave(&mut self) {
-        assert!(self.install.is_none(), "{}: leaves while a snapshot is installed", self.shard);
+        assert!(!self.incoming.is_installing(), "{}: leaves while a snapshot is installed", self.shard);
         (self.lifecycle, self.work.splitting) = (Lifecycle::Leaving, None);
         if_planted!(Planted::FilesGoneBeforeTombstone => self.machine.destroy());
         self.work.own_records.clear();
@@ -316,7 +316,7 @@ impl Replica {
 
     /// Everything durable of the shard, as of now, to be written as one record.
     fn state(&self) -> ShardState {
-        assert!(self.install.is_none(), "{}: no complete state while a snapshot is installed", self.shard);
+        assert!(!self.incoming.is_installing(), "{}: no whole state during an install", self.shard);
         let from = self.base.flushed.index + 1;
         let last = self.raft.last_mark().index;
         let entries = self.raft.entries(from, last, usize::MAX);
@@ -366,11 +366,6 @@ impl Replica {
         write.0 & OWN_WRITE != 0
     }
 
-    pub(crate) fn take_generation(&mut self) -> u64 {
-        self.generation_next += 1;
-        self.generation_next - 1
-    }
-
     /// The members and where they live: those of the applied descriptor, and those who come with changes in the log.
     pub(crate) fn members(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
         let applied = self.descriptor.replicas.iter().map(|place| (place.replica, place.node));
@@ -386,38 +381,16 @@ impl Replica {
         let others = self.members().filter(|(replica, _)| *replica != me);
         let routes = others.filter_map(|(replica, node)| Some((replica, peers.route(node, shard)?)));
         // The descriptor of a lost state may be too old to name the leader.
-        let leader = self.raft.leader().filter(|_| self.is_lost()).and_then(|id| Some((id, self.route(id)?)));
-        self.routes = routes.collect();
-        self.routes_since = self.raft.membership_index();
-        leader.into_iter().for_each(|(id, addr)| self.learn_route(id, addr));
-    }
-
-    /// A message of `replica` came from `addr`. A replica that isn't in the descriptor may lead all the same: the
-    /// entry that makes it a member may not be applied here yet.
-    pub(crate) fn learn_route(&mut self, replica: ReplicaId, addr: CoreAddr) {
-        const STRANGERS_MAX: usize = 16;
-        if replica != self.id
-            && self.route(replica).is_none()
-            && self.routes.len() < self.descriptor.replicas.len() + STRANGERS_MAX
-        {
-            self.routes = self.routes.iter().copied().chain([(replica, addr)]).collect();
-        }
-    }
-
-    /// Where `replica` can be reached, if it can.
-    pub(crate) fn route(&self, replica: ReplicaId) -> Option<CoreAddr> {
-        route_in(&self.routes, replica)
-    }
-
-    /// The replica that is reached at `peer`, if any.
-    pub(crate) fn member_at(&self, peer: CoreAddr) -> Option<ReplicaId> {
-        self.routes.iter().find(|(_, addr)| *addr == peer).map(|&(id, _)| id)
+        let leader = self.raft.leader().filter(|_| self.is_lost());
+        let leader = leader.and_then(|id| Some((id, self.routes.to(id)?)));
+        self.routes = Routes { all: routes.collect(), since: self.raft.membership_index() };
+        leader.into_iter().for_each(|(id, addr)| self.routes.learn(id, addr, &self.descriptor));
     }
 
     /// Whether, with this replica, a majority of the voters can be reached.
     pub(crate) fn reaches_quorum(&self) -> bool {
         let voters = &self.raft.membership().voters;
-        let reached = voters.iter().filter(|&&id| id == self.id || self.route(id).is_some()).count();
+        let reached = voters.iter().filter(|&&id| id == self.id || self.routes.to(id).is_some()).count();
         reached > voters.len() / 2
     }
 
@@ -560,9 +533,4 @@ fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &Key
         CommandResult::Pending => Applied::Awaits(machine.fetch()),
         result => Applied::Command(result),
     }
-}
-
-/// [`Replica::route`] for a caller that has borrowed another part of the replica.
-pub(crate) fn route_in(routes: &[(ReplicaId, CoreAddr)], replica: ReplicaId) -> Option<CoreAddr> {
-    routes.iter().find(|(id, _)| *id == replica).map(|&(_, addr)| addr)
 }

@@ -9,7 +9,7 @@ use crate::ownership::Merge;
 use crate::placement::Move;
 use crate::repair::Damage;
 use crate::request::RequestId;
-use crate::snapshot::{KeptExport, Outgoing};
+use crate::snapshot::Outgoing;
 use crate::split::{SplitOrder, Splitting};
 use crate::transaction::Participant;
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
@@ -46,10 +46,7 @@ pub(crate) struct Work {
     pub(crate) merge: Merge,
     /// The replica was split off, and its first snapshot isn't saved yet.
     pub(crate) is_unborn: bool,
-    /// Snapshots on their way to followers.
-    pub(crate) outgoing: Vec<Outgoing>,
-    /// The newest manifest, until a follower has its files.
-    pub(crate) kept_export: Option<Box<KeptExport>>,
+    pub(crate) outgoing: Outgoing,
     /// Removed replicas that are still to be told so by whoever leads.
     pub(crate) farewells: Vec<Farewell>,
     pub(crate) participant: Participant,
@@ -81,8 +78,7 @@ impl Part for Work {
             splitting: None,
             merge: Merge::IDLE,
             is_unborn: false,
-            outgoing: Vec::new(),
-            kept_export: None,
+            outgoing: Outgoing::IDLE,
             farewells: Vec::new(),
             participant: Participant::IDLE,
         };
@@ -104,8 +100,7 @@ impl Part for Work {
             && self.splitting.is_none()
             && !self.merge.is_under_way()
             && !self.is_unborn
-            && self.outgoing.is_empty()
-            && self.kept_export.is_none()
+            && self.outgoing.is_idle()
             && self.farewells.is_empty()
             && self.participant.is_idle()
     }

@@ -134,7 +134,7 @@ pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mu
 }
 
 fn hears(replica: &Replica, id: ReplicaId, peers: &Peers, table: &Table) -> bool {
-    id == replica.id || replica.route(id).is_some_and(|core| peers.hears(core, table))
+    id == replica.id || replica.routes.to(id).is_some_and(|core| peers.hears(core, table))
 }
 
 fn hears_quorum(replica: &Replica, peers: &Peers, table: &Table) -> bool {

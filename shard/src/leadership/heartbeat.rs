@@ -14,7 +14,6 @@ use crate::sink::Sink;
 use crate::status::Stats;
 use crate::table::Table;
 use floe_raft::{Body, Message, Nanos, Planted, is_planted};
-use std::sync::Arc;
 
 /// Sends one message of a group. Heartbeats and their answers become rows of one [`Beat`] in `out`.
 pub(crate) fn post(
@@ -183,12 +182,11 @@ impl Leadership {
         let led_at =
             replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);
         let not_before = peers.deaf_until().saturating_sub(config.raft.election_timeout_min_ns);
-        let routes = Arc::clone(&replica.routes);
-        replica.raft.vouch(now, |id| match routes.iter().find(|(other, _)| *other == id) {
-            Some((_, core)) if peers.booted_at(*core) > led_at => 0,
-            Some((_, core)) if self.supports.has_paused(*core, now) => now,
-            Some((_, core)) if is_late => peers.heard_at(*core).max(not_before),
-            Some((_, core)) => peers.arriving_at(*core).max(not_before),
+        replica.raft.vouch(now, |id| match replica.routes.to(id) {
+            Some(core) if peers.booted_at(core) > led_at => 0,
+            Some(core) if self.supports.has_paused(core, now) => now,
+            Some(core) if is_late => peers.heard_at(core).max(not_before),
+            Some(core) => peers.arriving_at(core).max(not_before),
             None => 0,
         });
     }

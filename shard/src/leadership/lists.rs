@@ -179,7 +179,7 @@ impl Leadership {
 
     /// A follower on a core that doesn't answer is left alone. The pass at that core's return lists the group again.
     fn needs_settling(&self, replica: &Replica) -> bool {
-        let answers = |id| replica.route(id).is_some_and(|core| self.supports.answers(core));
+        let answers = |id| replica.routes.to(id).is_some_and(|core| self.supports.answers(core));
         replica.raft.unsettled().any(answers) || replica.owes_farewell(&self.peers)
     }
 }

@@ -111,7 +111,7 @@ impl Older {
     /// Wakes the groups that are led here and have a replica on `core`.
     pub(super) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut Table) {
         for &slot in self.quiet.get(&peers.me()).into_iter().flatten() {
-            if table[slot].member_at(core).is_some() {
+            if table[slot].routes.member_at(core).is_some() {
                 wake(slot, table.now(), table);
             }
         }
@@ -139,7 +139,7 @@ impl Older {
         if !replica.raft.is_quiet() {
             return;
         }
-        let leader = replica.raft.leader().and_then(|leader| replica.route(leader));
+        let leader = replica.raft.leader().and_then(|leader| replica.routes.to(leader));
         if leader == Some(core) && peers.boot_epoch(core) == Some(boot_epoch) {
             self.note_quiet(slot, core);
         } else {

@@ -302,7 +302,7 @@ fn successor(
 ) -> Option<ReplicaId> {
     let replica = &table[slot];
     let candidate = |&id: &ReplicaId| {
-        let core = replica.route(id).filter(|&core| id != replica.id && peers.hears(core, table))?;
+        let core = replica.routes.to(id).filter(|&core| id != replica.id && peers.hears(core, table))?;
         let (fitness, is_level) = (peers.fitness(core), replica.is_level(id));
         let stays = replica.work.moving.is_none_or(|order| order.from != Some(core.node));
         let will_do = shortage.is_none_or(|own| fitness < own && is_level && stays);

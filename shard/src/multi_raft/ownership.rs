@@ -30,7 +30,7 @@ impl MultiRaft {
     pub fn maybe_give_way(&mut self, shard: ShardId, owner: &Descriptor) {
         if let Some(slot) = self.table.running(shard)
             && owner.supersedes(&self.table[slot].descriptor)
-            && self.table[slot].install.is_none()
+            && !self.table[slot].incoming.is_installing()
         {
             self.leave(slot);
         }

@@ -116,7 +116,10 @@ impl MultiRaft {
                 // would only depose it.
                 self.table[slot].head_starts = 0;
             }
-            self.table[slot].learn_route(from, peer);
+            let replica = &mut self.table[slot];
+            if from != replica.id {
+                replica.routes.learn(from, peer, &replica.descriptor);
+            }
             self.leadership.wake_by(slot, from, &mut self.table);
             if matches!(message.body, Body::PreVoteReply { granted: false }) {
                 self.leadership.on_campaign_over(slot);
@@ -139,7 +142,7 @@ impl MultiRaft {
         let Some(given) = supports.given(peer) else {
             return replica.raft.step(now, message).map(|()| true);
         };
-        if_planted!(Bug::SupportByRoute => peer = replica.route(message.from).unwrap_or(peer));
+        if_planted!(Bug::SupportByRoute => peer = replica.routes.to(message.from).unwrap_or(peer));
         replica.raft.step_supported(now, message, given, supports.support(peer))
     }
 

@@ -202,7 +202,11 @@ impl MultiRaft {
         let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
         // A former leader first applies what its callers wait for. It will be told again.
         let owes_answers = replica.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
-        if is_newer && descriptor.has_removed(replica.id) && !owes_answers && replica.install.is_none() {
+        if is_newer
+            && descriptor.has_removed(replica.id)
+            && !owes_answers
+            && !replica.incoming.is_installing()
+        {
             self.leave(slot);
         }
     }

@@ -6,7 +6,7 @@
 
 use super::MultiRaft;
 use crate::check::CheckedState;
-use crate::group::{Applied, Fetching, route_in};
+use crate::group::{Applied, Fetching};
 use crate::ids::ShardId;
 use crate::leadership::post;
 use crate::outbox::Waiter;
@@ -94,7 +94,7 @@ impl MultiRaft {
             if !is_queued
                 && replica.takes_part()
                 && let Some(message) = replica.raft.take_only_ack()
-                && let Some(addr) = replica.route(message.to)
+                && let Some(addr) = replica.routes.to(message.to)
             {
                 let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
                 sink.send(addr, PeerMessage::Raft { shard, epoch, message });
@@ -146,7 +146,8 @@ impl MultiRaft {
         for &follower in &ready.snapshots_needed {
             // Manifests came with the same protocol as support.
             let takes_files = self.table[slot]
-                .route(follower)
+                .routes
+                .to(follower)
                 .is_some_and(|it| self.leadership.supports().given(it).is_some());
             self.snapshots.begin_transfer(slot, follower, takes_files, &mut self.table, &mut self.outbox);
         }
@@ -166,11 +167,11 @@ impl MultiRaft {
         let (shard, epoch, routes) = (replica.shard, replica.descriptor.epoch, &replica.routes);
         replica.raft.ready_lent(ready, |earlier, append| {
             for message in earlier.drain(..) {
-                if let Some(addr) = route_in(routes, message.to) {
+                if let Some(addr) = routes.to(message.to) {
                     post(addr, boot_epoch, (shard, epoch), message, out, sink);
                 }
             }
-            if let Some(addr) = route_in(routes, append.to) {
+            if let Some(addr) = routes.to(append.to) {
                 sink.send_append(addr, shard, epoch, append);
             }
         })
@@ -192,7 +193,7 @@ impl MultiRaft {
             snapshots.schedule.want(slot, table);
         }
         snapshots.schedule.maybe_want(slot, table);
-        if table[slot].routes_since != table[slot].raft.membership_index() {
+        if table[slot].routes.since != table[slot].raft.membership_index() {
             table.refresh_routes(slot, self.leadership.peers());
         }
         let (replica, config) = table.with_config(slot);
@@ -298,7 +299,7 @@ impl MultiRaft {
     fn send(&self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &self.table[slot];
         let (shard, epoch) = (replica.shard, replica.descriptor.epoch);
-        let routed = |message: Message| Some((replica.route(message.to)?, message));
+        let routed = |message: Message| Some((replica.routes.to(message.to)?, message));
         for (addr, message) in ready.messages.drain(..).filter_map(routed) {
             post(addr, self.leadership.boot_epoch(), (shard, epoch), message, out, sink);
         }

@@ -123,7 +123,7 @@ impl Placement {
 /// Hands the leadership to the fittest voter that is ready, if there is one. Shards differ in which one they choose.
 fn step_aside(slot: usize, peers: &Peers, table: &mut Table) {
     let replica = &table[slot];
-    let fitness = |id: &_| replica.route(*id).map_or(Fitness::Unavailable, |core| peers.fitness(core));
+    let fitness = |id: &_| replica.routes.to(*id).map_or(Fitness::Unavailable, |core| peers.fitness(core));
     let ready = replica.raft.membership().voters.iter().filter(|&&id| replica.raft.is_ready(id));
     let best = ready.clone().map(fitness).min();
     let ready = Vec::from_iter(ready.copied().filter(|id| Some(fitness(id)) == best));

@@ -18,7 +18,7 @@
 //! for what to drop, follow each heartbeat.
 
 use super::schedule::Schedule;
-use super::sender::{self, Outgoing};
+use super::sender;
 use crate::group::Replica;
 use crate::outbox::Outbox;
 use crate::table::Table;
@@ -106,13 +106,12 @@ impl LogBudget {
     /// The shard that keeps most log for a transfer gives that up: a follower whose disk doesn't take its snapshot
     /// must not stop the others. It gets a newer one.
     fn give_up_a_transfer(&mut self, table: &mut Table, outbox: &mut Outbox) {
-        let holds = |outgoing: &Outgoing| outgoing.holds_from().is_some();
-        let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.iter().any(holds));
+        let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending());
         let held = holding.map(|(slot, replica)| (replica.saved_bytes(), slot));
         // If the transfer holds no log, giving it up would gain nothing. And what isn't committed may wait for just
         // this follower.
         if let Some((_, slot)) = held.filter(|(bytes, _)| *bytes > 0).max_by_key(|(bytes, _)| *bytes) {
-            sender::fail(slot, holds, table, outbox);
+            sender::fail(slot, |transfer| !transfer.is_waiting(), table, outbox);
             self.compact(&mut table[slot], None);
         }
     }

@@ -43,14 +43,14 @@ impl Schedule {
         for &shard in pinning {
             let Some(slot) = table.running(shard) else { continue };
             let replica = &mut table[slot];
-            if let (None, Some(copied)) = (&replica.install, replica.copyable_bytes()) {
+            if let (false, Some(copied)) = (replica.incoming.is_installing(), replica.copyable_bytes()) {
                 replica.save.is_copied = replica.save.unsaved_bytes > 0;
                 replica.write_reset(None);
                 table.touch(slot);
                 (resets, bytes) = (resets + 1, bytes + copied);
             } else {
                 replica.save.reset_after = true;
-                if replica.install.is_none() && replica.save.not_before <= now {
+                if !replica.incoming.is_installing() && replica.save.not_before <= now {
                     self.want_for(Reason::PinsLog, slot, replica);
                 }
             }
@@ -111,7 +111,10 @@ impl Replica {
 
     /// Drops applied entries from memory, as far as no follower and no `Reset` can need them.
     fn drop_applied(&mut self) {
-        if self.work.splitting.is_some() || self.install.is_some() || !self.work.outgoing.is_empty() {
+        if self.work.splitting.is_some()
+            || self.incoming.is_installing()
+            || self.work.outgoing.has_transfers()
+        {
             return;
         }
         // A `Reset` may follow the snapshot that is being saved, with all entries after the snapshot's mark.
@@ -127,17 +130,14 @@ impl Replica {
     /// leads next.
     pub(super) fn maybe_compact(&mut self, log_bytes_max: Option<usize>) {
         let flushed = self.base.flushed.index;
-        if self.raft.first_index() > flushed || self.install.is_some() {
+        if self.raft.first_index() > flushed || self.incoming.is_installing() {
             return;
         }
-        let mut to = flushed;
+        let mut to = flushed.min(self.work.outgoing.holds_from());
         let log_bytes = self.raft.log_bytes();
         let is_worth_it = |max| log_bytes <= max || log_bytes as u64 <= self.machine.size_bytes() / 2;
         if log_bytes_max.is_some_and(is_worth_it) {
             to = to.min(self.raft.held_by_all());
-        }
-        for outgoing in &self.work.outgoing {
-            to = to.min(outgoing.holds_from().unwrap_or(flushed));
         }
         if to >= self.raft.first_index() {
             self.raft.compact(to);

@@ -7,7 +7,7 @@
 //! Invariant: a snapshot is removed, and never named, if a leader's snapshot has taken the state's place meanwhile.
 
 use super::schedule::{RETRY_AFTER_NS, SavingSnapshot, Schedule, SnapshotKind};
-use super::sender;
+use super::sender::{self, Outgoing, Sendable, Transfer, with_outgoing};
 use crate::group::{OnDurable, Replica};
 use crate::outbox::Outbox;
 use crate::output::LogWrite;
@@ -21,7 +21,7 @@ impl Schedule {
         let saved = self.forget(replica).expect("the replica was saving it");
         let SavingSnapshot { generation, mark, kind, .. } = *saved;
         replica.machine.flush_ended();
-        if replica.install.is_some()
+        if replica.incoming.is_installing()
             || mark.index < replica.base.flushed.index
             || generation < replica.base.generation
         {
@@ -30,15 +30,11 @@ impl Schedule {
         let Some(len) = len else {
             replica.save.not_before = now.saturating_add(RETRY_AFTER_NS);
             outbox.remove_snapshot(replica.shard, replica.id, generation);
-            return sender::fail_waiting(slot, table, outbox);
+            return sender::fail(slot, Transfer::is_waiting, table, outbox);
         };
         if kind == SnapshotKind::ForFollower {
-            sender::offer_own(
-                slot,
-                sender::Sendable { generation, mark, len, export: saved.export },
-                table,
-                outbox,
-            );
+            let snapshot = Sendable { generation, mark, len, export: saved.export };
+            with_outgoing(slot, table, outbox, |it, leader| it.offer_own(snapshot, leader));
             if std::mem::take(&mut table[slot].save.reset_after) {
                 self.want(slot, table);
             }
@@ -46,9 +42,9 @@ impl Schedule {
             replica.name_snapshot(*saved, len);
             replica.maybe_reset_after_snapshot();
             replica.maybe_compact(Some(config.log_bytes_max));
-            sender::offer_base(slot, table, outbox);
+            with_outgoing(slot, table, outbox, Outgoing::offer_base);
         }
-        if table[slot].awaits_snapshot() {
+        if table[slot].work.outgoing.awaits_snapshot() {
             self.want_for_follower(slot, table);
         }
     }

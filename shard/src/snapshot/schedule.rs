@@ -20,7 +20,7 @@
 
 use super::file::SnapshotFile;
 use super::file_reads::Manifest;
-use super::sender;
+use super::sender::{self, Transfer};
 use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
@@ -263,7 +263,8 @@ impl Schedule {
 
     fn is_followers_turn(&self, table: &Table) -> bool {
         self.for_followers.may_start(FOR_FOLLOWERS_MAX)
-            && self.sending.iter().filter(|&&slot| table[slot].is_sending()).count() < SENDING_MAX
+            && self.sending.iter().filter(|&&slot| table[slot].work.outgoing.is_sending()).count()
+                < SENDING_MAX
     }
 
     /// Starts the snapshots that may begin. Called with each turn.
@@ -272,10 +273,10 @@ impl Schedule {
             let is_for_follower = self.is_followers_turn(table);
             let Some(slot) = self.queue(is_for_follower).pop() else { return };
             let is_wanted = if is_for_follower {
-                self.sending.retain(|&other| other != slot && table[other].is_sending());
+                self.sending.retain(|&other| other != slot && table[other].work.outgoing.is_sending());
                 self.sending.push(slot);
                 table[slot].save.is_queued_for_follower = false;
-                table[slot].awaits_snapshot()
+                table[slot].work.outgoing.awaits_snapshot()
             } else {
                 table[slot].save.is_queued = false;
                 table[slot].may_name_snapshot()
@@ -290,7 +291,7 @@ impl Schedule {
             {
                 Some(Some(save)) => out.dump_saves.push(save),
                 _ if table[slot].save.is_queued_for_follower => {}
-                _ => sender::fail_waiting(slot, table, outbox),
+                _ => sender::fail(slot, Transfer::is_waiting, table, outbox),
             }
         }
     }
@@ -318,7 +319,9 @@ impl Schedule {
             true => SnapshotKind::FileNames,
             false => SnapshotKind::WholeState,
         };
-        let export = if kind == SnapshotKind::ForFollower { replica.export() } else { None };
+        let may_export = replica.work.outgoing.may_export() && replica.work.splitting.is_none();
+        let export =
+            if kind == SnapshotKind::ForFollower && may_export { replica.machine.export() } else { None };
         let is_a_copy = kind == SnapshotKind::ForFollower && export.is_none();
         if is_a_copy && !outbox.has_room_for(replica.shard, replica.machine.size_bytes()) {
             return None;
@@ -361,8 +364,7 @@ impl Replica {
     /// Not while a leader's snapshot is on its way in and has its number already: that one must stay the newest.
     fn may_snapshot(&self) -> bool {
         self.takes_part()
-            && self.install.is_none()
-            && !self.incoming.as_ref().is_some_and(|incoming| incoming.has_generation())
+            && !self.incoming.has_generation()
             && self.applied.index > 0
             // A state that was lost at the start must not take the place of its files.
             && (!self.is_lost() || self.save.unsaved_bytes > 0)
@@ -406,7 +408,7 @@ impl Replica {
                 None => self.machine.dump(),
             },
         };
-        let generation = self.take_generation();
+        let generation = self.base.take_generation();
         let data = Box::new(SnapshotFile::new(&head, &system, body));
         self.save.saving = Some(Box::new(SavingSnapshot {
             generation,

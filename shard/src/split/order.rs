@@ -129,7 +129,7 @@ pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut Table) {
         return;
     }
     let is_patient = now < order.patient_until;
-    let is_occupied = replica.save.is_under_way() || !replica.work.outgoing.is_empty();
+    let is_occupied = replica.save.is_under_way() || replica.work.outgoing.has_transfers();
     let may_split = replica.work.splitting.is_none() && replica.has_final_descriptor();
     if is_patient && is_occupied || !may_split || is_held {
         return;

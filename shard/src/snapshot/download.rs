@@ -1,0 +1,192 @@
+//! [`Download`]: the chunks of one snapshot, from the first pull until all are checked.
+//!
+//! A machine with files keeps a few chunks in memory, and *stages* each in files of its own. A machine without files
+//! keeps the whole snapshot beside its state. That buffer reserves the address space that the offer claims, and its
+//! memory grows with what arrives.
+
+use super::file::{SnapshotFile, SnapshotReader};
+use super::file_pulls::FilePulls;
+use crate::group::SystemState;
+use crate::ids::ShardId;
+use crate::machine::{Dump, DumpHead, FilePlace, Job, JobDone, Stage, StateMachine};
+use bytes::Bytes;
+use floe_raft::{Mark, Nanos};
+use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU64;
+
+/// Chunks pulled at a time.
+const PULLS_IN_FLIGHT: u64 = 2;
+
+pub(super) struct Download {
+    offered: (ShardId, Mark),
+    len: u64,
+    reader: SnapshotReader,
+    target: Target,
+    /// Chunks that came too early, by offset.
+    ahead: BTreeMap<u64, Bytes>,
+    /// The bytes up to here were asked for.
+    pulled: u64,
+    heard_at: Nanos,
+}
+
+/// Where the chunks go.
+enum Target {
+    Memory(Vec<u8>),
+    Files(Staging),
+}
+
+/// Chunks on their way into a machine's files.
+struct Staging {
+    stage: Box<dyn Stage>,
+    /// Chunks whose turn has come, and where each ends in the snapshot's file.
+    waiting: VecDeque<(u64, Bytes)>,
+    /// The job that is under way, and where its chunk ends.
+    job: Option<(u64, u64)>,
+    /// The snapshot's file is staged up to here.
+    staged_to: u64,
+    /// What is missing of the files, if the snapshot is a manifest.
+    files: FilePulls,
+}
+
+/// A snapshot that is complete, and is what was offered.
+pub(super) struct Received {
+    pub(super) head: DumpHead,
+    pub(super) system: SystemState,
+    /// What the machine is to restore.
+    pub(super) body: Bytes,
+    /// Length of what is saved, if a follower could be sent that, too.
+    pub(super) len: Option<NonZeroU64>,
+}
+
+/// How a download ends.
+pub(super) enum End {
+    /// With this file, which is to be saved.
+    Whole(Box<dyn Dump>, Box<Received>),
+    Failed,
+    /// What came is not what was offered.
+    Corrupt,
+}
+
+impl Download {
+    /// `None` = there is no memory for it.
+    pub(super) fn new(
+        now: Nanos,
+        offered: (ShardId, Mark),
+        len: u64,
+        machine: &mut dyn StateMachine,
+    ) -> Option<Self> {
+        let target = if machine.has_files() {
+            let (waiting, files) = Default::default();
+            Target::Files(Staging { stage: machine.stage(), waiting, job: None, staged_to: 0, files })
+        } else {
+            let mut buffer = Vec::new();
+            buffer.try_reserve_exact(usize::try_from(len).ok()?).ok()?;
+            Target::Memory(buffer)
+        };
+        let reader = SnapshotReader::new(len);
+        Some(Self { offered, len, reader, target, ahead: BTreeMap::new(), pulled: 0, heard_at: now })
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        self.reader.read() > 0
+    }
+
+    /// Since when it waits for the leader; `None` = it waits for its own job.
+    pub(super) fn waits_since(&self) -> Option<Nanos> {
+        (!matches!(self.target, Target::Files(Staging { job: Some(_), .. }))).then_some(self.heard_at)
+    }
+
+    pub(super) fn on_chunk(&mut self, now: Nanos, offset: u64, data: Bytes, chunk_bytes: u64) -> Option<End> {
+        self.heard_at = now;
+        if let (Target::Files(staging), Some(place)) = (&mut self.target, FilePlace::decode(offset)) {
+            return (!staging.files.on_chunk(place, data)).then_some(End::Failed);
+        }
+        // Exactly a chunk that was asked for: other cuts of the same bytes could wait here without bound.
+        let len = chunk_bytes.min(self.len.saturating_sub(offset));
+        if offset >= self.pulled || !offset.is_multiple_of(chunk_bytes) || data.len() as u64 != len {
+            return Some(End::Failed);
+        }
+        self.add(offset, data).is_none().then_some(End::Corrupt)
+    }
+
+    /// A chunk is staged, or couldn't be; or all are, and the machine has named its files.
+    pub(super) fn on_staged(&mut self, now: Nanos, token: u64, done: Option<JobDone>) -> Option<End> {
+        let Target::Files(staging) = &mut self.target else { return None };
+        (staging.staged_to, self.heard_at) = (staging.job.take_if(|(job, _)| *job == token)?.1, now);
+        let Some(done) = done else { return Some(End::Failed) };
+        let JobDone::Staged(body) = done else {
+            staging.files.add_lacking(staging.stage.take_lacking());
+            return None;
+        };
+        let head = self.reader.head().expect("it was read before all was staged").clone();
+        let system = std::mem::take(&mut self.reader.system);
+        let file = SnapshotFile::new(&head, &system.encode(), Box::new(body.clone()));
+        Some(End::Whole(Box::new(file), Box::new(Received { head, system, body, len: None })))
+    }
+
+    /// Stages the next chunk, or hands out the whole. It does nothing if nothing has come since the last call.
+    pub(super) fn advance(&mut self, start_job: impl FnOnce(Job) -> u64) -> Option<End> {
+        let (is_whole, reader) = (self.reader.read() == self.len, &mut self.reader);
+        match &mut self.target {
+            Target::Memory(buffer) if is_whole => {
+                let Ok(head) = reader.finish().cloned() else { return Some(End::Corrupt) };
+                let (file, system) =
+                    (Bytes::from(std::mem::take(buffer)), std::mem::take(&mut reader.system));
+                let (body, len) = (reader.body_of(&file), NonZeroU64::new(self.len));
+                return Some(End::Whole(Box::new(file), Box::new(Received { head, system, body, len })));
+            }
+            Target::Files(staging) if staging.job.is_none() && (is_whole || !staging.waiting.is_empty()) => {
+                let (ends_at, job) = match (staging.waiting.pop_front(), reader.finish()) {
+                    (Some((ends_at, chunk)), _) => (ends_at, staging.stage.take(chunk)),
+                    (None, _) if !staging.files.is_empty() => match staging.files.take_ready() {
+                        chunks if chunks.is_empty() => return None,
+                        chunks => (self.len, staging.stage.take_file_chunks(chunks)),
+                    },
+                    (None, Ok(head)) => (self.len, staging.stage.finish(head)),
+                    (None, Err(_)) => return Some(End::Corrupt),
+                };
+                staging.job = Some((start_job(job), ends_at));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Offset and length of the chunk to ask for next, if the window has room.
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64) -> Option<(u64, u64)> {
+        if self.pulled < self.len && self.pulled - self.done_to() < PULLS_IN_FLIGHT * chunk_bytes {
+            let len = chunk_bytes.min(self.len - self.pulled);
+            self.pulled += len;
+            return Some((self.pulled - len, len));
+        }
+        let Target::Files(staging) = &mut self.target else { return None };
+        staging.files.next_pull(chunk_bytes).map(|(place, len)| (place.encode(), len))
+    }
+
+    /// Adds a chunk. One that came too early waits, and a duplicate is dropped. `None` = it isn't what was offered.
+    fn add(&mut self, offset: u64, data: Bytes) -> Option<()> {
+        if offset < self.reader.read() {
+            return Some(());
+        }
+        self.ahead.insert(offset, data);
+        while let Some(data) = self.ahead.remove(&self.reader.read()) {
+            let of_body = self.reader.take(&data).ok()?;
+            match &mut self.target {
+                Target::Memory(buffer) => buffer.extend_from_slice(&data),
+                Target::Files(_) if of_body.is_empty() => {}
+                Target::Files(staging) => staging.waiting.push_back((self.reader.read(), of_body)),
+            }
+        }
+        self.reader.head().is_none_or(|head| (head.shard, head.mark) == self.offered).then_some(())
+    }
+
+    /// No chunk before this offset waits in memory.
+    fn done_to(&self) -> u64 {
+        match &self.target {
+            Target::Files(staging) if staging.job.is_some() || !staging.waiting.is_empty() => {
+                staging.staged_to
+            }
+            _ => self.reader.read(),
+        }
+    }
+}
