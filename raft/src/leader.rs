@@ -51,7 +51,7 @@ struct Transfer {
 
 /// What a tick means for a leadership.
 #[derive(Default)]
-enum Tenure {
+enum TermOutcome {
     #[default]
     GoesOn,
     Ends,
@@ -253,7 +253,7 @@ impl Leader {
     }
 
     /// CheckQuorum (thesis §6.2) and the end of a transfer.
-    fn tick(&mut self, view: &View<'_>) -> Tenure {
+    fn tick(&mut self, view: &View<'_>) -> TermOutcome {
         if self.check_quorum_at <= view.now {
             let heard_at = self.quorum_of(view, view.now, Progress::alive_at);
             self.check_quorum_at = heard_at.saturating_add(view.config.election_timeout_max_ns);
@@ -262,9 +262,9 @@ impl Leader {
         // A leader that is no voter any more was leading only to hand over.
         let is_out = gave_up && !view.membership.is_voter(view.id);
         match () {
-            () if is_out || self.check_quorum_at <= view.now => Tenure::Ends,
-            () if self.needs_new_term(view.config) => Tenure::BeginsAnew,
-            () => Tenure::GoesOn,
+            () if is_out || self.check_quorum_at <= view.now => TermOutcome::Ends,
+            () if self.needs_new_term(view.config) => TermOutcome::BeginsAnew,
+            () => TermOutcome::GoesOn,
         }
     }
 
@@ -307,12 +307,12 @@ impl Raft {
     /// The leader's part of a tick.
     pub(crate) fn tick_leader(&mut self) {
         match self.with_leader(|leader, view, _| leader.tick(view)) {
-            Tenure::Ends => self.become_follower(self.term, None),
-            Tenure::BeginsAnew if self.may_campaign() => {
+            TermOutcome::Ends => self.become_follower(self.term, None),
+            TermOutcome::BeginsAnew if self.may_campaign() => {
                 self.become_follower(self.term, None);
                 self.become_candidate(true);
             }
-            Tenure::GoesOn | Tenure::BeginsAnew => self.after_membership_commit(),
+            TermOutcome::GoesOn | TermOutcome::BeginsAnew => self.after_membership_commit(),
         }
     }
 

@@ -95,22 +95,21 @@
 //!
 //! | source | rule | here |
 //! |---|---|---|
-//! | paper §5.1 | terms: who hears of a later one follows; an old one's messages change nothing | `Raft::meet_term`, `Raft::answer_stale` |
-//! | §5.2 | randomized timeouts; one durable vote per term; a majority elects | `timer.rs`, `Raft::on_vote`, `Raft::maybe_win` |
-//! | §5.3 | consistency check, conflicts, commit index told | `Raft::on_append`, `Raft::cut_conflict`, `Raft::on_append_rejected`, `Progress::accepted` |
-//! | §5.4.1 | votes only to logs that are as up to date | `Raft::is_up_to_date` |
-//! | §5.4.2 | only entries of the own term are committed by counting | `Leader::newly_committed` |
-//! | §5.5 | whatever is sent again does no harm | `Raft::take_entries`, `Raft::note_match`, `Raft::is_vote_free_for` |
-//! | §5.6 | broadcast time below election timeout | [`Config::validate`] |
-//! | §6, thesis ch. 4 | membership changes | `change.rs`, `membership.rs`, `membership_log.rs` |
-//! | §7 | snapshots | `Raft::on_install_snapshot`, [`Raft::snapshot_installed`], [`Raft::compact`], [`Raft::report_snapshot`] |
-//! | §8, thesis §6.4 | a term's first entry; reads without a log entry | `Raft::become_leader`, `read_index.rs` |
-//! | thesis §3.10 | leadership transfer | [`Raft::transfer_leadership`], `Leader::maybe_tell_successor`, `Raft::on_timeout_now` |
-//! | thesis §4.2.3 | a replica that hears a leader helps no other | `Raft::hears_a_leader` |
-//! | thesis §6.2 | a leader without a quorum steps down | `Leader::tick` |
-//! | thesis §6.4.1 | leases | `lease.rs`, [`Raft::lease`] |
-//! | thesis §9.6 | PreVote | `Raft::become_pre_candidate`, `Raft::on_pre_vote` |
-//! | thesis §10.2.1 | pipelining; writing and sending side by side | `progress.rs`, `Leader::flush`, `writes.rs` |
+//! | paper §5.1 | terms: who hears of a later one follows; an old one's messages change nothing | `Raft::meet_term`,
+//! `Raft::answer_stale` | | §5.2 | randomized timeouts; one durable vote per term; a majority elects | `timer.rs`,
+//! `Raft::on_vote`, `Raft::maybe_win` | | §5.3 | consistency check, conflicts, commit index told | `Raft::on_append`,
+//! `Raft::cut_conflict`, `Raft::on_append_rejected`, `Progress::accepted` | | §5.4.1 | votes only to logs that are as
+//! up to date | `Raft::is_up_to_date` | | §5.4.2 | only entries of the own term are committed by counting |
+//! `Leader::newly_committed` | | §5.5 | whatever is sent again does no harm | `Raft::take_entries`, `Raft::note_match`,
+//! `Raft::is_vote_free_for` | | §5.6 | broadcast time below election timeout | [`Config::validate`] | | §6, thesis ch.
+//! 4 | membership changes | `change.rs`, `membership.rs`, `membership_log.rs` | | §7 | snapshots |
+//! `Raft::on_install_snapshot`, [`Raft::snapshot_installed`], [`Raft::compact`], [`Raft::report_snapshot`] | | §8,
+//! thesis §6.4 | a term's first entry; reads without a log entry | `Raft::become_leader`, `read_index.rs` | | thesis
+//! §3.10 | leadership transfer | [`Raft::transfer_leadership`], `Leader::maybe_tell_successor`, `Raft::on_timeout_now`
+//! | | thesis §4.2.3 | a replica that hears a leader helps no other | `Raft::hears_a_leader` | | thesis §6.2 | a leader
+//! without a quorum steps down | `Leader::tick` | | thesis §6.4.1 | leases | `lease.rs`, [`Raft::lease`] | | thesis
+//! §9.6 | PreVote | `Raft::become_pre_candidate`, `Raft::on_pre_vote` | | thesis §10.2.1 | pipelining; writing and
+//! sending side by side | `progress.rs`, `Leader::flush`, `writes.rs` |
 //!
 //! `testscripts/README.md` names the test that fails when a rule is removed.
 //!
@@ -189,6 +188,6 @@ pub use restored::Restored;
 pub use short_queue::ShortQueue;
 pub use status::{PeerStatus, RoleKind, Status};
 #[doc(hidden)]
-pub use support::{Given, Support};
+pub use support::{GrantedSupport, Support};
 pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId};
 pub use validation::{ENTRY_BYTES_MAX, Nonsense};

@@ -1,11 +1,11 @@
 //! Support: liveness and leases that cost nothing per group.
 //!
 //! The layer above sends one heartbeat per pair of cores. A core *supports* another core for a while after each
-//! heartbeat, and shares that fact with its replicas as a [`Given`]. The other core shares the answers with its leaders
-//! as a [`Support`]. The idea is that of CockroachDB's leader fortification; here nothing is stored for it.
+//! heartbeat, and shares that fact with its replicas as a [`GrantedSupport`]. The other core shares the answers with
+//! its leaders as a [`Support`]. The idea is that of CockroachDB's leader fortification; here nothing is stored for it.
 //!
-//! - Every message of its leader *ties* a replica to the [`Given`] for the leader's core. While that runs, the replica
-//!   is bound: it has no timer, gives no vote and doesn't campaign.
+//! - Every message of its leader *ties* a replica to the [`GrantedSupport`] for the leader's core. While that runs, the
+//!   replica is bound: it has no timer, gives no vote and doesn't campaign.
 //! - A follower's answer *confirms* it: the leader then counts on the [`Support`] of the follower's core.
 //! - The *epoch* of a support changes only when a tied replica votes or becomes a candidate. So after a lapse in which
 //!   nobody voted, one heartbeat restores all leases.
@@ -24,7 +24,7 @@
 //! 8. A tied replica that hears no majority campaigns once, and then waits until the layer above plans the next
 //!    campaign. That one pre-vote makes it forget its leader, and lets a removed replica learn that it was removed.
 //!
-//! A replica that is never given a [`Given`] or a [`Support`] behaves as if this module weren't there.
+//! A replica that is never given a [`GrantedSupport`] or a [`Support`] behaves as if this module weren't there.
 
 use crate::config::Config;
 use crate::feed::send_heartbeat;
@@ -49,12 +49,12 @@ const PAUSE_DOUBLINGS_MAX: u8 = 4;
 /// One heartbeat between the cores renews it for all groups, as in CockroachDB's leader fortification. A follower is
 /// *tied* to it by each message from its leader. It starts out lapsed.
 #[derive(Debug, Default)]
-pub struct Given {
+pub struct GrantedSupport {
     is_running: AtomicBool,
     epoch: AtomicU64,
 }
 
-impl Given {
+impl GrantedSupport {
     /// Marks the support as running or lapsed. It must not lapse before the last promise to that core has ended.
     pub fn set_running(&self, is_running: bool) {
         self.is_running.store(is_running, Relaxed);
@@ -72,8 +72,8 @@ impl Given {
     }
 }
 
-/// The support that this core gets from another core in one epoch: the other side of a [`Given`]. Leaders base their
-/// leases on it, and readers on other threads check it.
+/// The support that this core gets from another core in one epoch: the other side of a [`GrantedSupport`]. Leaders base
+/// their leases on it, and readers on other threads check it.
 #[derive(Debug)]
 pub struct Support {
     /// When the first answer of this epoch came in.
@@ -121,7 +121,7 @@ impl Support {
 /// What binds a replica to its leader's core.
 #[derive(Debug)]
 pub(crate) struct Tie {
-    given: Arc<Given>,
+    given: Arc<GrantedSupport>,
     leader: ReplicaId,
     term: Term,
     /// Takes the place of the election timer; 0 = the timer counts.
@@ -145,7 +145,7 @@ impl Raft {
         &mut self,
         now: Nanos,
         message: Message,
-        given: &Arc<Given>,
+        given: &Arc<GrantedSupport>,
         support: Option<&Arc<Support>>,
     ) -> Result<bool, Nonsense> {
         let Message { from, to, term, .. } = message;
@@ -162,7 +162,7 @@ impl Raft {
         Ok(echo_ns.zip(support).is_some_and(|(echo_ns, support)| self.confirm(from, echo_ns, support)))
     }
 
-    fn tie_to(&mut self, leader: ReplicaId, given: &Arc<Given>) {
+    fn tie_to(&mut self, leader: ReplicaId, given: &Arc<GrantedSupport>) {
         let term = self.term;
         let is_released = self.is_released(leader, term) && !Bug::TieAfterRelease.is_planted();
         if is_released || !self.members.current.is_voter(self.id) && Bug::LearnerUntied.is_planted() {
@@ -220,7 +220,7 @@ impl Raft {
 
     /// The leader that it is tied to, and the support for that leader's core.
     #[doc(hidden)]
-    pub fn tied_to(&self) -> Option<(ReplicaId, &Arc<Given>)> {
+    pub fn tied_to(&self) -> Option<(ReplicaId, &Arc<GrantedSupport>)> {
         self.tie.as_ref().map(|tie| (tie.leader, &tie.given))
     }
 

@@ -16,7 +16,7 @@ fn id(number: u64) -> ReplicaId {
 /// A replica, and the support for its leader's core.
 struct Tied {
     raft: Raft,
-    given: Arc<Given>,
+    given: Arc<GrantedSupport>,
 }
 
 impl Tied {

@@ -180,7 +180,7 @@ impl WriteBatch {
         self.push_condition(OwnedCondition::Absent(key.into_bytes()))
     }
 
-    /// Takes effect only if `key` was last written by the command at log index `version`.
+    /// Takes effect only if the last write of `key` has this `version`.
     pub fn if_version<K>(&mut self, key: impl Data<K>, version: u64) -> &mut Self {
         self.push_condition(OwnedCondition::Version(key.into_bytes(), version))
     }

@@ -122,12 +122,21 @@ pub struct Descriptor {
     pub replicas: Arc<[ReplicaPlace]>,
     /// The id that the next replica gets.
     pub next_replica_id: u64,
-    /// Which features every member must know; raised by a command. In shard 1 it is the membership epoch under
-    /// which the meta shard was born, and 0 before that.
+    /// In shard 1, the membership epoch under which the meta shard was born; 0 before that.
     pub feature_level: u32,
 }
 
 impl Descriptor {
+    /// Whether it is a newer descriptor of the same shard, with the same members.
+    pub(crate) fn may_replace(&self, old: &Self) -> bool {
+        self.shard == old.shard && self.epoch.is_newer_than(old.epoch) && self.replicas == old.replicas
+    }
+
+    /// Whether the shard has split, or was split off.
+    pub(crate) fn has_split(&self) -> bool {
+        self.epoch.range > 1
+    }
+
     /// The replica on `node`, if there is one.
     pub fn replica_on(&self, node: NodeId) -> Option<&ReplicaPlace> {
         self.replicas.iter().find(|place| place.node == node)

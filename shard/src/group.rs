@@ -31,7 +31,7 @@ pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
 pub(crate) use members::{Asked, AskedChange, encode_newcomers};
 pub(crate) use reads::{PendingRead, Reading};
-pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OnDurable, Replica};
+pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OWN_WRITE, OnDurable, Replica};
 pub(crate) use routes::Routes;
 pub(crate) use system_state::SystemState;
 pub(crate) use work::Fetching;

@@ -23,8 +23,8 @@
 //!
 //! The last seven borrow the table and the outbox for a call, and hold no reference to each other. What one of them has
 //! under way for a single replica lies in that `Replica` (`group`), and takes memory only while it lasts.
-//!
-//! `ownership` has merges and recoveries, whose state lies in the replicas alone.
+//! There it has an owner with private fields: `Participant` for locks, `Outgoing` and `Incoming` for snapshots, and
+//! `Merge`. `ownership` has merges and recoveries.
 //!
 //! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
 //! callers: requests, commands, state machines, descriptors, messages, output and settings. They know nothing of the
@@ -46,7 +46,7 @@
 //! 3. [`MultiRaft::collect`] hands out the entries for the WAL and, at the same time, the appends for
 //!    the followers; those acknowledge when [`MultiRaft::persisted`] has told them that it is durable.
 //! 4. Committed, and durable here, it is applied: range epoch, range, conditions, effects, in this order.
-//!    Only then is the caller answered: [`Answer::Written`] with the index as the keys' new version.
+//!    Only then is the caller answered: [`Answer::Written`] with the keys' new version.
 //!
 //! # The way of a read
 //!

@@ -22,7 +22,7 @@ mod submit;
 mod turn;
 
 use crate::config::{BatchLimits, ShardConfig};
-use crate::group::{Fetching, OnDurable, Replica};
+use crate::group::{Fetching, OWN_WRITE, OnDurable};
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::leadership::Leadership;
 use crate::leadership::support::Boot;
@@ -205,7 +205,7 @@ impl MultiRaft {
             self.table.prefetch(tokens.iter().map(|token| token.shard), false);
             for &PersistToken { shard, write } in tokens {
                 match self.table.slot(shard) {
-                    Some(slot) if Replica::is_own(write) => self.own_persisted(slot, write),
+                    Some(slot) if write.0 & OWN_WRITE != 0 => self.own_persisted(slot, write),
                     Some(slot) => self.raft_persisted(slot, write),
                     None => {}
                 }
@@ -260,7 +260,7 @@ impl MultiRaft {
             // The replica was destroyed meanwhile: nothing will ever name its snapshot.
             return outbox.remove_snapshot(shard, replica, generation);
         };
-        if table[slot].is_saving(generation) {
+        if table[slot].save.is_saving(generation) {
             snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
             if ok.is_err() {
                 self.repairs.on_save_failed(slot, generation, table, outbox);

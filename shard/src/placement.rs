@@ -170,7 +170,8 @@ impl Replica {
     /// For each leader that a list serves: orders what its descriptor asks of other nodes.
     pub(crate) fn order_placements(&mut self, peers: &Peers, outbox: &mut Outbox) {
         for &ReplicaPlace { replica, role, .. } in &*self.descriptor.replicas {
-            if (role == ReplicaRole::Learner || self.has_split()) && self.raft.is_unheard(replica) {
+            if (role == ReplicaRole::Learner || self.descriptor.has_split()) && self.raft.is_unheard(replica)
+            {
                 outbox.send(self.routes.to(replica), self.placement(replica));
             }
         }

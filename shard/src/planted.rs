@@ -1,8 +1,9 @@
 //! The wrong logic of planted bugs. `raft/src/planted.rs` lists them.
 
+use crate::QueryResult;
 use crate::group::Replica;
+use crate::split::SavedState;
 use crate::table::Table;
-use crate::{QueryResult, ShardId, StateMachine};
 use floe_raft::Mark;
 
 /// Leaves a row out of a page.
@@ -18,13 +19,9 @@ pub(crate) fn older_mark(replica: &Replica) -> Mark {
     replica.raft.term_at(before).map_or(replica.applied, |term| Mark::new(term, before))
 }
 
-/// Puts the machine in the place of a running replica's. Hands it back if there is none.
-pub(crate) fn replace(
-    shard: ShardId,
-    machine: Box<dyn StateMachine>,
-    table: &mut Table,
-) -> Option<Box<dyn StateMachine>> {
-    let Some(slot) = table.running(shard) else { return Some(machine) };
-    table[slot].machine = machine;
+/// Puts a split child's machine in the place of a running replica's. Hands the child back if there is none.
+pub(crate) fn replace(child: SavedState, table: &mut Table) -> Option<SavedState> {
+    let Some(slot) = table.running(child.descriptor.shard) else { return Some(child) };
+    table[slot].machine = child.machine.into_inner().expect("nobody has locked it");
     None
 }

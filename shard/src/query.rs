@@ -78,7 +78,7 @@ impl Query {
 /// A value and the version of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versioned {
-    /// Log index of the key's last write; a condition can name it.
+    /// Version of the key's last write. It rises with each write, and a condition can name it.
     pub version: u64,
     /// The value.
     pub value: Bytes,

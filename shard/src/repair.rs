@@ -182,10 +182,10 @@ impl Repairs {
         let before = (replica.raft.deadline(), damage.awaits_snapshot);
         replica.raft.set_damaged(now, true, may_lead);
         damage.is_last_resort = match replica.is_leading() {
-            true => !replica.maybe_abdicate(now, timeout, &mut damage),
+            true => !damage.maybe_abdicate(now, timeout, replica),
             false => is_unled,
         };
-        let source = replica.source_of_repair(&damage).filter(|_| !is_unled);
+        let source = damage.source_of_repair(replica).filter(|_| !is_unled);
         damage.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
@@ -259,6 +259,28 @@ fn unable_until(now: Nanos, election_timeout: Nanos) -> Nanos {
     now.saturating_add(election_timeout.saturating_mul(UNABLE_TIMEOUTS))
 }
 
+impl Damage {
+    /// Offers the leadership to the next voter that may be sound. Returns false if none is left.
+    fn maybe_abdicate(&mut self, now: Nanos, timeout: Nanos, replica: &mut Replica) -> bool {
+        if replica.raft.transfer_target().is_some() {
+            return true;
+        }
+        let is_untried = |id: &ReplicaId| !self.unable.contains_key(id) && !self.offered.contains_key(id);
+        let able = replica.other_voters().filter(|&id| replica.routes.to(id).is_some()).filter(is_untried);
+        let Some(to) = able.max_by_key(|&id| replica.raft.matched(id)) else { return false };
+        self.offered.insert(to, unable_until(now, timeout));
+        replica.raft.transfer_leadership(now, to).is_ok()
+    }
+
+    /// The leader to ask for a snapshot. A former leader first applies what its callers wait for, if it can.
+    fn source_of_repair(&self, replica: &Replica) -> Option<(ReplicaId, CoreAddr)> {
+        let is_stuck = matches!(replica.work.fetching, Some(Fetching::Failed { .. }));
+        let owes_answers = replica.proposals.len() > 0 && !self.is_lost && !is_stuck;
+        let leader = replica.raft.leader().filter(|id| !self.unable.contains_key(id))?;
+        (replica.takes_part() && !owes_answers).then_some(leader).zip(replica.routes.to(leader))
+    }
+}
+
 impl Replica {
     #[inline]
     pub(crate) fn is_damaged(&self) -> bool {
@@ -303,28 +325,5 @@ impl Replica {
 
     pub(crate) fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {
         self.raft.membership().voters.iter().copied().filter(|&id| id != self.id)
-    }
-
-    /// Offers the leadership to the next voter that may be sound. Returns false if none is left.
-    fn maybe_abdicate(&mut self, now: Nanos, timeout: Nanos, damage: &mut Damage) -> bool {
-        if self.raft.transfer_target().is_some() {
-            return true;
-        }
-        let is_untried = |id: &ReplicaId| !damage.unable.contains_key(id) && !damage.offered.contains_key(id);
-        let able = self.other_voters().filter(|&id| self.routes.to(id).is_some()).filter(is_untried);
-        let Some(to) = able.max_by_key(|&id| self.raft.matched(id)) else { return false };
-        damage.offered.insert(to, unable_until(now, timeout));
-        self.raft.transfer_leadership(now, to).is_ok()
-    }
-
-    /// The leader to ask for a snapshot. A former leader first applies what its callers wait for, if it can.
-    fn source_of_repair(&self, damage: &Damage) -> Option<(ReplicaId, CoreAddr)> {
-        let owes_answers = self.proposals.len() > 0 && !damage.is_lost && !self.has_failed_fetch();
-        let leader = self.raft.leader().filter(|id| !damage.unable.contains_key(id))?;
-        (self.takes_part() && !owes_answers).then_some(leader).zip(self.routes.to(leader))
-    }
-
-    fn has_failed_fetch(&self) -> bool {
-        matches!(self.work.fetching, Some(Fetching::Failed { .. }))
     }
 }

@@ -267,7 +267,7 @@ pub enum Answer {
     /// The command was applied and all of its conditions held; its index is the new version of every
     /// key that it wrote.
     Written {
-        /// Log index of the command.
+        /// The command's version. That is its log index, until a merge or a recovery raises the versions.
         version: u64,
     },
     /// A condition of the command didn't hold: it changed nothing.

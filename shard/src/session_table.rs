@@ -110,10 +110,7 @@ impl SessionTable {
         }
     }
 
-    /// Whether there is room for the result of a write that [`SessionTable::recall`] had no answer for. If not, the write
-    /// must not be executed, and the results that its client no longer waits for are dropped.
-    ///
-    /// If there is room, nothing changes: the write may still have to wait for the disk.
+    /// Whether there is room for the write's result. If not, drops the results that its client no longer waits for.
     pub(crate) fn admit(&mut self, stamp: Stamp) -> bool {
         let has_room = self.has_room(stamp);
         if !has_room && let Some(session) = self.sessions.get_mut(&stamp.handle) {
@@ -138,8 +135,7 @@ impl SessionTable {
         session.is_some_and(|it| it.is_late(stamp.number) || it.answered(stamp.lowest_open) != Size::ZERO)
     }
 
-    /// Notes the answer to the write at `index`, which was [admitted](SessionTable::admit). A refusal isn't noted: the next
-    /// copy may fare better.
+    /// Notes the answer to the admitted write at `index`, unless it is a refusal.
     pub(crate) fn note_at(&mut self, index: Index, stamp: Stamp, answer: &Answer) {
         let expires = self.expires();
         let Some(noted) = Noted::of(stamp.number, answer, expires) else { return };

@@ -33,11 +33,10 @@ use crate::group::Replica;
 use crate::ids::ShardId;
 
 pub use child::Half;
-pub(crate) use child::NewChild;
 pub use finder::{IN_MEMORY_PART, SplitLimits};
 pub use order::Split;
-pub(crate) use order::{SplitOrder, advance_order};
-pub(crate) use parent::Splitting;
+pub(crate) use order::{SPLIT_VERSION, SplitOrder, advance_order, cancel_order};
+pub(crate) use parent::{SavedState, Splitting};
 
 /// What splits ask of a core's worker.
 pub enum SplitEvent {
@@ -90,13 +89,12 @@ impl Splits {
 
     /// A descriptor is in force here.
     pub(crate) fn on_descriptor(&mut self, descriptor: &Descriptor) {
-        self.events.extend((descriptor.epoch.range > 1).then(|| SplitEvent::Range(descriptor.clone())));
+        self.events.extend(descriptor.has_split().then(|| SplitEvent::Range(descriptor.clone())));
     }
 
     /// Another replica counts on a voter here that doesn't exist.
     pub(crate) fn on_missed(&mut self, descriptor: Descriptor, is_ordered: bool) {
-        self.events
-            .extend((descriptor.epoch.range > 1).then_some(SplitEvent::Missed { descriptor, is_ordered }));
+        self.events.extend(descriptor.has_split().then_some(SplitEvent::Missed { descriptor, is_ordered }));
     }
 
     /// The shard's replica here has applied this much; `Index::MAX` = it was destroyed.
@@ -105,12 +103,5 @@ impl Splits {
             self.awaited.remove(&child);
             self.events.push(SplitEvent::Finished { parent, child });
         }
-    }
-}
-
-impl Replica {
-    /// Whether the shard has split, or was split off.
-    pub(crate) fn has_split(&self) -> bool {
-        self.descriptor.epoch.range > 1
     }
 }

@@ -171,13 +171,9 @@ impl Replica {
     }
 
     pub(crate) fn readable(&self) -> Option<Readable> {
-        let (lease, fresh_at, range_epoch) =
-            (self.raft.lease(), self.raft.fresh_at(), self.descriptor.epoch.range);
-        (self.is_fed() && !self.is_damaged() && self.serves(range_epoch)).then_some(Readable {
-            lease,
-            fresh_at,
-            range_epoch,
-            applied: self.applied.index,
-        })
+        let (range_epoch, applied) = (self.descriptor.epoch.range, self.applied.index);
+        let (lease, fresh_at) = (self.raft.lease(), self.raft.fresh_at());
+        let is_readable = self.is_fed() && !self.is_damaged() && self.serves(range_epoch);
+        is_readable.then_some(Readable { lease, fresh_at, range_epoch, applied })
     }
 }

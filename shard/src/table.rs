@@ -202,6 +202,11 @@ impl Table {
         self.slot(shard).filter(|&slot| self[slot].takes_part())
     }
 
+    /// The slot of a replica that leads, and serves this range epoch.
+    pub(crate) fn leading(&self, shard: ShardId, range_epoch: u64) -> Option<usize> {
+        self.slot(shard).filter(|&slot| self[slot].is_leading() && self[slot].serves(range_epoch))
+    }
+
     pub(crate) fn get(&self, shard: ShardId) -> Option<&Replica> {
         self.slot(shard).map(|slot| &self[slot])
     }

@@ -26,7 +26,7 @@ pub enum Condition<'a> {
         #[rkyv(with = InlineAsBox)]
         key: &'a [u8],
     },
-    /// The key exists and was last written by the command at this log index.
+    /// The key exists, and its last write has this version.
     Version {
         /// The key.
         #[rkyv(with = InlineAsBox)]

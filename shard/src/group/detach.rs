@@ -9,8 +9,7 @@
 //! rest. A shard that is known to keep them detaches them at once (`snapshot/log_cut.rs`). Entries that aren't applied
 //! are detached when their leader is lost. None of this needs a timer or a turn.
 
-use super::replica::Replica;
-use floe_raft::Nanos;
+use floe_raft::{Mark, Nanos, Raft};
 
 /// A period has 2^26 ns, about 67 ms.
 const PERIOD_BITS: u32 = 26;
@@ -24,31 +23,26 @@ pub(crate) struct Attached {
     period: u16,
 }
 
-impl Replica {
+impl Attached {
     /// One more entry is applied.
     #[inline]
-    pub(super) fn note_attached(&mut self) {
-        self.attached.count += 1;
-        if self.attached.count == u16::MAX {
-            self.detach_applied();
+    pub(super) fn add(&mut self, applied: Mark, raft: &mut Raft) {
+        self.count += 1;
+        if self.count == u16::MAX {
+            self.detach(applied, raft);
         }
     }
 
     /// A turn begins, and the entries that can be dropped are gone.
-    pub(crate) fn detach_once_per_period(&mut self, now: Nanos) {
+    pub(crate) fn detach_once_per_period(&mut self, now: Nanos, applied: Mark, raft: &mut Raft) {
         let period = (now >> PERIOD_BITS) as u16;
-        if std::mem::replace(&mut self.attached.period, period) != period {
-            self.detach_applied();
+        if std::mem::replace(&mut self.period, period) != period {
+            self.detach(applied, raft);
         }
     }
 
-    pub(crate) fn detach_applied(&mut self) {
-        let (end, count) = (self.applied.index + 1, std::mem::take(&mut self.attached.count));
-        self.raft.detach(end - u64::from(count)..end);
-    }
-
-    /// The replica has no leader, so its last entries may wait for long.
-    pub(super) fn detach_unapplied(&mut self) {
-        self.raft.detach(self.applied.index + 1..self.raft.last_mark().index + 1);
+    pub(crate) fn detach(&mut self, applied: Mark, raft: &mut Raft) {
+        let (end, count) = (applied.index + 1, std::mem::take(&mut self.count));
+        raft.detach(end - u64::from(count)..end);
     }
 }

@@ -185,7 +185,7 @@ impl Replica {
         let asks_all = membership.is_voter(self.id)
             && membership.learners.is_empty()
             && self.raft.membership_index() <= self.applied.index;
-        self.raft.leader().is_none() && (!asks_all || self.has_split())
+        self.raft.leader().is_none() && (!asks_all || self.descriptor.has_split())
     }
 
     /// Whether no entry in the log is going to change the members.

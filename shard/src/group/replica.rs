@@ -18,10 +18,12 @@ use crate::leadership::Peers;
 use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
 use crate::outbox::Outbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
-use crate::request::{Answer, BusyReason, Refusal, RequestId, Versioned};
+use crate::ownership::OWNERSHIP_VERSION;
+use crate::request::{Answer, BusyReason, Refusal, Versioned};
 use crate::session_table::Expiry;
 use crate::sink::Sink;
 use crate::snapshot::{Incoming, SaveState};
+use crate::split::SPLIT_VERSION;
 use crate::transaction::{STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{
@@ -31,7 +33,7 @@ use floe_raft::{
 use std::num::NonZeroU64;
 
 /// Ids of writes with this bit are this crate's own. Raft never gets that far.
-const OWN_WRITE: u64 = 1 << 63;
+pub(crate) const OWN_WRITE: u64 = 1 << 63;
 
 /// Campaigns that may begin ahead of time, one per heartbeat. They are enough for the other replicas to come up, and
 /// end within an election timeout.
@@ -92,12 +94,6 @@ pub(crate) enum OnDurable {
     Leave,
 }
 
-/// A command that waits for a later turn: its replica has put enough into this one.
-pub(crate) struct HeldCommand {
-    pub(crate) id: RequestId,
-    pub(crate) command: Bytes,
-}
-
 pub(crate) struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) id: ReplicaId,
@@ -128,10 +124,8 @@ pub(crate) struct Replica {
     /// Raft has handed out the committed entries up to here. They are beyond `applied` only while a command waits for
     /// the disk.
     pub(crate) apply_to: Index,
-    pub(super) attached: Attached,
+    pub(crate) attached: Attached,
     pub(crate) save: SaveState,
-    /// Bytes that count for this replica in the core's budget: see `snapshot/log_budget.rs`.
-    pub(crate) log_bytes_counted: usize,
     pub(crate) incoming: Incoming,
 }
 
@@ -188,7 +182,6 @@ impl Replica {
             apply_to: state.flushed.index,
             attached: Attached::default(),
             save: SaveState::default(),
-            log_bytes_counted: 0,
             incoming: Incoming::default(),
         }
     }
@@ -221,7 +214,7 @@ impl Replica {
 
     /// Gives back memory that an idle replica doesn't need.
     pub(crate) fn shrink(&mut self) {
-        self.detach_applied();
+        self.attached.detach(self.applied, &mut self.raft);
         self.proposals.give_back();
         self.work.give_back();
         if self.system.locks.is_there() {
@@ -314,6 +307,22 @@ impl Replica {
         })
     }
 
+    /// Whether a split is in the log and not applied, or applied and not finished.
+    pub(crate) fn is_splitting(&self) -> bool {
+        self.work.splitting.is_some() || self.has_unapplied(SPLIT_VERSION)
+    }
+
+    /// Whether no entry in the log is going to change the descriptor.
+    pub(crate) fn has_final_descriptor(&self) -> bool {
+        self.has_final_members()
+            && ![ADMIN_VERSION, SPLIT_VERSION, OWNERSHIP_VERSION].iter().any(|&it| self.has_unapplied(it))
+    }
+
+    /// Whether the replica may be a voter without a state.
+    pub(crate) fn has_missed_split(&self) -> bool {
+        self.descriptor.has_split() && !self.is_fed()
+    }
+
     /// Everything durable of the shard, as of now, to be written as one record.
     fn state(&self) -> ShardState {
         assert!(!self.incoming.is_installing(), "{}: no whole state during an install", self.shard);
@@ -361,11 +370,6 @@ impl Replica {
         }
     }
 
-    /// Whether `write` is one of this crate's own and not one of Raft's.
-    pub(crate) fn is_own(write: WriteId) -> bool {
-        write.0 & OWN_WRITE != 0
-    }
-
     /// The members and where they live: those of the applied descriptor, and those who come with changes in the log.
     pub(crate) fn members(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
         let applied = self.descriptor.replicas.iter().map(|place| (place.replica, place.node));
@@ -404,17 +408,19 @@ impl Replica {
     pub(crate) fn note_applied(&mut self, mark: Mark, size: usize) {
         self.applied = mark;
         self.save.unsaved_bytes += size;
-        self.note_attached();
+        self.attached.add(mark, &mut self.raft);
     }
 
     /// Applies an entry that is no command, after [`Replica::note_applied`].
     pub(crate) fn apply_other(&mut self, entry: &Entry) {
         match entry.kind {
-            EntryKind::Admin if entry.version <= ADMIN_VERSION => self.apply_admin(entry),
+            EntryKind::Admin if entry.version <= ADMIN_VERSION => {
+                let next = Descriptor::decode(&entry.data).ok().filter(|it| it.may_replace(&self.descriptor));
+                next.into_iter().for_each(|next| self.change_descriptor(next));
+            }
             EntryKind::Admin => {
-                Expiry::of(entry)
-                    .into_iter()
-                    .for_each(|it| self.system.sessions.expire(entry.mark.index, it));
+                let Some(expiry) = Expiry::of(entry) else { return };
+                self.system.sessions.expire(entry.mark.index, expiry);
             }
             EntryKind::Membership => self.apply_membership(entry),
             EntryKind::Noop | EntryKind::Command => {}
@@ -468,17 +474,6 @@ impl Replica {
         };
         head.stamp.into_iter().for_each(|stamp| self.system.sessions.note_at(index, stamp, &answer));
         Applied::Answered(Box::new(answer.without_long_reply()))
-    }
-
-    /// A newer descriptor of this shard with the same members takes the place of the one in force.
-    fn apply_admin(&mut self, entry: &Entry) {
-        let Ok(descriptor) = Descriptor::decode(&entry.data) else { return };
-        if descriptor.shard == self.shard
-            && descriptor.epoch.is_newer_than(self.descriptor.epoch)
-            && descriptor.replicas == self.descriptor.replicas
-        {
-            self.change_descriptor(descriptor);
-        }
     }
 
     /// Puts another descriptor in force. The base keeps its own.

@@ -2,7 +2,7 @@
 
 use super::proposals::Fate;
 use super::reads::{PendingRead, Reading};
-use super::replica::{Applied, HeldCommand, LACKS_SESSIONS, Replica};
+use super::replica::{Applied, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
 use crate::ids::NodeId;
@@ -15,6 +15,9 @@ use crate::transaction::{Participant, STEP_VERSION};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, if_planted, is_planted};
 use std::time::Duration;
+
+/// A command that may have to wait for a later turn.
+pub(super) type Held = (RequestId, Bytes);
 
 impl Replica {
     pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
@@ -71,7 +74,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
         if self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty() {
-            return self.propose_command(now, HeldCommand { id, command }, outbox);
+            return self.propose_command(now, (id, command), outbox);
         }
         if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {
             return Err(Refusal::Busy(BusyReason::UncommittedBytes));
@@ -82,7 +85,7 @@ impl Replica {
 
     pub(crate) fn hold(&mut self, id: RequestId, command: Bytes) {
         self.work.held_bytes += command.len();
-        self.work.held.push_back(HeldCommand { id, command });
+        self.work.held.push_back((id, command));
     }
 
     /// Proposes held commands, as far as this turn takes them.
@@ -93,11 +96,11 @@ impl Replica {
         outbox: &mut Outbox,
         out: &mut Output,
     ) {
-        while let Some(HeldCommand { id, command }) = self.work.held.front()
+        while let Some((id, command)) = self.work.held.front()
             && (self.fits_turn(command, bytes_max) || !self.raft.is_leader())
         {
             let (id, held) = (*id, self.work.held.pop_front().expect("the front was just looked at"));
-            self.work.held_bytes -= held.command.len();
+            self.work.held_bytes -= held.1.len();
             if let Err(refusal) = self.propose_command(now, held, outbox) {
                 outbox.callers.answer(id, Answer::Refused(refusal), out);
             }
@@ -109,8 +112,12 @@ impl Replica {
             && !self.work.merge.holds_writers()
     }
 
-    fn propose_command(&mut self, now: Nanos, it: HeldCommand, outbox: &mut Outbox) -> Result<(), Refusal> {
-        let HeldCommand { id, mut command } = it;
+    fn propose_command(
+        &mut self,
+        now: Nanos,
+        (id, mut command): Held,
+        outbox: &mut Outbox,
+    ) -> Result<(), Refusal> {
         if self.has_transactions() {
             self.check_leads()?;
             let passed = self.with_participant(now, outbox, |it, cx| it.pass_command(id, command, cx))?;
@@ -159,7 +166,7 @@ impl Replica {
     pub(crate) fn fail_requests(&mut self, now: Nanos, outbox: &mut Outbox) {
         self.with_participant(now, outbox, Participant::check_term);
         let work = &mut *self.work;
-        let waiting = work.held.drain(..).map(|held| held.id).chain(work.reads.drain().map(|read| read.id));
+        let waiting = work.held.drain(..).map(|(id, _)| id).chain(work.reads.drain().map(|read| read.id));
         let waiting = waiting.chain(work.handing_over.take().map(|(id, _)| id));
         for id in waiting.chain(work.asked_change.take().and_then(|asked| asked.id)) {
             outbox.answer(id, Answer::Refused(Refusal::NotLeader { leader: None }));
@@ -339,7 +346,10 @@ impl Replica {
     /// Reports the new leader, and answers whoever has asked for a transfer.
     pub(crate) fn on_leader_changed(&mut self, new: Leadership, outbox: &mut Outbox, out: &mut Output) {
         out.leaders.push((self.shard, new.leader.and_then(|leader| self.descriptor.node_of(leader))));
-        let Some(leader) = new.leader else { return self.detach_unapplied() };
+        let Some(leader) = new.leader else {
+            // Without a leader the last entries may wait for long.
+            return self.raft.detach(self.applied.index + 1..self.raft.last_mark().index + 1);
+        };
         self.head_starts = 0;
         if let Some((id, target)) = self.work.handing_over.take_if(|_| !new.is_self) {
             let answer = if leader == target {

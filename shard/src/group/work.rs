@@ -3,7 +3,8 @@
 
 use super::members::{AskedChange, Farewell};
 use super::reads::Reads;
-use super::replica::{HeldCommand, OnDurable};
+use super::replica::OnDurable;
+use super::requests::Held;
 use crate::output::LogWrite;
 use crate::ownership::Merge;
 use crate::placement::Move;
@@ -25,8 +26,8 @@ pub(crate) struct Work {
     /// Reads that wait for their index.
     pub(crate) reads: Reads,
     /// Commands that wait for a later turn, and their bytes.
-    pub(crate) held: VecDeque<HeldCommand>,
-    pub(crate) held_bytes: usize,
+    pub(crate) held: VecDeque<Held>,
+    pub(super) held_bytes: usize,
     /// What the entry after `applied` waits for.
     pub(crate) fetching: Option<Fetching>,
     /// Why the replica is [`super::replica::Lifecycle::Broken`], if it is.
@@ -34,7 +35,7 @@ pub(crate) struct Work {
     /// What is wrong with its state, until a snapshot has replaced that.
     pub(crate) damage: Option<Box<Damage>>,
     /// Who has asked to hand the leadership over, and to whom.
-    pub(crate) handing_over: Option<(RequestId, ReplicaId)>,
+    pub(super) handing_over: Option<(RequestId, ReplicaId)>,
     /// A change of members that waits for its voters to be heard.
     pub(crate) asked_change: Option<AskedChange>,
     /// The move that this replica carries out as the leader.

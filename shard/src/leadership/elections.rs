@@ -1,4 +1,4 @@
-//! Elections are rationed: there is a bound on the campaigns that begin in one turn, and on those that are under way.
+//! Elections are limited: there is a bound on the campaigns that begin in one turn, and on those that are under way.
 //!
 //! Thousands of replicas want to campaign at once when a node dies, when a core has stalled, or when a node of
 //! ten thousand shards starts. At most [`ShardConfig::campaigns_per_turn_max`](crate::ShardConfig) of them begin in
@@ -29,7 +29,7 @@ const ELECTED_PER_INTERVAL: usize = 256;
 /// Slots whose replicas campaign, or want to.
 #[derive(Default)]
 pub(super) struct Elections {
-    /// Their replicas want to campaign, and wait for the ration to allow it.
+    /// Replicas whose election waits for the limit on concurrent campaigns.
     waiting: ReadyQueue,
     /// Those of them for which a request waits.
     urgent: ReadyQueue,
@@ -62,9 +62,9 @@ impl Elections {
         self.in_flight.remove(&slot);
     }
 
-    /// Whether a campaign waits that may begin, if `ration` may be in flight.
-    pub(super) fn may_begin(&self, ration: usize) -> bool {
-        !self.waiting.is_empty() && self.in_flight.len() < ration
+    /// Whether a campaign waits that may begin, if `limit` may be in flight.
+    pub(super) fn may_begin(&self, limit: usize) -> bool {
+        !self.waiting.is_empty() && self.in_flight.len() < limit
     }
 
     /// A request has come for the replica, so its election goes first. If it has lost its leader, it looks for that.
@@ -79,9 +79,9 @@ impl Elections {
         }
     }
 
-    /// Lets waiting replicas campaign, in order, until `ration` are in flight or have begun. Returns how many began.
-    pub(super) fn hold(&mut self, ration: usize, peers: &Peers, table: &mut Table) -> u64 {
-        let (now, free, mut begun) = (table.now(), ration.saturating_sub(self.in_flight.len()), 0);
+    /// Lets waiting replicas campaign, in order, until `limit` are in flight or have begun. Returns how many began.
+    pub(super) fn hold(&mut self, limit: usize, peers: &Peers, table: &mut Table) -> u64 {
+        let (now, free, mut begun) = (table.now(), limit.saturating_sub(self.in_flight.len()), 0);
         while begun < free
             && let Some(slot) = self.urgent.pop().or_else(|| self.waiting.pop())
         {

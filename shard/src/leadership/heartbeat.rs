@@ -74,16 +74,16 @@ impl Leadership {
 
     /// Whether a campaign waits that may begin.
     pub(crate) fn may_hold_election(&self, config: &ShardConfig) -> bool {
-        self.elections.may_begin(self.ration(config))
+        self.elections.may_begin(self.campaigns_max(config))
     }
 
     /// Lets waiting replicas campaign, as many as may.
     pub(crate) fn hold_elections(&mut self, table: &mut Table, stats: &mut Stats) {
-        stats.campaigns += self.elections.hold(self.ration(table.config()), &self.peers, table);
+        stats.campaigns += self.elections.hold(self.campaigns_max(table.config()), &self.peers, table);
     }
 
     /// How many campaigns may be in flight.
-    fn ration(&self, config: &ShardConfig) -> usize {
+    fn campaigns_max(&self, config: &ShardConfig) -> usize {
         if self.stall.is_some() && !self.is_wedged { 0 } else { config.campaigns_per_turn_max }
     }
 
@@ -174,7 +174,7 @@ impl Leadership {
     /// - A long frame is coming in from the leader's core.
     /// - The replica has just been woken and has called its leader, on whose core thousands may be awake.
     ///
-    /// Nobody vouches for a leader whose node has a new process: that has forgotten what the old one led.
+    /// The election isn't delayed if the leader's node has restarted, since it leads no more.
     pub(super) fn vouch(&self, slot: usize, table: &mut Table) {
         let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
         let (peers, now, (replica, config)) = (&self.peers, table.now(), table.with_config(slot));

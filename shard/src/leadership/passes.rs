@@ -12,7 +12,7 @@ use super::{Leadership, elections};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::table::Table;
-use floe_raft::{Bug, Config, Given, Message, Nanos, ReplicaId};
+use floe_raft::{Bug, Config, GrantedSupport, Message, Nanos, ReplicaId};
 use std::sync::Arc;
 
 impl Leadership {
@@ -28,7 +28,7 @@ impl Leadership {
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
         for slot in 0..table.slot_count() {
             let (now, replica) = (table.now(), &mut table[slot]);
-            let has_lapsed = |given| lapsed.iter().any(|it: &Arc<Given>| Arc::ptr_eq(it, given));
+            let has_lapsed = |given| lapsed.iter().any(|it: &Arc<GrantedSupport>| Arc::ptr_eq(it, given));
             match replica.raft.tied_to().map(|(_, given)| (given.is_running(), has_lapsed(given))) {
                 _ if !replica.takes_part() => {}
                 None if Bug::NoSettlePass.is_planted() => {}

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! leader's core                                                follower's core
-//!   Heartbeat { sent_at, asks, releases }  ---------------->   Given, one per peer core and boot
+//!   Heartbeat { sent_at, asks, releases }  ---------------->   GrantedSupport, one per peer core and boot
 //!   Support, one per epoch  <--  HeartbeatAnswer { sent_at, epoch, promise }
 //! ```
 //!
@@ -10,14 +10,16 @@
 //!
 //! 1. Each epoch gets a new `Support`, and an older one is never extended. Otherwise the lease of a group that has
 //!    elected another leader would come alive again. An epoch is a boot and a counter.
-//! 2. A `Given` is for one boot, and a core asks only cores that it hears. Otherwise a leader that has restarted, or is
-//!    deaf, would hold its followers for ever.
+//! 2. A `GrantedSupport` is for one boot, and a core asks only cores that it hears. Otherwise a leader that has
+//!    restarted, or is deaf, would hold its followers for ever.
 //! 3. A release is repeated until a heartbeat that carried it is answered.
 //! 4. An answer promises no more than is durable, so the next boot waits the promise out (`lease.rs`, rule 4).
 
 use super::Fitness;
 use crate::ids::{CoreAddr, ShardId};
-use floe_raft::{Bug, Config, Given, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, is_planted};
+use floe_raft::{
+    Bug, Config, GrantedSupport, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, if_planted, is_planted,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -90,7 +92,7 @@ pub struct Release {
 /// The support for one boot of a peer.
 struct Giving {
     boot: Boot,
-    given: Arc<Given>,
+    given: Arc<GrantedSupport>,
     /// When the last promise ends.
     until: Nanos,
     /// When the pause ends that the last heartbeat has announced; 0 = none.
@@ -159,7 +161,7 @@ impl Supports {
         }
     }
 
-    /// A connection is up. The first heartbeat leaves at once, so that the first appends find a `Given`.
+    /// A connection is up. The first heartbeat leaves at once, so that the first appends find a `GrantedSupport`.
     pub(super) fn connect(&mut self, peer: CoreAddr, now: Nanos) {
         let link = self.links.entry(peer).or_default();
         (link.is_connected, link.heard_at, link.is_heartbeat_due) = (true, now, true);
@@ -246,10 +248,10 @@ impl Supports {
             link.repeated = (Vec::new(), Nanos::MAX);
         }
         let epoch = (boot, answer.epoch);
-        let is_new = link.getting.as_ref().is_none_or(|known| match () {
-            () if Bug::SupportReused.is_planted() => known.epoch.0 != boot,
-            () if Bug::EpochOfFormerBoot.is_planted() => known.epoch.1 != answer.epoch,
-            () => known.epoch != epoch,
+        let is_new = link.getting.as_ref().is_none_or(|known| {
+            if_planted!(Bug::SupportReused => return known.epoch.0 != boot);
+            if_planted!(Bug::EpochOfFormerBoot => return known.epoch.1 != answer.epoch);
+            known.epoch != epoch
         });
         if is_new {
             let before = link.getting.replace(Getting { epoch, support: Arc::new(Support::new(now)) });
@@ -279,7 +281,12 @@ impl Supports {
     }
 
     /// Ends the supports that have run out, and returns them.
-    pub(super) fn lapse(&mut self, now: Nanos, deaf_until: Nanos, config: &Config) -> Vec<Arc<Given>> {
+    pub(super) fn lapse(
+        &mut self,
+        now: Nanos,
+        deaf_until: Nanos,
+        config: &Config,
+    ) -> Vec<Arc<GrantedSupport>> {
         let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
         let over = giving.filter(|giving| giving.lapses_at(deaf_until, config) <= now);
         let lapsed = Vec::from_iter(over.map(|giving| Arc::clone(&giving.given)));
@@ -290,7 +297,7 @@ impl Supports {
     }
 
     /// The support for `peer`, if it has sent a heartbeat.
-    pub(crate) fn given(&self, peer: CoreAddr) -> Option<&Arc<Given>> {
+    pub(crate) fn given(&self, peer: CoreAddr) -> Option<&Arc<GrantedSupport>> {
         Some(&self.links.get(&peer).filter(|link| link.is_connected)?.giving.as_ref()?.given)
     }
 

@@ -1,7 +1,7 @@
 //! [`Fetched`]: the rows that a command's conditions look at, for machines whose rows may lie on a disk.
 //!
 //! Invariant: a command waits once. While it waits, a flush may take a row out of memory that was there when it
-//! began. So one job reads the keys of *all* its conditions, and their rows are kept until the conditions are judged.
+//! began. So one job reads the keys of *all* its conditions, and their rows are kept until those are evaluated.
 //! Then they are dropped, because the command's effects, and later ones, change them.
 
 use super::state_machine::{CommandResult, Job, JobDone};
@@ -24,7 +24,7 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// Judges a batch, and returns its sums if it is to be applied now. `in_memory` tells what is known of a key
+    /// Evaluates a batch, and returns its sums if it is to be applied now. `in_memory` tells what is known of a key
     /// without the disk. O(n log n) for n conditions.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use crate::leadership::support::SupportMessage;
 use crate::machine::{Pressure, StateView};
 use crate::placement::{self, Move};
 use crate::request::RequestId;
-use crate::split::{self, Split, SplitEvent, SplitLimits};
+use crate::split::{self, Split, SplitEvent, SplitLimits, SplitOrder};
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
 use crate::transaction::{Event, LockStats};
 use bytes::Bytes;
@@ -318,9 +318,10 @@ impl MultiRaft {
     /// until the range epoch has risen. The machines of all replicas must [split](crate::StateMachine::split).
     pub fn order_split(&mut self, now: Nanos, split: Split) {
         let now = self.advance_clock(now);
-        if let Some(slot) = self.table.running(split.shard)
-            && self.table[slot].order_split(now, split)
+        if let Some(slot) = self.table.leading(split.shard, split.range_epoch)
+            && self.table[slot].work.split_order.is_none()
         {
+            self.table[slot].work.split_order = Some(SplitOrder::new(now, split));
             self.table.watch(slot);
             split::advance_order(slot, self.placement.awaits_meta(&self.table[slot]), &mut self.table);
         }
@@ -330,11 +331,9 @@ impl MultiRaft {
     /// split that is in the log already happens all the same. Does nothing if the replica doesn't lead, so repeat the
     /// call until the range epoch has risen.
     pub fn cancel_split(&mut self, now: Nanos, shard: ShardId, range_epoch: u64) {
-        let now = self.advance_clock(now);
-        if let Some(slot) = self.table.running(shard)
-            && self.table[slot].cancel_split(now, range_epoch)
-        {
-            self.table.touch(slot);
+        self.advance_clock(now);
+        if let Some(slot) = self.table.leading(shard, range_epoch) {
+            split::cancel_order(slot, &mut self.table);
         }
     }
 
@@ -487,7 +486,7 @@ impl MultiRaft {
         }
     }
 
-    /// What the replicas have of transactions. O(parts of this core).
+    /// The locks of all replicas. O(parts of this core).
     #[doc(hidden)]
     pub fn lock_stats(&self) -> LockStats {
         self.transactions.stats(&self.table)

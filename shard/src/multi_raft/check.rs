@@ -9,12 +9,9 @@ use floe_raft::{EntryKind, Nanos};
 impl MultiRaft {
     /// Proposes a check's entry, if the shard is led here. All nodes must know its version.
     pub fn maybe_propose_check(&mut self, now: Nanos, shard: ShardId, check: u128) {
-        let now = self.advance_clock(now);
+        let (now, entry) = (self.advance_clock(now), check::encode(check));
         if let Some(slot) = self.table.running(shard)
-            && self.table[slot]
-                .raft
-                .propose(now, EntryKind::Admin, CHECK_VERSION, check::encode(check))
-                .is_ok()
+            && self.table[slot].raft.propose(now, EntryKind::Admin, CHECK_VERSION, entry).is_ok()
         {
             self.table.touch(slot);
         }

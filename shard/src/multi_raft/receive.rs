@@ -148,7 +148,7 @@ impl MultiRaft {
 
     /// Whether a node may speak for a replica: not if the descriptor places that on another node. Otherwise one
     /// faulty node could vote and acknowledge in the name of all others. A replica that isn't in the descriptor may
-    /// be newer than it; Raft judges what it says.
+    /// be newer than it; Raft checks what it says.
     fn may_speak_for(&mut self, peer: CoreAddr, shard: ShardId, from: ReplicaId) -> bool {
         let placed_on = self.descriptor(shard).and_then(|descriptor| descriptor.node_of(from));
         let Some(node) = placed_on.filter(|&node| node != peer.node) else { return true };

@@ -8,7 +8,7 @@ use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use crate::ownership::OwnershipEntry;
 use crate::results::Results;
-use crate::split::{Half, NewChild};
+use crate::split::{Half, SavedState};
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
 
 /// Where a replica comes from.
@@ -92,7 +92,7 @@ impl MultiRaft {
     pub fn create_missed(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         self.advance_clock(now);
         if let Some(place) = self.placement.creatable(&descriptor, &self.table)
-            && descriptor.epoch.range > 1
+            && descriptor.has_split()
         {
             self.add_empty(place.replica, descriptor, machine);
         }
@@ -101,8 +101,11 @@ impl MultiRaft {
     /// Makes the replica of a split child, unless this core has a replica of the child, or had one.
     pub fn adopt(&mut self, now: Nanos, half: Half) {
         let (me, had_one) = (self.leadership.peers().me(), self.placement.has_tombstone(half.shard()));
-        let Some(child) = self.splits.adopt(half, me.node, had_one, &mut self.table) else { return };
-        let NewChild { state, descriptor, machine, system, head_starts } = child;
+        let Some((child, head_starts)) = self.splits.adopt(half, had_one, &mut self.table) else { return };
+        let SavedState { mark, descriptor, machine, system } = child;
+        let place = descriptor.replica_on(me.node).expect("only a member makes a split child");
+        let state = ShardState::first(&descriptor, place.replica, mark);
+        let machine = machine.into_inner().expect("nobody has locked it");
         self.advance_clock(now);
         let slot = self.add(state, descriptor, machine, Origin::Split);
         let replica = &mut self.table[slot];

@@ -48,10 +48,8 @@ impl MultiRaft {
                 if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
             }
             Request::Read { range_epoch, query, consistency, .. } => {
-                self.submit_read(
-                    slot,
-                    PendingRead { id, reading: Reading::Query(query), range_epoch, consistency },
-                )?;
+                let reading = Reading::Query(query);
+                self.submit_read(slot, PendingRead { id, reading, range_epoch, consistency })?;
             }
             Request::TransferLeadership { to, .. } => {
                 self.table[slot].hand_over(now, id, to)?;
@@ -221,8 +219,7 @@ impl MultiRaft {
         let (now, shard) = (self.advance_clock(now), descriptor.shard);
         let slot = self.table.running(shard).ok_or(Answer::Refused(Refusal::NoSuchShard { shard }))?;
         let replica = &mut self.table[slot];
-        let current = &replica.descriptor;
-        if !descriptor.epoch.is_newer_than(current.epoch) || descriptor.replicas != current.replicas {
+        if !descriptor.may_replace(&replica.descriptor) {
             return Err(Answer::Refused(replica.descriptor.wrong_epoch()));
         }
         let data = descriptor.encode();

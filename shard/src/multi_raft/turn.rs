@@ -122,7 +122,7 @@ impl MultiRaft {
         // What a turn applies is still in the log after it for whoever looks at the replica, unless that falls idle.
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (now, (replica, config)) = (self.table.now(), self.table.with_config(slot));
-        replica.detach_once_per_period(now);
+        replica.attached.detach_once_per_period(now, replica.applied, &mut replica.raft);
         replica.propose_held(now, config.turn_bytes_max, &mut self.outbox, out);
         if replica.work.reads.are_unasked() {
             let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);

@@ -66,8 +66,8 @@ impl OwnershipEntry {
         let (mut next, is_serving) = (replica.descriptor.clone(), replica.system.ownership.is_serving());
         match self {
             Self::Freeze(measured) if measured + 1 == at.index && may_freeze(&replica.system) => {
-                (next.epoch.range, replica.system.ownership.service) =
-                    (next.epoch.range + 1, Service::Frozen);
+                next.epoch.range += 1;
+                replica.system.ownership.service = Service::Frozen;
                 replica.change_descriptor(next);
             }
             Self::Absorb(range_epoch, snapshot) if replica.serves(range_epoch) => {

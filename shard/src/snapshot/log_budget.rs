@@ -17,6 +17,7 @@
 //! follows each replica's turn, and the levels follow each turn of the core. Refusing commands (3), and the search
 //! for what to drop, follow each heartbeat.
 
+use super::log_cut::maybe_compact;
 use super::schedule::Schedule;
 use super::sender;
 use crate::group::Replica;
@@ -49,17 +50,17 @@ impl LogBudget {
         self.refuses_appends
     }
 
-    /// Drops log that is saved and that nobody needs ([`Replica::maybe_compact`]), and counts the rest.
+    /// Drops log that is saved and that nobody needs ([`maybe_compact`]), and counts the rest.
     pub(crate) fn compact(&mut self, replica: &mut Replica, log_bytes_max: Option<usize>) {
-        replica.maybe_compact(log_bytes_max);
         self.forget(replica);
-        replica.log_bytes_counted = replica.raft.log_bytes();
-        self.bytes += replica.log_bytes_counted;
+        maybe_compact(replica, log_bytes_max);
+        replica.save.log_bytes_counted = replica.raft.log_bytes();
+        self.bytes += replica.save.log_bytes_counted;
     }
 
     /// The replica's log counts no more.
     pub(crate) fn forget(&mut self, replica: &mut Replica) {
-        let counted = std::mem::take(&mut replica.log_bytes_counted);
+        let counted = std::mem::take(&mut replica.save.log_bytes_counted);
         assert!(counted <= self.bytes, "{}: {counted} of {self:?}", replica.shard);
         self.bytes -= counted;
     }
@@ -92,7 +93,7 @@ impl LogBudget {
 
     /// Drops log that is saved and that only laggards need, first where it is most.
     fn drop_for_laggards(&mut self, aim: usize, table: &mut Table) {
-        let saved = table.range(..).map(|(slot, replica)| (replica.saved_bytes(), slot));
+        let saved = table.range(..).map(|(slot, replica)| (saved_bytes(replica), slot));
         let mut saved: Vec<_> = saved.filter(|(bytes, _)| *bytes > 0).collect();
         saved.sort_unstable_by_key(|&(bytes, slot)| (Reverse(bytes), slot));
         for (_, slot) in saved {
@@ -107,7 +108,7 @@ impl LogBudget {
     /// must not stop the others. It gets a newer one.
     fn give_up_a_transfer(&mut self, table: &mut Table, outbox: &mut Outbox) {
         let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending());
-        let held = holding.map(|(slot, replica)| (replica.saved_bytes(), slot));
+        let held = holding.map(|(slot, replica)| (saved_bytes(replica), slot));
         // If the transfer holds no log, giving it up would gain nothing. And what isn't committed may wait for just
         // this follower.
         if let Some((_, slot)) = held.filter(|(bytes, _)| *bytes > 0).max_by_key(|(bytes, _)| *bytes) {
@@ -117,10 +118,8 @@ impl LogBudget {
     }
 }
 
-impl Replica {
-    /// Bytes of the log that are saved already; roughly, as entries that aren't applied count among them.
-    fn saved_bytes(&self) -> usize {
-        let is_any_saved = self.raft.first_index() <= self.base.flushed.index;
-        if is_any_saved { self.raft.log_bytes().saturating_sub(self.save.unsaved_bytes) } else { 0 }
-    }
+/// Bytes of the log that are saved already; roughly, as entries that aren't applied count among them.
+fn saved_bytes(Replica { raft, base, save, .. }: &Replica) -> usize {
+    let is_any_saved = raft.first_index() <= base.flushed.index;
+    if is_any_saved { raft.log_bytes().saturating_sub(save.unsaved_bytes) } else { 0 }
 }

@@ -19,7 +19,7 @@ use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
 use crate::table::Table;
-use floe_raft::Entry;
+use floe_raft::{Entry, Mark, Raft};
 
 /// A shard with at most this much log since its last snapshot is copied forward once, before it is saved.
 const RESET_BYTES_MAX: usize = 1 << 20;
@@ -43,7 +43,8 @@ impl Schedule {
         for &shard in pinning {
             let Some(slot) = table.running(shard) else { continue };
             let replica = &mut table[slot];
-            if let (false, Some(copied)) = (replica.incoming.is_installing(), replica.copyable_bytes()) {
+            let copyable = replica.save.copyable_bytes(replica.base.flushed, &replica.raft);
+            if let Some(copied) = copyable.filter(|_| !replica.incoming.is_installing()) {
                 replica.save.is_copied = replica.save.unsaved_bytes > 0;
                 replica.write_reset(None);
                 table.touch(slot);
@@ -62,10 +63,15 @@ impl Schedule {
 }
 
 impl LogBudget {
-    /// Drops applied entries from memory, unless the shard may yet be copied forward.
+    /// Drops applied entries from memory that no follower needs, unless the shard may yet be copied forward.
     pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut Table) {
         if self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
-            table[slot].drop_applied();
+            let Replica { raft, applied, save, work, incoming, .. } = &mut table[slot];
+            if work.splitting.is_none() && !incoming.is_installing() && !work.outgoing.has_transfers() {
+                // A `Reset` may follow the snapshot that is being saved, with all entries after the snapshot's mark.
+                let unneeded = save.saving.as_ref().map_or(*applied, |saving| saving.mark);
+                raft.compact(unneeded.index.min(raft.held_by_all()));
+            }
         }
     }
 
@@ -73,7 +79,8 @@ impl LogBudget {
     /// processor's cache.
     pub(crate) fn maybe_detach(&self, slot: usize, table: &mut Table) {
         if !self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
-            table[slot].detach_applied();
+            let Replica { attached, applied, raft, .. } = &mut table[slot];
+            attached.detach(*applied, raft);
         }
     }
 
@@ -87,60 +94,37 @@ impl LogBudget {
     }
 }
 
-impl Replica {
-    /// The shard has a new base. It is written anew now, if an old segment of the log has waited for that.
-    pub(super) fn maybe_reset_after_snapshot(&mut self) {
-        if std::mem::take(&mut self.save.reset_after) {
-            self.write_reset(None);
-        }
-    }
-
+impl SaveState {
     /// Bytes of the log since the last snapshot, if that is to be copied forward: because it is little and wasn't
     /// before, or because another snapshot would have the same mark as the last one.
-    fn copyable_bytes(&self) -> Option<usize> {
-        let bytes_max = match &self.save {
-            SaveState { unsaved_bytes: 0, .. } => usize::MAX,
-            SaveState { is_copied: true, .. } => return None,
+    fn copyable_bytes(&self, flushed: Mark, raft: &Raft) -> Option<usize> {
+        let bytes_max = match self {
+            Self { unsaved_bytes: 0, .. } => usize::MAX,
+            Self { is_copied: true, .. } => return None,
             _ => RESET_BYTES_MAX,
         };
-        let log = self.base.flushed.index + 1..self.raft.last_mark().index + 1;
+        let log = flushed.index + 1..raft.last_mark().index + 1;
         let add = |sum: usize, entry: &Entry| Some(sum + entry.size()).filter(|&sum| sum <= bytes_max);
         // A busy shard has dropped a part of this log.
-        self.raft.slice(log).ok()?.try_fold(0, add)
+        raft.slice(log).ok()?.try_fold(0, add)
     }
+}
 
-    /// Drops applied entries from memory, as far as no follower and no `Reset` can need them.
-    fn drop_applied(&mut self) {
-        if self.work.splitting.is_some()
-            || self.incoming.is_installing()
-            || self.work.outgoing.has_transfers()
-        {
-            return;
-        }
-        // A `Reset` may follow the snapshot that is being saved, with all entries after the snapshot's mark.
-        let unneeded = self.save.saving.as_ref().map_or(self.applied, |saving| saving.mark);
-        self.raft.compact(unneeded.index.min(self.raft.held_by_all()));
-    }
-
-    /// Drops the log in memory that is saved and that nobody is going to be sent: up to what every follower has and
-    /// every running transfer ends at.
-    ///
-    /// If the log is beyond `log_bytes_max` and beyond half of the state, followers that lag behind the snapshot don't
-    /// count: the snapshot costs them less. `None` = they never count. Followers drop as leaders do, since one of them
-    /// leads next.
-    pub(super) fn maybe_compact(&mut self, log_bytes_max: Option<usize>) {
-        let flushed = self.base.flushed.index;
-        if self.raft.first_index() > flushed || self.incoming.is_installing() {
-            return;
-        }
-        let mut to = flushed.min(self.work.outgoing.holds_from());
-        let log_bytes = self.raft.log_bytes();
-        let is_worth_it = |max| log_bytes <= max || log_bytes as u64 <= self.machine.size_bytes() / 2;
-        if log_bytes_max.is_some_and(is_worth_it) {
-            to = to.min(self.raft.held_by_all());
-        }
-        if to >= self.raft.first_index() {
-            self.raft.compact(to);
+/// Drops the log in memory that is saved and that nobody is going to be sent: up to what every follower has and
+/// every running transfer ends at.
+///
+/// If the log is beyond `log_bytes_max` and beyond half of the state, followers that lag behind the snapshot don't
+/// count: the snapshot costs them less. `None` = they never count. Followers drop as leaders do, since one of them
+/// leads next.
+pub(super) fn maybe_compact(replica: &mut Replica, log_bytes_max: Option<usize>) {
+    let Replica { raft, base, machine, work, incoming, .. } = replica;
+    if raft.first_index() <= base.flushed.index && !incoming.is_installing() {
+        let log_bytes = raft.log_bytes();
+        let is_worth_it = |max| log_bytes <= max || log_bytes as u64 <= machine.size_bytes() / 2;
+        let held = if log_bytes_max.is_some_and(is_worth_it) { raft.held_by_all() } else { u64::MAX };
+        let to = base.flushed.index.min(work.outgoing.holds_from()).min(held);
+        if to >= raft.first_index() {
+            raft.compact(to);
         }
     }
 }

@@ -41,7 +41,7 @@ impl Schedule {
         } else {
             replica.name_snapshot(*saved, len);
             replica.maybe_reset_after_snapshot();
-            replica.maybe_compact(Some(config.log_bytes_max));
+            super::log_cut::maybe_compact(replica, Some(config.log_bytes_max));
             with_outgoing(slot, table, outbox, Outgoing::offer_base);
         }
         if table[slot].work.outgoing.awaits_snapshot() {
@@ -51,9 +51,11 @@ impl Schedule {
 }
 
 impl Replica {
-    /// Whether the replica is saving a snapshot of its own state under this number.
-    pub(crate) fn is_saving(&self, generation: u64) -> bool {
-        self.save.saving.as_ref().is_some_and(|saving| saving.generation == generation)
+    /// The shard has a new base. It is written anew now, if an old segment of the log has waited for that.
+    pub(super) fn maybe_reset_after_snapshot(&mut self) {
+        if std::mem::take(&mut self.save.reset_after) {
+            self.write_reset(None);
+        }
     }
 
     /// The snapshot is durable: from now on it is the shard's base.

@@ -24,14 +24,12 @@ use super::sender::{self, Transfer};
 use crate::config::ShardConfig;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::machine::Export;
-use crate::machine::{Dump, DumpHead};
+use crate::machine::{Dump, DumpHead, Export};
 use crate::outbox::Outbox;
 use crate::output::{DumpSave, Output};
-use crate::planted;
 use crate::table::Table;
 use bytes::Bytes;
-use floe_raft::{Mark, Nanos, Planted, is_planted};
+use floe_raft::{Mark, Nanos, Planted, ReplicaId, if_planted, is_planted};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -112,6 +110,8 @@ impl Queue {
 pub(crate) struct SaveState {
     /// Bytes of the entries that were applied since the mark of the last snapshot.
     pub(crate) unsaved_bytes: usize,
+    /// Bytes that count for this replica in the core's budget: see `log_budget.rs`.
+    pub(super) log_bytes_counted: usize,
     pub(super) saving: Option<Box<SavingSnapshot>>,
     /// The replica is in the queue for the log.
     is_queued: bool,
@@ -128,6 +128,11 @@ pub(crate) struct SaveState {
 }
 
 impl SaveState {
+    /// Whether the replica is saving a snapshot of its own state under this number.
+    pub(crate) fn is_saving(&self, generation: u64) -> bool {
+        self.saving.as_ref().is_some_and(|saving| saving.generation == generation)
+    }
+
     /// Whether a snapshot is being saved, or waits for its turn.
     pub(crate) fn is_under_way(&self) -> bool {
         self.is_queued || self.saving.is_some()
@@ -176,7 +181,8 @@ impl Schedule {
         }
         let reaches = |bytes: usize, bound: usize| {
             let bound = bound.max(least);
-            bytes >= if is_by_need { replica.stretched(bound) } else { bound }.min(config.log_bytes_max)
+            let bound = if is_by_need { stretched(bound, replica.shard, replica.id) } else { bound };
+            bytes >= bound.min(config.log_bytes_max)
         };
         // A machine that tells of no unflushed bytes may take as much memory as its log.
         let unflushed = if is_by_need { machine.unflushed_bytes() as usize } else { 0 };
@@ -354,13 +360,6 @@ impl Replica {
         self.machine.has_files() || self.work.splitting.is_some()
     }
 
-    /// Stretches a bound by a factor from 1 to 2. Steps of the golden ratio spread neighbouring numbers evenly.
-    fn stretched(&self, bytes: usize) -> usize {
-        let number = self.shard.0.wrapping_add(self.id.get().wrapping_mul(REPLICA_STRIDE));
-        let part = (number.wrapping_mul(GOLDEN_RATIO) >> 54) as usize;
-        bytes.saturating_add(bytes / 1024 * part)
-    }
-
     /// Not while a leader's snapshot is on its way in and has its number already: that one must stay the newest.
     fn may_snapshot(&self) -> bool {
         self.takes_part()
@@ -384,7 +383,8 @@ impl Replica {
 
     /// `None` = the machine doesn't want to flush now.
     fn start_snapshot(&mut self, kind: SnapshotKind, export: Option<Arc<dyn Export>>) -> Option<DumpSave> {
-        let mark = if is_planted(Planted::DumpMarkTooOld) { planted::older_mark(self) } else { self.applied };
+        let mut mark = self.applied;
+        if_planted!(Planted::DumpMarkTooOld => mark = crate::planted::older_mark(self));
         let membership = self.raft.membership_at(self.applied.index).clone();
         assert!(
             membership == self.descriptor.membership(),
@@ -410,14 +410,9 @@ impl Replica {
         };
         let generation = self.base.take_generation();
         let data = Box::new(SnapshotFile::new(&head, &system, body));
-        self.save.saving = Some(Box::new(SavingSnapshot {
-            generation,
-            mark,
-            descriptor: head.descriptor.encode(),
-            covered_bytes: self.save.unsaved_bytes,
-            kind,
-            export,
-        }));
+        let (descriptor, covered_bytes) = (head.descriptor.encode(), self.save.unsaved_bytes);
+        let saving = SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, export };
+        self.save.saving = Some(Box::new(saving));
         let is_long = kind == SnapshotKind::ForFollower;
         Some(DumpSave { shard: self.shard, replica: self.id, generation, data, is_long })
     }
@@ -433,4 +428,11 @@ impl Replica {
         self.save.needs_flush = false;
         Some(body)
     }
+}
+
+/// Stretches a bound by a factor from 1 to 2. Steps of the golden ratio spread neighbouring numbers evenly.
+fn stretched(bytes: usize, shard: ShardId, id: ReplicaId) -> usize {
+    let number = shard.0.wrapping_add(id.get().wrapping_mul(REPLICA_STRIDE));
+    let part = (number.wrapping_mul(GOLDEN_RATIO) >> 54) as usize;
+    bytes.saturating_add(bytes / 1024 * part)
 }

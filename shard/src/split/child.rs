@@ -13,12 +13,7 @@ use floe_raft::{Index, Planted, if_planted, is_planted};
 
 use super::Splits;
 use super::parent::SavedState;
-use crate::descriptor::Descriptor;
-use crate::group::SystemState;
-use crate::group::{FOUNDED_AT, Replica};
-use crate::ids::{NodeId, ShardId};
-use crate::machine::StateMachine;
-use crate::output::ShardState;
+use crate::ids::ShardId;
 use crate::table::Table;
 
 /// Campaigns that an heir may begin ahead of time: at its start, with greetings, and with heartbeats.
@@ -40,47 +35,24 @@ impl Half {
     }
 }
 
-/// What the replica of a split child is made of.
-pub(crate) struct NewChild {
-    pub(crate) state: ShardState,
-    pub(crate) descriptor: Descriptor,
-    pub(crate) machine: Box<dyn StateMachine>,
-    pub(crate) system: SystemState,
-    pub(crate) head_starts: u8,
-}
-
 impl Splits {
-    /// Waits for the child to apply an entry. Returns its replica's parts, unless this core has one or had one.
+    /// Waits for the child to apply an entry. Returns its state and head starts, unless this core has or had a replica.
     pub(crate) fn adopt(
         &mut self,
         child: Half,
-        me: NodeId,
         had_one: bool,
         table: &mut Table,
-    ) -> Option<NewChild> {
-        let SavedState { mut mark, descriptor, machine, mut system } = child.state;
-        let (shard, mut machine) = (descriptor.shard, machine.into_inner().expect("nobody has locked it"));
-        self.awaited.insert(shard, (child.parent, mark.index));
-        if_planted!(Planted::HalfReplacesReplica => machine = crate::planted::replace(shard, machine, table)?);
-        if let Some(replica) = table.get(shard) {
-            self.on_progress(shard, replica.applied.index);
-        } else if had_one && !is_planted(Planted::HalfIgnoresTombstone) {
-            self.on_progress(shard, Index::MAX);
-        } else {
-            if_planted!(Planted::VersionsBeginAnew => mark = FOUNDED_AT);
-            if_planted!(Planted::ResultsNotInherited => system = SystemState::default());
-            let place = descriptor.replica_on(me).expect("only a member makes a split child");
-            let state = ShardState::first(&descriptor, place.replica, mark);
-            let head_starts = if child.is_heir { HEIR_STARTS } else { 0 };
-            return Some(NewChild { state, descriptor, machine, system, head_starts });
+    ) -> Option<(SavedState, u8)> {
+        let (shard, mut state) = (child.shard(), child.state);
+        self.awaited.insert(shard, (child.parent, state.mark.index));
+        if_planted!(Planted::HalfReplacesReplica => state = crate::planted::replace(state, table)?);
+        let destroyed = (had_one && !is_planted(Planted::HalfIgnoresTombstone)).then_some(Index::MAX);
+        if let Some(applied) = table.get(shard).map(|replica| replica.applied.index).or(destroyed) {
+            self.on_progress(shard, applied);
+            return None;
         }
-        None
-    }
-}
-
-impl Replica {
-    /// Whether the replica may be a voter without a state.
-    pub(crate) fn has_missed_split(&self) -> bool {
-        self.has_split() && !self.is_fed()
+        if_planted!(Planted::VersionsBeginAnew => state.mark = crate::FOUNDED_AT);
+        if_planted!(Planted::ResultsNotInherited => state.system = Default::default());
+        Some((state, if child.is_heir { HEIR_STARTS } else { 0 }))
     }
 }

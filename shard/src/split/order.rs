@@ -15,12 +15,11 @@ use floe_raft::{Entry, EntryKind, Nanos};
 
 use crate::cursor::Cursor;
 use crate::descriptor::{Descriptor, KeyRange};
-use crate::group::{ADMIN_VERSION, Replica};
+use crate::group::ADMIN_VERSION;
 use crate::ids::{Epoch, ShardId};
-use crate::ownership::OWNERSHIP_VERSION;
 use crate::table::Table;
 
-const SPLIT_VERSION: u8 = 2;
+pub(crate) const SPLIT_VERSION: u8 = 2;
 /// A shard with more than this in memory flushes before it splits.
 const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
 /// Each flush ahead has less to write than the one before, unless writers are faster than the disk.
@@ -82,38 +81,22 @@ pub(super) fn is_of_split(entry: &Entry) -> bool {
     entry.kind == EntryKind::Admin && entry.version == SPLIT_VERSION
 }
 
-impl Replica {
-    /// Whether a split is in the log and not applied, or applied and not finished.
-    pub(crate) fn is_splitting(&self) -> bool {
-        self.work.splitting.is_some() || self.has_unapplied(SPLIT_VERSION)
+impl SplitOrder {
+    pub(crate) fn new(now: Nanos, split: Split) -> Box<Self> {
+        Box::new(Self { split, prepares: 0, patient_until: now.saturating_add(PATIENCE_NS) })
     }
+}
 
-    /// Whether no entry in the log is going to change the descriptor.
-    pub(crate) fn has_final_descriptor(&self) -> bool {
-        self.has_final_members()
-            && ![ADMIN_VERSION, SPLIT_VERSION, OWNERSHIP_VERSION].iter().any(|&it| self.has_unapplied(it))
-    }
-
-    /// Notes an order to split, if the replica leads and has none. Returns whether it did.
-    pub(crate) fn order_split(&mut self, now: Nanos, split: Split) -> bool {
-        let is_due = self.raft.is_leader() && self.serves(split.range_epoch);
-        if !is_due || self.work.split_order.is_some() {
-            return false;
-        }
-        let patient_until = now.saturating_add(PATIENCE_NS);
-        self.work.split_order = Some(Box::new(SplitOrder { split, prepares: 0, patient_until }));
-        true
-    }
-
-    /// Drops the order, and proposes the next range epoch. Returns whether it has proposed.
-    pub(crate) fn cancel_split(&mut self, now: Nanos, range_epoch: u64) -> bool {
-        if !self.raft.is_leader() || !self.serves(range_epoch) {
-            return false;
-        }
-        self.work.split_order = None;
-        let epoch = Epoch { range: range_epoch + 1, ..self.descriptor.epoch };
-        let data = Descriptor { epoch, ..self.descriptor.clone() }.encode();
-        self.has_final_descriptor() && self.raft.propose(now, EntryKind::Admin, ADMIN_VERSION, data).is_ok()
+/// Drops the leader's order, and proposes the next range epoch.
+pub(crate) fn cancel_order(slot: usize, table: &mut Table) {
+    let (now, replica) = (table.now(), &mut table[slot]);
+    replica.work.split_order = None;
+    let epoch = Epoch { range: replica.descriptor.epoch.range + 1, ..replica.descriptor.epoch };
+    let data = Descriptor { epoch, ..replica.descriptor.clone() }.encode();
+    if replica.has_final_descriptor()
+        && replica.raft.propose(now, EntryKind::Admin, ADMIN_VERSION, data).is_ok()
+    {
+        table.touch(slot);
     }
 }
 

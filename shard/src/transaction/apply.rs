@@ -42,10 +42,9 @@ impl Applier<'_, '_> {
         if !step.lies_in(&self.cx.descriptor.range) {
             return Applied::Command(CommandResult::OutOfRange);
         }
+        let locks = &self.cx.system.locks;
         if let Some(part) = step.part()
-            && part
-                .spans()
-                .any(|(span, access)| self.cx.system.locks.holder(span.borrowed(), access).is_some())
+            && part.spans().any(|(span, access)| locks.holder(span.borrowed(), access).is_some())
         {
             return if step.may_wait() { Applied::Locked } else { refused(Refusal::Locked { leader: None }) };
         }

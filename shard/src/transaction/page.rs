@@ -17,17 +17,13 @@ const PAGE_BYTES: u32 = (1 << 20) - 1;
 
 /// A transaction's read that has its lock, and lacks its rows.
 pub(crate) struct PageUnderWay {
-    id: RequestId,
-    lock: Token,
-    asked: Span,
-    reverse: bool,
+    pub(super) id: RequestId,
+    pub(super) lock: Token,
+    pub(super) asked: Span,
+    pub(super) reverse: bool,
 }
 
 impl PageUnderWay {
-    pub(super) fn new(id: RequestId, lock: Token, asked: Span, reverse: bool) -> Self {
-        Self { id, lock, asked, reverse }
-    }
-
     /// The lock begins to cover the page in the same step in which its state is taken.
     pub(super) fn read(self, limit: u32, locks: &mut OptimisticLocks, cx: &mut Context<'_>) {
         let StateView { view, range } = cx.view();

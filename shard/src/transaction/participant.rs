@@ -140,7 +140,7 @@ impl Participant {
                     held if known.is_some() && held != known => cx.outbox.reply_conflict(id),
                     held => {
                         let lock = held.unwrap_or_else(|| optimistic.open(cx.now, reader, fresh));
-                        PageUnderWay::new(id, lock, span, reverse).read(limit, optimistic, cx);
+                        PageUnderWay { id, lock, asked: span, reverse }.read(limit, optimistic, cx);
                     }
                 }
             }
