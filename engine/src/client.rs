@@ -46,6 +46,7 @@ use crate::dispatch::RequestSink;
 use crate::error::{ReadError, TransferError, WriteError, WriteOutcome, failure, read_failure};
 use crate::node_handle::NodeHandle;
 use bytes::Bytes;
+use floe_core::op::{Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
@@ -55,9 +56,7 @@ use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::command::{BATCH_BYTES_MAX, COMMAND_HEAD_BYTES, CommandHead};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::{
-    Answer, BusyReason, Consistency, Query, Refusal, Request, UnknownReason, Versioned,
-};
+use floe_shard::request::{BusyReason, Consistency, Query, Refusal, UnknownReason, Versioned};
 use floe_shard::{CommandError, ShardId, WriteBatch, encode};
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -183,7 +182,7 @@ impl Client {
         }
         let deadline = self.deadline();
         let mut routed_request =
-            RoutedRequest::new(Request::Write { shard, command: command()? }, routing_key, deadline);
+            RoutedRequest::new(Op::Write { shard, command: command()? }, routing_key, deadline);
         if let Some(session) = &self.once {
             routed_request
                 .count_once(session.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
@@ -205,11 +204,11 @@ impl Client {
     }
 
     /// A read request with this client's consistency.
-    pub(crate) fn read(&self, shard: ShardId, range_epoch: u64, query: Query) -> Request {
-        Request::Read { shard, range_epoch, query, consistency: self.consistency }
+    pub(crate) fn read(&self, shard: ShardId, range_epoch: u64, query: Query, is_keys_only: bool) -> Op {
+        Op::Read { shard, range_epoch, query, consistency: self.consistency, is_keys_only }
     }
 
-    fn start_read(&self, request: Request, deadline: Nanos) -> Started {
+    fn start_read(&self, request: Op, deadline: Nanos) -> Started {
         self.dispatch(RoutedRequest::new(request, RoutingKey::Inside, deadline), deadline)
     }
 
@@ -225,7 +224,7 @@ impl Client {
     }
 
     /// Sends a request that no key routes.
-    fn post(&self, request: Request) -> Started {
+    fn post(&self, request: Op) -> Started {
         let (slot, deadline) = (Slot::new(), self.deadline());
         match &self.backend {
             Backend::Node(shared) => shared.send(request, deadline, slot.clone())?,
@@ -235,17 +234,17 @@ impl Client {
     }
 }
 
-fn decide_write(answer: Answer) -> Result<WriteOutcome, WriteError> {
+fn decide_write(answer: Reply) -> Result<WriteOutcome, WriteError> {
     match answer {
-        Answer::Written { version } | Answer::Value(Some(Versioned { version, .. })) => {
+        Reply::Written { version } | Reply::Value(Some(Versioned { version, .. })) => {
             Ok(WriteOutcome::Written { version })
         }
-        Answer::ConditionFailed { condition } => Ok(WriteOutcome::ConditionFailed { condition }),
+        Reply::ConditionFailed { condition } => Ok(WriteOutcome::ConditionFailed { condition }),
         other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
     }
 }
 
-fn decide_unconditional(answer: Answer) -> Result<u64, WriteError> {
+fn decide_unconditional(answer: Reply) -> Result<u64, WriteError> {
     match decide_write(answer)? {
         WriteOutcome::Written { version } => Ok(version),
         // The write had no condition, so a faulty peer made this answer up.
@@ -253,23 +252,23 @@ fn decide_unconditional(answer: Answer) -> Result<u64, WriteError> {
     }
 }
 
-fn decide_transfer(answer: Answer) -> Result<(), TransferError> {
+fn decide_transfer(answer: Reply) -> Result<(), TransferError> {
     match answer {
-        Answer::Done => Ok(()),
+        Reply::Done => Ok(()),
         other => Err(failure(other, TransferError::from_refusal, TransferError::OutcomeUnknown)),
     }
 }
 
-fn decide_change(answer: Answer) -> Result<(), WriteError> {
+fn decide_change(answer: Reply) -> Result<(), WriteError> {
     match answer {
-        Answer::Done => Ok(()),
+        Reply::Done => Ok(()),
         other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
     }
 }
 
-fn decide_get(answer: Answer) -> Result<Option<Versioned>, ReadError> {
+fn decide_get(answer: Reply) -> Result<Option<Versioned>, ReadError> {
     match answer {
-        Answer::Value(value) => Ok(value),
+        Reply::Value(value) => Ok(value),
         other => Err(read_failure(other)),
     }
 }
@@ -286,28 +285,28 @@ mod tests {
 
     #[test]
     fn an_answer_of_another_kind_is_an_error_and_no_panic() {
-        let rows = || Answer::Rows { rows: vec![row("a")], rest: Rest::Nothing };
+        let rows = || Reply::Rows { rows: vec![row("a")], rest: Rest::Nothing };
         let unknown = WriteError::OutcomeUnknown(UnknownReason::BadAnswer);
         assert!(!unknown.is_surely_not_done());
-        for answer in [rows(), Answer::Value(None), Answer::Done] {
+        for answer in [rows(), Reply::Value(None), Reply::Done] {
             assert_eq!(decide_write(answer.clone()), Err(unknown.clone()), "{answer:?}");
         }
-        assert_eq!(decide_unconditional(Answer::ConditionFailed { condition: 0 }), Err(unknown.clone()));
-        for answer in [rows(), Answer::Written { version: 1 }, Answer::Done] {
+        assert_eq!(decide_unconditional(Reply::ConditionFailed { condition: 0 }), Err(unknown.clone()));
+        for answer in [rows(), Reply::Written { version: 1 }, Reply::Done] {
             assert_eq!(
                 decide_get(answer.clone()),
                 Err(ReadError::from_unknown(UnknownReason::BadAnswer)),
                 "{answer:?}"
             );
         }
-        let (shard, to) = (decide_change(Answer::Value(None)), decide_transfer(Answer::Value(None)));
+        let (shard, to) = (decide_change(Reply::Value(None)), decide_transfer(Reply::Value(None)));
         let bad = UnknownReason::BadAnswer;
         assert_eq!((shard, to), (Err(unknown), Err(TransferError::OutcomeUnknown(bad))));
     }
 
     #[test]
     fn a_read_that_nobody_answered_says_why() {
-        let read = |reason| decide_get(Answer::Unknown(reason)).expect_err("it is no answer");
+        let read = |reason| decide_get(Reply::Unknown(reason)).expect_err("it is no answer");
         assert_eq!(read(UnknownReason::DeadlinePassed), ReadError::TimedOut);
         for reason in [UnknownReason::ShuttingDown, UnknownReason::Disconnected] {
             assert!(matches!(read(reason), ReadError::Unavailable(_)), "{reason:?} is no matter of time");

@@ -4,9 +4,7 @@
 pub(crate) mod change;
 
 use super::mailbox::Rerouter;
-use floe_core::placement::MetaRequest;
-use floe_core::protocol::control::MetaResult;
-use floe_core::protocol::transaction::{TransactionRequest, TransactionResult};
+use floe_core::op::{Op, Reply};
 use floe_core::routing::port::Port;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::{Position, RoutingTable};
@@ -14,7 +12,7 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_core::seam::Misrouted;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::{Answer, Refusal, Request};
+use floe_shard::Refusal;
 use parking_lot::{Condvar, MappedMutexGuard, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -28,15 +26,16 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
 
     fn routing_table(&self) -> &RoutingTable;
     /// Sends one copy. Its answer goes into the slot.
-    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
-    /// Sends a request to the placement driver. What comes of it goes into the slot.
-    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>);
-    /// Sends a request of a transaction or a snapshot. What comes of it goes into the slot.
-    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>);
-    /// Has the routing table learn what a node knows of the ranges at `position`. The slot then gets [`Answer::Done`],
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
+    /// [`RequestSink::send`] with a slot that also gets a refusal that comes at once.
+    fn ask(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) {
+        self.send(request, deadline, slot.clone())
+            .unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
+    }
+    /// Has the routing table learn what a node knows of the ranges at `position`. The slot then gets [`Reply::Done`],
     /// or else a refusal. A request of `bytes` waits for that.
     fn look_up(&self, _: Position, _bytes: usize, _deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        slot.answer(Answer::Done);
+        slot.answer(Reply::Done);
         Ok(())
     }
 }
@@ -45,16 +44,16 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
 pub(crate) fn start(
     sink: &Arc<impl RequestSink>,
     routed_request: RoutedRequest,
-    done: impl FnOnce(Answer) + Send + 'static,
+    done: impl FnOnce(Reply) + Send + 'static,
 ) -> Result<(), Refusal> {
     Run { sink: Arc::downgrade(sink), routed_request, done }.send(sink).map_err(|(refusal, _)| refusal)
 }
 
 impl<W: RequestSink> Rerouter for W {
-    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Answer) + Send>) {
+    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Reply) + Send>) {
         let Misrouted { request, deadline, refusal } = misrouted;
         let routed_request = RoutedRequest::new(request, RoutingKey::Inside, deadline);
-        Run { sink: Arc::downgrade(&self), routed_request, done }.on_answer(Answer::Refused(refusal));
+        Run { sink: Arc::downgrade(&self), routed_request, done }.on_answer(Reply::Refused(refusal));
     }
 }
 
@@ -65,7 +64,7 @@ struct Run<W, F> {
     done: F,
 }
 
-impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
+impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
     /// Sends the next copy, or looks its range up first. A refusal comes with the slot that would have got the answer.
     fn send(self, sink: &W) -> Result<(), (Refusal, Arc<Slot>)> {
         if W::LOOKS_UP
@@ -80,8 +79,8 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
         sink.send(request, deadline, slot.clone()).map_err(|refusal| (refusal, slot))
     }
 
-    fn on_lookup(mut self, answer: Answer) {
-        if answer != Answer::Done {
+    fn on_lookup(mut self, answer: Reply) {
+        if answer != Reply::Done {
             return self.on_answer(answer);
         }
         let Some(sink) = self.sink.upgrade() else { return self.give_up("the client is gone".into()) };
@@ -89,11 +88,11 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
         self.go_on(next);
     }
 
-    fn on_answer(mut self, answer: Answer) {
-        let has_failed = matches!(answer, Answer::Refused(_) | Answer::Unknown(_));
+    fn on_answer(mut self, answer: Reply) {
+        let has_failed = matches!(answer, Reply::Refused(_) | Reply::Unknown(_));
         let Some(sink) = has_failed.then(|| self.sink.upgrade()).flatten() else { return self.end(answer) };
         if W::LOOKS_UP
-            && let Answer::Refused(Refusal::NoSuchShard { .. }) = answer
+            && let Reply::Refused(Refusal::NoSuchShard { .. }) = answer
             && let Some(position) = self.routed_request.position()
         {
             // The shard may be gone since before the node's start. A later copy goes by what this brings.
@@ -104,7 +103,7 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
     }
 
     /// Sends the next copy after a pause, or ends the call.
-    fn go_on(self, next: Result<Nanos, Answer>) {
+    fn go_on(self, next: Result<Nanos, Reply>) {
         match next {
             Ok(0) => self.send_again(),
             Ok(pause) => match alarm(clock::now() + pause) {
@@ -121,15 +120,15 @@ impl<W: RequestSink, F: FnOnce(Answer) + Send + 'static> Run<W, F> {
             return self.end(answer);
         }
         if let Err((refusal, slot)) = self.send(&sink) {
-            slot.answer(Answer::Refused(refusal));
+            slot.answer(Reply::Refused(refusal));
         }
     }
 
     fn give_up(self, reason: String) {
-        self.end(Answer::Refused(Refusal::Unavailable { reason }));
+        self.end(Reply::Refused(Refusal::Unavailable { reason }));
     }
 
-    fn end(self, answer: Answer) {
+    fn end(self, answer: Reply) {
         let answer = self.routed_request.end_with(answer);
         // The write's number is free before its caller can begin the next one.
         drop(self.routed_request);
@@ -143,7 +142,7 @@ pub(crate) struct SinkPort<S>(pub(crate) Arc<S>);
 /// A slot that gets the refusal, too, if there is one at once.
 fn begin(deadline: Nanos, send: impl FnOnce(Arc<Slot>) -> Result<(), Refusal>) -> Wait {
     let slot = Slot::new();
-    send(slot.clone()).unwrap_or_else(|refusal| slot.answer(Answer::Refused(refusal)));
+    send(slot.clone()).unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
     Wait { slot, deadline }
 }
 
@@ -165,7 +164,7 @@ impl<S: RequestSink> Port for SinkPort<S> {
         begin(until, |slot| {
             let no_thread =
                 |error| Refusal::Unavailable { reason: format!("no thread to wait with: {error}") };
-            alarm(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Answer::Done)));
+            alarm(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Reply::Done)));
             Ok(())
         })
     }
@@ -178,14 +177,8 @@ impl<S: RequestSink> Port for SinkPort<S> {
         begin(deadline, |slot| self.0.look_up(position, 0, deadline, slot))
     }
 
-    fn send(&self, request: Request, deadline: Nanos) -> Wait {
+    fn send(&self, request: Op, deadline: Nanos) -> Wait {
         begin(deadline, |slot| self.0.send(request, deadline, slot))
-    }
-
-    fn ask(&self, request: TransactionRequest, deadline: Nanos) -> Wait<TransactionResult> {
-        let slot = Slot::new();
-        self.0.transact(request, deadline, slot.clone());
-        Wait { slot, deadline }
     }
 }
 

@@ -165,7 +165,7 @@ impl Drop for CloseMailbox {
         self.0.close();
         self.0.refuse_posts();
         // Drops sockets that were handed over too late.
-        while self.0.take_control().is_some() {}
+        self.0.drop_controls();
         // Replaces the core's waker, because what it wakes ends with the thread.
         self.0.sleep(Waker::noop());
     }

@@ -10,7 +10,7 @@ pub(crate) mod completions;
 pub(crate) mod load_shedder;
 pub(crate) mod writes;
 
-pub use floe_core::routing::slot::{Outcome, Slot, Wait};
+pub use floe_core::routing::slot::{Slot, Wait};
 
 use crate::mailbox::completions::{Completion, PLACES, Places};
 use crate::mailbox::load_shedder::LoadShedder;
@@ -18,14 +18,11 @@ use crate::mailbox::writes::Writes;
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Cipher;
 use crossbeam_queue::SegQueue;
-use floe_core::placement::MetaRequest;
-use floe_core::protocol::control::{ControlError, MetaResult};
-use floe_core::protocol::transaction::{Failure, TransactionRequest, TransactionResult};
+use floe_core::op::{Lane, Op, Reply};
 use floe_core::seam::{Chore, CoreMessage, Misrouted};
 use floe_core::tuning::CoreTuning;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request};
-use floe_shard::{CoreAddr, ShardId, ShardStatus};
+use floe_shard::{BusyReason, CoreAddr, Refusal, ShardId, ShardStatus};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -40,16 +37,16 @@ const BUSY_FROM: usize = 8;
 /// Whoever gets the answers to requests. Each request has a place there.
 pub trait Recipient: Send + Sync {
     /// Takes an answer. This runs on a core's thread, so it must be quick.
-    fn receive(&self, place: u32, answer: Answer);
+    fn receive(&self, place: u32, answer: Reply);
 
     /// Takes a request back that took an outdated route.
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
-        self.receive(place, Answer::Refused(misrouted.refusal));
+        self.receive(place, Reply::Refused(misrouted.refusal));
     }
 }
 
 impl Recipient for Slot {
-    fn receive(&self, _place: u32, answer: Answer) {
+    fn receive(&self, _place: u32, answer: Reply) {
         self.answer(answer);
     }
 }
@@ -57,13 +54,13 @@ impl Recipient for Slot {
 /// Takes over a request that was sent without a [`RoutedRequest`], and has come back.
 pub(crate) trait Rerouter: Send + Sync {
     /// Routes the request anew by the keys in it. `done` gets the outcome.
-    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Answer) + Send>);
+    fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Reply) + Send>);
 }
 
 /// A caller's request.
 pub struct Post {
     /// What is asked.
-    pub request: Request,
+    pub request: Op,
     /// When the caller stops waiting, by [`floe_os::clock::now`].
     pub deadline: Nanos,
     /// Until when the request may wait here for a leader to be known. After that it is refused as
@@ -89,41 +86,17 @@ impl Posting {
 
     /// Whether its requests are writes.
     pub fn is_write(&self) -> bool {
-        matches!(self, Self::Writes(_) | Self::One(Post { request: Request::Write { .. }, .. }))
+        matches!(self, Self::Writes(_) | Self::One(Post { request: Op::Write { .. }, .. }))
     }
 
     /// Keeps the first `count` requests, and refuses the others. `None` = none is left.
     pub fn keep(mut self, count: usize, refusal: &Refusal) -> Option<Self> {
         match &mut self {
-            Self::One(post) if count == 0 => post.slot.answer(Answer::Refused(refusal.clone())),
+            Self::One(post) if count == 0 => post.slot.answer(Reply::Refused(refusal.clone())),
             Self::One(_) => {}
             Self::Writes(writes) => writes.refuse_from(count, refusal),
         }
         (count > 0).then_some(self)
-    }
-}
-
-/// The slot of a meta request, or of a transaction's request, in a core's hands. Dropping it without a reply tells the
-/// caller that the core has stopped.
-pub struct Asker<A: Outcome = MetaResult> {
-    slot: Option<Arc<Slot<A>>>,
-    unavailable: fn(String) -> A,
-}
-
-impl<A: Outcome> Asker<A> {
-    /// Gives the caller its reply.
-    pub fn reply(mut self, reply: A) {
-        if let Some(slot) = self.slot.take() {
-            slot.answer(reply);
-        }
-    }
-}
-
-impl<A: Outcome> Drop for Asker<A> {
-    fn drop(&mut self) {
-        if let Some(slot) = self.slot.take() {
-            slot.answer((self.unavailable)("the core has stopped".into()));
-        }
     }
 }
 
@@ -148,28 +121,8 @@ pub struct PeerSocket {
 /// A message to a core that is no request to a shard. The queue has no bound of its own; the senders bound what they
 /// send.
 pub enum Control {
-    /// A caller's request to the placement driver.
-    Meta {
-        /// What is asked.
-        request: Arc<MetaRequest>,
-        /// As in a [`Post`].
-        deadline: Nanos,
-        /// As in a [`Post`].
-        park_until: Nanos,
-        /// Where the reply goes.
-        asker: Asker,
-    },
-    /// A request of a transaction or a snapshot.
-    Transaction {
-        /// What is asked.
-        request: Arc<TransactionRequest>,
-        /// As in a [`Post`].
-        deadline: Nanos,
-        /// As in a [`Post`].
-        park_until: Nanos,
-        /// Where the result goes.
-        asker: Asker<TransactionResult>,
-    },
+    /// A caller's op that isn't of [`Lane::Shard`].
+    Post(Post),
     /// The node has booted, and does the core's chores from now on.
     Chores(ChoreRunner),
     /// Another core of this node.
@@ -245,6 +198,12 @@ impl Mailbox {
     /// # Errors
     /// The mailbox is full or the core is overloaded (`Busy`), or the mailbox is closed (`Unavailable`).
     pub fn post(&self, post: Post) -> Result<(), Refusal> {
+        if post.request.lane() != Lane::Shard {
+            let has_room = self.control.len() < self.capacity || post.request.frees();
+            return has_room
+                .then(|| self.control(Control::Post(post)))
+                .ok_or(Refusal::Busy(BusyReason::Requests));
+        }
         let posting = Posting::One(post);
         self.admit_write_if(posting.is_write())?;
         self.push(posting).map_err(|(refusal, _)| refusal)
@@ -356,36 +315,6 @@ impl Mailbox {
         self.has_requests_due() || !self.control.is_empty()
     }
 
-    /// Hands a meta request in. As many of them may wait as requests to shards.
-    pub(crate) fn ask(
-        &self,
-        request: MetaRequest,
-        deadline: Nanos,
-        park_until: Nanos,
-        slot: Arc<Slot<MetaResult>>,
-    ) {
-        if self.control.len() >= self.capacity {
-            return slot.answer(Err(ControlError::Unanswered(BusyReason::Requests.to_string())));
-        }
-        let asker = Asker { slot: Some(slot), unavailable: |reason| Err(ControlError::Unavailable(reason)) };
-        self.control(Control::Meta { request: Arc::new(request), deadline, park_until, asker });
-    }
-
-    /// Hands in a request of a transaction or a snapshot, under the bound of [`Mailbox::ask`].
-    pub(crate) fn transact(
-        &self,
-        request: TransactionRequest,
-        deadline: Nanos,
-        park_until: Nanos,
-        slot: Arc<Slot<TransactionResult>>,
-    ) {
-        if self.control.len() >= self.capacity && !request.frees() {
-            return slot.answer(Err(Failure::busy(BusyReason::Requests)));
-        }
-        let asker = Asker { slot: Some(slot), unavailable: |reason| Err(Failure::Unavailable(reason)) };
-        self.control(Control::Transaction { request: Arc::new(request), deadline, park_until, asker });
-    }
-
     /// Whether a write would be refused for overload. Its caller can then spare the encoding.
     pub(crate) fn is_overloaded(&self) -> bool {
         !self.is_closed() && self.load_shedder.refuses()
@@ -408,7 +337,19 @@ impl Mailbox {
     pub fn control(&self, control: Control) {
         self.control.push(control);
         self.wake();
-        while self.is_closed() && self.take_control().is_some() {}
+        if self.is_closed() {
+            self.drop_controls();
+        }
+    }
+
+    /// Drops the control messages in a closed mailbox, and refuses the ops among them.
+    pub(crate) fn drop_controls(&self) {
+        while let Some(control) = self.take_control() {
+            if let Control::Post(post) = control {
+                post.slot
+                    .answer(Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() }));
+            }
+        }
     }
 
     /// The core takes what waits, until it has `count` requests or a few more.

@@ -2,27 +2,28 @@
 //! published are read without asking the core.
 
 pub(crate) mod readers;
-pub(crate) mod service;
 #[cfg(test)]
 mod tests;
 
 use self::readers::Readers;
 use crate::config::DriverKind;
 use crate::dispatch;
-use crate::error::NODE_STOPPED;
 use crate::mailbox::{Mailbox, Post, completions};
-use crate::node_handle::service::Service;
-use floe_core::placement::{ClusterState, MemberState, MetaRequest};
-use floe_core::protocol::control::{ControlError, MetaResult};
-use floe_core::protocol::transaction::{Failure, TransactionRequest, TransactionResult};
+use floe_core::op::{Lane, Op, Reply};
+use floe_core::placement::{ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
+use floe_core::routing::task::spawn;
+use floe_core::transaction::Service;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, MemberChange, Refusal, Request, Seat};
-use floe_shard::{NodeId, ShardId};
+use floe_shard::{MemberChange, NodeId, Refusal, Seat, ShardId};
 use std::sync::{Arc, OnceLock};
+
+/// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
+/// that isn't cut off from the others.
+pub(crate) const PARK_NS: Nanos = 1_000_000_000;
 
 /// What callers' threads reach of a node.
 pub(crate) struct NodeHandle {
@@ -43,30 +44,35 @@ impl dispatch::RequestSink for NodeHandle {
         &self.cells.routing_table
     }
 
-    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        if request.lane() == Lane::Meta && self.mailbox_of(ShardId::META).is_closed() {
+            return Err(Refusal::Stopped);
+        }
         self.post(request, deadline, deadline, slot).map_err(for_embedded)
     }
+}
 
-    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
-        let mailbox = self.mailbox_of(ShardId::META);
-        if mailbox.is_closed() {
-            return slot.answer(Err(ControlError::Unavailable(NODE_STOPPED.into())));
-        }
-        mailbox.ask(request, deadline, deadline, slot);
+/// The way from a node's coordinator to its cores.
+pub(crate) struct Cores {
+    pub mailboxes: Vec<Arc<Mailbox>>,
+    pub cells: Arc<ReadCells>,
+}
+
+impl dispatch::RequestSink for Cores {
+    fn routing_table(&self) -> &routing_table::RoutingTable {
+        &self.cells.routing_table
     }
 
-    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
-        match self.transactions.get().filter(|_| !self.mailbox_of(request.shard()).is_closed()) {
-            Some(service) => service.serve(request, deadline, slot),
-            None => slot.answer(Err(Failure::Unavailable(NODE_STOPPED.into()))),
-        }
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        let mailbox = &self.mailboxes[usize::from(request.shard().core(self.mailboxes.len() as u16))];
+        mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot })
     }
 }
 
 /// Only a closed mailbox is unavailable, and an embedded client has no other node to turn to.
 fn for_embedded(refusal: Refusal) -> Refusal {
     match refusal {
-        Refusal::Unavailable { .. } => Refusal::Unavailable { reason: NODE_STOPPED.into() },
+        Refusal::Unavailable { .. } => Refusal::Stopped,
         other => other,
     }
 }
@@ -85,7 +91,7 @@ impl NodeHandle {
     }
 
     /// Answers a read on this thread, which may wait for the disk; `None` = ask the core.
-    pub(crate) fn read_here(&self, request: &Request) -> Option<Answer> {
+    pub(crate) fn read_here(&self, request: &Op) -> Option<Reply> {
         self.cells.read(request, clock::now)
     }
 
@@ -93,13 +99,22 @@ impl NodeHandle {
     /// be known. A read that a view can answer goes to the node's readers instead.
     pub(crate) fn post(
         &self,
-        request: Request,
+        request: Op,
         deadline: Nanos,
         park_until: Nanos,
         slot: Arc<Slot>,
     ) -> Result<(), Refusal> {
         self.check_nodes(&request)?;
         let mailbox = &self.mailboxes[usize::from(request.shard().core(self.cores))];
+        if request.lane() == Lane::Coordination {
+            let service = self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped)?;
+            if service.passes(&request) {
+                return mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot });
+            }
+            let service = Arc::clone(service);
+            spawn(async move { slot.answer(service.serve(request, deadline).await.into()) });
+            return Ok(());
+        }
         let post = Post { request, deadline, park_until, slot };
         match self.cells.state_for(&post.request, clock::now) {
             Some(state) => self.readers.take(post, state, mailbox),
@@ -113,8 +128,8 @@ impl NodeHandle {
 
     /// Refuses to place a replica on a node that the cluster doesn't have, or that is draining. Such a node's replicas
     /// may still be removed.
-    fn check_nodes(&self, request: &Request) -> Result<(), Refusal> {
-        let Request::ChangeMembers { changes, .. } = request else { return Ok(()) };
+    fn check_nodes(&self, request: &Op) -> Result<(), Refusal> {
+        let Op::ChangeMembers { changes, .. } = request else { return Ok(()) };
         let cluster_state = self.cluster_state.as_ref();
         let nodes = cluster_state
             .map_or_else(|| vec![self.node], |cluster_state| cluster_state.members().into_keys().collect());

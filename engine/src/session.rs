@@ -17,17 +17,15 @@ pub(crate) mod frames;
 use crate::session::client_poller::PollerHandle;
 use crate::session::frames::{FrameWriter, Outgoing};
 use crate::tls::Cipher;
+use floe_core::op::{Lane, Op, Reply};
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
-use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionReply, TransactionResult};
+use floe_core::protocol::ops::Message;
 use floe_core::protocol::v5;
-use floe_core::views::page_size;
 use floe_os::sys::poll::Interest;
 use floe_os::{clock, sys};
 use floe_raft::Nanos;
-
-use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request, Versioned};
+use floe_shard::{BusyReason, Refusal, Versioned};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -89,12 +87,19 @@ pub(crate) struct Ticket {
     /// The request changes nothing, so it may be refused after it was served.
     only_reads: bool,
     is_keys_only: bool,
+    lane: Lane,
 }
 
 impl Ticket {
     /// The ticket for a plain request with this key or command. [`Session::begin_all`] counts it in.
     pub(crate) fn of_plain(id: u64, payload: &[u8], is_get: bool) -> Self {
-        Self { id, bytes: PlainRequest::size(payload), only_reads: is_get, is_keys_only: false }
+        Self {
+            id,
+            bytes: PlainRequest::size(payload),
+            only_reads: is_get,
+            is_keys_only: false,
+            lane: Lane::Shard,
+        }
     }
 }
 
@@ -109,32 +114,32 @@ impl State {
         bytes == 0 || held == 0 || held + bytes <= ANSWER_BYTES_MAX
     }
 
-    fn push(&mut self, id: u64, answer: Answer) {
+    fn push(&mut self, id: u64, lane: Lane, answer: Reply) {
         let bytes = answer.row_bytes();
         self.waiting_bytes += bytes;
         match answer {
-            Answer::Written { version } => {
+            Reply::Written { version } if lane == Lane::Shard => {
                 if self.waiting.plain.is_empty() {
                     self.waiting.plain.reserve(ANSWERS_RESERVED_MAX.min(self.requests + 1), 0);
                 }
                 self.waiting.plain.written(id, version);
             }
-            Answer::Value(found) if bytes < COPY_BYTES_MAX => self.waiting.plain.value(id, found.as_ref()),
-            answer => self.waiting.messages.push(PeerMessage::Answer { id, answer }),
+            Reply::Value(found) if bytes < COPY_BYTES_MAX => self.waiting.plain.value(id, found.as_ref()),
+            answer => self.waiting.push(Message::of_reply(id, lane, answer)),
         }
     }
 
     /// Returns whether there was room for the answer.
-    fn finish(&mut self, ticket: Ticket, mut answer: Answer) -> bool {
+    fn finish(&mut self, ticket: Ticket, mut answer: Reply) -> bool {
         if ticket.is_keys_only {
-            page_size::drop_values(&mut answer);
+            answer.drop_values();
         }
         let has_room = !ticket.only_reads || self.has_room_for(answer.row_bytes());
         if !has_room {
-            answer = Answer::Refused(Refusal::Busy(BusyReason::Transport));
+            answer = Reply::Refused(Refusal::Busy(BusyReason::Transport));
         }
         self.count_out(ticket);
-        self.push(ticket.id, answer);
+        self.push(ticket.id, ticket.lane, answer);
         has_room
     }
 
@@ -195,18 +200,19 @@ impl Session {
     }
 
     /// Counts a request in, or says why not.
-    pub(crate) fn begin(&self, id: u64, request: &Request) -> Result<Ticket, Refusal> {
+    pub(crate) fn begin(&self, id: u64, request: &Op) -> Result<Ticket, Refusal> {
         self.count_in(Ticket {
             id,
             bytes: request.size(),
-            only_reads: matches!(request, Request::Read { .. }),
-            is_keys_only: page_size::is_keys_only(request),
+            only_reads: request.is_read() || matches!(request, Op::Leader(..)),
+            is_keys_only: matches!(request, Op::Read { is_keys_only: true, .. }),
+            lane: request.lane(),
         })
     }
 
     /// Counts a control request in, or says why not.
     pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
-        self.count_in(Ticket { id, bytes, only_reads: false, is_keys_only: false })
+        self.count_in(Ticket { id, bytes, only_reads: false, is_keys_only: false, lane: Lane::Shard })
     }
 
     fn count_in(&self, ticket: Ticket) -> Result<Ticket, Refusal> {
@@ -222,7 +228,9 @@ impl Session {
         requests.retain(|request| {
             let ticket = ticket_of(request);
             let counted = state.count_in(ticket);
-            counted.map_err(|reason| state.push(ticket.id, Answer::Refused(Refusal::Busy(reason)))).is_ok()
+            counted
+                .map_err(|reason| state.push(ticket.id, ticket.lane, Reply::Refused(Refusal::Busy(reason))))
+                .is_ok()
         });
     }
 
@@ -230,20 +238,6 @@ impl Session {
     pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
         self.state.lock().count_out(ticket);
         self.send_control(&ControlMessage::Reply(ticket.id, reply));
-    }
-
-    /// Replies to a request of a transaction. It has a ticket if it was counted in.
-    pub(crate) fn finish_transaction(&self, id: u64, ticket: Option<Ticket>, mut result: TransactionResult) {
-        self.queue(|state| {
-            ticket.into_iter().for_each(|ticket| state.count_out(ticket));
-            // Only a page may be refused by now. The client must learn of a snapshot, so that it can release it.
-            let is_page = matches!(result, Ok(TransactionReply::Leader(_)));
-            match result.as_ref().map_or(0, |reply| reply.size()) {
-                bytes if !is_page || state.has_room_for(bytes) => state.waiting_bytes += bytes,
-                _ => result = Err(Failure::busy(BusyReason::Transport)),
-            }
-            state.waiting.transactions.push(TransactionMessage::Reply(id, result));
-        });
     }
 
     /// Has the client poller send a control frame, behind all answers so far.
@@ -261,17 +255,17 @@ impl Session {
             return self.send_control(&ControlMessage::Farewell);
         }
         let (id, answer) = v5::farewell();
-        self.answer(id, answer);
+        self.queue(|state| state.push(id, Lane::Shard, answer.into()));
     }
 
     /// Answers a request that was counted in. The client poller sends the answer.
-    pub(crate) fn finish(&self, ticket: Ticket, answer: Answer) {
+    pub(crate) fn finish(&self, ticket: Ticket, answer: Reply) {
         self.queue(|state| _ = state.finish(ticket, answer));
     }
 
     /// [`Session::finish`] for a read. If nothing else is under way, this thread sends the answer. A lone read then
     /// doesn't wait for the client poller to wake. Returns whether there was room for the answer.
-    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Answer) -> bool {
+    pub(crate) fn finish_read(&self, ticket: Ticket, answer: Reply) -> bool {
         let mut state = self.state.lock();
         let has_room = state.finish(ticket, answer);
         if state.requests > 0 {
@@ -296,14 +290,17 @@ impl Session {
                 state.waiting_bytes += bytes;
                 state.waiting.plain.value(ticket.id, found.as_ref());
             } else {
-                state.finish(*ticket, Answer::Value(found.clone()));
+                state.finish(*ticket, Reply::Value(found.clone()));
             }
         }
     }
 
-    /// Answers a request that wasn't counted in. The client poller sends the answer.
-    pub(crate) fn answer(&self, id: u64, answer: Answer) {
-        self.queue(|state| state.push(id, answer));
+    /// Refuses an op that wasn't counted in. The client poller sends the refusal.
+    pub(crate) fn refuse(&self, id: u64, lane: Lane, refusal: Refusal) {
+        match Message::of_reply(id, lane, Reply::Refused(refusal)) {
+            Message::Control(message) => self.send_control(&message),
+            message => self.queue(|state| state.waiting.push(message)),
+        }
     }
 
     /// Adds something to what waits, and has the client poller send it.

@@ -23,9 +23,10 @@ use bytes::Bytes;
 use calls::{Calls, disk_steps, done, write_call};
 use driver::{CoreSetup, DriverKind, spawn};
 use floe::mailbox::{Control, Mailbox, Post, Slot};
+use floe_core::op::{Op, Reply};
 use floe_raft::Nanos;
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::request::{Answer, BusyReason, Refusal, Request, UnknownReason};
+use floe_shard::request::{BusyReason, Refusal, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId};
 use floe_wal::disk::{BLOCK, DiskCall, OpId, OpOwner};
 use metrics::{CoreMetrics, TURN_BOUNDS_NS};
@@ -170,7 +171,7 @@ impl Node {
         self.thread.take().unwrap().join().unwrap();
     }
 
-    fn post(&self, request: Request) -> Arc<Slot> {
+    fn post(&self, request: Op) -> Arc<Slot> {
         let slot = Slot::new();
         let post = Post {
             request,
@@ -183,8 +184,8 @@ impl Node {
     }
 }
 
-fn write_request(command: &'static [u8]) -> Request {
-    Request::Write { shard: ShardId(1), command: Bytes::from_static(command) }
+fn write_request(command: &'static [u8]) -> Op {
+    Op::Write { shard: ShardId(1), command: Bytes::from_static(command) }
 }
 
 fn op(number: u64) -> OpId {
@@ -215,7 +216,7 @@ fn a_file_system_in_memory_works_too(driver: DriverKind) {
 }
 
 fn frame(id: u64) -> seam::OutFrame {
-    let messages = vec![PeerMessage::Answer { id, answer: Answer::Done }];
+    let messages = vec![PeerMessage::Answer { id, answer: floe_shard::Answer::Done }];
     codec::encode(&PeerBatch { messages, ..PeerBatch::default() })
 }
 
@@ -313,10 +314,8 @@ impl Script for Server {
     fn step(&mut self, _now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         for input in inputs.drain(..) {
             match input {
-                Input::Request { id, request: Request::Write { command, .. }, .. }
-                    if &command[..] != b"keep" =>
-                {
-                    effects.answers.push((id, Answer::Written { version: id.0 }));
+                Input::Request { id, request: Op::Write { command, .. }, .. } if &command[..] != b"keep" => {
+                    effects.answers.push((id, Reply::Written { version: id.0 }));
                 }
                 Input::PeerUp { .. } => effects.events.push(Event::Leader { shard: UP, leader: None }),
                 Input::PeerDown { .. } => effects.events.push(Event::Leader { shard: DOWN, leader: None }),
@@ -346,7 +345,7 @@ fn no_wake_up_from_a_foreign_thread_is_lost(driver: DriverKind) {
                 assert!(
                     mailbox.post(Post { request, deadline: 0, park_until: 0, slot: slot.clone() }).is_ok()
                 );
-                assert!(matches!(slot.wait(Nanos::MAX), Answer::Written { .. }));
+                assert!(matches!(slot.wait(Nanos::MAX), Reply::Written { .. }));
                 if (round * 7 + thread) % 97 == 0 {
                     // Long enough for the core to fall asleep.
                     std::thread::sleep(Duration::from_micros(300));
@@ -368,11 +367,11 @@ fn everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops(drive
     let mut node = start(dir.path(), options, Server);
     let kept: Vec<_> = (0..3).map(|_| node.post(write_request(b"keep"))).collect();
     let busy = node.post(write_request(b"keep")).wait(Nanos::MAX);
-    assert_eq!(busy, Answer::Refused(Refusal::Busy(BusyReason::Requests)));
+    assert_eq!(busy, Reply::Refused(Refusal::Busy(BusyReason::Requests)));
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
     for slot in kept {
-        assert_eq!(slot.wait(Nanos::MAX), Answer::Unknown(UnknownReason::ShuttingDown));
+        assert_eq!(slot.wait(Nanos::MAX), Reply::Unknown(UnknownReason::ShuttingDown));
     }
     let post = Post { request: write_request(b"late"), deadline: 0, park_until: 0, slot: Slot::new() };
     assert!(node.mailbox.post(post).is_err());
@@ -423,7 +422,7 @@ fn a_bad_frame_closes_its_connection_and_nothing_else(driver: DriverKind) {
     await_closed(first);
     node.await_connection(DOWN);
     node.await_connection(UP);
-    assert!(matches!(node.post(write_request(b"answer")).wait(Nanos::MAX), Answer::Written { .. }));
+    assert!(matches!(node.post(write_request(b"answer")).wait(Nanos::MAX), Reply::Written { .. }));
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
     await_closed(second);

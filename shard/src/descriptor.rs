@@ -10,7 +10,7 @@ mod shard_map;
 pub use codec::BadDescriptor;
 pub use shard_map::{ShardMap, pre_split};
 
-use crate::ids::{Epoch, NodeId, ShardId};
+use crate::ids::{Epoch, NodeId, Route, ShardId};
 use bytes::Bytes;
 use floe_raft::{Membership, ReplicaId};
 use std::sync::Arc;
@@ -127,6 +127,11 @@ pub struct Descriptor {
 }
 
 impl Descriptor {
+    #[doc(hidden)]
+    pub fn route(&self) -> Route {
+        Route { shard: self.shard, range_epoch: self.epoch.range }
+    }
+
     /// Whether it is a newer descriptor of the same shard, with the same members.
     pub(crate) fn may_replace(&self, old: &Self) -> bool {
         self.shard == old.shard && self.epoch.is_newer_than(old.epoch) && self.replicas == old.replicas

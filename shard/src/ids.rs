@@ -2,6 +2,14 @@
 
 use std::fmt;
 
+/// A shard, and the range epoch by which a caller has chosen it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Route {
+    pub shard: ShardId,
+    pub range_epoch: u64,
+}
+
 /// One process with one data directory. Chosen by the operator, unique in the cluster, never 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);

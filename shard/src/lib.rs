@@ -73,8 +73,10 @@ mod cursor;
 pub mod descriptor;
 mod group;
 pub mod ids;
+mod job;
 #[doc(hidden)]
 pub mod kinds;
+mod leader_request;
 mod leadership;
 mod machine;
 mod multi_raft;
@@ -86,6 +88,7 @@ pub mod peer;
 mod placement;
 mod planted;
 mod query;
+mod released;
 mod repair;
 pub mod request;
 mod results;
@@ -110,7 +113,9 @@ pub use command::{
 pub use config::{BatchLimits, DUMP_PULL_BYTES_MAX, SessionLimits, ShardConfig};
 pub use descriptor::{BadDescriptor, Descriptor, KeyRange, ReplicaPlace, ReplicaRole, ShardMap, pre_split};
 pub use group::FOUNDED_AT;
-pub use ids::{CoreAddr, Epoch, NodeId, ShardId};
+pub use ids::{CoreAddr, Epoch, NodeId, Route, ShardId};
+#[doc(hidden)]
+pub use leader_request::{LeaderReply, LeaderRequest};
 #[doc(hidden)]
 pub use leadership::{Fitness, Liveness, support};
 pub use machine::{

@@ -31,7 +31,6 @@ use crate::outbox::{Outbox, Waiter};
 use crate::output::PersistToken;
 use crate::placement::Placement;
 use crate::repair::Repairs;
-use crate::request::{Answer, Refusal};
 use crate::sessions::Sessions;
 use crate::snapshot::{RETRY_AFTER_NS, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
@@ -297,14 +296,9 @@ impl MultiRaft {
                 }
             }
             Waiter::Read { id, query, state } => {
-                let answer = match done {
-                    Ok(JobDone::Read(found)) => found.into_answer(&query, || state),
-                    Ok(other) => panic!("a read was answered by {other:?}"),
-                    Err(reason) => Answer::Refused(Refusal::Unavailable { reason }),
-                };
-                outbox.stats.reads += 1;
-                outbox.answer(id, answer);
+                outbox.answer_read(id, done, |it| it.into_answer(&query, || state))
             }
+            Waiter::Query(id) => outbox.answer_read(id, done, |it| it.into_own_answer()),
             Waiter::Page(shard, page) => {
                 let slot = table.running(shard).inspect(|&slot| table.enqueue(slot));
                 let participant = slot.map(|slot| &mut table[slot].work.participant);
@@ -314,7 +308,9 @@ impl MultiRaft {
                 let Some(slot) = table.running(shard) else { return };
                 with_outgoing(slot, table, outbox, |it, leader| it.on_file_read(token, leader));
             }
-            Waiter::SplitKey(shard) => self.splits.finder.on_job(shard, token, done, table),
+            Waiter::SplitKey(shard, key) => {
+                self.splits.finder.on_job(shard, token, done.map(|_| key.get()?.clone()), table)
+            }
             Waiter::Merge(shard, snapshot) => {
                 snapshot.get_or_init(|| Err(std::io::Error::other(done.err().unwrap_or_default())));
                 table.running(shard).into_iter().for_each(|slot| table.touch(slot));

@@ -8,17 +8,20 @@ mod read_budget;
 
 pub(crate) use read_budget::DeferredRead;
 
+use crate::LeaderReply;
 use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
-use crate::machine::{Job, StateView};
+use crate::job::JobResult;
+use crate::machine::{Job, JobDone, QueryResult, StateView};
 use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
 use crate::ownership::{Awaited, Frozen};
 use crate::peer::PeerMessage;
-use crate::request::{Answer, Query, RequestId};
+use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{Event, LeaderReply, PageUnderWay};
+use crate::transaction::{Event, PageUnderWay};
+use bytes::Bytes;
 use callers::Callers;
 use floe_raft::ReplicaId;
 use read_budget::ReadBudget;
@@ -33,6 +36,8 @@ pub(crate) enum Waiter {
     Command(ShardId, ReplicaId),
     /// A caller has asked this. `state` is what the job reads, if a scan can go on in it.
     Read { id: RequestId, query: Query, state: Option<StateView> },
+    /// A caller has asked a query of the machine's own.
+    Query(RequestId),
     /// A transaction has asked this shard for a page.
     Page(ShardId, PageUnderWay),
     /// A replica receives a snapshot, and the job stages a chunk of it.
@@ -40,7 +45,7 @@ pub(crate) enum Waiter {
     /// The job reads a chunk of this shard's files for a follower.
     FileRead(ShardId),
     /// The job looks for the key at which this shard should split.
-    SplitKey(ShardId),
+    SplitKey(ShardId, JobResult<Option<Bytes>>),
     /// The job writes this shard's state for a merge.
     Merge(ShardId, Awaited),
     /// The job only frees memory.
@@ -78,6 +83,21 @@ impl Outbox {
 
     pub(crate) fn answer(&mut self, id: RequestId, answer: Answer) {
         self.callers.answer(id, answer, &mut self.next);
+    }
+
+    /// Answers a read whose job is done.
+    pub(crate) fn answer_read(
+        &mut self,
+        id: RequestId,
+        done: Result<JobDone, String>,
+        answer: impl FnOnce(QueryResult) -> Answer,
+    ) {
+        self.stats.reads += 1;
+        match done {
+            Ok(JobDone::Read(found)) => self.answer(id, answer(found)),
+            Ok(other) => panic!("a read was answered by {other:?}"),
+            Err(reason) => self.answer(id, Answer::Refused(Refusal::Unavailable { reason })),
+        }
     }
 
     pub(crate) fn reply(&mut self, id: RequestId, reply: LeaderReply) {
@@ -132,7 +152,9 @@ impl Outbox {
         let job = (self.last_job, job);
         match waiter {
             Waiter::Chunk(..) => self.next.stagings.push(job),
-            Waiter::Read { .. } | Waiter::Page(..) => self.next.jobs.extend(self.read_budget.admit_job(job)),
+            Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) => {
+                self.next.jobs.extend(self.read_budget.admit_job(job))
+            }
             _ => self.next.jobs.push(job),
         }
         self.jobs.insert(self.last_job, waiter);
@@ -141,7 +163,7 @@ impl Outbox {
 
     pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
         let waiter = self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never asked for"));
-        if let Waiter::Read { .. } | Waiter::Page(..) = waiter {
+        if let Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) = waiter {
             self.next.jobs.extend(self.read_budget.on_job_done());
         }
         waiter

@@ -39,29 +39,7 @@ pub enum Query {
     },
 }
 
-/// Marks a [custom](Query::custom) query. No view has the number 0.
-const CUSTOM: ViewId = ViewId { node: NodeId(0), number: 0 };
-
 impl Query {
-    /// A query for [`StateMachine::query`](crate::StateMachine::query) of the shard that owns `key`.
-    ///
-    /// Released programs match on this enum exhaustively, so it can't get a variant. Within a process the query is
-    /// therefore held in a `Scan` that names an impossible view. Only this function and [`Query::as_custom`] know that.
-    /// On the wire the query has a form of its own, and it never reaches a machine's `read` or a view.
-    #[doc(hidden)]
-    pub fn custom(key: Bytes, payload: Bytes) -> Self {
-        Self::Scan { start: key, end: payload, limit: 0, bytes_max: 0, reverse: false, view: Some(CUSTOM) }
-    }
-
-    /// The key and the payload of a [custom](Query::custom) query.
-    #[doc(hidden)]
-    pub fn as_custom(&self) -> Option<(&Bytes, &Bytes)> {
-        match self {
-            Self::Scan { start, end, view: Some(CUSTOM), .. } => Some((start, end)),
-            _ => None,
-        }
-    }
-
     /// Whether the client understands [resume markers](Row::place). Older clients don't, and ask for pages of an even
     /// number of bytes. Each of their pages, except the last one, has at least one row.
     pub fn takes_places(&self) -> bool {

@@ -3,7 +3,7 @@
 //!
 //! A new field of an answer also has to be written and read by the wire codec.
 
-use crate::command::{CommandHead, VALUE_BYTES_MAX};
+use crate::command::VALUE_BYTES_MAX;
 use crate::descriptor::Descriptor;
 use crate::ids::{NodeId, ShardId};
 use crate::machine::{QueryResult, StateView};
@@ -13,6 +13,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub use crate::query::{Query, Row, Versioned, ViewId};
+pub use crate::released::Request;
 
 /// Names one request in flight at one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,47 +54,6 @@ impl Consistency {
     }
 }
 
-/// A request to one shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// Replicate and apply a command.
-    Write {
-        /// The shard that owns every key of the command.
-        shard: ShardId,
-        /// The encoded command: see [`crate::command`].
-        command: Bytes,
-    },
-    /// Read from the state machine.
-    Read {
-        /// The shard that owns every key of the query.
-        shard: ShardId,
-        /// Range version of the descriptor by which the caller chose the shard.
-        range_epoch: u64,
-        /// What to read.
-        query: Query,
-        /// How fresh.
-        consistency: Consistency,
-    },
-    /// Hand the leadership of a shard over.
-    TransferLeadership {
-        /// The shard.
-        shard: ShardId,
-        /// The node whose replica is to lead.
-        to: NodeId,
-    },
-    /// Change the members of a shard: one change by itself, several at once through a joint configuration
-    /// that the leader leaves by itself. Answered with `Done` once the change is committed; for several,
-    /// once the joint configuration is.
-    ChangeMembers {
-        /// The shard.
-        shard: ShardId,
-        /// 1 to [`MEMBER_CHANGES_MAX`], about different nodes.
-        changes: Vec<MemberChange>,
-        /// Even if too few of the resulting voters are known to be alive and caught up.
-        force: bool,
-    },
-}
-
 /// Most changes of members in one request.
 pub const MEMBER_CHANGES_MAX: usize = 16;
 
@@ -130,76 +90,11 @@ impl Seat {
     }
 }
 
-impl Request {
-    /// The shard that is asked.
-    pub fn shard(&self) -> ShardId {
-        match self {
-            Self::Write { shard, .. }
-            | Self::Read { shard, .. }
-            | Self::TransferLeadership { shard, .. }
-            | Self::ChangeMembers { shard, .. } => *shard,
-        }
-    }
-
-    /// Whether `answer` fits this request. A faulty peer may send an answer of another kind, or rows that would make a
-    /// scan jump or never end. Later code relies on this check.
-    pub fn accepts(&self, answer: &Answer) -> bool {
-        match answer {
-            Answer::Refused(_) | Answer::Unknown(_) => true,
-            _ if self.is_custom_query() => matches!(answer, Answer::Value(Some(_))),
-            Answer::Written { .. } | Answer::ConditionFailed { .. } => matches!(self, Self::Write { .. }),
-            Answer::Value(value) => match self {
-                Self::Write { command, .. } => {
-                    value.is_some() && CommandHead::split(command).is_some_and(|(head, _)| head.wants_reply)
-                }
-                _ => matches!(self, Self::Read { query: Query::Get { .. }, .. }),
-            },
-            Answer::Rows { rows, rest } => match self {
-                Self::Read { query: Query::Scan { start, end, reverse, .. }, .. } => {
-                    are_rows_of(rows, *rest != Rest::Nothing, start, end, *reverse)
-                }
-                _ => false,
-            },
-            Answer::Done => matches!(self, Self::TransferLeadership { .. } | Self::ChangeMembers { .. }),
-        }
-    }
-
-    /// The view that a scan goes on in. The node that holds it serves the request, whoever leads.
-    pub fn view(&self) -> Option<ViewId> {
-        match self {
-            Self::Read { query: Query::Scan { view, .. }, .. } if !self.is_custom_query() => *view,
-            _ => None,
-        }
-    }
-
-    fn is_custom_query(&self) -> bool {
-        matches!(self, Self::Read { query, .. } if query.as_custom().is_some())
-    }
-
-    /// Whether it is to be served by the replica that is asked, whoever leads.
-    pub fn is_for_local_replica(&self) -> bool {
-        matches!(self, Self::Read { consistency: Consistency::LinearizableLocal, .. })
-    }
-
-    /// What the request counts for in byte budgets.
-    pub fn size(&self) -> usize {
-        std::mem::size_of::<Self>()
-            + match self {
-                Self::Write { command, .. } => command.len(),
-                Self::Read { query: Query::Get { key }, .. } => key.len(),
-                Self::Read { query: Query::Scan { start, end, .. }, .. } => start.len() + end.len(),
-                Self::TransferLeadership { .. } => 0,
-                Self::ChangeMembers { changes, .. } => size_of_val(&changes[..]),
-            }
-    }
-}
-
 impl Answer {
     /// Bytes that a read has brought, or of a write's reply. Other answers count as 0: they are small, and no more than
     /// there are requests.
-    #[doc(hidden)]
     #[inline]
-    pub fn row_bytes(&self) -> usize {
+    pub(crate) fn row_bytes(&self) -> usize {
         match self {
             Self::Value(Some(found)) => found.value.len(),
             Self::Rows { rows, .. } => {
@@ -210,11 +105,17 @@ impl Answer {
     }
 }
 
-/// Whether rows lie in the range, in the order asked for, and at least one is there if more may follow.
-fn are_rows_of(rows: &[Row], more: bool, start: &Bytes, end: &Bytes, reverse: bool) -> bool {
-    let is_inside = |row: &Row| row.key >= *start && (end.is_empty() || row.key < *end);
-    let in_order = |one: &Row, next: &Row| if reverse { one.key > next.key } else { one.key < next.key };
-    !(more && rows.is_empty()) && rows.iter().all(is_inside) && rows.is_sorted_by(in_order)
+impl Query {
+    /// Whether rows lie in the range, in the order asked for, and at least one is there if more may follow.
+    #[doc(hidden)]
+    pub fn accepts(&self, rows: &[Row], rest: &Rest) -> bool {
+        let Self::Scan { ref start, ref end, reverse, .. } = *self else { return false };
+        let is_inside = |row: &Row| row.key >= *start && (end.is_empty() || row.key < *end);
+        let in_order = |one: &Row, next: &Row| if reverse { one.key > next.key } else { one.key < next.key };
+        (*rest == Rest::Nothing || !rows.is_empty())
+            && rows.iter().all(is_inside)
+            && rows.is_sorted_by(in_order)
+    }
 }
 
 /// What follows after a page of a scan.
@@ -241,16 +142,22 @@ impl StateView {
 }
 
 impl QueryResult {
+    /// The answer to a query of a machine's own.
+    pub(crate) fn into_own_answer(self) -> Answer {
+        match self {
+            Self::Value(Some(Versioned { value, .. })) if value.len() > VALUE_BYTES_MAX => {
+                let reason =
+                    format!("the answer has {} bytes, over the limit of {VALUE_BYTES_MAX}", value.len());
+                Answer::Refused(Refusal::BadCommand { reason })
+            }
+            Self::Value(value) => Answer::Value(value),
+            Self::Rows(rows, _) => Answer::Rows { rows, rest: Rest::Nothing },
+        }
+    }
+
     /// The answer to the query. `state` is what it was read from, if a scan can go on in it.
     pub fn into_answer(self, query: &Query, state: impl FnOnce() -> Option<StateView>) -> Answer {
         match self {
-            Self::Value(Some(found))
-                if found.value.len() > VALUE_BYTES_MAX && query.as_custom().is_some() =>
-            {
-                let len = found.value.len();
-                let reason = format!("the answer has {len} bytes, over the limit of {VALUE_BYTES_MAX}");
-                Answer::Refused(Refusal::BadCommand { reason })
-            }
             Self::Value(value) => Answer::Value(value),
             Self::Rows(rows, false) => Answer::Rows { rows, rest: Rest::Nothing },
             Self::Rows(rows, true) => {
@@ -388,6 +295,15 @@ pub enum Refusal {
     },
     /// The transaction can't commit any more, because a shard has asked for its fate. No plain call gets to see this.
     Aborted,
+    /// The shard can't take this step of a merge now.
+    #[doc(hidden)]
+    Merging,
+    /// The cluster doesn't take this kind of request yet. No other node would.
+    #[doc(hidden)]
+    Disabled { reason: String },
+    /// The node in the caller's own process has stopped.
+    #[doc(hidden)]
+    Stopped,
 }
 
 /// Which bound made a request be refused.
@@ -461,46 +377,5 @@ impl fmt::Display for UnknownReason {
             Self::ShuttingDown => "the node stopped meanwhile",
             Self::BadAnswer => "the node's answer made no sense",
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn scan(reverse: bool) -> Request {
-        let (start, end) = (Bytes::from_static(b"b"), Bytes::from_static(b"f"));
-        let query = Query::Scan { start, end, limit: 0, bytes_max: 0, reverse, view: None };
-        Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency: Consistency::ANY_AGE }
-    }
-
-    fn rows(keys: &[&'static str], more: bool) -> Answer {
-        let value = || Versioned { version: 1, value: Bytes::new() };
-        let row = |key: &&'static str| Row { key: Bytes::from_static(key.as_bytes()), value: value() };
-        let rest = if more { Rest::More } else { Rest::Nothing };
-        Answer::Rows { rows: keys.iter().map(row).collect(), rest }
-    }
-
-    #[test]
-    fn rows_answer_a_scan_only_if_it_can_go_on_after_them() {
-        let (up, down) = (scan(false), scan(true));
-        assert!(up.accepts(&rows(&["b", "c"], true)) && down.accepts(&rows(&["e", "b"], true)));
-        assert!(up.accepts(&rows(&[], false)));
-        assert!(!up.accepts(&rows(&[], true)), "it would ask for the same again, for ever");
-        for keys in [&["c", "b"][..], &["a", "c"], &["c", "f"], &["c", "c"]] {
-            assert!(!up.accepts(&rows(keys, false)), "{keys:?}");
-        }
-        assert!(!down.accepts(&rows(&["b", "c"], false)));
-    }
-
-    #[test]
-    fn each_request_has_its_kind_of_answer() {
-        let write = Request::Write { shard: ShardId(1), command: Bytes::new() };
-        let transfer = Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
-        let written = Answer::Written { version: 1 };
-        assert!(write.accepts(&written) && !scan(false).accepts(&written) && !transfer.accepts(&written));
-        assert!(transfer.accepts(&Answer::Done) && !write.accepts(&Answer::Done));
-        assert!(!scan(false).accepts(&Answer::Value(None)) && !write.accepts(&Answer::Value(None)));
-        assert!(write.accepts(&Answer::Refused(Refusal::Overwritten)), "anything can be refused");
     }
 }

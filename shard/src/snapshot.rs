@@ -57,6 +57,7 @@ pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
 
 use crate::config::ShardConfig;
 use crate::ids::CoreAddr;
+use crate::machine::FilePlace;
 use crate::outbox::Outbox;
 use crate::peer::PeerMessage;
 use crate::table::Table;
@@ -65,6 +66,13 @@ use log_budget::LogBudget;
 use receiver::{Offer, Receiver};
 use schedule::Schedule;
 use sender::{Chunk, Sender};
+
+/// Where a chunk of a transfer begins.
+#[derive(Clone, Copy)]
+pub(crate) enum Place {
+    Snapshot(u64),
+    File(FilePlace),
+}
 
 /// Silence, in election timeouts, after which a transfer is given up.
 const PATIENCE: u64 = 4;
@@ -101,10 +109,16 @@ impl Snapshots {
                 self.receiver.on_offer(slot, offer, table, outbox);
             }
             PeerMessage::DumpPull { from, generation, offset, len, .. } => {
-                self.sender.on_pull(slot, Chunk { peer: from, generation, offset }, len, table, outbox);
+                self.sender.on_pull(
+                    slot,
+                    Chunk { peer: from, generation, place: Place::decode(offset) },
+                    len,
+                    table,
+                    outbox,
+                );
             }
             PeerMessage::DumpChunk { from, generation, offset, data, .. } => {
-                let chunk = Chunk { peer: from, generation, offset };
+                let chunk = Chunk { peer: from, generation, place: Place::decode(offset) };
                 self.receiver.on_chunk(now, &mut table[slot], chunk, data, outbox);
             }
             _ => {}

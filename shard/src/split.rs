@@ -38,6 +38,13 @@ pub use order::Split;
 pub(crate) use order::{SPLIT_VERSION, SplitOrder, advance_order, cancel_order};
 pub(crate) use parent::{SavedState, Splitting};
 
+/// What shows the keys of a request, for the sample of a shard's load.
+pub(crate) enum Touched<'a> {
+    Command(&'a [u8]),
+    Read(&'a [u8]),
+    NoKey,
+}
+
 /// What splits ask of a core's worker.
 pub enum SplitEvent {
     /// A range has changed: maps are to learn this descriptor.

@@ -28,10 +28,9 @@ use floe_raft::{Entry, EntryKind, HardState, Mark, ReplicaId};
 use floe_shard::ownership::{MergeRequest, RecoveryOrder};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::request::{Consistency, Query, Request};
-use floe_shard::transaction::LeaderRequest;
 use floe_shard::{
-    Answer, COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, MemoryStore, Results, Stamp, StateMachine,
-    encode_dump_with, open_dump_with, pre_split, split_head,
+    Answer, COMMAND_HEAD_BYTES, Descriptor, DumpHead, KeyRange, LeaderRequest, MemoryStore, Results, Stamp,
+    StateMachine, encode_dump_with, open_dump_with, pre_split, split_head,
 };
 use floe_wal::record::{Item, RECORD_HEAD, encode_item, item_len, parse_item};
 use floe_wal::{Record, ShardState};

@@ -4,14 +4,10 @@
 //! `is_retryable` means the same on every type: the same call may succeed later, and making it again can't apply a
 //! write twice. Its matches are exhaustive, so a new variant forces that decision.
 
+use crate::op::{NODE_STOPPED, Reply};
 use floe_shard::CommandError;
-use floe_shard::request::{Answer, BusyReason, Refusal, UnknownReason};
+use floe_shard::request::{BusyReason, Refusal, UnknownReason};
 use std::time::Duration;
-
-/// The reason that an embedded client gives once its node or core has stopped. No retry helps then. It is a text and
-/// no variant, because programs of earlier releases expect `Unavailable`.
-pub const NODE_STOPPED: &str =
-    "the node has shut down, or its core has failed: open it again, and use a new client";
 
 /// Why a call about the cluster has no result. Each such call may be made again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -371,7 +367,10 @@ fn explain(refusal: &Refusal) -> String {
         Refusal::NotLeader { leader: None } => "no leader of the shard is known".into(),
         Refusal::NoSuchShard { shard } => format!("no replica of shard {shard} in reach"),
         Refusal::Overwritten => "a change of leader dropped the request".into(),
-        Refusal::Unavailable { reason } | Refusal::BadCommand { reason } => reason.clone(),
+        Refusal::Stopped => NODE_STOPPED.into(),
+        Refusal::Unavailable { reason } | Refusal::Disabled { reason } | Refusal::BadCommand { reason } => {
+            reason.clone()
+        }
         Refusal::BadChange { reason } => format!("the members can't be changed so: {reason}"),
         Refusal::NotAMember { node } => format!("node {node} has no replica of the shard"),
         other => format!("{other:?}"),
@@ -386,15 +385,15 @@ fn describe_age(age: &Option<Duration>) -> String {
 }
 
 /// Why a read has no result.
-pub fn read_failure(answer: Answer) -> ReadError {
+pub fn read_failure(answer: Reply) -> ReadError {
     failure(answer, ReadError::from_refusal, ReadError::from_unknown)
 }
 
 /// The error for an answer of another kind than the call expects.
-pub fn failure<E>(answer: Answer, refused: fn(Refusal) -> E, unknown: fn(UnknownReason) -> E) -> E {
+pub fn failure<E>(answer: Reply, refused: fn(Refusal) -> E, unknown: fn(UnknownReason) -> E) -> E {
     match answer {
-        Answer::Refused(refusal) => refused(refusal),
-        Answer::Unknown(reason) => unknown(reason),
+        Reply::Refused(refusal) => refused(refusal),
+        Reply::Unknown(reason) => unknown(reason),
         // Peers' answers are checked where they come in. One that gets here all the same must not panic a caller's
         // thread.
         _ => unknown(UnknownReason::BadAnswer),

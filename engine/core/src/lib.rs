@@ -8,6 +8,7 @@
 //! | [`views`] | the states that a core publishes or holds for readers |
 //! | [`routing`] | which shard has a key, when a request is sent again, and where its answer arrives |
 //! | [`protocol`] | what travels between processes, and its encodings |
+//! | [`op`] | what callers ask, and what comes of it |
 //! | [`placement`] | a cluster that changes: registry, placement driver, planner, recovery |
 //!
 //! Each module uses only those below it. This crate is a part of `floe`, and promises no stable interface.
@@ -19,6 +20,7 @@ pub mod boot_record;
 pub mod error;
 pub mod key_text;
 pub mod metrics;
+pub mod op;
 pub mod placement;
 pub mod protocol;
 pub mod routing;

@@ -64,7 +64,7 @@ pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub(crate) use kept::KEPT_PREFIX;
 pub use merges::MergeOrder;
 pub use meta_request::{
-    Change, MetaRequest, NodeInfo, Reply, Report, ShardReport, pack, pack_behind, unpack, unpack_behind,
+    Change, MetaReply, MetaRequest, NodeInfo, Report, ShardReport, pack, pack_behind, unpack, unpack_behind,
 };
 pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;

@@ -7,16 +7,15 @@
 //! The kinds of effects don't depend on each other, so a driver carries them out in any order. Whatever must wait for a
 //! disk call is held back inside the core.
 
-use crate::placement::{MergeOrder, MetaRequest};
+use crate::op::{Op, Reply};
+use crate::placement::MergeOrder;
 pub use crate::protocol::codec::OutFrame;
 use crate::protocol::codec::{CodecError, FrameKind};
-use crate::protocol::control::MetaResult;
-use crate::protocol::transaction::{TransactionRequest, TransactionResult};
 use crate::tuning::CoreTuning;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::ownership::Frozen;
-use floe_shard::request::{Answer, Refusal, Request, RequestId};
+use floe_shard::request::{Refusal, RequestId};
 use floe_shard::transaction::{Checkpoint, Recovery};
 use floe_shard::{CoreAddr, Half, NodeId, ShardId};
 use floe_wal::disk::{DiskCalls, DiskResult, OpId};
@@ -40,29 +39,7 @@ pub enum Input {
         /// Until when the request may wait here for a leader to be known.
         park_until: Nanos,
         /// What is asked.
-        request: Request,
-    },
-    /// A client of this node asks the placement driver. The reply comes as `Effects::replies` with this id.
-    Meta {
-        /// The driver's number for it; never reused while unanswered.
-        id: RequestId,
-        /// When the caller stops waiting.
-        deadline: Nanos,
-        /// Until when the request may wait here for a leader to be known.
-        park_until: Nanos,
-        /// What is asked.
-        request: Arc<MetaRequest>,
-    },
-    /// A transaction or a snapshot asks a leader or a node. What comes of it comes as `Effects::results` with this id.
-    Transaction {
-        /// The driver's number for it; never reused while unanswered.
-        id: RequestId,
-        /// When the caller stops waiting.
-        deadline: Nanos,
-        /// Until when the request may wait here for a leader to be known.
-        park_until: Nanos,
-        /// What is asked.
-        request: Arc<TransactionRequest>,
+        request: Op,
     },
     /// A connection to a core of another node is up, hellos exchanged and accepted.
     PeerUp {
@@ -201,13 +178,9 @@ pub struct Effects {
     /// Frames with heartbeats or election messages. They are short, and overtake those of `sends`.
     pub urgent_sends: Vec<(CoreAddr, OutFrame)>,
     /// Answers for this node's clients.
-    pub answers: Vec<(RequestId, Answer)>,
+    pub answers: Vec<(RequestId, Reply)>,
     /// Their requests that took an outdated route.
     pub misrouted: Vec<(RequestId, Misrouted)>,
-    /// What came of their meta requests.
-    pub replies: Vec<(RequestId, MetaResult)>,
-    /// What came of the requests of their transactions and snapshots.
-    pub results: Vec<(RequestId, TransactionResult)>,
     /// What the node is to do for the core.
     pub chores: Vec<Chore>,
     /// Messages for other cores of this node.
@@ -236,7 +209,7 @@ pub enum Chore {
 #[derive(Debug)]
 pub struct Misrouted {
     /// What was asked.
-    pub request: Request,
+    pub request: Op,
     /// When the caller stops waiting.
     pub deadline: Nanos,
     /// [`Refusal::WrongEpoch`] or [`Refusal::NoSuchShard`].

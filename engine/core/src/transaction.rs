@@ -6,6 +6,7 @@
 //! (`task.rs`).
 //!
 //! - `interactive`: a caller's transaction, with its `read_set` and `write_set`; `caller` sends its commit;
+//! - `service`: where a node takes these, once the cluster has enabled transactions;
 //! - `coordinator`: the two-phase commit, and recovery; `plan` cuts a batch into its shards' parts;
 //! - `snapshot`: pauses the writers of some ranges, and has their leaders keep views;
 //! - `merge`: the requests between two shards that merge.
@@ -16,10 +17,12 @@ mod interactive;
 mod merge;
 mod plan;
 mod read_set;
+mod service;
 mod snapshot;
 mod write_set;
 
 pub use caller::{Caller, commit_outcome};
 pub use coordinator::Coordinator;
 pub use interactive::Transaction;
+pub use service::Service;
 pub use snapshot::{normalized, release_views};

@@ -6,5 +6,7 @@
 pub mod checkpoints;
 pub mod checks;
 pub mod held_views;
-pub mod page_size;
 pub mod read_cell;
+
+/// Most bytes of rows in one page.
+pub const PAGE_BYTES_MAX: u32 = 1 << 20;

@@ -42,8 +42,8 @@ mod tuning;
 
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
+use crate::op::Reply;
 use crate::placement::ClusterState;
-use crate::protocol::control::ControlError;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
 use crate::tuning::CoreTuning;
 use crate::views::read_cell::ReadCells;
@@ -53,7 +53,7 @@ use crate::worker::start::{FoundAtStart, Start};
 use floe_os::space::DiskSpace;
 use floe_raft::Nanos;
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::{Answer, Refusal};
+use floe_shard::request::Refusal;
 use floe_shard::state_machine::StateMachine;
 use floe_shard::{CoreAddr, MemoryStore, MultiRaft, ShardConfig, ShardId, ShardStatus};
 use floe_wal::WalSettings;
@@ -264,15 +264,7 @@ impl Worker {
                 Ok(())
             }
             (phase, Input::Request { id, .. }) => {
-                effects.answers.push((id, Answer::Refused(Refusal::Unavailable { reason: phase.excuse() })));
-                Ok(())
-            }
-            (phase, Input::Transaction { id, .. }) => {
-                effects.results.push((id, Err(Refusal::Unavailable { reason: phase.excuse() }.into())));
-                Ok(())
-            }
-            (phase, Input::Meta { id, .. }) => {
-                effects.replies.push((id, Err(ControlError::Unavailable(phase.excuse()))));
+                effects.answers.push((id, Reply::Refused(Refusal::Unavailable { reason: phase.excuse() })));
                 Ok(())
             }
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {

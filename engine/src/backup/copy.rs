@@ -10,7 +10,7 @@ use super::take::take_checkpoints;
 use super::{BackupError, Options, Progress, Reporter, files};
 use crate::client::Client;
 use crate::client::scan::Pages;
-use floe_core::protocol::transaction::HeldView;
+use floe_core::op::HeldView;
 use floe_shard::{Consistency, KeyRange, Row};
 use std::fs::{self, File};
 use std::path::Path;

@@ -8,15 +8,13 @@ use crate::client::Client;
 use crate::client::scan::ScanOptions;
 use crate::error::ReadError;
 use floe_core::error::read_failure;
+use floe_core::op::{HeldView, HolderRequest, Op, Reply};
 use floe_core::placement::{ClusterStatus, NodeState};
-use floe_core::protocol::transaction::{
-    Failure, HeldView, HolderRequest, TransactionReply, TransactionRequest, TransactionResult,
-};
 use floe_core::routing::slot::Wait;
 use floe_core::transaction::Caller;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::NodeId;
+use floe_shard::{NodeId, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -63,9 +61,9 @@ impl Holders {
         self.keep_alive();
     }
 
-    fn ask(&self, node: u64, request: HolderRequest) -> Wait<TransactionResult> {
+    fn ask(&self, node: u64, request: HolderRequest) -> Wait {
         let deadline = self.caller.deadline().min(clock::now() + KEEP_ALIVE_NS);
-        self.caller.port.ask(TransactionRequest::Holder(node, request), deadline)
+        self.caller.port.send(Op::Holder(NodeId(node), request), deadline)
     }
 
     fn keep_alive(&mut self) {
@@ -81,13 +79,15 @@ impl Holders {
     pub(super) fn list_with(&mut self, checkpoint: &HeldView) -> Result<BTreeMap<u64, bool>, BackupError> {
         self.keep_alive();
         let HeldView { node, number, .. } = *checkpoint;
-        let why = match self.ask(node, HolderRequest::ListCheckpoints(self.backup)).wait() {
-            Ok(TransactionReply::Checkpoints(all)) if all.iter().any(|it| it.0 == number) => {
+        let why = match self.ask(node, HolderRequest::ListCheckpoints(self.backup)).wait().outcome() {
+            Ok(Reply::Checkpoints(all)) if all.iter().any(|it| it.0 == number) => {
                 return Ok(BTreeMap::from_iter(all));
             }
             Ok(_) => return Err(BackupError::CheckpointLost(NodeId(node))),
-            Err(Failure::NotLeader(_) | Failure::DeadlinePassed) => "the node doesn't answer".into(),
-            Err(failure) => match read_failure(failure.into_answer()) {
+            Err(Reply::Refused(Refusal::NotLeader { .. } | Refusal::DeadlinePassed)) => {
+                "the node doesn't answer".into()
+            }
+            Err(failure) => match read_failure(failure) {
                 error if error.is_retryable() => error.to_string(),
                 error => return Err(error.into()),
             },

@@ -21,8 +21,8 @@
 use super::BackupError;
 use super::files::{self, read_if_there};
 use floe_core::key_text::{escape, unescape};
+use floe_core::op::HeldView;
 use floe_core::placement::{Policy, RangePin};
-use floe_core::protocol::transaction::HeldView;
 use floe_os::sys::crc64;
 use floe_shard::KeyRange;
 use std::collections::BTreeSet;

@@ -7,13 +7,13 @@ use super::{BackupError, Reporter, layout};
 use crate::client::Client;
 use crate::error::ReadError;
 use floe_core::error::read_failure;
+use floe_core::op::{HeldView, Op, Outcome, Reply};
 use floe_core::placement::ClusterVersion;
-use floe_core::protocol::transaction::{Failure, HeldView, TransactionReply, TransactionRequest};
 use floe_core::routing::task::block_on;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
-use floe_shard::{BusyReason, KeyRange};
+use floe_shard::{BusyReason, KeyRange, Refusal};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ pub(super) fn take_checkpoints(
         // The inner error isn't tried again.
         match snapshot(client, manifest, cluster.shards) {
             Ok(shards) => Ok(Ok(shards)),
-            Err(Failure::Disabled(why)) => Ok(Err(ReadError::Unavailable(why))),
-            Err(failure) => match read_failure(failure.into_answer()) {
+            Err(Reply::Refused(Refusal::Disabled { reason: why })) => Ok(Err(ReadError::Unavailable(why))),
+            Err(failure) => match read_failure(failure) {
                 error @ ReadError::Busy(BusyReason::DiskFull) if clock::now() > began + FULL_DISK_NS => {
                     Ok(Err(error))
                 }
@@ -53,7 +53,7 @@ pub(super) fn take_checkpoints(
     })??;
     for shard in &mut shards {
         let span = shard.span.clip(&manifest.range);
-        shard.span = span.ok_or_else(|| read_failure(Failure::MISFIT.into_answer()))?.into();
+        shard.span = span.ok_or_else(|| read_failure(Reply::MISFIT))?.into();
     }
     let cluster = reporter.retry(|| client.cluster().wait())?;
     (manifest.format, manifest.pins) = (Format::Plain, cluster.pins);
@@ -66,13 +66,15 @@ pub(super) fn take_checkpoints(
     manifest.save_unfinished()
 }
 
-fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Result<Vec<HeldView>, Failure> {
+fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<HeldView>> {
     let (caller, spans) = (client.caller(), vec![manifest.range.clone().into()]);
-    let request = TransactionRequest::Snapshot { spans, backup: Some(manifest.id) };
+    let request = Op::Snapshot { spans, backup: Some(manifest.id) };
     let deadline = caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS);
-    match block_on(caller.ask(&request, deadline), deadline).unwrap_or(Err(Failure::DeadlinePassed))? {
-        TransactionReply::Snapshot(_, views) => Ok(views),
-        _ => Err(Failure::MISFIT),
+    match block_on(caller.ask(&request, deadline), deadline)
+        .unwrap_or(Err(Reply::Refused(Refusal::DeadlinePassed)))?
+    {
+        Reply::Snapshot(snapshot) => Ok(snapshot.1),
+        _ => Err(Reply::MISFIT),
     }
 }
 

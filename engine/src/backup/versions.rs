@@ -10,12 +10,11 @@ use crate::client::Client;
 use crate::error::ReadError;
 use bytes::Bytes;
 use floe_core::error::read_failure;
-use floe_core::protocol::transaction::{Failure, TransactionReply};
+use floe_core::op::{Outcome, Reply};
 use floe_core::routing::routing_table::Position;
 use floe_core::routing::task::block_on;
 use floe_os::clock;
-use floe_shard::KeyRange;
-use floe_shard::transaction::{LeaderReply, LeaderRequest};
+use floe_shard::{KeyRange, LeaderReply, LeaderRequest, Refusal};
 
 /// More than five recoveries of the source skip.
 const AHEAD: u64 = 10_000_000_000_000;
@@ -35,7 +34,7 @@ pub(super) fn raise(
     loop {
         next = reporter.retry(|| {
             let raised = block_on(raise_at(client, &next, floor), client.deadline());
-            raised.map_or(Err(ReadError::TimedOut), |it| it.map_err(|it| read_failure(it.into_answer())))
+            raised.map_or(Err(ReadError::TimedOut), |it| it.map_err(|it| read_failure(it)))
         })?;
         if next.is_empty() || !range.contains(&next) {
             return Ok(());
@@ -44,21 +43,17 @@ pub(super) fn raise(
 }
 
 /// Raises the versions of the shard that has this key, and returns that shard's end.
-async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Result<Bytes, Failure> {
+async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Outcome<Bytes> {
     let (caller, position, mut end) = (client.caller(), Position::At(key.clone()), Bytes::new());
     let deadline = caller.deadline();
     while clock::now() < deadline {
         let asked = caller.port.route(&position, deadline, |shard| {
             end = shard.range.end.clone();
-            caller.port.ask_leader(
-                (shard.shard.0, shard.epoch.range),
-                LeaderRequest::RaiseVersions(floor),
-                deadline,
-            )
+            caller.port.ask_leader(shard.route(), LeaderRequest::RaiseVersions(floor), deadline)
         });
-        if asked.await?.1 == TransactionReply::Leader(LeaderReply::Done) {
+        if asked.await?.1 == Reply::Leader(LeaderReply::Done.into()) {
             return Ok(end);
         }
     }
-    Err(Failure::DeadlinePassed)
+    Err(Reply::Refused(Refusal::DeadlinePassed))
 }

@@ -8,17 +8,18 @@ use super::check::{self, CheckOptions, CheckReport};
 use super::cluster::misfit;
 use super::remote::Connector;
 use super::{Backend, Call, Client, decide_change, decide_transfer};
-use crate::error::{ClusterError, NODE_STOPPED, TransferError, WriteError};
+use crate::error::{ClusterError, TransferError, WriteError};
 use crate::node_handle::NodeHandle;
 use crate::tls::Keyring;
 use crate::tuning::Tuner;
+use floe_core::op::{NODE_STOPPED, Op, Reply};
 use floe_core::placement::{
-    Change, ClusterStatus, Explanation, MetaRequest, MoveStatus, NodeState, Policy, RangePin, Reply,
+    Change, ClusterStatus, Explanation, MetaReply, MetaRequest, MoveStatus, NodeState, Policy, RangePin,
     StuckOrder,
 };
 use floe_core::protocol::control::{SettingStatus, Tune};
 use floe_core::routing::slot::{Slot, Wait};
-use floe_shard::request::{Answer, MemberChange, Request};
+use floe_shard::request::MemberChange;
 use floe_shard::{KeyRange, NodeId, ShardId};
 use std::sync::{Arc, mpsc};
 
@@ -76,7 +77,7 @@ impl Admin {
     /// The cluster's nodes, moves, pins and policy.
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
         self.client.ask(MetaRequest::Status, |reply| match reply? {
-            Reply::Status(status) => Ok(status),
+            MetaReply::Status(status) => Ok(status),
             _ => Err(misfit()),
         })
     }
@@ -99,7 +100,7 @@ impl Admin {
     /// Where a shard's replicas are, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
         self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply? {
-            Reply::Explanation(explanation) => Ok(explanation),
+            MetaReply::Explanation(explanation) => Ok(explanation),
             _ => Err(misfit()),
         })
     }
@@ -107,7 +108,7 @@ impl Admin {
     /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
         self.client.ask(MetaRequest::Plan, |reply| match reply? {
-            Reply::Plan(moves) => Ok(moves),
+            MetaReply::Plan(moves) => Ok(moves),
             _ => Err(misfit()),
         })
     }
@@ -118,7 +119,7 @@ impl Admin {
     /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
         self.client.ask(MetaRequest::Stuck, |reply| match reply? {
-            Reply::Stuck(orders) => Ok(orders),
+            MetaReply::Stuck(orders) => Ok(orders),
             _ => Err(misfit()),
         })
     }
@@ -232,7 +233,7 @@ impl Admin {
         let started = self
             .client
             .check_shard(shard)
-            .and_then(|()| self.client.post(Request::TransferLeadership { shard, to }));
+            .and_then(|()| self.client.post(Op::TransferLeadership { shard, to }));
         Call::new(started.map_err(TransferError::from_refusal), decide_transfer)
     }
 
@@ -255,7 +256,7 @@ impl Admin {
         changes: &[MemberChange],
         force: bool,
     ) -> Call<(), WriteError> {
-        let request = Request::ChangeMembers { shard, changes: changes.to_vec(), force };
+        let request = Op::ChangeMembers { shard, changes: changes.to_vec(), force };
         let started = self.client.check_shard(shard).and_then(|()| self.client.post(request));
         Call::new(started.map_err(WriteError::from_refusal), decide_change)
     }
@@ -391,7 +392,7 @@ impl Admin {
         let spawned = std::thread::Builder::new().name("floe-admin".into()).spawn(move || {
             // The caller may have dropped its future.
             _ = sender.send(work());
-            slot.answer(Answer::Done);
+            slot.answer(Reply::Done);
         });
         spawned.map_err(|error| ClusterError::Unanswered(format!("can't start a thread: {error}")))?;
         done.await;

@@ -1,9 +1,9 @@
 //! A call under way: a plain future, which can also be waited for without an executor.
 
 use crate::mailbox::completions::Completion;
+use floe_core::op::Reply;
 use floe_core::protocol::control::MetaResult;
 use floe_core::routing::slot::Wait;
-use floe_shard::request::Answer;
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -19,17 +19,17 @@ enum State<T, E> {
     /// The outcome is known: the call could not even begin, or was done on this thread.
     Known(Result<T, E>),
     /// A shard will answer, in a place among those of other calls.
-    Shares(Completion, fn(Answer) -> Result<T, E>),
+    Shares(Completion, fn(Reply) -> Result<T, E>),
     /// A shard will answer, in a slot.
-    Waits(Wait, fn(Answer) -> Result<T, E>),
+    Waits(Wait, fn(Reply) -> Result<T, E>),
     /// The placement driver will reply.
-    Asks(Wait<MetaResult>, fn(MetaResult) -> Result<T, E>),
+    Asks(Wait, fn(MetaResult) -> Result<T, E>),
     /// The outcome was taken.
     Taken,
 }
 
 impl<T, E> Call<T, E> {
-    pub(crate) fn new(started: Result<Wait, E>, decide: fn(Answer) -> Result<T, E>) -> Self {
+    pub(crate) fn new(started: Result<Wait, E>, decide: fn(Reply) -> Result<T, E>) -> Self {
         let state = match started {
             Ok(wait) => State::Waits(wait, decide),
             Err(error) => State::Known(Err(error)),
@@ -37,7 +37,7 @@ impl<T, E> Call<T, E> {
         Self { state }
     }
 
-    pub(crate) fn shared(started: Result<Completion, E>, decide: fn(Answer) -> Result<T, E>) -> Self {
+    pub(crate) fn shared(started: Result<Completion, E>, decide: fn(Reply) -> Result<T, E>) -> Self {
         let state = match started {
             Ok(completion) => State::Shares(completion, decide),
             Err(error) => State::Known(Err(error)),
@@ -45,7 +45,7 @@ impl<T, E> Call<T, E> {
         Self { state }
     }
 
-    pub(crate) fn asking(wait: Wait<MetaResult>, decide: fn(MetaResult) -> Result<T, E>) -> Self {
+    pub(crate) fn asking(wait: Wait, decide: fn(MetaResult) -> Result<T, E>) -> Self {
         Self { state: State::Asks(wait, decide) }
     }
 
@@ -66,7 +66,7 @@ impl<T, E> Call<T, E> {
             State::Known(outcome) => outcome,
             State::Shares(completion, decide) => decide(completion.wait()),
             State::Waits(wait, decide) => decide(wait.wait()),
-            State::Asks(wait, decide) => decide(wait.wait()),
+            State::Asks(wait, decide) => decide(wait.wait().into_meta()),
             State::Taken => panic!("a call is awaited again after it was done"),
         }
     }
@@ -120,7 +120,9 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
         match &mut self.state {
             State::Shares(completion, decide) => return completion.poll(context.waker()).map(*decide),
             State::Waits(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
-            State::Asks(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
+            State::Asks(wait, decide) => {
+                return Pin::new(wait).poll(context).map(|reply| decide(reply.into_meta()));
+            }
             State::Known(_) | State::Taken => {}
         }
         if others_are_due() {

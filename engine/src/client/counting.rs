@@ -2,9 +2,10 @@
 
 use super::{Call, Client, decide_write};
 use crate::error::{WriteError, WriteOutcome};
+use floe_core::op::Reply;
 use floe_core::routing::once::Handle;
 use floe_os::clock::random;
-use floe_shard::{Answer, UnknownReason, WriteBatch};
+use floe_shard::{UnknownReason, WriteBatch};
 
 /// The outcome of a batch, with the results of its additions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,8 +69,8 @@ impl Client {
     }
 }
 
-fn receipt(answer: Answer) -> Result<Receipt, WriteError> {
-    let reply = if let Answer::Value(Some(reply)) = &answer { &reply.value[..] } else { &[] };
+fn receipt(answer: Reply) -> Result<Receipt, WriteError> {
+    let reply = if let Reply::Value(Some(reply)) = &answer { &reply.value[..] } else { &[] };
     let sums = reply.as_chunks().0.iter().map(|sum| i64::from_le_bytes(*sum)).collect();
     Ok(Receipt { outcome: decide_write(answer)?, sums })
 }

@@ -4,9 +4,10 @@ use super::{Call, Client, decide_write};
 use crate::error::{ReadError, WriteError, WriteOutcome};
 use bytes::Bytes;
 use floe_core::error::read_failure;
+use floe_core::op::{Op, Reply};
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::slot::Wait;
-use floe_shard::{Answer, CommandError, KEY_BYTES_MAX, Query, VALUE_BYTES_MAX, Versioned};
+use floe_shard::{CommandError, KEY_BYTES_MAX, Route, VALUE_BYTES_MAX, Versioned};
 
 /// The result of [`Client::execute`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,15 +78,15 @@ impl Client {
         }
         let ((shard, range_epoch), deadline) = (self.locate(key), self.deadline());
         let key = Bytes::copy_from_slice(key);
-        let request =
-            self.read(shard, range_epoch, Query::custom(key.clone(), Bytes::copy_from_slice(payload)));
+        let (route, payload) = (Route { shard, range_epoch }, Bytes::copy_from_slice(payload));
+        let request = Op::Query { route, key: key.clone(), payload, consistency: self.consistency };
         self.dispatch(RoutedRequest::new(request, RoutingKey::Key(key), deadline), deadline)
             .map_err(ReadError::from_refusal)
     }
 }
 
-fn decide_execute(answer: Answer) -> Result<Executed, WriteError> {
-    if let Answer::Value(Some(Versioned { version, value })) = answer {
+fn decide_execute(answer: Reply) -> Result<Executed, WriteError> {
+    if let Reply::Value(Some(Versioned { version, value })) = answer {
         return Ok(Executed { reply: value, version });
     }
     Err(match decide_write(answer)? {
@@ -96,9 +97,9 @@ fn decide_execute(answer: Answer) -> Result<Executed, WriteError> {
     })
 }
 
-fn decide_query(answer: Answer) -> Result<Bytes, ReadError> {
+fn decide_query(answer: Reply) -> Result<Bytes, ReadError> {
     match answer {
-        Answer::Value(Some(found)) => Ok(found.value),
+        Reply::Value(Some(found)) => Ok(found.value),
         other => Err(read_failure(other)),
     }
 }

@@ -7,10 +7,11 @@ use super::call::{Waiting, complete};
 use super::{Call, Client, decide_unconditional};
 use crate::error::{DeleteRangeError, ReadError, WriteError};
 use bytes::Bytes;
+use floe_core::op::Reply;
 use floe_core::routing::routed_request::RoutingKey;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Refusal};
+use floe_shard::request::Refusal;
 use floe_shard::{KeyRange, WriteBatch, encode};
 use std::collections::VecDeque;
 use std::future::Future;
@@ -160,7 +161,7 @@ impl Client {
                     use Refusal::{NoSuchShard, SpansShards, WrongEpoch};
                     match answer {
                         // The route was out of date, and the routing table has learned from that.
-                        Answer::Refused(WrongEpoch { .. } | NoSuchShard { .. } | SpansShards { .. }) => {
+                        Reply::Refused(WrongEpoch { .. } | NoSuchShard { .. } | SpansShards { .. }) => {
                             Ok(false)
                         }
                         answer => decide_unconditional(answer).map(|_| true),

@@ -4,11 +4,12 @@
 use super::{Backend, Call, Client, decide_unconditional};
 use crate::error::{ReadError, WriteError};
 use bytes::Bytes;
+use floe_core::op::Reply;
 use floe_core::protocol::codec::{COPY_BYTES_MAX, PlainRequest};
 use floe_core::routing::routed_request::RoutingKey;
 use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_shard::command::{append_delete, append_put};
-use floe_shard::request::{Answer, Query};
+use floe_shard::request::Query;
 use floe_shard::{CommandError, KEY_BYTES_MAX, encode_delete, encode_put};
 
 /// A put's command has at most this many bytes besides its key and value.
@@ -51,7 +52,7 @@ impl Client {
     pub(super) fn start_get<T>(
         &self,
         key: &[u8],
-        decide: fn(Answer) -> Result<T, ReadError>,
+        decide: fn(Reply) -> Result<T, ReadError>,
     ) -> Call<T, ReadError> {
         match key.len() {
             0 => return Call::new(Err(CommandError::EmptyKey.into()), decide),
@@ -70,7 +71,7 @@ impl Client {
                 remote.start_plain(get, deadline, key.len(), |buffer| buffer.extend_from_slice(key));
             return Call::shared(started.map_err(ReadError::from_refusal), decide);
         }
-        let request = self.read(shard, range_epoch, Query::Get { key: Bytes::copy_from_slice(key) });
+        let request = self.read(shard, range_epoch, Query::Get { key: Bytes::copy_from_slice(key) }, false);
         Call::new(self.start_read(request, deadline).map_err(ReadError::from_refusal), decide)
     }
 }

@@ -3,7 +3,7 @@
 use super::cluster::misfit;
 use super::{Call, Client};
 use crate::error::{ClusterError, WriteError};
-use floe_core::placement::{MetaRequest, Reply};
+use floe_core::placement::{MetaReply, MetaRequest};
 use floe_core::routing::routing_table::Position;
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ impl Client {
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
         self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |reply| {
             match reply.map_err(ClusterError::from) {
-                Ok(Reply::Ranges(..)) => Ok(()),
+                Ok(MetaReply::Ranges(..)) => Ok(()),
                 Ok(_) => Err(misfit()),
                 Err(ClusterError::Unanswered(why)) => {
                     Err(ClusterError::Unanswered(format!("a split is still under way, or {why}")))
@@ -25,7 +25,7 @@ impl Client {
 
     pub(super) fn ask_to_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
         self.ask(MetaRequest::Merge(None, key.to_vec()), |reply| match reply.map_err(ClusterError::from) {
-            Ok(Reply::Ranges(..)) => Ok(()),
+            Ok(MetaReply::Ranges(..)) => Ok(()),
             Ok(_) => Err(misfit()),
             Err(ClusterError::Unanswered(why)) => Err(ClusterError::Unanswered(format!(
                 "the merge waits for both shards to have a leader, no move and no locks; or {why}"
@@ -37,7 +37,7 @@ impl Client {
     /// Those of the keys at which shards may merge by themselves.
     pub(crate) fn automatic_among(&self, keys: &[Vec<u8>]) -> Call<Vec<Vec<u8>>, ClusterError> {
         self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |reply| match reply? {
-            Reply::Automatic(keys) => Ok(keys),
+            MetaReply::Automatic(keys) => Ok(keys),
             _ => Err(misfit()),
         })
     }

@@ -59,17 +59,15 @@ use self::routes::Table;
 use crate::dispatch::RequestSink;
 use crate::mailbox::completions::Completion;
 use bytes::Bytes;
-use floe_core::placement::MetaRequest;
+use floe_core::op::{OP_BYTES, Op};
 use floe_core::protocol::codec::{MapInfo, PlainRequest};
 use floe_core::protocol::control::listing::{Listing, Page, span_of};
-use floe_core::protocol::control::{ControlError, MetaResult};
-use floe_core::protocol::transaction::{TransactionRequest, TransactionResult};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_os::clock;
 use floe_os::sys::poll::Bell;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request};
+use floe_shard::request::{BusyReason, Refusal};
 use floe_shard::{Descriptor, KeyRange};
 use parking_lot::{Condvar, Mutex};
 use std::net::ToSocketAddrs;
@@ -174,7 +172,7 @@ impl Remote {
         bytes: usize,
         append: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Completion, Refusal> {
-        self.admit(size_of::<Request>() + bytes, |table| {
+        self.admit(OP_BYTES + bytes, |table| {
             let mut payload = table.spare_buffers.take();
             append(&mut payload);
             let completion = table.places.next(deadline, || Arc::<Self>::downgrade(self));
@@ -245,22 +243,8 @@ impl RequestSink for Remote {
     }
 
     /// Queues a request for the node that suits it. The answer goes into the slot.
-    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
-        self.admit(request.size(), |table| table.start(Call::Shard(Box::new(request), slot), deadline))
-    }
-
-    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
-        let call = Call::Meta(Box::new(request), slot.clone());
-        if let Err(refusal) = self.admit(call.size(), |table| table.start(call, deadline)) {
-            slot.answer(Err(ControlError::of_routing(Answer::Refused(refusal))));
-        }
-    }
-
-    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
-        let size = request.size();
-        let call = Call::Transaction(Box::new(request), slot.clone());
-        self.admit(size, |table| table.start(call, deadline))
-            .unwrap_or_else(|refusal| slot.answer(Err(refusal.into())));
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+        self.admit(request.size(), |table| table.start(Call::Op(Box::new(request), slot), deadline))
     }
 
     fn look_up(

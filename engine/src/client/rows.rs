@@ -6,8 +6,7 @@ use super::bounds::{KeyBounds, half_open, with_prefix};
 use super::scan::{Pages, ScanOptions};
 use crate::error::ReadError;
 use bytes::Bytes;
-use floe_core::views::page_size;
-use floe_core::views::page_size::PAGE_BYTES_MAX;
+use floe_core::views::PAGE_BYTES_MAX;
 use floe_shard::KeyRange;
 use floe_shard::request::Row;
 use futures_core::{FusedStream, Stream};
@@ -120,7 +119,7 @@ impl<T> IntoIterator for Scan<T> {
         let pages = self.range.filter(|_| self.limit != Some(0)).map(|KeyRange { start, end }| {
             let options =
                 ScanOptions { start, end, limit: self.limit.unwrap_or(0), reverse: self.is_reversed };
-            self.client.pages(options).with_bytes_max(page_size::encode(self.page_bytes, self.is_keys_only))
+            self.client.pages(options).with_pages_of(self.page_bytes, self.is_keys_only)
         });
         ScanIter {
             pages,

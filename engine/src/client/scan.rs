@@ -12,13 +12,13 @@ use crate::client::{Backend, Client};
 use crate::error::ReadError;
 use bytes::Bytes;
 use floe_core::error::read_failure;
+use floe_core::op::{Op, Reply};
 use floe_core::routing::slot::Wait;
-use floe_core::views::page_size::PAGE_BYTES_MAX;
-use floe_core::views::{held_views, page_size};
+use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::descriptor::{Descriptor, KeyRange};
-use floe_shard::request::{Answer, Query, Refusal, Request, Rest, Row, UnknownReason};
+use floe_shard::request::{Query, Refusal, Rest, Row, UnknownReason};
 use floe_shard::{ShardId, ViewId};
 use std::fmt;
 use std::sync::Arc;
@@ -43,8 +43,8 @@ pub struct Pages {
     /// How many rows may still be returned; `None` = all.
     left: Option<usize>,
     reverse: bool,
-    /// The size of a page, from [`Query::page_bytes`].
-    bytes_max: u32,
+    page_bytes: u32,
+    is_keys_only: bool,
     done: bool,
     /// Deadline of the whole scan; `None` = each page has its own.
     deadline: Option<Nanos>,
@@ -61,7 +61,7 @@ pub struct Pages {
 /// Where a page comes from.
 enum Page {
     /// Read on this thread.
-    Read(Answer),
+    Read(Reply),
     /// A reader or a core will answer.
     Asked(Wait),
 }
@@ -78,7 +78,8 @@ impl Pages {
             end,
             left,
             reverse,
-            bytes_max: page_size::encode(PAGE_BYTES_MAX, false),
+            page_bytes: PAGE_BYTES_MAX,
+            is_keys_only: false,
             done,
             deadline,
             rerouted_until: None,
@@ -93,8 +94,8 @@ impl Pages {
         self
     }
 
-    pub(super) fn with_bytes_max(mut self, bytes_max: u32) -> Self {
-        self.bytes_max = bytes_max;
+    pub(super) fn with_pages_of(mut self, bytes: u32, is_keys_only: bool) -> Self {
+        (self.page_bytes, self.is_keys_only) = (bytes, is_keys_only);
         self
     }
 
@@ -142,9 +143,9 @@ impl Pages {
 
     /// Takes in an answer and returns its page. `None` = the page has only deleted rows, and there is time to read on.
     /// Or its shard has split.
-    fn take_by(&mut self, until: Nanos, answer: Answer) -> Option<Result<Vec<Row>, ReadError>> {
+    fn take_by(&mut self, until: Nanos, answer: Reply) -> Option<Result<Vec<Row>, ReadError>> {
         if self.view.is_none()
-            && matches!(answer, Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }))
+            && matches!(answer, Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }))
         {
             self.rerouted_until.get_or_insert_with(|| self.client.deadline());
             return None;
@@ -187,20 +188,21 @@ impl Pages {
         })
     }
 
-    fn request(&self, descriptor: &Descriptor) -> Request {
+    fn request(&self, descriptor: &Descriptor) -> Op {
         let query = Query::Scan {
             start: self.start.clone(),
             end: self.end.clone(),
             limit: self.left.map_or(0, |left| u32::try_from(left).unwrap_or(u32::MAX)),
-            bytes_max: self.bytes_max,
+            // An odd size asks for resume markers.
+            bytes_max: (self.page_bytes.max(256) & !0xFF) - 1,
             reverse: self.reverse,
             view: self.view,
         };
-        self.client.read(descriptor.shard, descriptor.epoch.range, query)
+        self.client.read(descriptor.shard, descriptor.epoch.range, query, self.is_keys_only)
     }
 
     /// Reads a page on this thread, if that is possible. Only a blocking call waits for the disk.
-    fn read_here(&self, request: &Request, waiting: Waiting) -> Option<Answer> {
+    fn read_here(&self, request: &Op, waiting: Waiting) -> Option<Reply> {
         let Backend::Node(shared) = &self.client.backend else { return None };
         match waiting {
             Waiting::Async => shared.cells.page_now(request, clock::now),
@@ -214,11 +216,11 @@ impl Pages {
         next.expect("the map covers every key").clone()
     }
 
-    fn take(&mut self, answer: Answer) -> Result<Vec<Row>, ReadError> {
+    fn take(&mut self, answer: Reply) -> Result<Vec<Row>, ReadError> {
         let (mut rows, rest) = match answer {
-            Answer::Rows { rows, rest } => (rows, rest),
+            Reply::Rows { rows, rest } => (rows, rest),
             other => {
-                self.view.take_if(|_| matches!(other, Answer::Refused(Refusal::ViewGone)));
+                self.view.take_if(|_| matches!(other, Reply::Refused(Refusal::ViewGone)));
                 return Err(read_failure(other));
             }
         };
@@ -371,15 +373,15 @@ mod tests {
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
     }
 
-    fn rows(keys: &[&'static str], rest: Rest) -> Answer {
+    fn rows(keys: &[&'static str], rest: Rest) -> Reply {
         let value = || Versioned { version: 1, value: Bytes::new() };
         let row = |key: &&'static str| Row { key: Bytes::from_static(key.as_bytes()), value: value() };
-        Answer::Rows { rows: keys.iter().map(row).collect(), rest }
+        Reply::Rows { rows: keys.iter().map(row).collect(), rest }
     }
 
     fn asked(mailbox: &Mailbox) -> (ShardId, Bytes, Option<ViewId>, Post) {
         let post = mailbox.take_post().expect("a page was asked for");
-        let Request::Read { shard, query: Query::Scan { start, .. }, .. } = &post.request else {
+        let Op::Read { shard, query: Query::Scan { start, .. }, .. } = &post.request else {
             panic!("{:?}", post.request)
         };
         (*shard, start.clone(), post.request.view(), post)
@@ -388,7 +390,7 @@ mod tests {
     type Asked = (ShardId, Bytes, Option<ViewId>);
 
     /// Runs a scan against scripted answers; returns what was asked.
-    fn run(shards: u32, options: ScanOptions, answers: Vec<Answer>) -> (Vec<Asked>, Vec<Row>) {
+    fn run(shards: u32, options: ScanOptions, answers: Vec<Reply>) -> (Vec<Asked>, Vec<Row>) {
         let (client, mailbox) = client(shards);
         let mut future = pin!(client.scan(options));
         let mut context = Context::from_waker(Waker::noop());
@@ -425,8 +427,8 @@ mod tests {
         assert_eq!(keys(&found), [b"a", b"b", b"c"]);
     }
 
-    fn place(key: &'static str, rest: Rest) -> Answer {
-        Answer::Rows { rows: vec![Row::place(key.into())], rest }
+    fn place(key: &'static str, rest: Rest) -> Reply {
+        Reply::Rows { rows: vec![Row::place(key.into())], rest }
     }
 
     #[test]
@@ -444,7 +446,7 @@ mod tests {
         assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
         mailbox.take_post().expect("the first page");
         let post = mailbox.take_post().expect("the second one");
-        let Request::Read { query: Query::Scan { start, end, .. }, .. } = &post.request else { panic!() };
+        let Op::Read { query: Query::Scan { start, end, .. }, .. } = &post.request else { panic!() };
         assert_eq!((&start[..], &end[..]), (&b"a"[..], &b"k"[..]));
     }
 
@@ -463,7 +465,7 @@ mod tests {
 
     #[test]
     fn a_shard_whose_snapshot_goes_is_read_again_from_its_beginning() {
-        let gone = Answer::Refused(Refusal::ViewGone);
+        let gone = Reply::Refused(Refusal::ViewGone);
         let answers = vec![
             rows(&["a"], Rest::Nothing),
             rows(&["x"], Rest::Held(VIEW)),
@@ -494,9 +496,9 @@ mod tests {
         };
         let (none, behind) = (Bytes::new(), Bytes::from_static(b"a\0"));
         assert_eq!(next(rows(&["a"], Rest::Held(VIEW))), (none, None, Ok(1)));
-        let late = Answer::Refused(Refusal::DeadlinePassed);
+        let late = Reply::Refused(Refusal::DeadlinePassed);
         assert_eq!(next(late), (behind.clone(), Some(VIEW), Err(ReadError::TimedOut)));
-        let gone = Answer::Refused(Refusal::ViewGone);
+        let gone = Reply::Refused(Refusal::ViewGone);
         assert_eq!(next(gone), (behind.clone(), Some(VIEW), Err(ReadError::SnapshotGone)));
         assert_eq!(next(rows(&["b"], Rest::Nothing)), (behind, None, Ok(1)));
         assert_eq!(pages.next_blocking(), None);
@@ -512,7 +514,7 @@ mod tests {
         drop(pages);
         let (_, start, view, post) = asked(&mailbox);
         assert_eq!(view, Some(VIEW), "the node that holds it is told");
-        let Request::Read { query: Query::Scan { end, .. }, .. } = post.request else { panic!() };
+        let Op::Read { query: Query::Scan { end, .. }, .. } = post.request else { panic!() };
         assert!(start >= end && !end.is_empty(), "nothing is to be read: {start:?} to {end:?}");
         drop(client.pages(ScanOptions::default()));
         assert!(mailbox.is_empty(), "nothing is held");
@@ -529,7 +531,7 @@ mod tests {
     #[test]
     fn an_answer_that_is_no_page_is_an_error_and_no_panic() {
         let no_rows = rows(&[], Rest::More);
-        for answer in [no_rows, Answer::Value(None), Answer::Written { version: 1 }, Answer::Done] {
+        for answer in [no_rows, Reply::Value(None), Reply::Written { version: 1 }, Reply::Done] {
             let mut pages = client(1).0.pages(ScanOptions::default());
             assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
             assert_eq!(

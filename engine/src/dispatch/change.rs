@@ -5,45 +5,46 @@
 //! until its deadline.
 
 use crate::dispatch::RequestSink;
-use floe_core::placement::{MetaRequest, Reply};
+use floe_core::op::{Op, Reply};
+use floe_core::placement::{MetaReply, MetaRequest};
 use floe_core::protocol::control::{ControlError, MetaResult};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;
+use floe_shard::Refusal;
 use std::sync::Arc;
 
 /// Sends a request that names no version yet, and those that follow from it. `slot` gets the last reply.
-pub(crate) fn ask(
-    sink: &Arc<impl RequestSink>,
-    request: MetaRequest,
-    deadline: Nanos,
-    slot: Arc<Slot<MetaResult>>,
-) {
+pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
     // Weak, because a sink holds the slots of its requests.
     let (asked, weak) = (request.clone(), Arc::downgrade(sink));
     let on_reply = Slot::calling(Box::new(move |reply| {
-        let sink = weak.upgrade();
+        let (sink, reply) = (weak.upgrade(), reply.into_meta());
         match (next(asked, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
-            (None, _) => slot.answer(reply),
+            (None, _) => slot.answer(reply.into()),
             (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
-            (Some(_), None) => slot.answer(Err(ControlError::Unavailable("the client is gone".into()))),
+            (Some(_), None) => {
+                slot.answer(Reply::Refused(Refusal::Unavailable { reason: "the client is gone".into() }))
+            }
         }
     }));
-    sink.ask(request, deadline, on_reply);
+    sink.ask(Op::Meta(request.into()), deadline, on_reply);
 }
 
 /// What to ask after this reply; `None` = it is the last one. The routing table learns the shards of a split.
 fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
     use MetaRequest::{Change, ChangeAt, Split, SplitAt};
     match (asked, reply) {
-        (ChangeAt(_, change), Ok(Reply::Version(version))) => Some(ChangeAt(Some(*version), change)),
-        (SplitAt(_, keys), Ok(Reply::Version(version))) => Some(SplitAt(Some(*version), keys)),
-        (SplitAt(_, keys) | Split(keys), Ok(Reply::Ranges(done, shards))) => {
+        (ChangeAt(_, change), Ok(MetaReply::Version(version))) => Some(ChangeAt(Some(*version), change)),
+        (SplitAt(_, keys), Ok(MetaReply::Version(version))) => Some(SplitAt(Some(*version), keys)),
+        (SplitAt(_, keys) | Split(keys), Ok(MetaReply::Ranges(done, shards))) => {
             routing_table.inspect(|routing_table| routing_table.learn_encoded(shards));
             keys.get(*done as usize..).filter(|_| *done > 0).map(|rest| SplitAt(None, rest.to_vec()))
         }
-        (MetaRequest::Merge(_, key), Ok(Reply::Shard(shard))) => Some(MetaRequest::Merge(Some(*shard), key)),
-        (MetaRequest::Merge(..), Ok(Reply::Ranges(_, merged))) => {
+        (MetaRequest::Merge(_, key), Ok(MetaReply::Shard(shard))) => {
+            Some(MetaRequest::Merge(Some(*shard), key))
+        }
+        (MetaRequest::Merge(..), Ok(MetaReply::Ranges(_, merged))) => {
             routing_table?.learn_encoded(merged);
             None
         }
@@ -68,7 +69,7 @@ mod tests {
     fn a_split_learns_its_shards_page_by_page() {
         let (routing_table, shards) = (RoutingTable::blank(), pre_split(&[NodeId(1)], 4, 1));
         let page = |done, range: std::ops::Range<usize>| {
-            Ok(Reply::Ranges(done, shards[range].iter().map(|it| it.encode().to_vec()).collect()))
+            Ok(MetaReply::Ranges(done, shards[range].iter().map(|it| it.encode().to_vec()).collect()))
         };
         let rest =
             next(MetaRequest::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&routing_table));

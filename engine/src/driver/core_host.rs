@@ -10,18 +10,18 @@ use super::backlog::Backlog;
 use super::pacer::Pacer;
 use super::requests::{Group, Requests};
 use super::{CoreSetup, Hosted};
-use crate::mailbox::load_shedder::AdmissionController;
-use crate::mailbox::{Asker, ChoreRunner, Control, Mailbox, PeerSocket, Post, Posting};
+use crate::mailbox::load_shedder::{AdmissionController, Arrival};
+use crate::mailbox::{ChoreRunner, Control, Mailbox, PeerSocket, Post, Posting};
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
-use floe_core::protocol::transaction::TransactionResult;
+use floe_core::op::{Op, Reply};
 use floe_core::seam::{Effects, Event, Input};
 use floe_core::tuning::CoreTuning;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId};
+use floe_shard::request::{BusyReason, Refusal};
 use floe_shard::{CoreAddr, NodeId, ShardStatus};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -48,10 +48,6 @@ pub(super) struct Collected {
 pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
-    /// The callers of meta requests. The worker bounds them.
-    askers: BTreeMap<RequestId, Asker>,
-    /// The same for the requests of transactions and snapshots.
-    transaction_askers: BTreeMap<RequestId, Asker<TransactionResult>>,
     /// Until it is there, chores wait among the effects.
     chore_runner: Option<ChoreRunner>,
     admission: AdmissionController,
@@ -91,8 +87,6 @@ impl CoreHost {
         let worker = (setup.worker)(&mut effects, clock::now());
         Self {
             requests: Requests::new(setup.requests_max),
-            askers: BTreeMap::new(),
-            transaction_askers: BTreeMap::new(),
             chore_runner: None,
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
@@ -128,14 +122,7 @@ impl CoreHost {
         }
         while let Some(control) = self.mailbox.take_control() {
             match control {
-                Control::Meta { request, deadline, park_until, asker } => {
-                    let id = enlist(&mut self.askers, asker);
-                    self.inputs.push(Input::Meta { id, deadline, park_until, request });
-                }
-                Control::Transaction { request, deadline, park_until, asker } => {
-                    let id = enlist(&mut self.transaction_askers, asker);
-                    self.inputs.push(Input::Transaction { id, deadline, park_until, request });
-                }
+                Control::Post(post) => self.admit_one(post, None),
                 Control::Chores(runner) => self.chore_runner = Some(runner),
                 Control::Core { from, message } => self.inputs.push(Input::Core { from, message }),
                 // This connection may have been agreed on before the node learned that it must stay away from its
@@ -222,13 +209,9 @@ impl CoreHost {
             self.metrics.busy.fetch_add((offered - count) as u64, Ordering::Relaxed);
         }
         let Some(posting) = posting.keep(count, &Refusal::Busy(BusyReason::Requests)) else { return };
-        let arrival = self.admission.on_requests(now, if is_write { count } else { 0 });
+        let arrival = Some(self.admission.on_requests(now, if is_write { count } else { 0 }));
         match posting {
-            Posting::One(Post { request, deadline, park_until, slot }) => {
-                let changes_something = !matches!(request, Request::Read { .. });
-                let group = Group { recipient: slot, first: 0, changes_something, arrival };
-                self.admit(group, park_until, [(request, deadline)].into_iter());
-            }
+            Posting::One(post) => self.admit_one(post, arrival),
             Posting::Writes(writes) => {
                 let (first, park_until) = (writes.first, writes.park_until);
                 let (recipient, requests) = writes.unpack();
@@ -241,14 +224,20 @@ impl CoreHost {
         }
     }
 
+    fn admit_one(&mut self, Post { request, deadline, park_until, slot }: Post, arrival: Option<Arrival>) {
+        let group =
+            Group { recipient: slot, first: 0, changes_something: request.changes_something(), arrival };
+        self.admit(group, park_until, [(request, deadline)].into_iter());
+    }
+
     fn admit(
         &mut self,
         group: Group,
         park_until: Nanos,
-        requests: impl ExactSizeIterator<Item = (Request, Nanos)>,
+        requests: impl ExactSizeIterator<Item = (Op, Nanos)>,
     ) {
         for (id, (request, deadline)) in self.requests.insert(group, requests.len()).zip(requests) {
-            let (is_write, bytes) = (matches!(request, Request::Write { .. }), request.size());
+            let (is_write, bytes) = (matches!(request, Op::Write { .. }), request.size());
             let input = Input::Request { id, deadline, park_until, request };
             match is_write {
                 true => self.backlog.pass(input, bytes, &mut self.inputs),
@@ -345,13 +334,13 @@ impl CoreHost {
     fn adjust_admission(&mut self, now: Nanos) {
         for (id, answer) in &self.effects.answers {
             match (answer, self.requests.arrival(*id)) {
-                (
-                    Answer::Written { .. } | Answer::ConditionFailed { .. } | Answer::Value(_),
-                    Some(arrival),
-                ) => self.admission.on_written(now, arrival),
-                (Answer::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)), _) => {
-                    self.admission.on_bound_reached(now)
+                (Reply::Written { .. } | Reply::ConditionFailed { .. } | Reply::Value(_), Some(arrival)) => {
+                    self.admission.on_written(now, arrival)
                 }
+                (
+                    Reply::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)),
+                    Some(_),
+                ) => self.admission.on_bound_reached(now),
                 _ => {}
             }
         }
@@ -372,16 +361,6 @@ impl CoreHost {
             self.requests.reroute(id, misrouted);
         }
         self.pace(now);
-        for (id, reply) in self.effects.replies.drain(..) {
-            if let Some(asker) = self.askers.remove(&id) {
-                asker.reply(reply);
-            }
-        }
-        for (id, result) in self.effects.results.drain(..) {
-            if let Some(asker) = self.transaction_askers.remove(&id) {
-                asker.reply(result);
-            }
-        }
         if let Some(run) = &self.chore_runner {
             self.effects.chores.drain(..).for_each(&**run);
         }
@@ -424,15 +403,8 @@ impl CoreHost {
         for write in unbegun {
             if let Input::Request { id, .. } = write {
                 let reason = "the core has stopped".to_owned();
-                self.requests.answer(id, Answer::Refused(Refusal::Unavailable { reason }));
+                self.requests.answer(id, Reply::Refused(Refusal::Unavailable { reason }));
             }
         }
     }
-}
-
-/// Gives a caller an id that no other one in the list has.
-fn enlist<T>(askers: &mut BTreeMap<RequestId, T>, asker: T) -> RequestId {
-    let id = RequestId(askers.last_key_value().map_or(0, |(last, _)| last.0 + 1));
-    askers.insert(id, asker);
-    id
 }

@@ -48,8 +48,9 @@ mod tests {
     use super::*;
     use crate::mailbox::{Mailbox, Post};
     use bytes::Bytes;
+    use floe_core::op::Op;
     use floe_core::routing::slot::Slot;
-    use floe_shard::{NodeId, Request, ShardId};
+    use floe_shard::{NodeId, ShardId};
     use std::sync::Arc;
     use std::sync::atomic::AtomicU32;
     use std::sync::atomic::Ordering::Relaxed;
@@ -81,12 +82,12 @@ mod tests {
         for round in 0..2 {
             mailbox.let_writes_wait(true);
             assert!(mailbox.sleep(&waker));
-            post(Request::Write { shard, command: Bytes::new() }).unwrap();
+            post(Op::Write { shard, command: Bytes::new() }).unwrap();
             assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round, true));
             mailbox.let_writes_wait(false);
             assert!(mailbox.has_due());
             mailbox.let_writes_wait(true);
-            post(Request::TransferLeadership { shard, to: NodeId(1) }).unwrap();
+            post(Op::TransferLeadership { shard, to: NodeId(1) }).unwrap();
             assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round + 1, false));
             let mut taken = Vec::new();
             mailbox.take(9, &mut taken);

@@ -3,8 +3,9 @@
 use crate::mailbox::Recipient;
 use crate::mailbox::load_shedder::Arrival;
 use crate::mailbox::writes::WRITES_MAX;
+use floe_core::op::Reply;
 use floe_core::seam::Misrouted;
-use floe_shard::request::{Answer, Refusal, RequestId, UnknownReason};
+use floe_shard::request::{Refusal, RequestId, UnknownReason};
 use std::sync::Arc;
 
 /// The low bits of an id count the requests of a group.
@@ -17,8 +18,8 @@ pub(super) struct Group {
     pub(super) recipient: Arc<dyn Recipient>,
     pub(super) first: u32,
     pub(super) changes_something: bool,
-    /// That of the first request.
-    pub(super) arrival: Arrival,
+    /// That of the first request. `None` = it has passed by admission control, and only the worker bounds it.
+    pub(super) arrival: Option<Arrival>,
 }
 
 #[derive(Default)]
@@ -40,19 +41,20 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(len_max: usize) -> Self {
-        Self { entries: Vec::new(), free: Vec::new(), len: 0, len_max: len_max.min(ENTRIES_MAX) }
+        Self { entries: Vec::new(), free: Vec::new(), len: 0, len_max: len_max.min(ENTRIES_MAX / 2) }
     }
 
     /// Adds a group of `count` requests, and returns their ids.
     pub(super) fn insert(&mut self, group: Group, count: usize) -> impl Iterator<Item = RequestId> + use<> {
-        assert!((1..=WRITES_MAX.min(self.room())).contains(&count), "{count} requests don't fit");
+        let counted = group.arrival.map_or(0, |_| count);
+        assert!((1..=WRITES_MAX).contains(&count) && counted <= self.room(), "{count} requests don't fit");
         let at = self.free.pop().unwrap_or_else(|| {
             self.entries.push(Entry::default());
             self.entries.len() - 1
         });
         let entry = &mut self.entries[at];
         (entry.group, entry.waiting) = (Some(group), u64::MAX >> (WRITES_MAX - count));
-        self.len += count;
+        self.len += counted;
         let first = u64::from(entry.round) << u32::BITS | (at as u64) << OFFSET_BITS;
         (0..count as u64).map(move |offset| RequestId(first + offset))
     }
@@ -67,11 +69,11 @@ impl Requests {
 
     /// How a request that waits came in.
     pub(super) fn arrival(&self, id: RequestId) -> Option<Arrival> {
-        self.find(id).map(|(_, group, offset)| group.arrival.behind(offset))
+        self.find(id).and_then(|(_, group, offset)| Some(group.arrival?.behind(offset)))
     }
 
     /// Answers a request. An answer to one that was answered is dropped.
-    pub(super) fn answer(&mut self, id: RequestId, answer: Answer) {
+    pub(super) fn answer(&mut self, id: RequestId, answer: Reply) {
         self.end(id, |recipient, place| recipient.receive(place, answer));
     }
 
@@ -85,9 +87,9 @@ impl Requests {
             return tracing::error!(id = id.0, "answer to a request that doesn't wait");
         };
         tell(&group.recipient, group.first + offset);
+        self.len -= usize::from(group.arrival.is_some());
         let entry = &mut self.entries[at];
         entry.waiting &= !(1 << offset);
-        self.len -= 1;
         if entry.waiting == 0 {
             *entry = Entry { round: entry.round.wrapping_add(1), ..Entry::default() };
             self.free.push(at);
@@ -110,8 +112,8 @@ impl Drop for Requests {
         for Entry { waiting, group, .. } in self.entries.drain(..) {
             let Some(group) = group else { continue };
             let answer = match group.changes_something {
-                true => Answer::Unknown(UnknownReason::ShuttingDown),
-                false => Answer::Refused(Refusal::Unavailable { reason: "the core has stopped".into() }),
+                true => Reply::Unknown(UnknownReason::ShuttingDown),
+                false => Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() }),
             };
             for offset in (0..u64::BITS).filter(|offset| waiting >> offset & 1 == 1) {
                 group.recipient.receive(group.first + offset, answer.clone());
@@ -126,16 +128,16 @@ mod tests {
     use parking_lot::Mutex;
 
     #[derive(Default)]
-    struct Told(Mutex<Vec<(u32, Answer)>>);
+    struct Told(Mutex<Vec<(u32, Reply)>>);
 
     impl Recipient for Told {
-        fn receive(&self, place: u32, answer: Answer) {
+        fn receive(&self, place: u32, answer: Reply) {
             self.0.lock().push((place, answer));
         }
     }
 
     fn group(told: &Arc<Told>, first: u32, changes_something: bool) -> Group {
-        Group { recipient: told.clone(), first, changes_something, arrival: Arrival::default() }
+        Group { recipient: told.clone(), first, changes_something, arrival: Some(Arrival::default()) }
     }
 
     #[test]
@@ -144,11 +146,11 @@ mod tests {
         let writes = Vec::from_iter(requests.insert(group(&told, 100, true), WRITES_MAX));
         assert_eq!(requests.insert(group(&told, 7, false), 1).count(), 1);
         assert_eq!(requests.room(), 0);
-        writes[1..WRITES_MAX - 1].iter().for_each(|id| requests.answer(*id, Answer::Done));
+        writes[1..WRITES_MAX - 1].iter().for_each(|id| requests.answer(*id, Reply::Done));
         told.0.lock().clear();
         drop(requests);
-        let unknown = Answer::Unknown(UnknownReason::ShuttingDown);
-        let refused = Answer::Refused(Refusal::Unavailable { reason: "the core has stopped".into() });
+        let unknown = Reply::Unknown(UnknownReason::ShuttingDown);
+        let refused = Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() });
         assert_eq!(*told.0.lock(), [(100, unknown.clone()), (163, unknown), (7, refused)]);
     }
 
@@ -156,14 +158,11 @@ mod tests {
     fn a_second_answer_reaches_neither_its_caller_nor_the_next_request() {
         let (told, mut requests) = (Arc::default(), Requests::new(2));
         let first = Vec::from_iter(requests.insert(group(&told, 0, true), 2));
-        [first[1], first[1], first[0]].into_iter().for_each(|id| requests.answer(id, Answer::Done));
+        [first[1], first[1], first[0]].into_iter().for_each(|id| requests.answer(id, Reply::Done));
         let second = requests.insert(group(&told, 5, true), 1).next().unwrap();
-        requests.answer(first[0], Answer::Done);
+        requests.answer(first[0], Reply::Done);
         assert_eq!(requests.len(), 1);
-        requests.answer(second, Answer::Written { version: 7 });
-        assert_eq!(
-            *told.0.lock(),
-            [(1, Answer::Done), (0, Answer::Done), (5, Answer::Written { version: 7 })]
-        );
+        requests.answer(second, Reply::Written { version: 7 });
+        assert_eq!(*told.0.lock(), [(1, Reply::Done), (0, Reply::Done), (5, Reply::Written { version: 7 })]);
     }
 }

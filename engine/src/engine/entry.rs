@@ -13,8 +13,8 @@ use crate::error::{ClusterError, OpenError};
 use crate::tls::Keyring;
 use floe_core::boot_record::{BootRecord, Founding};
 use floe_core::placement::{
-    Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaRequest, NodeInfo, Policy,
-    Registry, Reply,
+    Balance, Change, ClusterState, ClusterStateSetup, ClusterVersion, MetaReply, MetaRequest, NodeInfo,
+    Policy, Registry,
 };
 use floe_core::seam::Failure;
 use floe_os::clock;
@@ -190,7 +190,7 @@ fn join(
         }
         for (seed, address) in addresses {
             match connector.ask_meta(&address, &meta_request, ASK_LIMIT) {
-                Ok(Reply::Changed(registry)) => {
+                Ok(MetaReply::Changed(registry)) => {
                     let owner = registry.owner_of(node_info.store).filter(|_| node_info.store != fresh.store);
                     if owner.is_some_and(|owner| owner.node_info.boot_epoch > 0) {
                         tracing::warn!(

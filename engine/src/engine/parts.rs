@@ -4,14 +4,15 @@ use super::checkpoint_files::CheckpointFiles;
 use super::entry::Entry;
 use super::random;
 use crate::config::{Config, DriverKind, Settings};
+use crate::dispatch::SinkPort;
 use crate::driver::CoreSetup;
 use crate::mailbox::{ChoreRunner, Control, Mailbox};
-use crate::node_handle::NodeHandle;
 use crate::node_handle::readers::Readers;
-use crate::node_handle::service::Service;
+use crate::node_handle::{Cores, NodeHandle};
 use crate::transport::{HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
 use floe_core::seam::{Chore, Event, StartReport};
+use floe_core::transaction::Service;
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
@@ -73,8 +74,13 @@ impl Parts {
 
     /// The node has booted: it takes transactions, and does its cores' chores.
     pub fn start_transactions(&self, node: &NodeHandle, start: &StartReport) {
-        let new =
-            || Arc::new(Service::new(node, self.entry.cluster_state.clone(), start, self.metrics[0].clone()));
+        let cores = Arc::new(SinkPort(Arc::new(Cores {
+            mailboxes: node.mailboxes.clone(),
+            cells: node.cells.clone(),
+        })));
+        let new = || {
+            Arc::new(Service::new(cores, self.entry.cluster_state.clone(), start, self.metrics[0].clone()))
+        };
         let (coordinator, files) =
             (node.transactions.get_or_init(new).coordinator.clone(), self.checkpoints.clone());
         let runner: ChoreRunner = Arc::new(move |chore| match chore {

@@ -13,7 +13,7 @@ use crate::client::remote::Connector;
 use crate::config::Config;
 use crate::dispatch::RequestSink;
 use crate::transport::gateway::Gateway;
-use floe_core::placement::{ClusterState, ClusterVersion, MetaRequest, NodeRecord, Reply};
+use floe_core::placement::{ClusterState, ClusterVersion, MetaReply, MetaRequest, NodeRecord};
 use floe_os::clock;
 use std::io;
 use std::net::SocketAddr;
@@ -163,7 +163,7 @@ fn swap(
 ) {
     for address in cluster_state.whom_to_ask(round, (!seeds.is_empty()).then_some(|| resolve(seeds, bound))) {
         let (node_infos, copy) = cluster_state.show();
-        if let Ok(Reply::Swap(node_infos, copy)) =
+        if let Ok(MetaReply::Swap(node_infos, copy)) =
             connector.ask_meta(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)
         {
             cluster_state.see(node_infos, copy);

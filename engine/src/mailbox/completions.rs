@@ -7,12 +7,14 @@
 //! Invariant: no waker is woken or dropped while a block is locked. Its task may hold another call of that block.
 
 use crate::mailbox::{Recipient, Rerouter};
+use floe_core::op::Reply;
 use floe_core::protocol::codec::PlainAnswer;
-use floe_core::routing::slot::{GRACE_NS, Outcome};
+use floe_core::routing::slot::GRACE_NS;
 use floe_core::seam::Misrouted;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Versioned};
+use floe_shard::UnknownReason;
+use floe_shard::request::Versioned;
 use parking_lot::{Condvar, Mutex};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
@@ -30,16 +32,16 @@ enum Place {
     Blocks,
     Written(u64),
     Value(Option<Versioned>),
-    Other(Box<Answer>),
+    Other(Box<Reply>),
     /// The call has its answer, or was dropped.
     Closed,
 }
 
 impl Place {
-    fn of(answer: Answer) -> Self {
+    fn of(answer: Reply) -> Self {
         match answer {
-            Answer::Written { version } => Self::Written(version),
-            Answer::Value(value) => Self::Value(value),
+            Reply::Written { version } => Self::Written(version),
+            Reply::Value(value) => Self::Value(value),
             other => Self::Other(Box::new(other)),
         }
     }
@@ -48,13 +50,13 @@ impl Place {
         matches!(self, Self::Empty | Self::Awaited(_) | Self::Blocks)
     }
 
-    fn take_answer(&mut self) -> Option<Answer> {
+    fn take_answer(&mut self) -> Option<Reply> {
         if self.is_open() {
             return None;
         }
         match std::mem::replace(self, Self::Closed) {
-            Self::Written(version) => Some(Answer::Written { version }),
-            Self::Value(value) => Some(Answer::Value(value)),
+            Self::Written(version) => Some(Reply::Written { version }),
+            Self::Value(value) => Some(Reply::Value(value)),
             Self::Other(answer) => Some(*answer),
             _ => panic!("a call is awaited again after it was done"),
         }
@@ -80,7 +82,7 @@ impl Completions {
         for (place, answer) in answers {
             let place = &mut places[place as usize];
             if place.is_open() {
-                match std::mem::replace(place, Place::of(answer.into())) {
+                match std::mem::replace(place, Place::of(floe_shard::Answer::from(answer).into())) {
                     Place::Awaited(waker) => wakers.push(waker),
                     Place::Blocks => has_blocked = true,
                     _ => {}
@@ -96,7 +98,7 @@ impl Completions {
 }
 
 impl Recipient for Completions {
-    fn receive(&self, place: u32, answer: Answer) {
+    fn receive(&self, place: u32, answer: Reply) {
         let mut places = self.places.lock();
         let place = &mut places[place as usize];
         if !place.is_open() {
@@ -114,7 +116,7 @@ impl Recipient for Completions {
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
         match self.rerouter.upgrade() {
             Some(rerouter) => rerouter.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
-            None => self.receive(place, Answer::Refused(misrouted.refusal)),
+            None => self.receive(place, Reply::Refused(misrouted.refusal)),
         }
     }
 }
@@ -164,7 +166,7 @@ impl Completion {
         self.place
     }
 
-    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Answer> {
+    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<Reply> {
         let mut places = self.block.places.lock();
         let place = &mut places[self.place as usize];
         if let Some(answer) = place.take_answer() {
@@ -179,7 +181,7 @@ impl Completion {
     }
 
     /// Waits on this thread: for the answer, or, should it never come, until a second after the deadline.
-    pub(crate) fn wait(mut self) -> Answer {
+    pub(crate) fn wait(mut self) -> Reply {
         let mut before = None;
         let mut places = self.block.places.lock();
         loop {
@@ -190,7 +192,7 @@ impl Completion {
             }
             let left = self.deadline.saturating_add(GRACE_NS).saturating_sub(clock::now());
             if left == 0 {
-                return Answer::timed_out();
+                return Reply::Unknown(UnknownReason::DeadlinePassed);
             }
             before.get_or_insert_with(|| std::mem::replace(place, Place::Blocks));
             self.block.arrived.wait_for(&mut places, Duration::from_nanos(left));
@@ -213,7 +215,6 @@ mod tests {
     use super::*;
     use crate::node_handle::NodeHandle;
     use bytes::Bytes;
-    use floe_shard::request::UnknownReason;
     use std::task::Wake;
 
     fn calls(count: usize, deadline: Nanos) -> Vec<Completion> {
@@ -227,11 +228,11 @@ mod tests {
         let places = Vec::from_iter(calls.iter().map(|call| (call.block.clone(), call.place)));
         std::thread::scope(|scope| {
             for (version, call) in (0..).zip(calls) {
-                scope.spawn(move || assert_eq!(call.wait(), Answer::Written { version }));
+                scope.spawn(move || assert_eq!(call.wait(), Reply::Written { version }));
             }
             for (version, (block, place)) in places.iter().enumerate().rev() {
-                block.receive(*place, Answer::Written { version: version as u64 });
-                block.receive(*place, Answer::Done);
+                block.receive(*place, Reply::Written { version: version as u64 });
+                block.receive(*place, Reply::Done);
             }
         });
     }
@@ -239,7 +240,7 @@ mod tests {
     #[test]
     fn a_thread_gives_up_after_the_deadline_and_a_grace() {
         let deadline = clock::now();
-        assert_eq!(calls(1, deadline).remove(0).wait(), Answer::Unknown(UnknownReason::DeadlinePassed));
+        assert_eq!(calls(1, deadline).remove(0).wait(), Reply::Unknown(UnknownReason::DeadlinePassed));
         assert!(clock::now() >= deadline + GRACE_NS);
     }
 
@@ -247,7 +248,7 @@ mod tests {
     fn a_block_keeps_no_value_of_a_dropped_call() {
         let (mut calls, value) = (calls(2, Nanos::MAX), Bytes::from(vec![1; 9]));
         let block = calls[0].block.clone();
-        let answer = || Answer::Value(Some(Versioned { version: 1, value: value.clone() }));
+        let answer = || Reply::Value(Some(Versioned { version: 1, value: value.clone() }));
         block.receive(0, answer());
         calls.clear();
         block.receive(1, answer());
@@ -265,7 +266,7 @@ mod tests {
         for held in calls {
             assert!(call.poll(&Arc::new(Task(held)).into()).is_pending());
         }
-        call.block.receive(0, Answer::Done);
-        assert_eq!(call.wait(), Answer::Done);
+        call.block.receive(0, Reply::Done);
+        assert_eq!(call.wait(), Reply::Done);
     }
 }

@@ -2,9 +2,10 @@
 
 use crate::mailbox::Recipient;
 use bytes::Bytes;
+use floe_core::op::{Op, Reply};
 use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
 use floe_raft::{Nanos, prefetch};
-use floe_shard::{Answer, Refusal, Request, ShardId};
+use floe_shard::{Refusal, ShardId};
 use std::sync::Arc;
 
 /// A core keeps one bit for each write of a group.
@@ -68,7 +69,7 @@ impl Writes {
     /// Keeps the first `count` writes, and refuses the others.
     pub fn refuse_from(&mut self, count: usize, refusal: &Refusal) {
         for place in self.first + count as u32..self.first + self.writes.len() as u32 {
-            self.recipient.receive(place, Answer::Refused(refusal.clone()));
+            self.recipient.receive(place, Reply::Refused(refusal.clone()));
         }
         self.writes.truncate(count);
     }
@@ -79,11 +80,11 @@ impl Writes {
     }
 
     /// The recipient, and the requests with their deadlines.
-    pub fn unpack(self) -> (Arc<dyn Recipient>, impl ExactSizeIterator<Item = (Request, Nanos)>) {
+    pub fn unpack(self) -> (Arc<dyn Recipient>, impl ExactSizeIterator<Item = (Op, Nanos)>) {
         let (commands, mut start) = (Bytes::from(self.commands), 0);
         let requests = self.writes.into_iter().map(move |Write { shard, deadline, end }| {
             let start = std::mem::replace(&mut start, end.next_multiple_of(ALIGNMENT));
-            (Request::Write { shard, command: commands.slice(start..end) }, deadline)
+            (Op::Write { shard, command: commands.slice(start..end) }, deadline)
         });
         (self.recipient, requests)
     }

@@ -9,15 +9,15 @@
 //!
 //! A read that fails goes on to the shard's core, which knows what follows from a damaged file.
 
-use crate::error::NODE_STOPPED;
 use crate::mailbox::{Mailbox, Post};
+use floe_core::op::{Op, Reply};
 use floe_core::routing::slot::Slot;
 use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_os::pool::{Pool, Priority};
 use floe_raft::Nanos;
 use floe_shard::StateView;
-use floe_shard::request::{Answer, BusyReason, Query, Refusal, Request};
+use floe_shard::request::{BusyReason, Query, Refusal};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -125,7 +125,7 @@ impl Readers {
             let goes_on = !reads.awaited.is_empty();
             reads.is_watched = goes_on;
             drop(reads);
-            late.into_values().for_each(|slot| slot.answer(Answer::Refused(Refusal::DeadlinePassed)));
+            late.into_values().for_each(|slot| slot.answer(Reply::Refused(Refusal::DeadlinePassed)));
             if !goes_on {
                 return;
             }
@@ -137,7 +137,7 @@ impl Readers {
         self.threads.close();
         let awaited = std::mem::take(&mut self.reads.lock().awaited);
         for slot in awaited.into_values() {
-            slot.answer(Answer::Refused(Refusal::Unavailable { reason: NODE_STOPPED.into() }));
+            slot.answer(Reply::Refused(Refusal::Stopped));
         }
         self.watchdog.close();
     }
@@ -145,13 +145,13 @@ impl Readers {
 
 impl Place {
     fn read(mut self, post: Post, state: StateView, mailbox: &Mailbox) {
-        let Request::Read { query, .. } = &post.request else { unreachable!("only a read has a state") };
+        let Op::Read { query, .. } = &post.request else { unreachable!("only a read has a state") };
         let views = &self.readers.cells.views;
         let answer = match query {
-            _ if clock::now() >= post.deadline => Ok(Answer::Refused(Refusal::DeadlinePassed)),
-            Query::Get { key } => state.view.get(key).map(Answer::Value),
+            _ if clock::now() >= post.deadline => Ok(Reply::Refused(Refusal::DeadlinePassed)),
+            Query::Get { key } => state.view.get(key).map(Reply::Value),
             Query::Scan { .. } => {
-                state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page))
+                state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page.into()))
             }
         };
         // The place is free before the caller can begin its next read.
@@ -161,7 +161,7 @@ impl Place {
             Ok(answer) => post.slot.answer(answer),
             Err(_) => {
                 let slot = post.slot.clone();
-                mailbox.post(post).unwrap_or_else(|refusal| slot.answer(Answer::Refused(refusal)));
+                mailbox.post(post).unwrap_or_else(|refusal| slot.answer(Reply::Refused(refusal)));
             }
         }
     }
@@ -176,7 +176,7 @@ mod tests {
     use std::sync::{Barrier, RwLock};
 
     const GUARD_NS: Nanos = 30_000_000_000;
-    const NOTHING: Answer = Answer::Value(None);
+    const NOTHING: Reply = Reply::Value(None);
 
     /// A view whose gets do this, and find nothing.
     struct Slow<F>(F);
@@ -207,14 +207,15 @@ mod tests {
         fn get(&self, within_ns: Nanos) -> Result<Arc<Slot>, Refusal> {
             let (query, consistency) =
                 (Query::Get { key: Bytes::from_static(b"a") }, Consistency::Linearizable);
-            let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
+            let request =
+                Op::Read { shard: ShardId(1), range_epoch: 1, query, consistency, is_keys_only: false };
             let (slot, deadline) = (Slot::new(), clock::now() + within_ns);
             let post = Post { request, deadline, park_until: deadline, slot: slot.clone() };
             self.readers.take(post, self.state.clone(), &self.mailbox).map(|()| slot)
         }
     }
 
-    fn answer(slot: &Arc<Slot>) -> Answer {
+    fn answer(slot: &Arc<Slot>) -> Reply {
         slot.wait(clock::now() + GUARD_NS)
     }
 
@@ -236,7 +237,7 @@ mod tests {
         let node = Node::new(THREADS_MAX + 2, || DISK.read().map(drop).map_err(|error| error.to_string()));
         let patient = Vec::from_iter((0..THREADS_MAX).map(|_| node.get(2 * GUARD_NS).unwrap()));
         for _ in 0..2 {
-            assert_eq!(answer(&node.get(1_000_000).unwrap()), Answer::Refused(Refusal::DeadlinePassed));
+            assert_eq!(answer(&node.get(1_000_000).unwrap()), Reply::Refused(Refusal::DeadlinePassed));
         }
         assert_eq!(node.get(GUARD_NS).err(), Some(Refusal::Busy(BusyReason::Requests)));
         drop(hanging);

@@ -8,6 +8,7 @@ use floe_core::protocol::codec::{
     ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames,
 };
 use floe_core::protocol::control::ControlMessage;
+use floe_core::protocol::ops::Message;
 use floe_core::protocol::transaction::TransactionMessage;
 use floe_os::sys;
 use floe_shard::peer::{PeerBatch, PeerMessage};
@@ -138,6 +139,14 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
+    pub(crate) fn push(&mut self, message: Message) {
+        match message {
+            Message::Batch(message) => self.messages.push(message),
+            Message::Transaction(message) => self.transactions.push(message),
+            Message::Control(message) => self.encoded.push(message.encode()),
+        }
+    }
+
     /// How many requests or answers there are, besides those in `encoded`.
     pub(crate) fn message_count(&self) -> usize {
         self.plain.len() + self.messages.len() + self.transactions.len()

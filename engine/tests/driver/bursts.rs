@@ -27,7 +27,7 @@ impl Script for Steady {
         self.tells_held.send(self.held.len()).unwrap();
         for id in self.held.drain(..self.held.len().min(100)) {
             self.version += 1;
-            effects.answers.push((id, Answer::Written { version: self.version }));
+            effects.answers.push((id, Reply::Written { version: self.version }));
         }
         effects.events.extend((self.version == BURST).then_some(Event::Stopped));
     }
@@ -45,7 +45,7 @@ pub fn a_burst_reaches_the_worker_in_parts_and_in_order(driver: DriverKind) {
     begin.send(()).unwrap();
     node.await_stopped();
     for (version, slot) in (1..).zip(slots) {
-        assert_eq!(slot.wait(0), Answer::Written { version });
+        assert_eq!(slot.wait(0), Reply::Written { version });
     }
     let most = held.try_iter().max().unwrap();
     assert!(most < 5_000, "the worker had {most} writes at a time");

@@ -18,7 +18,7 @@ impl Script for Slow {
             let Input::Request { id, .. } = input else { continue };
             spin(Self::LENGTHS[self.turns]);
             self.turns += 1;
-            effects.answers.push((id, Answer::Done));
+            effects.answers.push((id, Reply::Done));
             if self.turns == Self::LENGTHS.len() {
                 effects.events.push(Event::Stopped);
             }
@@ -33,7 +33,7 @@ pub fn turns_are_counted_by_their_length_and_sleep_is_none_of_them(driver: Drive
     for turn in 0..Slow::LENGTHS.len() {
         assert_eq!(
             node.post(write_request(b"slow")).wait(clock::now() + 10_000_000_000),
-            Answer::Done,
+            Reply::Done,
             "{turn}"
         );
         std::thread::sleep(Duration::from_millis(400));

@@ -4,14 +4,20 @@
 //! A leader proves its index by a round of heartbeats. A follower or learner asks its leader for one, which the
 //! leader proves in the same way. Reads without an answer within an election timeout are turned away.
 
+use crate::LeaderRequest;
 use crate::request::{Consistency, Query, RequestId};
-use crate::transaction::LeaderRequest;
+use bytes::Bytes;
 use floe_raft::{Index, Nanos, Raft};
 use std::collections::VecDeque;
 
 /// What a read asks.
 pub(crate) enum Reading {
     Query(Query),
+    /// A query of the machine's own.
+    Own {
+        key: Bytes,
+        payload: Bytes,
+    },
     Leader(Box<LeaderRequest>),
 }
 
@@ -19,7 +25,7 @@ impl Reading {
     /// Whether its answer may be long.
     pub(crate) fn brings_rows(&self) -> bool {
         match self {
-            Self::Query(_) => true,
+            Self::Query(_) | Self::Own { .. } => true,
             Self::Leader(request) => matches!(**request, LeaderRequest::Read { .. }),
         }
     }

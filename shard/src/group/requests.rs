@@ -6,7 +6,7 @@ use super::replica::{Applied, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
 use crate::ids::NodeId;
-use crate::machine::{BadPayload, Job, QueryResult, StateView};
+use crate::machine::{BadPayload, QueryResult, StateView};
 use crate::outbox::{DeferredRead, Outbox, Waiter};
 use crate::output::Output;
 use crate::ownership::Service;
@@ -211,14 +211,14 @@ impl Replica {
         if !serves {
             return Err(self.descriptor.wrong_epoch());
         }
-        let Reading::Query(query) = &read.reading else { return Ok(()) };
-        let key = match (query.as_custom(), query) {
-            (Some((key, _)), _) => key,
+        let key = match &read.reading {
+            Reading::Leader(_) => return Ok(()),
+            Reading::Own { key, .. } => key,
             _ if !self.machine.has_rows() => {
                 let reason = "the state machine has no rows to get or scan: use `Client::query`".into();
                 return Err(Refusal::BadCommand { reason });
             }
-            (_, Query::Get { key }) => key,
+            Reading::Query(Query::Get { key }) => key,
             _ => return Ok(()),
         };
         if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.descriptor.out_of_range()) }
@@ -243,43 +243,36 @@ impl Replica {
             Ok((id, Reading::Leader(request))) => {
                 return self.serve_as_leader(now, id, *request, outbox).err().map(Answer::Refused);
             }
-            Ok((id, Reading::Query(query))) => match self.read_job(&query) {
-                None => self.read_now(&query),
-                Some((job, state)) => {
-                    outbox.start_job(Waiter::Read { id, query, state }, job);
-                    return None;
-                }
-            },
+            Ok((id, Reading::Query(query))) => self.read(id, query, outbox)?,
+            Ok((id, Reading::Own { key, payload })) => self.query(id, &key, &payload, outbox)?,
         };
         outbox.stats.reads += 1;
         outbox.read_budget.spend(answer.row_bytes());
         Some(answer)
     }
 
-    /// The job for a read that may have to wait for the disk, and the state that it reads, if a scan can go on in that.
-    fn read_job(&self, query: &Query) -> Option<(Job, Option<StateView>)> {
+    /// `None` = the read may have to wait for the disk, so a job does it.
+    fn read(&self, id: RequestId, query: Query, outbox: &mut Outbox) -> Option<Answer> {
         let range = &self.descriptor.range;
-        if let Some((key, payload)) = query.as_custom() {
-            return Some((self.machine.query_job(key, payload, range)?, None));
-        }
-        Some((
-            self.machine.read_job(query, range)?,
-            if query.goes_on_after(&[]) { self.view() } else { None },
-        ))
+        let Some(job) = self.machine.read_job(&query, range) else {
+            return Some(self.machine.read(&query, range).into_answer(&query, || self.view()));
+        };
+        let state = if query.goes_on_after(&[]) { self.view() } else { None };
+        outbox.start_job(Waiter::Read { id, query, state }, job);
+        None
     }
 
-    fn read_now(&self, query: &Query) -> Answer {
-        let range = &self.descriptor.range;
-        let Some((key, payload)) = query.as_custom() else {
-            return self.machine.read(query, range).into_answer(query, || self.view());
-        };
-        match self.machine.query(key, payload, range) {
-            Ok(value) => {
-                QueryResult::Value(Some(Versioned { version: 0, value })).into_answer(query, || None)
-            }
+    /// The same for a query of the machine's own.
+    fn query(&self, id: RequestId, key: &Bytes, payload: &Bytes, outbox: &mut Outbox) -> Option<Answer> {
+        if let Some(job) = self.machine.query_job(key, payload, &self.descriptor.range) {
+            outbox.start_job(Waiter::Query(id), job);
+            return None;
+        }
+        Some(match self.machine.query(key, payload, &self.descriptor.range) {
+            Ok(value) => QueryResult::Value(Some(Versioned { version: 0, value })).into_own_answer(),
             Err(BadPayload::OutOfRange) => Answer::Refused(self.descriptor.out_of_range()),
             Err(BadPayload::Malformed(reason)) => Answer::Refused(Refusal::BadCommand { reason }),
-        }
+        })
     }
 
     /// Serves the reads whose index is confirmed and applied, and turns away those whose round was dropped.

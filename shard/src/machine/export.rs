@@ -5,9 +5,6 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 
-/// A file may have a terabyte, and so may a snapshot.
-const OFFSET_BITS: u32 = 40;
-
 /// A place in one of a manifest's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilePlace {
@@ -15,19 +12,6 @@ pub struct FilePlace {
     pub file: usize,
     /// The offset in the file.
     pub offset: u64,
-}
-
-impl FilePlace {
-    /// The `offset` that stands for it in pulls and chunks.
-    pub(crate) fn encode(self) -> u64 {
-        ((self.file as u64 + 1) << OFFSET_BITS) | self.offset
-    }
-
-    /// `None` = the offset lies in the snapshot itself.
-    pub(crate) fn decode(offset: u64) -> Option<Self> {
-        let file = (offset >> OFFSET_BITS).checked_sub(1)? as usize;
-        Some(Self { file, offset: offset % (1 << OFFSET_BITS) })
-    }
 }
 
 /// A state as files. They can be read until this is dropped.

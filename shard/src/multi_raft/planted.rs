@@ -2,8 +2,7 @@
 
 use super::MultiRaft;
 use crate::ownership::MergeRequest;
-use crate::transaction::LeaderRequest;
-use crate::{Answer, RequestId, ShardId};
+use crate::{Answer, LeaderRequest, RequestId, ShardId};
 
 #[doc(hidden)]
 impl MultiRaft {

@@ -1,16 +1,18 @@
 //! Requests from callers. Everything is checked here, where it enters, so that what is in a log can be applied.
 
 use super::MultiRaft;
+use crate::LeaderRequest;
 use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
 use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
-use crate::ids::ShardId;
+use crate::ids::{NodeId, Route, ShardId};
 use crate::leadership::Fitness;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::{DeferredRead, Waiter};
 use crate::ownership::MergeRequest;
-use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, RequestId};
-use crate::transaction::{LeaderRequest, STEP_VERSION, Step};
+use crate::request::{Answer, BusyReason, Consistency, MemberChange, Query, Refusal, RequestId};
+use crate::split::Touched;
+use crate::transaction::{STEP_VERSION, Step};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, if_planted};
 
@@ -25,45 +27,105 @@ pub(super) struct Admission {
     pub(super) is_memory_short: bool,
 }
 
+/// Each of these takes a request, whose answer follows in [`crate::Output::answers`]. An error is an answer that is
+/// there at once: a refusal, or what a read has found.
+#[doc(hidden)]
 impl MultiRaft {
-    /// Takes a request. The answer follows in [`crate::Output::answers`].
-    ///
-    /// # Errors
-    /// The answer, if there is one at once: a refusal, or what a stale read found.
-    pub fn submit(&mut self, now: Nanos, id: RequestId, request: Request) -> Result<(), Answer> {
-        let (now, shard) = (self.advance_clock(now), request.shard());
+    pub fn submit_write(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        shard: ShardId,
+        command: Bytes,
+    ) -> Result<(), Answer> {
+        let slot = self.enter(now, shard, Touched::Command(&command))?;
+        // What was applied stays true, whoever leads and wherever the keys are by now.
+        let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
+        stamp.and_then(|stamp| self.table[slot].system.sessions.get(stamp)).map_or(Ok(()), Err)?;
+        self.propose_write(slot, id, command, stamp).map_err(Answer::Refused)?;
+        if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
+        self.open(slot);
+        Ok(())
+    }
+
+    pub fn submit_read(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        Route { shard, range_epoch }: Route,
+        query: Query,
+        consistency: Consistency,
+    ) -> Result<(), Answer> {
+        let (Query::Get { key } | Query::Scan { start: key, .. }) = &query;
+        let (slot, reading) = (self.enter(now, shard, Touched::Read(key))?, Reading::Query(query));
+        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
+    }
+
+    /// Takes a query for [`StateMachine::query`](crate::StateMachine::query).
+    pub fn submit_query(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        Route { shard, range_epoch }: Route,
+        key: Bytes,
+        payload: Bytes,
+        consistency: Consistency,
+    ) -> Result<(), Answer> {
+        let (slot, reading) = (self.enter(now, shard, Touched::Read(&key))?, Reading::Own { key, payload });
+        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
+    }
+
+    pub fn submit_transfer(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        shard: ShardId,
+        to: NodeId,
+    ) -> Result<(), Answer> {
+        let (slot, now) = (self.enter(now, shard, Touched::NoKey)?, self.table.now());
+        self.table[slot].hand_over(now, id, to)?;
+        self.table.watch(slot);
+        self.open(slot);
+        Ok(())
+    }
+
+    pub fn submit_member_change(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        shard: ShardId,
+        changes: Vec<MemberChange>,
+        force: bool,
+    ) -> Result<(), Answer> {
+        let slot = self.enter(now, shard, Touched::NoKey)?;
+        let patient_until = self.table.now().saturating_add(self.table.config().raft.election_timeout_max_ns);
+        let asked = AskedChange { id: Some(id), changes, force, patient_until };
+        self.placement
+            .ask_change(slot, asked, &mut self.table)
+            .map_err(Answer::Refused)
+            .map(|()| self.open(slot))
+    }
+}
+
+impl MultiRaft {
+    /// Finds the replica for a request, and counts that as its load.
+    #[inline]
+    fn enter(&mut self, now: Nanos, shard: ShardId, touched: Touched<'_>) -> Result<usize, Answer> {
+        self.advance_clock(now);
         let slot = self.slot_for_request(shard)?;
-        if matches!(request, Request::Read { .. })
-            && (!self.table[slot].is_fed() || self.table[slot].defers_to_others())
-        {
+        let replica = &self.table[slot];
+        if matches!(touched, Touched::Read(_)) && (!replica.is_fed() || replica.defers_to_others()) {
             return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
         }
-        self.splits.finder.maybe_sample(&self.table[slot], &request);
-        match request {
-            Request::Write { command, .. } => {
-                // What was applied stays true, whoever leads and wherever the keys are by now.
-                let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
-                stamp.and_then(|stamp| self.table[slot].system.sessions.get(stamp)).map_or(Ok(()), Err)?;
-                self.submit_write(slot, id, command, stamp).map_err(Answer::Refused)?;
-                if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
-            }
-            Request::Read { range_epoch, query, consistency, .. } => {
-                let reading = Reading::Query(query);
-                self.submit_read(slot, PendingRead { id, reading, range_epoch, consistency })?;
-            }
-            Request::TransferLeadership { to, .. } => {
-                self.table[slot].hand_over(now, id, to)?;
-                self.table.watch(slot);
-            }
-            Request::ChangeMembers { changes, force, .. } => {
-                let patient_until = now.saturating_add(self.table.config().raft.election_timeout_max_ns);
-                let asked = AskedChange { id: Some(id), changes, force, patient_until };
-                self.placement.ask_change(slot, asked, &mut self.table).map_err(Answer::Refused)?;
-            }
-        }
+        self.splits.finder.maybe_sample(replica, touched);
+        Ok(slot)
+    }
+
+    /// A request's answer is to follow.
+    #[inline]
+    fn open(&mut self, slot: usize) {
         self.outbox.callers.opened();
         self.table.touch(slot);
-        Ok(())
     }
 
     /// Takes a request of a transaction, a snapshot or a merge. Its reply follows in
@@ -77,7 +139,7 @@ impl MultiRaft {
         &mut self,
         now: Nanos,
         id: RequestId,
-        (shard, range_epoch): (ShardId, u64),
+        Route { shard, range_epoch }: Route,
         request: LeaderRequest,
     ) -> Result<(), Answer> {
         let (now, slot) = (self.advance_clock(now), self.slot_for_request(shard)?);
@@ -92,11 +154,10 @@ impl MultiRaft {
         let (needs_confirming, reading) = (request.needs_confirming(), Reading::Leader(Box::new(request)));
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
         match needs_confirming {
-            true => self.submit_read(slot, read)?,
+            true => self.begin_read(slot, read)?,
             false => replica.serve(now, read, &mut self.outbox).map_or(Ok(()), Err)?,
         }
-        self.outbox.callers.opened();
-        self.table.touch(slot);
+        self.open(slot);
         Ok(())
     }
 
@@ -122,7 +183,7 @@ impl MultiRaft {
         Ok(slot)
     }
 
-    fn submit_write(
+    fn propose_write(
         &mut self,
         slot: usize,
         id: RequestId,
@@ -159,7 +220,7 @@ impl MultiRaft {
         replica.propose_or_hold(now, id, command, config, &mut self.outbox)
     }
 
-    fn submit_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
+    fn begin_read(&mut self, slot: usize, read: PendingRead) -> Result<(), Answer> {
         let (now, replica) = (self.table.now(), &self.table[slot]);
         let is_leased = replica.raft.lease().is_some_and(|lease| now < lease.until);
         if is_leased || read.consistency.allows(replica.age_ns(now)) {
@@ -224,8 +285,7 @@ impl MultiRaft {
         }
         let data = descriptor.encode();
         replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(Answer::Refused)?;
-        self.outbox.callers.opened();
-        self.table.touch(slot);
+        self.open(slot);
         Ok(())
     }
 

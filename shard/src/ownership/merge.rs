@@ -17,8 +17,9 @@
 //! Invariant: a frozen shard is read in no way, and doesn't go back to work. Nobody there can tell that no `Absorb` is
 //! committed. So its keys wait while the left shard has no leader.
 
+use crate::job::{JobResult, job};
 use std::io::{self, Write};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use floe_raft::{Bug, Index, Nanos, if_planted};
@@ -28,9 +29,9 @@ use super::Service;
 use crate::command::BATCH_BYTES_MAX;
 use crate::descriptor::Descriptor;
 use crate::group::{Context, SystemState};
-use crate::machine::{Dump, DumpHead, JobDone};
+use crate::machine::{Dump, DumpHead};
 use crate::outbox::Waiter;
-use crate::request::{Answer, BusyReason, Refusal, RequestId};
+use crate::request::{Answer, Refusal, RequestId};
 use crate::snapshot::SnapshotFile;
 use crate::transaction::{LockTable, TransactionId};
 
@@ -40,7 +41,7 @@ pub const MERGE_BYTES_MAX: usize = 8 << 20;
 const PATIENCE_NS: Nanos = 1_000_000_000;
 /// For how long an attempt waits for locks while writers go on, and the pause after one that has held them in vain.
 const REST_NS: Nanos = 4 * PATIENCE_NS;
-pub(super) const NOT_NOW: Refusal = Refusal::Busy(BusyReason::MemberChange);
+pub(super) const NOT_NOW: Refusal = Refusal::Merging;
 
 /// What a leader is asked for a merge. Each may be repeated.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -63,7 +64,7 @@ pub struct Frozen {
 }
 
 /// Where a job leaves a snapshot.
-pub(crate) type Awaited = Arc<OnceLock<io::Result<Bytes>>>;
+pub(crate) type Awaited = JobResult<io::Result<Bytes>>;
 
 /// The merge into its left neighbour that a replica carries out as the leader.
 #[derive(Default)]
@@ -197,17 +198,16 @@ pub(super) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], 
 
 /// Has a job write the state into memory.
 fn start_job(bytes_max: usize, cx: &mut Context<'_>) -> Awaited {
-    let (head, awaited) = (DumpHead::at(cx.applied, cx.descriptor), Awaited::default());
+    let head = DumpHead::at(cx.applied, cx.descriptor);
     let file = SnapshotFile::new(&head, &cx.system.encode(), cx.machine.dump());
-    let result = Arc::clone(&awaited);
-    let job = move || {
+    let (job, awaited) = job(move || {
         let mut out = Bounded { bytes: Vec::new(), bytes_max };
-        match result.get_or_init(|| Box::new(file).write(&mut out).map(|()| out.bytes.into())) {
+        match Box::new(file).write(&mut out) {
             Err(error) if error.kind() != io::ErrorKind::FileTooLarge => Err(error.to_string()),
-            _ => Ok(JobDone::Done),
+            written => Ok(written.map(|()| out.bytes.into())),
         }
-    };
-    cx.outbox.start_job(Waiter::Merge(head.shard, Arc::clone(&awaited)), Box::new(job));
+    });
+    cx.outbox.start_job(Waiter::Merge(head.shard, Arc::clone(&awaited)), job);
     awaited
 }
 

@@ -5,13 +5,13 @@ use floe_raft::{EntryKind, Mark, Nanos, if_planted};
 
 use super::merge::{Asker, NOT_NOW, may_absorb, may_freeze};
 use super::{MergeRequest, OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
+use crate::LeaderReply;
 use crate::group::{Context, Replica};
 use crate::ids::ShardId;
 use crate::outbox::Outbox;
 use crate::request::{Answer, Refusal, RequestId};
 use crate::snapshot::{open_dump, open_dump_with};
 use crate::split::Splits;
-use crate::transaction::LeaderReply;
 
 impl Replica {
     /// Serves a request that has passed the range epoch.

@@ -4,11 +4,12 @@
 //! keeps the whole snapshot beside its state. That buffer reserves the address space that the offer claims, and its
 //! memory grows with what arrives.
 
+use super::Place;
 use super::file::{SnapshotFile, SnapshotReader};
 use super::file_pulls::FilePulls;
 use crate::group::SystemState;
 use crate::ids::ShardId;
-use crate::machine::{Dump, DumpHead, FilePlace, Job, JobDone, Stage, StateMachine};
+use crate::machine::{Dump, DumpHead, Job, JobDone, Stage, StateMachine};
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
 use std::collections::{BTreeMap, VecDeque};
@@ -96,11 +97,21 @@ impl Download {
         (!matches!(self.target, Target::Files(Staging { job: Some(_), .. }))).then_some(self.heard_at)
     }
 
-    pub(super) fn on_chunk(&mut self, now: Nanos, offset: u64, data: Bytes, chunk_bytes: u64) -> Option<End> {
+    pub(super) fn on_chunk(
+        &mut self,
+        now: Nanos,
+        place: Place,
+        data: Bytes,
+        chunk_bytes: u64,
+    ) -> Option<End> {
         self.heard_at = now;
-        if let (Target::Files(staging), Some(place)) = (&mut self.target, FilePlace::decode(offset)) {
-            return (!staging.files.on_chunk(place, data)).then_some(End::Failed);
-        }
+        let offset = match (place, &mut self.target) {
+            (Place::Snapshot(offset), _) => offset,
+            (Place::File(place), Target::Files(it)) => {
+                return (!it.files.on_chunk(place, data)).then_some(End::Failed);
+            }
+            (Place::File(_), _) => return Some(End::Failed),
+        };
         // Exactly a chunk that was asked for: other cuts of the same bytes could wait here without bound.
         let len = chunk_bytes.min(self.len.saturating_sub(offset));
         if offset >= self.pulled || !offset.is_multiple_of(chunk_bytes) || data.len() as u64 != len {
@@ -153,14 +164,14 @@ impl Download {
     }
 
     /// Offset and length of the chunk to ask for next, if the window has room.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64) -> Option<(u64, u64)> {
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64) -> Option<(Place, u64)> {
         if self.pulled < self.len && self.pulled - self.done_to() < PULLS_IN_FLIGHT * chunk_bytes {
             let len = chunk_bytes.min(self.len - self.pulled);
             self.pulled += len;
-            return Some((self.pulled - len, len));
+            return Some((Place::Snapshot(self.pulled - len), len));
         }
         let Target::Files(staging) = &mut self.target else { return None };
-        staging.files.next_pull(chunk_bytes).map(|(place, len)| (place.encode(), len))
+        staging.files.next_pull(chunk_bytes).map(|(place, len)| (Place::File(place), len))
     }
 
     /// Adds a chunk. One that came too early waits, and a duplicate is dropped. `None` = it isn't what was offered.

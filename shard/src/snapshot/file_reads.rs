@@ -1,14 +1,15 @@
 //! [`FileReads`]: what one follower has asked of an export's files. One chunk is read at a time, in the order of the
 //! pulls, so that the machine can check a file as it goes by.
 
+use crate::job::{JobResult, job};
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::ids::ShardId;
-use crate::machine::{Dump, Export, FilePlace, JobDone};
+use crate::machine::{Dump, Export, FilePlace};
 use crate::outbox::{Outbox, Waiter};
 
 /// Pulls that wait. Further ones are dropped.
@@ -27,7 +28,7 @@ pub(super) struct FileReads {
     export: Arc<dyn Export>,
     waiting: VecDeque<(FilePlace, u32)>,
     /// The job under way, what it reads, and where it leaves that.
-    reading: Option<(u64, FilePlace, Arc<OnceLock<Bytes>>)>,
+    reading: Option<(u64, FilePlace, JobResult<Bytes>)>,
     pub(super) percent: u8,
     has_pulled: bool,
 }
@@ -65,12 +66,8 @@ impl FileReads {
 
     fn maybe_read(&mut self, shard: ShardId, outbox: &mut Outbox) {
         let Some((place, len)) = self.waiting.pop_front_if(|_| self.reading.is_none()) else { return };
-        let (export, data) = (Arc::clone(&self.export), Arc::new(OnceLock::new()));
-        let result = Arc::clone(&data);
-        let job = Box::new(move || {
-            result.set(export.read(place, len)?).expect("only this job sets it");
-            Ok(JobDone::Done)
-        });
+        let export = Arc::clone(&self.export);
+        let (job, data) = job(move || export.read(place, len));
         self.reading = Some((outbox.start_job(Waiter::FileRead(shard), job), place, data));
     }
 }

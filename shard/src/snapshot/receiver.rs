@@ -4,9 +4,9 @@
 
 use super::download::{Download, End, Received};
 use super::sender::Chunk;
-use super::with_outgoing;
+use super::{Place, with_outgoing};
 use crate::group::Replica;
-use crate::machine::{JobDone, Stage};
+use crate::machine::JobDone;
 use crate::outbox::{Outbox, Waiter};
 use crate::output::{DumpSave, LogWrite};
 use crate::peer::PeerMessage;
@@ -33,7 +33,8 @@ pub(super) struct Offer {
 
 impl Offer {
     /// Asks the leader for a chunk. With `len` 0 it is told how far the follower is.
-    fn pull(self, follower: &Replica, offset: u64, len: u32, outbox: &mut Outbox) {
+    fn pull(self, follower: &Replica, place: Place, len: u32, outbox: &mut Outbox) {
+        let offset = place.encode();
         let (shard, from, to, generation) = (follower.shard, follower.id, self.from, self.generation);
         outbox
             .send(follower.routes.to(to), PeerMessage::DumpPull { shard, from, to, generation, offset, len });
@@ -107,14 +108,14 @@ impl Receiver {
             return;
         }
         if !replica.raft.takes_snapshot_at(offer.mark.index) {
-            return offer.pull(replica, offer.len, 0, outbox);
+            return offer.pull(replica, Place::Snapshot(offer.len), 0, outbox);
         }
         if !replica.incoming.yields_to(offer) {
             return;
         }
         self.abort(replica, outbox);
         if self.incoming >= INCOMING_MAX {
-            return offer.pull(replica, 0, 0, outbox);
+            return offer.pull(replica, Place::Snapshot(0), 0, outbox);
         }
         let has_room = outbox.has_room_for(replica.shard, offer.len);
         let begin = || Download::new(now, (replica.shard, offer.mark), offer.len, &mut *replica.machine);
@@ -129,14 +130,14 @@ impl Receiver {
         &mut self,
         now: Nanos,
         replica: &mut Replica,
-        Chunk { peer, generation, offset }: Chunk,
+        Chunk { peer, generation, place }: Chunk,
         data: Bytes,
         outbox: &mut Outbox,
     ) {
         if let Some((offer, download)) = replica.incoming.download()
             && (offer.from, offer.generation) == (peer, generation)
         {
-            self.advance(download.on_chunk(now, offset, data, self.chunk_bytes), replica, outbox);
+            self.advance(download.on_chunk(now, place, data, self.chunk_bytes), replica, outbox);
         }
     }
 
@@ -171,9 +172,9 @@ impl Receiver {
 
     fn pull(&self, replica: &mut Replica, outbox: &mut Outbox) {
         while let Some((offer, download)) = replica.incoming.download()
-            && let Some((offset, len)) = download.next_pull(self.chunk_bytes)
+            && let Some((place, len)) = download.next_pull(self.chunk_bytes)
         {
-            offer.pull(replica, offset, len as u32, outbox);
+            offer.pull(replica, place, len as u32, outbox);
         }
     }
 
@@ -212,7 +213,7 @@ impl Receiver {
     pub(crate) fn drop_unwanted(&mut self, replica: &mut Replica, outbox: &mut Outbox) {
         if let Some(&(offer, State::Received { is_saved: true, .. })) = replica.incoming.0.as_deref() {
             self.abort(replica, outbox);
-            offer.pull(replica, offer.len, 0, outbox);
+            offer.pull(replica, Place::Snapshot(offer.len), 0, outbox);
         }
     }
 
@@ -260,7 +261,7 @@ impl Receiver {
         match waits_since {
             Some(since) if since < silent_since => self.abort(replica, outbox),
             Some(_) => {}
-            None => offer.pull(replica, 0, 0, outbox),
+            None => offer.pull(replica, Place::Snapshot(0), 0, outbox),
         }
     }
 
@@ -303,5 +304,5 @@ pub(crate) fn finish_install(slot: usize, table: &mut Table, outbox: &mut Outbox
         with_outgoing(slot, table, outbox, |it, leader| it.release(before, leader));
     }
     outbox.stats.installs += 1;
-    offer.pull(&table[slot], offer.len, 0, outbox);
+    offer.pull(&table[slot], Place::Snapshot(offer.len), 0, outbox);
 }

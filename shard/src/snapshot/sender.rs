@@ -5,11 +5,12 @@
 //!
 //! Invariants: a follower has one transfer at most. A released snapshot is removed when nobody is sent it any more.
 
+use super::Place;
 use super::file_reads::FileReads;
 use crate::config::DUMP_PULL_BYTES_MAX;
 use crate::group::{Base, Replica, Routes};
 use crate::ids::ShardId;
-use crate::machine::{Export, FilePlace};
+use crate::machine::Export;
 use crate::outbox::Outbox;
 use crate::output::DumpRead;
 use crate::peer::PeerMessage;
@@ -91,7 +92,7 @@ pub(super) struct Chunk {
     /// The replica at the other end.
     pub(super) peer: ReplicaId,
     pub(super) generation: u64,
-    pub(super) offset: u64,
+    pub(super) place: Place,
 }
 
 /// What transfers use of the replica that sends.
@@ -111,7 +112,8 @@ impl Leader<'_> {
         mark.index + 1 >= self.raft.first_index()
     }
 
-    fn send_chunk(&mut self, Chunk { peer: to, generation, offset }: Chunk, data: Bytes) {
+    fn send_chunk(&mut self, Chunk { peer: to, generation, place }: Chunk, data: Bytes) {
+        let offset = place.encode();
         let chunk = PeerMessage::DumpChunk { shard: self.shard, from: self.id, to, generation, offset, data };
         self.outbox.send(self.routes.to(to), chunk);
     }
@@ -168,11 +170,14 @@ impl Sender {
         table: &mut Table,
         outbox: &mut Outbox,
     ) {
-        let Chunk { peer, generation, offset } = chunk;
+        let Chunk { peer, generation, place } = chunk;
         let len = with_outgoing(slot, table, outbox, |it, leader| it.on_pull(chunk, len, leader));
         // All reads for this follower count: those of an earlier offer may still be under way.
         let reads = self.reads.values().filter(|(other, read)| *other == slot && read.peer == peer);
-        if len > 0 && reads.count() < READS_MAX {
+        if let Place::Snapshot(offset) = place
+            && len > 0
+            && reads.count() < READS_MAX
+        {
             let (token, shard, replica) = (self.token_next, table[slot].shard, table[slot].id);
             outbox.read_snapshot(DumpRead { token, shard, replica, generation, offset, len });
             self.reads.insert(token, (slot, chunk));
@@ -279,17 +284,21 @@ impl Outgoing {
     }
 
     /// Returns how many bytes of the snapshot's file are to be read for the follower.
-    fn on_pull(&mut self, chunk @ Chunk { offset, .. }: Chunk, len: u32, leader: &mut Leader<'_>) -> u32 {
+    fn on_pull(&mut self, chunk: Chunk, len: u32, leader: &mut Leader<'_>) -> u32 {
         let Some(offered) = self.note_progress(chunk, leader.now) else {
             if len > 0 {
                 leader.send_chunk(chunk, Bytes::new());
             }
             return 0;
         };
-        if let Some((files, place)) = offered.files.as_mut().zip(FilePlace::decode(offset)) {
-            files.on_pull(leader.shard, place, len.min(DUMP_PULL_BYTES_MAX), leader.outbox);
-            return 0;
-        }
+        let offset = match (chunk.place, &mut offered.files) {
+            (Place::Snapshot(offset), _) => offset,
+            (Place::File(_), None) => offered.len,
+            (Place::File(place), Some(files)) => {
+                files.on_pull(leader.shard, place, len.min(DUMP_PULL_BYTES_MAX), leader.outbox);
+                return 0;
+            }
+        };
         offered.pulled = offset.saturating_add(len.into()).max(offered.pulled);
         let left = offered.len.saturating_sub(offset);
         if left == 0 {
@@ -308,7 +317,7 @@ impl Outgoing {
         let read = self.transfers.iter_mut().find_map(|Transfer { to, offered, .. }| {
             let Offered { generation, files, .. } = offered.as_mut()?;
             let (place, data) = files.as_mut()?.on_job(leader.shard, job, leader.outbox)?;
-            Some((Chunk { peer: *to, generation: *generation, offset: place.encode() }, data))
+            Some((Chunk { peer: *to, generation: *generation, place: Place::File(place) }, data))
         });
         read.into_iter().for_each(|(chunk, data)| self.on_read(chunk, data, leader));
     }

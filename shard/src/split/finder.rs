@@ -7,6 +7,8 @@
 //!
 //! Either key is then cut to its shortest prefix that parts the shard as well, since every node holds every boundary.
 
+use super::Touched;
+use crate::job::job;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -16,10 +18,8 @@ use crate::command::{CommandHead, split_head};
 use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::ids::ShardId;
-use crate::machine::{JobDone, QueryResult, Rows};
+use crate::machine::Rows;
 use crate::outbox::{Outbox, Waiter};
-use crate::query::{Query, Row};
-use crate::request::Request;
 use crate::table::Table;
 use crate::transaction::{STEP_VERSION, Step};
 
@@ -100,27 +100,27 @@ impl Finder {
     }
 
     #[inline]
-    pub(crate) fn maybe_sample(&mut self, replica: &Replica, request: &Request) {
+    pub(crate) fn maybe_sample(&mut self, replica: &Replica, touched: Touched<'_>) {
         self.dice = self.dice.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
         if self.stride > 0 && self.dice.checked_mul(self.stride).is_some() && replica.raft.is_leader() {
-            self.sample(replica, request);
+            self.sample(replica, touched);
         }
     }
 
-    fn sample(&mut self, replica: &Replica, request: &Request) {
+    fn sample(&mut self, replica: &Replica, touched: Touched<'_>) {
         if self.limits.requests == 0 {
             self.samples.entry(replica.shard).or_default().count += 1;
             return;
         }
-        let span = match request {
-            Request::Write { command, .. } if CommandHead::version_of(command) == STEP_VERSION => {
+        let span = match touched {
+            Touched::Command(command) if CommandHead::version_of(command) == STEP_VERSION => {
                 split_head(command)
                     .and_then(|(_, payload)| Some(Step::decode(payload)?.part()?.hull()?.to_range()))
             }
-            Request::Write { command, .. } => {
+            Touched::Command(command) => {
                 split_head(command).and_then(|(_, payload)| replica.machine.span(payload))
             }
-            Request::Read { query: Query::Get { key } | Query::Scan { start: key, .. }, .. } => {
+            Touched::Read(key) => {
                 Some(KeyRange { start: Bytes::copy_from_slice(key), end: [key, &[0][..]].concat().into() })
             }
             _ => None,
@@ -180,9 +180,8 @@ impl Finder {
             && may_split(&replica.descriptor.range);
         if is_due && let Some(rows) = replica.machine.rows() {
             let (range, range_epoch) = (replica.descriptor.range.clone(), replica.descriptor.epoch.range);
-            let as_rows = |key: Option<Bytes>| QueryResult::Rows(Vec::from_iter(key.map(Row::place)), false);
-            let job = Box::new(move || middle(rows, &range, most).map(as_rows).map(JobDone::Read));
-            let job = Some(outbox.start_job(Waiter::SplitKey(replica.shard), job));
+            let (job, key) = job(move || middle(rows, &range, most));
+            let job = Some(outbox.start_job(Waiter::SplitKey(replica.shard, key), job));
             self.findings.insert(replica.shard, Finding { range_epoch, key: None, job });
         }
     }
@@ -191,14 +190,13 @@ impl Finder {
         &mut self,
         shard: ShardId,
         job: u64,
-        done: Result<JobDone, String>,
+        done: Result<Option<Bytes>, String>,
         table: &mut Table,
     ) {
         let Some(finding) = self.findings.get_mut(&shard).filter(|it| it.job == Some(job)) else { return };
         finding.job = None;
         match done {
-            Ok(JobDone::Read(QueryResult::Rows(mut rows, _))) => finding.key = rows.pop().map(|row| row.key),
-            Ok(other) => panic!("{shard}: the search for its middle was answered by {other:?}"),
+            Ok(key) => finding.key = key,
             Err(why) => drop(self.failures.insert(shard, why)),
         }
         note_changed(shard, table);

@@ -14,13 +14,13 @@ use super::step::{Cleanup, Step, TransactionId};
 use super::watch::PATIENCE_MIN_NS;
 use crate::command::COMMAND_HEAD_BYTES;
 use crate::group::{Applied, Context};
-use crate::machine::{CommandResult, JobDone};
+use crate::job::{JobResult, job};
+use crate::machine::CommandResult;
 use crate::request::{Answer, BusyReason, Refusal};
 use floe_raft::{Bug, Index, Mark, if_planted};
-use std::sync::{Arc, OnceLock};
 
 /// Where a job leaves its evaluation of the entry at this index.
-pub(super) struct Pending(Index, Arc<OnceLock<Evaluation>>);
+pub(super) struct Pending(Index, JobResult<Evaluation>);
 
 /// Applies the step at one mark.
 pub(super) struct Applier<'a, 'b> {
@@ -117,12 +117,9 @@ impl Applier<'_, '_> {
             self.pending.take().filter(|it| it.0 == self.at.index).and_then(|it| it.1.get().cloned());
         let state = self.cx.view();
         let Some(result) = of_job.or_else(|| evaluate_now(&part, &state)) else {
-            let place = Arc::new(OnceLock::new());
-            *self.pending = Some(Pending(self.at.index, Arc::clone(&place)));
-            return Err(Applied::Awaits(Box::new(move || {
-                place.set(evaluate(&part, &state)?).expect("only this job sets it");
-                Ok(JobDone::Done)
-            })));
+            let (job, result) = job(move || evaluate(&part, &state));
+            *self.pending = Some(Pending(self.at.index, result));
+            return Err(Applied::Awaits(job));
         };
         let mut sums = result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
         for change in &mut part.changes {

@@ -1,10 +1,12 @@
 //! [`PageUnderWay`]: a transaction's read, from its optimistic lock to its rows.
 
+use super::Participant;
 use super::evaluate::QUICK_ROWS_MAX;
-use super::request::{LeaderReply, Page, Token};
+use super::optimistic::OptimisticLocks;
+use super::request::{Page, Token};
 use super::small_bytes::SmallBytes;
 use super::span::Span;
-use super::{Participant, optimistic::OptimisticLocks};
+use crate::LeaderReply;
 use crate::descriptor::KeyRange;
 use crate::group::Context;
 use crate::machine::{JobDone, QueryResult, StateView};

@@ -12,7 +12,7 @@ use super::apply::{Applier, Pending};
 use super::optimistic::OptimisticLocks;
 use super::page::PageUnderWay;
 use super::pauses::{Pause, Pauses, Stage};
-use super::request::{Event, LeaderReply, LeaderRequest, Token};
+use super::request::{Event, Token};
 use super::span::{Access, Span, span_of, visit_batch};
 use super::step::{STEP_VERSION, Step, TransactionId};
 use super::waiting::{Blocked, Blocker, Waiting};
@@ -20,6 +20,7 @@ use crate::command::{CommandHead, split_head};
 use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::Outbox;
 use crate::request::{Answer, Consistency, Refusal, RequestId};
+use crate::{LeaderReply, LeaderRequest};
 use bytes::Bytes;
 use floe_raft::{Bug, Mark, Nanos, Term};
 use std::sync::Weak;
@@ -126,7 +127,7 @@ impl Participant {
     }
 
     /// Serves a request that needs no log entry. Its reply follows as an event.
-    pub(super) fn serve(
+    pub(crate) fn serve(
         &mut self,
         id: RequestId,
         request: LeaderRequest,
@@ -212,6 +213,7 @@ impl Participant {
             _ if read.consistency == Consistency::ANY_AGE => return Ok(Some(read)),
             _ if !cx.raft.is_leader() && Bug::FollowerIgnoresLocks.is_planted() => return Ok(Some(read)),
             Reading::Query(query) => span_of(query),
+            Reading::Own { key, .. } => Span::Key(&key[..]),
             Reading::Leader(request) => match &**request {
                 LeaderRequest::Read { span, .. } => span.borrowed(),
                 _ => return Ok(Some(read)),

@@ -4,10 +4,11 @@
 //! A view is taken when the log from before the pause is applied, and no write lock lies in its spans. A pause breaks
 //! at its time limit, and with the leader's term or range.
 
-use super::request::{Checkpoint, LeaderReply, Resumed, Token};
+use super::request::{Checkpoint, Resumed, Token};
 use super::span::{Access, Span};
 use super::span_index::SpanIndex;
 use super::waiting::{Blocker, Waiting};
+use crate::LeaderReply;
 use crate::group::Context;
 use crate::machine::DumpHead;
 use crate::outbox::Outbox;

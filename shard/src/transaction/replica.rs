@@ -4,15 +4,11 @@
 //! confirmed the term. Otherwise a deposed leader would vouch for keys that its successor has written.
 
 use super::waiting::{Blocked, Blocker};
-use super::{Cleanup, LeaderReply, LeaderRequest, Participant, STEP_VERSION, Step};
+use super::{Cleanup, Participant, Step};
 use crate::group::{Applied, Context, Replica};
 use crate::outbox::Outbox;
-use crate::ownership::{OWNERSHIP_VERSION, OwnershipEntry};
-use crate::request::{Refusal, RequestId};
-use floe_raft::{EntryKind, Mark, Nanos};
-
-/// Versions are raised no further, so that they never overflow.
-const VERSION_FLOOR_MAX: u64 = 1 << 62;
+use crate::request::Refusal;
+use floe_raft::{Mark, Nanos};
 
 impl Replica {
     /// Whether the replica has locks, commit records, pauses or blocked requests. If not, plain requests skip them.
@@ -50,46 +46,8 @@ impl Replica {
         applied
     }
 
-    /// Serves a request that has passed the range epoch and the locks. Its reply follows as an event.
-    pub(crate) fn serve_as_leader(
-        &mut self,
-        now: Nanos,
-        id: RequestId,
-        request: LeaderRequest,
-        outbox: &mut Outbox,
-    ) -> Result<(), Refusal> {
-        self.check_leads()?;
-        match request {
-            LeaderRequest::Merge(request) => self.serve_merge(now, id, request, outbox)?,
-            LeaderRequest::RaiseVersions(floor) if floor > VERSION_FLOOR_MAX => {
-                return Err(Refusal::BadCommand { reason: format!("versions can't be raised to {floor}") });
-            }
-            LeaderRequest::RaiseVersions(floor)
-                if floor > self.system.ownership.versioned(self.applied).index =>
-            {
-                let entry = OwnershipEntry::RaiseVersions(floor).encode();
-                self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
-            }
-            LeaderRequest::Ping | LeaderRequest::RaiseVersions(_) => outbox.reply(id, LeaderReply::Done),
-            LeaderRequest::Cleanup(cleanup) => {
-                let command = Step::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
-                self.propose(now, id, EntryKind::Command, STEP_VERSION, command)?;
-                outbox.stats.proposals += 1;
-            }
-            LeaderRequest::Read { span, .. } if !span.lies_in(&self.descriptor.range) => {
-                return Err(self.descriptor.out_of_range());
-            }
-            LeaderRequest::Resume { pause, .. } => {
-                self.with_participant(now, outbox, |it, cx| it.serve(id, request, cx))?;
-                self.wake(now, Blocker::Pause(pause), outbox);
-            }
-            _ => self.with_participant(now, outbox, |it, cx| it.serve(id, request, cx))?,
-        }
-        Ok(())
-    }
-
     /// A lock or a pause is gone. Reads are served now, and writes are proposed with the next turn.
-    pub(super) fn wake(&mut self, now: Nanos, gone: Blocker, outbox: &mut Outbox) {
+    pub(crate) fn wake(&mut self, now: Nanos, gone: Blocker, outbox: &mut Outbox) {
         for (id, request) in self.with_participant(now, outbox, |it, cx| it.take_woken(gone, cx)) {
             outbox.callers.unblock(request.bytes());
             match request {

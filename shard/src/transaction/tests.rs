@@ -9,7 +9,8 @@ use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 const SHARD: ShardId = ShardId(1);
 const SECOND: Nanos = 1_000_000_000;
@@ -164,7 +165,10 @@ impl Leader {
     }
 
     fn ask(&mut self, request: LeaderRequest) -> Option<Answer> {
-        let refused = self.multi.submit_to_leader(self.now, RequestId(0), (SHARD, 1), request).err();
+        let refused = self
+            .multi
+            .submit_to_leader(self.now, RequestId(0), crate::Route { shard: SHARD, range_epoch: 1 }, request)
+            .err();
         refused.or_else(|| self.answer(RequestId(0)))
     }
 

@@ -4,8 +4,7 @@ use crate::S1;
 use crate::cluster::{Cluster, value_of};
 use crate::sessions::addition;
 use floe_shard::ownership::{Frozen, MergeRequest};
-use floe_shard::transaction::LeaderRequest;
-use floe_shard::*;
+use floe_shard::{LeaderRequest, *};
 
 const S2: ShardId = ShardId(2);
 
@@ -16,7 +15,12 @@ fn descriptor(cluster: &Cluster, shard: ShardId) -> Descriptor {
 fn ask(cluster: &mut Cluster, shard: ShardId, request: MergeRequest) -> Result<(), Answer> {
     let (leader, epoch) = (cluster.await_leader(shard), descriptor(cluster, shard).epoch.range);
     let (now, request) = (cluster.now, LeaderRequest::Merge(request));
-    cluster.nodes[leader].multi.submit_to_leader(now, RequestId(now), (shard, epoch), request)?;
+    cluster.nodes[leader].multi.submit_to_leader(
+        now,
+        RequestId(now),
+        floe_shard::Route { shard, range_epoch: epoch },
+        request,
+    )?;
     cluster.run(100);
     Ok(())
 }
@@ -56,7 +60,12 @@ fn a_shard_is_sent_although_its_freeze_ends_a_second_attempt() {
             break;
         }
         let freeze = LeaderRequest::Merge(MergeRequest::Freeze);
-        _ = cluster.nodes[leader].multi.submit_to_leader(cluster.now, id, route, freeze);
+        _ = cluster.nodes[leader].multi.submit_to_leader(
+            cluster.now,
+            id,
+            floe_shard::Route { shard: route.0, range_epoch: route.1 },
+            freeze,
+        );
         cluster.turn();
     }
     // No message gives the leader another turn.

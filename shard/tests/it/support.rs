@@ -394,12 +394,20 @@ fn support_is_that_of_the_core_that_answered() {
 }
 
 fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
-    use floe_shard::transaction::{Event, LeaderReply, LeaderRequest, Span};
+    use floe_shard::transaction::{Event, Span};
+    use floe_shard::{LeaderReply, LeaderRequest};
     let (mut cluster, [leader, ..]) = one_shard(3);
     let mut ids = (1 << 40..).map(RequestId);
     let mut ask = |cluster: &mut Cluster, request| {
         let (now, multi) = (cluster.now, &mut cluster.nodes[leader].multi);
-        multi.submit_to_leader(now, ids.next().unwrap(), (S1, 1), request).unwrap();
+        multi
+            .submit_to_leader(
+                now,
+                ids.next().unwrap(),
+                floe_shard::Route { shard: S1, range_epoch: 1 },
+                request,
+            )
+            .unwrap();
         multi.collect(now, &mut Output::default());
         multi.take_transaction_events().pop()
     };

@@ -5,10 +5,10 @@ use crate::client::{Call, ClientId};
 use crate::clock::{MS, US};
 use crate::cluster::{Cluster, Event};
 use crate::node::Node;
+use floe_core::op::{Op, Reply};
 use floe_core::seam::Input;
 use floe_core::views::read_cell::Open;
-use floe_raft::Nanos;
-use floe_shard::{Answer, Refusal, Request, RequestId, ShardId};
+use floe_shard::{Refusal, RequestId};
 use std::sync::Arc;
 
 impl Cluster {
@@ -23,7 +23,7 @@ impl Cluster {
         }
         let open = match &call.request {
             // A page of a view that another node holds is that node's to read.
-            Request::Read { shard, consistency, .. } if call.request.view().is_none() => {
+            Op::Read { shard, consistency, .. } if call.request.view().is_none() => {
                 process.as_ref().and_then(|process| process.cells.load(*shard, *consistency))
             }
             _ => None,
@@ -52,7 +52,7 @@ impl Cluster {
         }
         let local = self.nodes[node].clock.local(now);
         let answer = match &call.request {
-            Request::Read { range_epoch, query, consistency, .. } => {
+            Op::Read { range_epoch, query, consistency, .. } => {
                 open.read(*range_epoch, query, *consistency, local)
             }
             _ => None,
@@ -71,34 +71,18 @@ impl Cluster {
     /// Puts a client's request into the inbox of the core that owns the shard.
     pub(crate) fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
         let Call { request, patience_ns } = call;
-        self.post(client, node, request.shard(), patience_ns, |id, deadline| Input::Request {
-            id,
-            deadline,
-            park_until: deadline,
-            request,
-        });
-    }
-
-    /// Gives the core that owns the shard an input, which `make` builds from an id and a deadline.
-    pub(crate) fn post(
-        &mut self,
-        client: ClientId,
-        node: usize,
-        shard: ShardId,
-        patience_ns: Nanos,
-        make: impl FnOnce(RequestId, Nanos) -> Input,
-    ) {
         let now = self.queue.now();
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];
         let Some(process) = process else {
             let refusal = Refusal::Unavailable { reason: "nobody is there".to_owned() };
-            return self.queue.after(MS, Event::Answer(client, Some(Answer::Refused(refusal))));
+            return self.queue.after(MS, Event::Answer(client, Some(Reply::Refused(refusal))));
         };
-        let core = shard.core(process.cores.len() as u16);
+        let core = request.shard().core(process.cores.len() as u16);
         let state = &mut process.cores[usize::from(core)];
         let id = RequestId(state.request_next);
         state.request_next += 1;
-        state.clients.insert(id, client);
-        self.input(node, incarnation, core, make(id, clock.local(now) + patience_ns));
+        state.clients.insert(id, (client, request.lane()));
+        let deadline = clock.local(now) + patience_ns;
+        self.input(node, incarnation, core, Input::Request { id, deadline, park_until: deadline, request });
     }
 }

@@ -20,9 +20,10 @@ use crate::load::Load;
 use bytes::Bytes;
 use floe_checker::linearizability::{Action, Operation};
 use floe_checker::random::Random;
+use floe_core::op::{Op, Reply};
 use floe_core::routing::routed_request::RoutingKey;
 use floe_raft::Nanos;
-use floe_shard::{Answer, Consistency, Descriptor, MemberChange, NodeId, Query, Request, ShardId, Versioned};
+use floe_shard::{Consistency, Descriptor, MemberChange, NodeId, Query, ShardId, Versioned};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -86,7 +87,7 @@ struct Client {
 #[derive(Debug)]
 pub struct Call {
     /// The request.
-    pub request: Request,
+    pub request: Op,
     /// How long the client waits for the answer.
     pub patience_ns: Nanos,
 }
@@ -279,7 +280,7 @@ impl Clients {
 
     /// Asks for another leader.
     pub fn transfer(&mut self, now: Nanos, client: ClientId, shard: ShardId, to: NodeId) -> Call {
-        self.call(now, client, shard, Doing::Transfer, Request::TransferLeadership { shard, to })
+        self.call(now, client, shard, Doing::Transfer, Op::TransferLeadership { shard, to })
     }
 
     /// Asks for other members.
@@ -291,7 +292,7 @@ impl Clients {
         changes: Vec<MemberChange>,
         force: bool,
     ) -> Call {
-        let request = Request::ChangeMembers { shard, changes, force };
+        let request = Op::ChangeMembers { shard, changes, force };
         self.call(now, client, shard, Doing::Members, request)
     }
 
@@ -305,12 +306,17 @@ impl Clients {
         let (name, shard) = (self.keys.name(key), self.shard_of(key));
         let query = Query::Get { key: name };
         let route = self.keys.route(key);
-        let request =
-            Request::Read { shard: route.shard, range_epoch: route.epoch.range, query, consistency };
+        let request = Op::Read {
+            shard: route.shard,
+            range_epoch: route.epoch.range,
+            query,
+            consistency,
+            is_keys_only: false,
+        };
         self.call(now, client, shard, Doing::Get { key, consistency }, request)
     }
 
-    fn call(&mut self, now: Nanos, client: ClientId, shard: ShardId, doing: Doing, request: Request) -> Call {
+    fn call(&mut self, now: Nanos, client: ClientId, shard: ShardId, doing: Doing, request: Op) -> Call {
         let state = self.clients.entry(client).or_default();
         assert!(state.pending.is_none(), "client {client} waits for an answer already");
         let patience_ns = *self.random.pick(&[100 * MS, SEC, 3 * SEC]);
@@ -328,7 +334,7 @@ impl Clients {
         &mut self,
         now: Nanos,
         client: ClientId,
-        answer: Option<Answer>,
+        answer: Option<Reply>,
         history: &RaftSafety,
     ) -> Result<bool, Violation> {
         let state = self.clients.get_mut(&client).expect("only what was begun ends");
@@ -337,17 +343,17 @@ impl Clients {
         let done = matches!(
             answer,
             Some(
-                Answer::Written { .. }
-                    | Answer::ConditionFailed { .. }
-                    | Answer::Value(_)
-                    | Answer::Rows { .. }
-                    | Answer::Done
+                Reply::Written { .. }
+                    | Reply::ConditionFailed { .. }
+                    | Reply::Value(_)
+                    | Reply::Rows { .. }
+                    | Reply::Done
             )
         );
         match &pending.doing {
             Doing::Write { .. } => self.end_write(now, client, &pending, answer, history)?,
             Doing::Get { key, consistency } => {
-                if let Some(Answer::Value(value)) = answer {
+                if let Some(Reply::Value(value)) = answer {
                     self.saw(now, client, &pending, *key, value.as_ref(), *consistency, history)?;
                     self.counts.read += 1;
                 } else if done {
@@ -355,7 +361,7 @@ impl Clients {
                 }
             }
             Doing::Scan(page) => match answer {
-                Some(Answer::Rows { rows, rest }) => {
+                Some(Reply::Rows { rows, rest }) => {
                     self.end_page(now, client, pending.clone(), page, &rows, &rest, history)?;
                 }
                 answer if done => return Err(odd(&pending, &answer)),
@@ -438,7 +444,7 @@ impl Clients {
     }
 }
 
-fn odd(pending: &Pending, answer: &Option<Answer>) -> Violation {
+fn odd(pending: &Pending, answer: &Option<Reply>) -> Violation {
     Violation::new("answer", format!("{:?} was answered with {answer:?}", pending.doing))
 }
 

@@ -28,9 +28,10 @@ use crate::trace::Trace;
 use crate::transactions::Transactions;
 use crate::wipe::Wipes;
 use floe_checker::random::Random;
+use floe_core::op::{Lane, Reply};
 use floe_core::seam::{DisconnectReason, Input};
 use floe_raft::{Index, Nanos};
-use floe_shard::{Answer, CoreAddr, Descriptor, NodeId, RequestId, ShardId, pre_split};
+use floe_shard::{CoreAddr, Descriptor, NodeId, RequestId, ShardId, pre_split};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -271,7 +272,7 @@ impl Cluster {
             Event::Answer(client @ JOINER.., _) => self.on_reply(client, None),
             Event::Answer(client, answer) => self.on_copy_answered(client, answer),
             Event::RoutedRequest(client) => self.route(client),
-            Event::Result(number, result) => self.on_transaction_result(number, *result),
+            Event::Result(number, result) => self.on_transaction_answer(number, Some(result)),
             Event::Job(number) => self.run_job(number),
             Event::AskForSplits => self.ask_for_splits(),
             Event::Crowd(node, key) => self.crowd_in(node, key),
@@ -424,43 +425,32 @@ impl Cluster {
             }
             self.network.disconnect(now, me, peer);
         }
-        let misrouted =
-            effects.misrouted.drain(..).map(|(id, it)| (id, floe_shard::Answer::Refused(it.refusal)));
-        let answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
-        let replies: Vec<_> = effects.replies.drain(..).collect();
+        let misrouted = effects.misrouted.drain(..).map(|(id, it)| (id, Reply::Refused(it.refusal)));
+        let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
+        answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, lane)| *lane));
         let events: Vec<_> = effects.events.drain(..).collect();
-        let (results, chores) = (std::mem::take(&mut effects.results), std::mem::take(&mut effects.chores));
+        let chores = std::mem::take(&mut effects.chores);
         state.effects = effects;
         self.follow_transactions(node, chores);
         self.pump_network();
-        for (id, answer) in answers {
-            self.on_answer(node, core, id, answer, |client, answer| Event::Answer(client, Some(answer)));
-        }
-        for (id, result) in results {
-            self.on_answer(node, core, id, Box::new(result), Event::Result);
-        }
-        for (id, reply) in replies {
-            self.on_answer(node, core, id, Box::new(reply), Event::Reply);
-        }
+        answers.into_iter().for_each(|(id, answer)| self.on_answer(node, core, id, answer));
         events.into_iter().for_each(|event| self.on_event(node, core, event));
     }
 
-    fn on_answer<A: std::fmt::Debug>(
-        &mut self,
-        node: usize,
-        core: u16,
-        id: RequestId,
-        answer: A,
-        event: fn(ClientId, A) -> Event,
-    ) {
+    fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Reply) {
         let now = self.queue.now();
         let me = CoreAddr { node: self.nodes[node].id, core };
         self.trace.core(now, me, &[6, id.0], || format!("-> answer {} {answer:?}", id.0));
         let Some(process) = &mut self.nodes[node].process else { return };
         match process.cores[usize::from(core)].clients.remove(&id) {
-            Some(client) => {
+            Some((client, lane)) => {
+                let event = match lane {
+                    Lane::Shard => Event::Answer(client, Some(answer)),
+                    Lane::Coordination => Event::Result(client, answer),
+                    Lane::Meta => Event::Reply(client, answer.into_meta().into()),
+                };
                 let after = self.random.skewed(10 * US);
-                self.queue.after(after, event(client, answer));
+                self.queue.after(after, event);
             }
             None => self.break_promise(Violation::new(
                 "one answer",
@@ -516,7 +506,7 @@ impl Cluster {
         self.nodes[node].cores_next = cores;
     }
 
-    pub(crate) fn client_answer(&mut self, client: ClientId, answer: Option<Answer>) {
+    pub(crate) fn client_answer(&mut self, client: ClientId, answer: Option<Reply>) {
         let now = self.queue.now();
         match self.clients.end(now, client, answer, &self.safety) {
             Err(_) if self.disaster.has_begun => {}

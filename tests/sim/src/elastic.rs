@@ -10,16 +10,16 @@ mod demands;
 use crate::addresses::first_address;
 use crate::checker::Violation;
 use crate::checker::moves::Moves;
-use crate::client::ClientId;
+use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, index};
 use crate::disk::{Crash, Disk};
 use crate::hellos::store_of;
 use crate::node::Node;
 use crate::plan::{FaultKind, Meta};
-use floe_core::placement::{Change, MemberState, MetaRequest, NodeInfo, Registry, Reply};
+use floe_core::op::Op;
+use floe_core::placement::{Change, MemberState, MetaReply, MetaRequest, NodeInfo, Registry};
 use floe_core::protocol::control::MetaResult;
-use floe_core::seam::Input;
 use floe_raft::Nanos;
 use floe_shard::{MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 use std::sync::Arc;
@@ -180,13 +180,7 @@ impl Cluster {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
         let (now, node) = (self.now(), *self.random.pick(&nodes));
         self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
-        let request = Arc::new(meta_request);
-        self.post(client, node, ShardId::META, SEC, |id, deadline| Input::Meta {
-            id,
-            deadline,
-            park_until: deadline,
-            request,
-        });
+        self.ask_core(client, node, Call { request: Op::Meta(meta_request.into()), patience_ns: SEC });
     }
 
     /// Lets one more node join, unless one is at it.
@@ -210,7 +204,7 @@ impl Cluster {
             _ if client == OPERATOR => {}
             // The newcomer gives up: the simulator can't hold the numbers that nodes get after a recovery.
             _ if self.disaster.has_struck => {}
-            Some(Ok(Reply::Changed(registry))) if self.random.percent(70) => {
+            Some(Ok(MetaReply::Changed(registry))) if self.random.percent(70) => {
                 let (id, cores) = (NodeId(self.nodes.len() as u64 + 1), self.random.between(1, 2) as u16);
                 let mut node = Node::new(
                     id,

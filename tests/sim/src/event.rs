@@ -4,12 +4,11 @@ use crate::client::{Call, ClientId};
 use crate::fault::Fault;
 use crate::network::NetEvent;
 use crate::older_copy::Step;
+use floe_core::op::Reply;
 use floe_core::protocol::control::MetaResult;
-use floe_core::protocol::transaction::TransactionResult;
 use floe_core::seam::Input;
 use floe_core::views::read_cell::Open;
 use floe_raft::Nanos;
-use floe_shard::Answer;
 use std::sync::Arc;
 
 /// Something that will happen.
@@ -28,11 +27,11 @@ pub enum Event {
     /// A client goes on.
     Client(ClientId),
     /// A client's answer arrives.
-    Answer(ClientId, Option<Answer>),
+    Answer(ClientId, Option<Reply>),
     /// What came of a meta request reaches its sender.
     Reply(ClientId, Box<MetaResult>),
     /// What came of a transaction's request reaches it.
-    Result(ClientId, Box<TransactionResult>),
+    Result(ClientId, Reply),
     /// What a transaction has asked for is due.
     Job(ClientId),
     /// A client on this node in this incarnation, which has loaded what may be read, looks at the clock.

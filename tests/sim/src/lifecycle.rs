@@ -6,8 +6,9 @@ use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Event};
 use crate::disk::Crash;
 use crate::node::{Node, Process};
+use floe_core::op::Reply;
 use floe_core::seam::{Event as CoreEvent, Failure, Input};
-use floe_shard::{Answer, CoreAddr, Refusal};
+use floe_shard::{CoreAddr, Refusal};
 
 impl Cluster {
     /// Starts a node's process on what its disk holds, unless that is known to be damaged.
@@ -49,7 +50,7 @@ impl Cluster {
         self.nodes[node].paused_until = 0;
         self.safety.forget(id);
         self.found.installs += process.installs();
-        for client in process.cores.into_iter().flat_map(|core| core.clients.into_values()) {
+        for (client, _) in process.cores.into_iter().flat_map(|core| core.clients.into_values()) {
             let after = self.random.between(MS, 50 * MS);
             self.queue.after(after, Event::Answer(client, None));
         }
@@ -119,12 +120,11 @@ impl Cluster {
         let Some(process) = &mut self.nodes[node].process else { return };
         for core in &mut process.cores {
             for input in core.inbox.drain(..) {
-                if let Input::Request { id, .. } | Input::Meta { id, .. } | Input::Transaction { id, .. } =
-                    input
-                    && let Some(client) = core.clients.remove(&id)
+                if let Input::Request { id, .. } = input
+                    && let Some((client, _)) = core.clients.remove(&id)
                 {
                     let reason = "the core has stopped".to_owned();
-                    let refusal = Answer::Refused(Refusal::Unavailable { reason });
+                    let refusal = Reply::Refused(Refusal::Unavailable { reason });
                     self.queue.after(5 * US, Event::Answer(client, Some(refusal)));
                 }
             }

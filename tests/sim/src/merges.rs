@@ -6,17 +6,17 @@
 //! - No map shows a merge that no replica has applied.
 //! - After healing nothing is frozen, and no replica is left of a shard that was taken in.
 
+use floe_shard::Answer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use floe_core::placement::MetaRequest;
-use floe_shard::ownership::Service;
-use floe_shard::{Answer, Consistency, Descriptor, Query, Request, RequestId, ShardId};
 
 use crate::checker::Violation;
 use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
 use crate::elastic::OPERATOR;
+use floe_core::placement::MetaRequest;
+use floe_shard::ownership::Service;
+use floe_shard::{Consistency, Descriptor, Query, RequestId, ShardId};
 
 /// The operator asks for no merge once there were so many.
 const MERGES_MAX: u64 = 16;
@@ -102,16 +102,14 @@ impl Cluster {
     /// Clients rarely ask under a frozen shard's own range epoch, so the simulator does.
     fn check_refuses_reads(&mut self, node: usize, frozen: &Descriptor) -> Result<(), Violation> {
         let (shard, query) = (frozen.shard, Query::Get { key: frozen.range.start.clone() });
-        let read = Request::Read {
-            shard,
-            range_epoch: frozen.epoch.range,
-            query,
-            consistency: Consistency::ANY_AGE,
-        };
+        let (id, route) = (RequestId(u64::MAX), frozen.route());
         let (now, is_served) = (self.nodes[node].clock.local(self.now()), std::cell::Cell::new(false));
         self.meddle(node, |multi| {
             if multi.raft(shard).is_some()
-                && !matches!(multi.submit(now, RequestId(u64::MAX), read.clone()), Err(Answer::Refused(_)))
+                && !matches!(
+                    multi.submit_read(now, id, route, query.clone(), Consistency::ANY_AGE),
+                    Err(Answer::Refused(_))
+                )
             {
                 is_served.set(true);
             }

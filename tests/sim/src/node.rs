@@ -12,6 +12,7 @@ use crate::plan::{Meta, Plan};
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
 use floe_core::metrics::CoreMetrics;
+use floe_core::op::Lane;
 use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, Policy};
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::CoreTuning;
@@ -38,7 +39,7 @@ pub struct Core {
     /// Until when its last step takes.
     pub free_at: Nanos,
     /// Who waits for which answer.
-    pub clients: BTreeMap<RequestId, ClientId>,
+    pub clients: BTreeMap<RequestId, (ClientId, Lane)>,
     /// The next request's number.
     pub request_next: u64,
 }

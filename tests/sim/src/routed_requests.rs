@@ -5,10 +5,11 @@ use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event};
 use crate::transactions::TRANSACTIONS;
+use floe_core::op::{Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::routed_request::RoutedRequest;
 use floe_core::views::read_cell::ReadCells;
-use floe_shard::{Answer, CommandHead, Request, UnknownReason};
+use floe_shard::{CommandHead, UnknownReason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ impl Cluster {
             return self.send_copy(client, node, call);
         };
         let (mut once, mut wants_sum) = (None, false);
-        if let Request::Write { command, .. } = &mut call.request
+        if let Op::Write { command, .. } = &mut call.request
             && !self.plan.load.transacts
             && self.random.percent(70)
         {
@@ -80,14 +81,14 @@ impl Cluster {
             return self.client_answer(client, Some(answer));
         }
         let ((request, deadline), node) = (routed_request.copy(|| now), *node);
-        if let Request::Write { command: copy, .. } = &request {
+        if let Op::Write { command: copy, .. } = &request {
             self.clients.durability.copied(*command, copy);
         }
         self.send_copy(client, node, Call { request, patience_ns: deadline.saturating_sub(now) });
     }
 
     /// Takes the answer to a copy; `None` = its node has died.
-    pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Answer>) {
+    pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Reply>) {
         if TRANSACTIONS.contains(&client) {
             return self.on_transaction_answer(client, answer);
         }
@@ -96,8 +97,8 @@ impl Cluster {
         };
         // A remote client's connection may break when all is done.
         let answer = answer.filter(|_| !(self.faults_on && self.random.percent(3)));
-        let answer = answer.unwrap_or(Answer::Unknown(UnknownReason::Disconnected));
-        let is_in_doubt = matches!(answer, Answer::Unknown(_));
+        let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
+        let is_in_doubt = matches!(answer, Reply::Unknown(_));
         match under_way.routed_request.on_answer(self.now(), answer, &under_way.cells.routing_table) {
             Ok(pause) => {
                 let late = if is_in_doubt { *self.random.pick(&[0, 0, 20 * MS, 400 * MS]) } else { 0 };

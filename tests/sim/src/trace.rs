@@ -26,9 +26,7 @@ impl Trace {
     /// Notes what came in at a core.
     pub(crate) fn input(&mut self, now: Nanos, me: CoreAddr, input: &Input) {
         let words: [u64; 3] = match input {
-            Input::Request { id, .. } | Input::Meta { id, .. } | Input::Transaction { id, .. } => {
-                [10, id.0, 0]
-            }
+            Input::Request { id, .. } => [10, id.0, 0],
             Input::PeerUp { peer, cores, .. } => [11, peer.node.0, u64::from(*cores)],
             Input::PeerDown { peer } => [12, peer.node.0, u64::from(peer.core)],
             Input::SendQueue { peer, bytes } => [30, peer.node.0, *bytes as u64],

@@ -12,13 +12,13 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
 use crate::plan::Plan;
 use bytes::Bytes;
-use floe_core::protocol::transaction::{TransactionResult, result_of};
+use floe_core::op::Reply;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{Chore, StartReport};
 use floe_core::transaction::Coordinator;
-use floe_shard::{Answer, Descriptor, UnknownReason};
+use floe_shard::{Descriptor, UnknownReason};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,18 +27,12 @@ use std::sync::Arc;
 pub(crate) const TRANSACTIONS: Range<ClientId> = 1 << 24..1 << 31;
 const CLIENTS: u64 = 10;
 
-/// Where the outcome of a request goes.
-enum Awaited {
-    Answer(Arc<Slot>),
-    Result(Arc<Slot<TransactionResult>>),
-}
-
 #[derive(Default)]
 pub(crate) struct Transactions {
     /// `None` = the run has no transactions.
     world: Option<World>,
     jobs: BTreeMap<ClientId, Job>,
-    awaited: BTreeMap<ClientId, Awaited>,
+    awaited: BTreeMap<ClientId, Arc<Slot>>,
     numbers: ClientId,
     /// Of each node's last process that has started, with its incarnation.
     coordinators: BTreeMap<usize, (u64, Arc<Coordinator>)>,
@@ -145,8 +139,8 @@ impl Cluster {
     pub(crate) fn put_unawaited(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
         let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited").expect("it is small");
         let number = self.transactions.next_number();
-        self.transactions.awaited.insert(number, Awaited::Answer(Slot::new()));
-        let request = floe_shard::Request::Write { shard: shard.shard, command };
+        self.transactions.awaited.insert(number, Slot::new());
+        let request = floe_core::op::Op::Write { shard: shard.shard, command };
         self.ask_core(number, node, Call { request, patience_ns: 100 * MS });
     }
 
@@ -168,8 +162,8 @@ impl Cluster {
                 return;
             };
             let command = floe_shard::encode_put(epoch, &key, b"last").expect("it is small");
-            if let Answer::Written { version } =
-                port.send(floe_shard::Request::Write { shard, command }, port.now() + SEC).await
+            if let Reply::Written { version } =
+                port.send(floe_core::op::Op::Write { shard, command }, port.now() + SEC).await
             {
                 port.world.after(0, move |cluster| cluster.disaster.acknowledged.push((key, shard, version)));
             }
@@ -178,21 +172,11 @@ impl Cluster {
     }
 
     /// Takes the answer to a request of a transaction; `None` = its node has died.
-    pub(crate) fn on_transaction_answer(&mut self, number: ClientId, answer: Option<Answer>) {
-        let answer = answer.unwrap_or(Answer::Unknown(UnknownReason::Disconnected));
+    pub(crate) fn on_transaction_answer(&mut self, number: ClientId, answer: Option<Reply>) {
+        let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
         self.with_world(|cluster, _| {
-            match cluster.transactions.awaited.remove(&number).expect("it is answered once") {
-                Awaited::Answer(slot) => slot.answer(answer),
-                Awaited::Result(slot) => slot.answer(result_of(answer)),
-            }
+            cluster.transactions.awaited.remove(&number).expect("it is answered once").answer(answer);
         });
-    }
-
-    pub(crate) fn on_transaction_result(&mut self, number: ClientId, result: TransactionResult) {
-        let Some(Awaited::Result(slot)) = self.transactions.awaited.remove(&number) else {
-            panic!("nobody awaits {result:?}")
-        };
-        self.with_world(|_, _| slot.answer(result));
     }
 
     pub(crate) fn start_transactions(&mut self) {

@@ -1,15 +1,12 @@
 //! The messages of transactions, and the steps of a commit, which travel as commands.
 
 use super::{a_descriptor, aligned};
+use floe_core::op::{HeldView, HolderRequest, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
-use floe_core::protocol::transaction::{
-    Failure, HeldView, HolderRequest, Transact, TransactionMessage, TransactionReply, TransactionRequest,
-};
-use floe_shard::split_head;
-use floe_shard::transaction::{
-    Change, Check, Cleanup, LeaderReply, LeaderRequest, Page, Part, Span, Step, Token, TransactionId,
-};
+use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionReply, TransactionRequest};
+use floe_shard::transaction::{Change, Check, Cleanup, Page, Part, Span, Step, Token, TransactionId};
+use floe_shard::{LeaderReply, LeaderRequest, split_head};
 use rkyv::rancor;
 
 /// Reads the body of a control frame, or the payload of a step.

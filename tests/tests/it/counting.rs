@@ -3,10 +3,11 @@
 use crate::elastic::small;
 use crate::processes::temp_dir;
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
+use floe_core::op::{Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
-use floe_shard::{Answer, CommandHead, Refusal, Request, Split, UnknownReason, encode, pre_split};
+use floe_shard::{CommandHead, Refusal, Split, UnknownReason, encode, pre_split};
 
 #[test]
 fn additions_see_the_effects_before_them_and_fail_as_conditions() {
@@ -33,7 +34,7 @@ fn additions_see_the_effects_before_them_and_fail_as_conditions() {
 
 fn routed_request(batch: &WriteBatch) -> RoutedRequest {
     RoutedRequest::new(
-        Request::Write { shard: ShardId(1), command: encode(batch, 1).unwrap() },
+        Op::Write { shard: ShardId(1), command: encode(batch, 1).unwrap() },
         RoutingKey::UpTo(Bytes::new()),
         u64::MAX,
     )
@@ -44,11 +45,11 @@ fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
     let (routing_table, handle, mut routed_request) =
         (RoutingTable::default(), Handle::new(7), routed_request(WriteBatch::new().add("a", 1)));
     routed_request.count_once(handle.open(10).unwrap());
-    let forgotten = |horizon| Answer::Refused(Refusal::Forgotten { horizon });
+    let forgotten = |horizon| Reply::Refused(Refusal::Forgotten { horizon });
     routed_request.on_answer(0, forgotten(500), &routing_table).unwrap();
-    let (Request::Write { command, .. }, _) = routed_request.copy(|| 0) else { panic!() };
+    let (Op::Write { command, .. }, _) = routed_request.copy(|| 0) else { panic!() };
     assert_eq!(CommandHead::split(&command).unwrap().0.stamp.unwrap().number, 501);
-    let doubt = Answer::Unknown(UnknownReason::Disconnected);
+    let doubt = Reply::Unknown(UnknownReason::Disconnected);
     routed_request.on_answer(0, doubt.clone(), &routing_table).unwrap();
     assert_eq!(routed_request.on_answer(0, forgotten(900), &routing_table), Err(doubt));
     assert_eq!(
@@ -68,11 +69,11 @@ fn a_delete_up_to_the_end_of_a_shard_is_not_cut_short_by_a_split() {
     routing_table.learn(&halves[1..]);
     assert!(routing_table.has_gaps());
     for (start, routed) in
-        [("a", Err(Answer::Refused(Refusal::SpansShards { boundary: "m".into() }))), ("n", Ok(ShardId(2)))]
+        [("a", Err(Reply::Refused(Refusal::SpansShards { boundary: "m".into() }))), ("n", Ok(ShardId(2)))]
     {
         let mut routed_request = routed_request(WriteBatch::new().delete_range(start, ""));
         let refusal = Refusal::WrongEpoch { descriptor: Box::new(halves[0].clone()) };
-        assert_eq!(routed_request.on_answer(0, Answer::Refused(refusal), &routing_table), Ok(0));
+        assert_eq!(routed_request.on_answer(0, Reply::Refused(refusal), &routing_table), Ok(0));
         assert_eq!(
             routed_request.reroute(&routing_table).map(|()| routed_request.copy(|| 0).0.shard()),
             routed

@@ -12,7 +12,7 @@ use floe_shard::Descriptor;
 use floe_shard::ownership::MERGE_BYTES_MAX;
 
 use super::directory::{Directory, Listing};
-use super::meta_request::Reply;
+use super::meta_request::MetaReply;
 use super::registry::{Registry, SplitRecord};
 use super::status::mebibytes;
 use super::sweep::SLICE;
@@ -72,7 +72,7 @@ impl Merges {
         draft: &mut Registry,
         directory: &mut Directory,
         setting: &Setting,
-    ) -> Result<Reply, String> {
+    ) -> Result<MetaReply, String> {
         if key.is_empty() {
             return Err("the empty key is no boundary; `floe split` lists them".into());
         }
@@ -83,7 +83,7 @@ impl Merges {
             ));
         }
         self.end_orders(setting.now, directory);
-        let Some(right) = directory.owner_of(key) else { return Ok(Reply::NotYet) };
+        let Some(right) = directory.owner_of(key) else { return Ok(MetaReply::NotYet) };
         if right.descriptor.range.start != key {
             // Callers see a split before the directory does. A cancelled order has lost its key, and may be done, too.
             let may_have_split = |order: &SplitRecord| {
@@ -92,18 +92,18 @@ impl Merges {
                     && seen.is_none_or(|seen| seen == order.child)
             };
             if draft.splits.iter().any(may_have_split) {
-                return Ok(Reply::NotYet);
+                return Ok(MetaReply::NotYet);
             }
-            return Ok(Reply::Ranges(0, vec![right.descriptor.encode().to_vec()]));
+            return Ok(MetaReply::Ranges(0, vec![right.descriptor.encode().to_vec()]));
         } else if seen != Some(right.shard()) {
-            return Ok(Reply::Shard(right.shard()));
+            return Ok(MetaReply::Shard(right.shard()));
         } else if let Some(Err(why)) =
             self.running.get(&right.shard()).and_then(|(order, _)| order.outcome.get().cloned())
         {
             self.running.remove(&right.shard());
             return Err(why);
         }
-        let Some(left) = directory.ending_at(key) else { return Ok(Reply::NotYet) };
+        let Some(left) = directory.ending_at(key) else { return Ok(MetaReply::NotYet) };
         let limit = setting.limit(draft.policy.split_bytes);
         if limit > 0 && left.bytes + right.bytes >= limit {
             let (side, larger) = if left.bytes >= right.bytes { ("left", left) } else { ("right", right) };
@@ -116,7 +116,7 @@ impl Merges {
             self.begin([left, right], directory.kept.has(key), setting.now);
             directory.kept.set(key, false);
         }
-        Ok(Reply::NotYet)
+        Ok(MetaReply::NotYet)
     }
 
     /// Ends the orders that are over, and looks at the next slice of the shards.

@@ -158,7 +158,7 @@ pub enum Change {
 
 /// The reply to a [`MetaRequest`] that isn't refused.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
+pub enum MetaReply {
     /// To a report.
     Heard {
         /// The placement driver's term. A new placement driver has to be told everything.

@@ -6,7 +6,7 @@
 
 use super::directory::{Directory, Listing};
 use super::merges::{MergeOrder, Merges, Setting};
-use super::meta_request::{Change, MetaRequest, NodeInfo, Reply, Report};
+use super::meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report};
 use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
 use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Registry};
 use super::stalls::{Stalls, Waiting};
@@ -108,7 +108,7 @@ impl PlacementDriver {
         now: Nanos,
         meta_request: &MetaRequest,
         draft: &mut Registry,
-    ) -> Result<Reply, String> {
+    ) -> Result<MetaReply, String> {
         draft.keep_cuts(&mut self.directory);
         Ok(match meta_request {
             MetaRequest::Report(report) => self.hear(now, report, draft)?,
@@ -116,19 +116,19 @@ impl PlacementDriver {
                 return Err("the meta shard's leader has just changed: cancel the order again".into());
             }
             MetaRequest::Change(change) => {
-                self.change(now, change, draft).map(|()| Reply::Changed(draft.clone()))?
+                self.change(now, change, draft).map(|()| MetaReply::Changed(draft.clone()))?
             }
             MetaRequest::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
-            MetaRequest::Status => Reply::Status(self.survey(now, draft).0),
+            MetaRequest::Status => MetaReply::Status(self.survey(now, draft).0),
             MetaRequest::Explain(shard) => {
-                Reply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
+                MetaReply::Explanation(self.planner(now, draft).explain(self.listing(*shard)?))
             }
             MetaRequest::Plan => {
                 let mut trial = draft.clone();
                 trial.policy.balance = Balance::Full;
                 let plan = self.planner(now, &trial).plan(self.directory.ids_from(0));
                 let planner = self.planner(now, draft);
-                Reply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
+                MetaReply::Plan(plan.moves.iter().map(|record| planner.show(record)).collect())
             }
             MetaRequest::Split(keys) => {
                 self.plan_splits(now, draft);
@@ -145,7 +145,7 @@ impl PlacementDriver {
             }
             MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
             MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
-            MetaRequest::Stuck => Reply::Stuck(self.stalls.stuck(now, self.interval_ns)),
+            MetaRequest::Stuck => MetaReply::Stuck(self.stalls.stuck(now, self.interval_ns)),
             MetaRequest::Swap(..) | MetaRequest::Ranges(_) => {
                 return Err("nodes ask that among themselves".into());
             }
@@ -276,7 +276,7 @@ impl PlacementDriver {
         self.stalls.note(now, orders.into_iter().chain(write));
     }
 
-    fn hear(&mut self, now: Nanos, report: &Report, draft: &mut Registry) -> Result<Reply, String> {
+    fn hear(&mut self, now: Nanos, report: &Report, draft: &mut Registry) -> Result<MetaReply, String> {
         let registry = (draft.version > report.known).then(|| draft.clone());
         let NodeInfo { node, store, boot_epoch, .. } = report.node_info;
         let record = draft.node_mut(node)?;
@@ -302,7 +302,7 @@ impl PlacementDriver {
             Some((at, status)) if now < at + pause => status.clone(),
             _ => self.look_after(now, draft),
         };
-        Ok(Reply::Heard { term: self.term, registry, status: status.into(), newer })
+        Ok(MetaReply::Heard { term: self.term, registry, status: status.into(), newer })
     }
 
     /// Ends the moves that are over, lets empty nodes go, and begins the next moves.
@@ -405,13 +405,13 @@ impl PlacementDriver {
         seen: Option<u64>,
         change: &Change,
         draft: &mut Registry,
-    ) -> Result<Reply, String> {
+    ) -> Result<MetaReply, String> {
         let mut changed = draft.clone();
         self.change(now, change, &mut changed)?;
         Ok(if accept(seen, changed, draft) {
-            Reply::Changed(draft.clone())
+            MetaReply::Changed(draft.clone())
         } else {
-            Reply::Version(draft.version)
+            MetaReply::Version(draft.version)
         })
     }
 
@@ -422,12 +422,12 @@ impl PlacementDriver {
         seen: Option<u64>,
         keys: &[Vec<u8>],
         draft: &mut Registry,
-    ) -> Result<Reply, String> {
+    ) -> Result<MetaReply, String> {
         self.plan_splits(now, draft);
         let mut changed = draft.clone();
         let reply = changed.cut(keys, &self.directory)?;
-        if reply == Reply::NotYet && !accept(seen, changed, draft) {
-            return Ok(Reply::Version(draft.version));
+        if reply == MetaReply::NotYet && !accept(seen, changed, draft) {
+            return Ok(MetaReply::Version(draft.version));
         }
         keys.iter().for_each(|key| self.directory.kept.set(key, true));
         self.plan_splits(now, draft);

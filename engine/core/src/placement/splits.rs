@@ -10,7 +10,7 @@
 //! child's id is never given again.
 
 use super::directory::{Directory, Listing};
-use super::meta_request::Reply;
+use super::meta_request::MetaReply;
 use super::range_pin::RangePin;
 use super::registry::{Balance, MemberState, Registry, SplitRecord};
 use crate::key_text::escape;
@@ -63,20 +63,20 @@ impl Registry {
     }
 
     /// Those of the keys that are neither kept nor among the cluster's first boundaries.
-    pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> Reply {
+    pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> MetaReply {
         let is_first = |key: &[u8]| {
             directory.is_boundary(key)
                 && directory.owner_of(key).is_some_and(|it| it.shard() <= u64::from(self.founding.1))
         };
-        Reply::Automatic(
+        MetaReply::Automatic(
             keys.iter().filter(|key| !directory.kept.has(key) && !is_first(key)).cloned().collect(),
         )
     }
 
     /// Keeps these boundaries no longer, unless somebody has just asked for them.
-    pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> Reply {
+    pub(super) fn make_automatic(&self, keys: &[Vec<u8>], directory: &mut Directory) -> MetaReply {
         keys.iter().filter(|key| !self.cuts.contains(*key)).for_each(|key| directory.kept.set(key, false));
-        if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { Reply::NotYet }
+        if directory.kept.is_stored() { self.automatic_among(keys, directory) } else { MetaReply::NotYet }
     }
 
     fn pin_against(&self, key: &[u8]) -> Option<&RangePin> {
@@ -84,7 +84,7 @@ impl Registry {
     }
 
     /// Takes keys as cuts. Once all are boundaries, the reply has a page of the shards on both sides of them.
-    pub(super) fn cut(&mut self, keys: &[Vec<u8>], directory: &Directory) -> Result<Reply, String> {
+    pub(super) fn cut(&mut self, keys: &[Vec<u8>], directory: &Directory) -> Result<MetaReply, String> {
         if let Some(key) = keys.iter().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(format!(
                 "a key of {} bytes can't be a boundary: it needs 1 to {KEY_BYTES_MAX}",
@@ -107,7 +107,7 @@ impl Registry {
             ));
         }
         if !lacking.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
-            return Ok(Reply::NotYet);
+            return Ok(MetaReply::NotYet);
         }
         Ok(page_beside(&keys, directory))
     }
@@ -230,11 +230,11 @@ impl Registry {
 }
 
 /// The shards on both sides of the first boundaries.
-fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> Reply {
+fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
     let (mut page, mut bytes, mut last) = (Vec::new(), 0, None);
     for (done, key) in (0..).zip(keys) {
         if bytes >= PAGE_BYTES {
-            return Reply::Ranges(done, page);
+            return MetaReply::Ranges(done, page);
         }
         for shard in [directory.ending_at(key), directory.owner_of(key)].into_iter().flatten() {
             if last.replace(shard.shard()) != Some(shard.shard()) {
@@ -244,7 +244,7 @@ fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> Reply {
             }
         }
     }
-    Reply::Ranges(0, page)
+    MetaReply::Ranges(0, page)
 }
 
 impl SplitRecord {

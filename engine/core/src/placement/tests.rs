@@ -86,7 +86,7 @@ impl Play {
         play
     }
 
-    fn change(&mut self, change: Change) -> Result<Reply, String> {
+    fn change(&mut self, change: Change) -> Result<MetaReply, String> {
         self.placement_driver.answer(self.now, &MetaRequest::Change(change), &mut self.registry)
     }
 
@@ -101,7 +101,7 @@ impl Play {
         self.change(Change::Join(NodeInfo { store, labels, ..NodeInfo::default() }, String::new())).unwrap();
     }
 
-    fn report(&mut self, node_info: NodeInfo) -> Result<Reply, String> {
+    fn report(&mut self, node_info: NodeInfo) -> Result<MetaReply, String> {
         let leader = |shard: &Descriptor| {
             shard.replicas.iter().map(|it| it.node.0).find(|it| !self.silent.contains(it))
         };
@@ -151,7 +151,7 @@ impl Play {
 
     fn stuck(&mut self) -> Vec<StuckOrder> {
         match self.placement_driver.answer(self.now, &MetaRequest::Stuck, &mut self.registry) {
-            Ok(Reply::Stuck(orders)) => orders,
+            Ok(MetaReply::Stuck(orders)) => orders,
             other => panic!("{other:?}"),
         }
     }
@@ -205,7 +205,7 @@ impl Play {
             }
         }
         match self.placement_driver.answer(self.now, &MetaRequest::Status, &mut self.registry) {
-            Ok(Reply::Status(status)) => status,
+            Ok(MetaReply::Status(status)) => status,
             other => panic!("{other:?}"),
         }
     }
@@ -333,7 +333,7 @@ fn the_layout_stays_and_no_damaged_question_causes_a_panic() {
     // An older node has padding where transactions and merges have their fields.
     (play.registry.policy.merge_after_seconds, status.policy.merge_after_seconds) = (0, 0);
     status.version = ClusterVersion::UNKNOWN;
-    let heard = Reply::Heard {
+    let heard = MetaReply::Heard {
         term: 1,
 
         registry: Some(Registry { transactions: Transactions::Off, ..play.registry.clone() }),
@@ -408,7 +408,7 @@ fn a_new_cluster_from_a_list_spreads_once_a_shard_splits_by_itself() {
     play.registry.policy = Policy { balance_after_split: true, ..Policy::new(Balance::Off, 1) };
     play.run(5);
     let by_hand = MetaRequest::Split(vec![b"b".to_vec(), b"c".to_vec()]);
-    assert_eq!(play.placement_driver.answer(play.now, &by_hand, &mut play.registry), Ok(Reply::NotYet));
+    assert_eq!(play.placement_driver.answer(play.now, &by_hand, &mut play.registry), Ok(MetaReply::NotYet));
     assert_eq!(replicas(&play.run(30)), [3, 0, 0, 0]);
     play.wish = Some(b"d".to_vec());
     assert_eq!(replicas(&play.run(30)), [1; 4]);
@@ -421,10 +421,10 @@ fn a_change_that_finds_nothing_to_do_still_voids_older_ones() {
     let mut ask = |seen, change| {
         play.placement_driver.answer(0, &MetaRequest::ChangeAt(seen, change), &mut play.registry)
     };
-    assert_eq!(ask(None, Change::Admit(2)).ok(), seen.map(Reply::Version));
-    assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))));
-    assert!(matches!(ask(seen, Change::Drain(2)), Ok(Reply::Version(_))));
-    assert!(matches!(ask(seen, Change::Admit(2)), Ok(Reply::Changed(_))), "a copy finds its change made");
+    assert_eq!(ask(None, Change::Admit(2)).ok(), seen.map(MetaReply::Version));
+    assert!(matches!(ask(seen, Change::Admit(2)), Ok(MetaReply::Changed(_))));
+    assert!(matches!(ask(seen, Change::Drain(2)), Ok(MetaReply::Version(_))));
+    assert!(matches!(ask(seen, Change::Admit(2)), Ok(MetaReply::Changed(_))), "a copy finds its change made");
     assert_eq!(play.registry.nodes[1].standing, MemberState::Active);
 }
 

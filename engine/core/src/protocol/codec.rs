@@ -56,7 +56,6 @@ use crate::placement::PROTOCOL_0_4;
 use bytes::Bytes;
 #[cfg(doc)]
 use floe_shard::peer::PeerBatch;
-use floe_shard::{CommandHead, NodeId, Refusal, Request};
 
 /// Bytes of a frame's header.
 pub const HEADER_LEN: usize = 32;
@@ -192,20 +191,6 @@ impl FrameHead {
     pub fn body_len(&self) -> usize {
         PROLOGUE_LEN + self.meta_len as usize + self.payload_len as usize
     }
-}
-
-/// Refuses a request that a node of this protocol version doesn't know. That node would close the connection, or
-/// misread the request.
-pub fn check_protocol(request: &Request, node: NodeId, version: u16) -> Result<(), Refusal> {
-    let unknown = match request {
-        Request::Read { query, .. } if version < 6 && query.as_custom().is_some() => "queries",
-        Request::Write { command, .. } if version < 4 && CommandHead::version_of(command) > 1 => {
-            "replies, additions or exactly-once writes"
-        }
-        _ => return Ok(()),
-    };
-    let reason = format!("node {} runs an older release, which has no {unknown}: upgrade it", node.0);
-    Err(Refusal::Unavailable { reason })
 }
 
 /// CRC-32C, the checksum of everything on the wire.

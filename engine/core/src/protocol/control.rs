@@ -11,6 +11,7 @@ mod driver_kind;
 pub mod listing;
 mod tls;
 
+pub use crate::op::{ControlError, MetaResult};
 pub use driver_kind::DriverKind;
 pub use tls::{CertificateInfo, TrustInfo};
 
@@ -19,12 +20,11 @@ use self::listing::{Listing, Lookup};
 use crate::boot_record::Stage;
 use crate::error::ClusterError;
 use crate::placement::recovery::{Losses, RecoveryReply, RecoveryRequest};
-use crate::placement::{MetaRequest, Reply};
+use crate::placement::{MetaReply, MetaRequest};
 use crate::protocol::codec;
 use crate::protocol::codec::{CodecError, FrameKind};
 use crate::protocol::transaction::{HeldCheckpoints, LockedKey, TransactionMessage};
 use floe_raft::Nanos;
-use floe_shard::{Answer, NodeId, Refusal, ShardId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The first protocol version with control frames.
@@ -88,7 +88,7 @@ pub enum ControlReply {
     /// The settings in force afterwards, or why the changes are refused.
     Tune(Result<Vec<SettingStatus>, String>),
     /// What the placement driver, or the node in its place, has replied.
-    Meta(Reply),
+    Meta(MetaReply),
     /// The node's stage, and a checksum of the settings that it founds with. The first release tells no checksum.
     Founding(Stage, Option<u64>),
     /// How many descriptors the asker has been told by now, and the new ones, encoded.
@@ -105,55 +105,6 @@ pub enum ControlReply {
     Losses(Box<Losses>),
     /// How far the node is.
     Check(CheckReply),
-}
-
-/// Why a [`ControlRequest`] has no reply.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum ControlError {
-    /// Surely not done, for this reason.
-    Refused(String),
-    /// Surely not done: the client's certificate lacks what the text names.
-    Denied(String),
-    /// Surely not done: the node that should reply runs a release that doesn't know the request.
-    Unsupported,
-    /// Surely not done: the node has no replica of the meta shard. To a client: the cluster has no meta shard.
-    NoMetaShard,
-    /// The node doesn't lead the meta shard; the node that does, if it is known. Another node may reply.
-    NotLeader(Option<u64>),
-    /// The node can't serve, for this reason. Another node may.
-    Unavailable(String),
-    /// The placement driver hasn't replied, for this reason. A change may have been made.
-    Unanswered(String),
-}
-
-/// What comes of a [`MetaRequest`].
-pub type MetaResult = Result<Reply, ControlError>;
-
-impl ControlError {
-    /// What a caller hears if no leader of the meta shard was found in time.
-    pub const NO_LEADER: &str = "the meta shard has no leader in reach; it needs a majority of its nodes";
-
-    /// The error for a meta request whose routing has ended as that of a read would with `answer`.
-    pub fn of_routing(answer: Answer) -> Self {
-        match answer {
-            Answer::Refused(Refusal::NoSuchShard { .. }) => Self::NoMetaShard,
-            Answer::Refused(Refusal::NotLeader { leader }) => Self::NotLeader(leader.map(|node| node.0)),
-            Answer::Refused(Refusal::Unavailable { reason }) => Self::Unavailable(reason),
-            Answer::Refused(Refusal::Denied { reason }) => Self::Denied(reason),
-            Answer::Refused(Refusal::Busy(reason)) => Self::Unanswered(reason.to_string()),
-            _ => Self::Unanswered(Self::NO_LEADER.into()),
-        }
-    }
-
-    /// The refusal that routing acts on, if another node may reply.
-    pub fn for_routing(&self) -> Option<Refusal> {
-        match self {
-            Self::NoMetaShard => Some(Refusal::NoSuchShard { shard: ShardId::META }),
-            Self::NotLeader(leader) => Some(Refusal::NotLeader { leader: leader.map(NodeId) }),
-            Self::Unavailable(reason) => Some(Refusal::Unavailable { reason: reason.clone() }),
-            Self::Refused(_) | Self::Denied(_) | Self::Unsupported | Self::Unanswered(_) => None,
-        }
-    }
 }
 
 #[doc(hidden)]

@@ -1,15 +1,19 @@
-//! The messages of transactions and of snapshots across shards. Many share one control frame. Their archived layouts
+//! How the ops of `Lane::Coordination` and their replies travel. Many share one control frame. The archived layouts
 //! are part of protocol 6.
 //!
 //! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes.
 
+use crate::op::transaction::size_of_leader_request;
+use crate::op::{HeldView, HolderRequest, NODE_STOPPED, Op, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::ownership::MergeRequest;
-use floe_shard::transaction::{Cleanup, LeaderReply, LeaderRequest, Part, STEP_VERSION, SmallBytes, Span};
-use floe_shard::{Answer, BusyReason, CommandHead, Descriptor, NodeId, Refusal, ShardId, UnknownReason};
+use floe_shard::transaction::{STEP_VERSION, Span};
+use floe_shard::{
+    BusyReason, CommandHead, Descriptor, LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId,
+    UnknownReason,
+};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A frame takes no further message once it has this many bytes.
@@ -19,30 +23,6 @@ const MESSAGE_BYTES: usize = 128;
 
 pub const FOR_NODES: &str = "only a node may send the steps of a commit or of a snapshot";
 
-/// A shard, and the range epoch by which it was chosen.
-pub type Route = (u64, u64);
-
-/// A batch on any keys.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Transact {
-    pub batch: Part,
-    /// The shard with this key decides.
-    pub primary: SmallBytes,
-    /// The fields of the caller's `Stamp`, if the batch is exactly-once.
-    pub stamp: Option<(u128, u64, u64)>,
-}
-
-/// What a node is asked about the views that it holds.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum HolderRequest {
-    /// Lets go of this snapshot's views.
-    Release(u128),
-    /// Which checkpoints has this backup? They count as used.
-    ListCheckpoints(u128),
-    /// Drops these checkpoints of a backup; `None` = all.
-    DropCheckpoints(u128, Option<Vec<u64>>),
-}
-
 /// What a transaction or a snapshot asks. All but `Transact` may be repeated.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionRequest {
@@ -50,23 +30,10 @@ pub enum TransactionRequest {
     Transact(Transact),
     /// The node that is asked takes a snapshot. With a backup's id, its views become checkpoints.
     Snapshot { spans: Vec<Span>, backup: Option<u128> },
-    /// For a shard's leader.
-    Leader(Route, LeaderRequest),
+    /// For the leader of a shard, in a range epoch.
+    Leader((u64, u64), LeaderRequest),
     /// For this node.
     Holder(u64, HolderRequest),
-}
-
-/// A shard's state that a node holds for a snapshot.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct HeldView {
-    pub shard: u64,
-    /// The shard's range.
-    pub span: Span,
-    /// The last log entry in the state.
-    pub index: u64,
-    pub node: u64,
-    /// The view's number on that node.
-    pub number: u64,
 }
 
 /// The reply to a [`TransactionRequest`] that hasn't failed.
@@ -143,38 +110,27 @@ pub struct HeldCheckpoints {
 }
 
 impl TransactionRequest {
-    /// The shard whose core deals with it.
-    pub fn shard(&self) -> ShardId {
-        if let Self::Leader((shard, _), _) = self { ShardId(*shard) } else { ShardId::META }
-    }
-
-    /// Whether no backpressure may refuse it.
-    pub fn frees(&self) -> bool {
-        matches!(self, Self::Leader(_, request) if request.frees())
-    }
-
-    /// What it counts for in byte budgets.
-    pub fn size(&self) -> usize {
+    fn size(&self) -> usize {
         MESSAGE_BYTES
             + match self {
-                Self::Transact(Transact { batch, primary, .. }) => batch.size() + primary.len(),
-                Self::Snapshot { spans, .. } | Self::Leader(_, LeaderRequest::Pause { spans, .. }) => {
-                    spans.iter().map(Span::size).sum()
-                }
-                Self::Leader(_, LeaderRequest::Read { span, .. }) => span.size(),
-                Self::Leader(_, LeaderRequest::Cleanup(Cleanup::CheckStatus { primary, .. })) => {
-                    primary.len()
-                }
-                Self::Leader(_, LeaderRequest::Cleanup(Cleanup::Forget(ids))) => size_of_val(&ids[..]),
-                Self::Holder(_, HolderRequest::DropCheckpoints(_, Some(numbers))) => {
-                    size_of_val(&numbers[..])
-                }
-                Self::Leader(
-                    _,
-                    LeaderRequest::Merge(MergeRequest::MayAbsorb(bytes, _) | MergeRequest::Absorb(bytes)),
-                ) => bytes.len(),
-                Self::Leader(..) | Self::Holder(..) => 0,
+                Self::Transact(transact) => transact.size(),
+                Self::Snapshot { spans, .. } => spans.iter().map(Span::size).sum(),
+                Self::Leader(_, request) => size_of_leader_request(request),
+                Self::Holder(_, request) => request.size(),
             }
+    }
+}
+
+impl From<TransactionRequest> for Op {
+    fn from(request: TransactionRequest) -> Self {
+        match request {
+            TransactionRequest::Transact(transact) => Self::Transact(transact.into()),
+            TransactionRequest::Snapshot { spans, backup } => Self::Snapshot { spans, backup },
+            TransactionRequest::Leader((shard, range_epoch), request) => {
+                Self::Leader(Route { shard: ShardId(shard), range_epoch }, request.into())
+            }
+            TransactionRequest::Holder(node, request) => Self::Holder(NodeId(node), request),
+        }
     }
 }
 
@@ -191,17 +147,31 @@ impl TransactionReply {
     }
 }
 
-/// What the answer to a command, or the end of a request's routing, means to a transaction.
-///
-/// # Errors
-/// The answer is a refusal, or leaves the outcome unknown.
-pub fn result_of(answer: Answer) -> TransactionResult {
-    match answer {
-        Answer::Written { .. } | Answer::Done => Ok(TransactionReply::Done),
-        Answer::ConditionFailed { condition } => Ok(TransactionReply::ConditionFailed(condition)),
-        Answer::Refused(refusal) => Err(refusal.into()),
-        Answer::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
-        Answer::Value(_) | Answer::Rows { .. } => Err(Failure::MISFIT),
+pub(super) fn result_of(reply: Reply) -> TransactionResult {
+    match reply {
+        Reply::Written { .. } | Reply::Done => Ok(TransactionReply::Done),
+        Reply::ConditionFailed { condition } => Ok(TransactionReply::ConditionFailed(condition)),
+        Reply::Leader(reply) => Ok(TransactionReply::Leader(*reply)),
+        Reply::View(view) => Ok(TransactionReply::View(*view)),
+        Reply::Snapshot(snapshot) => Ok(TransactionReply::Snapshot(snapshot.0, snapshot.1)),
+        Reply::Checkpoints(all) => Ok(TransactionReply::Checkpoints(all)),
+        Reply::Refused(refusal) => Err(refusal.into()),
+        Reply::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
+        Reply::Value(_) | Reply::Rows { .. } | Reply::Meta(_) => result_of(Reply::MISFIT),
+    }
+}
+
+impl From<TransactionResult> for Reply {
+    fn from(result: TransactionResult) -> Self {
+        match result {
+            Ok(TransactionReply::Done) => Self::Done,
+            Ok(TransactionReply::ConditionFailed(condition)) => Self::ConditionFailed { condition },
+            Ok(TransactionReply::Leader(reply)) => Self::Leader(reply.into()),
+            Ok(TransactionReply::View(view)) => Self::View(view.into()),
+            Ok(TransactionReply::Snapshot(id, views)) => Self::Snapshot((id, views).into()),
+            Ok(TransactionReply::Checkpoints(all)) => Self::Checkpoints(all),
+            Err(failure) => failure.into_reply(),
+        }
     }
 }
 
@@ -216,7 +186,10 @@ pub fn refuse_step(command: &[u8]) -> Result<(), Refusal> {
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         match refusal {
-            Refusal::Busy(reason) => Self::busy(reason),
+            Refusal::Busy(reason) => Self::Busy(reason as u8),
+            Refusal::Merging => Self::Busy(BusyReason::MemberChange as u8),
+            Refusal::Disabled { reason } => Self::Disabled(reason),
+            Refusal::Stopped => Self::Unavailable(NODE_STOPPED.into()),
             Refusal::NotLeader { leader } => Self::NotLeader(leader.map(|node| node.0)),
             Refusal::Overwritten => Self::NotLeader(None),
             Refusal::WrongEpoch { descriptor } => Self::WrongEpoch(descriptor.encode()),
@@ -234,37 +207,25 @@ impl From<Refusal> for Failure {
 }
 
 impl Failure {
-    /// A reply of another kind than its request has.
-    pub const MISFIT: Self = Self::Unknown(UnknownReason::BadAnswer as u8);
-
-    pub fn busy(reason: BusyReason) -> Self {
-        Self::Busy(reason as u8)
-    }
-
-    /// Whether the request has missed the shard's leader, and may find it in a moment.
-    pub(crate) fn is_of_routing(&self) -> bool {
-        matches!(self, Self::NotLeader(_) | Self::WrongEpoch(_) | Self::NoSuchShard(_))
-    }
-
-    /// The answer that means the same, for routing and for callers' errors.
-    pub fn into_answer(self) -> Answer {
-        Answer::Refused(match self {
+    fn into_reply(self) -> Reply {
+        Reply::Refused(match self {
             Self::Busy(reason) => Refusal::Busy(busy_reason(reason).unwrap_or(BusyReason::Requests)),
             Self::NotLeader(leader) => Refusal::NotLeader { leader: leader.map(NodeId) },
             Self::WrongEpoch(descriptor) => match Descriptor::decode(&descriptor) {
                 Ok(descriptor) => Refusal::WrongEpoch { descriptor: Box::new(descriptor) },
-                Err(_) => return Answer::Unknown(UnknownReason::BadAnswer),
+                Err(_) => return Reply::Unknown(UnknownReason::BadAnswer),
             },
             Self::NoSuchShard(shard) => Refusal::NoSuchShard { shard: ShardId(shard) },
             Self::Locked => Refusal::Locked { leader: None },
             Self::Aborted => Refusal::Aborted,
             Self::Forgotten(horizon) => Refusal::Forgotten { horizon },
             Self::DeadlinePassed => Refusal::DeadlinePassed,
-            Self::Unavailable(reason) | Self::Disabled(reason) => Refusal::Unavailable { reason },
+            Self::Disabled(reason) => Refusal::Disabled { reason },
+            Self::Unavailable(reason) => Refusal::Unavailable { reason },
             Self::Denied(reason) => Refusal::Denied { reason },
             Self::Refused(reason) => Refusal::BadCommand { reason },
             Self::Unknown(reason) => {
-                return Answer::Unknown(unknown_reason(reason).unwrap_or(UnknownReason::BadAnswer));
+                return Reply::Unknown(unknown_reason(reason).unwrap_or(UnknownReason::BadAnswer));
             }
         })
     }

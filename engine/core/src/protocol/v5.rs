@@ -14,8 +14,9 @@
 //! first release answers that there is no such shard.
 
 use crate::boot_record::Stage;
+use crate::op::{MetaResult, Reply};
 use crate::placement;
-use crate::placement::{MetaRequest, Reply, pack_behind, unpack_behind};
+use crate::placement::{MetaReply, MetaRequest, pack_behind, unpack_behind};
 use crate::protocol::control::{
     CertificateInfo, ControlError, ControlMessage, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
@@ -127,7 +128,7 @@ pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, Contro
 /// The answer that stands for a reply.
 pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
     let value = |version, value| Answer::Value(Some(Versioned { version, value }));
-    let meta = |reply: Result<Reply, String>| value(1, placement::pack(&reply));
+    let meta = |reply: Result<MetaReply, String>| value(1, placement::pack(&reply));
     match reply {
         Ok(ControlReply::Notice(Some(Notice { waits, text }))) => value(1 + u64::from(waits), text.into()),
         Ok(ControlReply::Tls(Some((status, _)))) => value(1, pack_behind(TLS, &status)),
@@ -137,13 +138,16 @@ pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
             let word = STAGES.iter().find(|(known, _)| *known == stage).map_or("", |(_, word)| word);
             value(digest.unwrap_or(0), word.into())
         }
-        Ok(ControlReply::Ranges(told, descriptors)) => meta(Ok(Reply::Ranges(told, descriptors))),
+        Ok(ControlReply::Ranges(told, descriptors)) => meta(Ok(MetaReply::Ranges(told, descriptors))),
         Ok(_) => Answer::Value(None),
         Err(ControlError::Refused(reason)) => meta(Err(reason)),
         Err(ControlError::Unsupported) => meta(Err(UNSUPPORTED.into())),
         Err(ControlError::Denied(reason)) => Answer::Refused(Refusal::Denied { reason }),
         Err(ControlError::Unanswered(reason)) => Answer::Refused(Refusal::Unavailable { reason }),
-        Err(error) => Answer::Refused(error.for_routing().unwrap_or(Refusal::DeadlinePassed)),
+        Err(error) => Answer::Refused(match MetaResult::Err(error).into() {
+            Reply::Refused(refusal) => refusal,
+            _ => Refusal::DeadlinePassed,
+        }),
     }
 }
 
@@ -156,7 +160,7 @@ pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlRe
             return Ok(ControlReply::Founding(Stage::Founded, None));
         }
         (ControlRequest::Meta(_), _) | (_, Answer::Refused(Refusal::Denied { .. })) => {
-            return Err(ControlError::of_routing(answer.clone()));
+            return Reply::from(answer.clone()).into_meta().map(ControlReply::Meta);
         }
         _ => None,
     };
@@ -174,11 +178,11 @@ pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlRe
             let stage = STAGES.iter().find(|(_, word)| word.as_bytes() == value);
             stage.map(|(stage, _)| ControlReply::Founding(*stage, said.map(|said| said.version)))
         }
-        ControlRequest::Ranges(_) => match placement::unpack::<Result<Reply, String>>(value) {
-            Some(Ok(Reply::Ranges(told, descriptors))) => Some(ControlReply::Ranges(told, descriptors)),
+        ControlRequest::Ranges(_) => match placement::unpack::<Result<MetaReply, String>>(value) {
+            Some(Ok(MetaReply::Ranges(told, descriptors))) => Some(ControlReply::Ranges(told, descriptors)),
             _ => None,
         },
-        ControlRequest::Meta(_) => match placement::unpack::<Result<Reply, String>>(value) {
+        ControlRequest::Meta(_) => match placement::unpack::<Result<MetaReply, String>>(value) {
             Some(Err(reason)) if reason != UNSUPPORTED => return Err(ControlError::Refused(reason)),
             Some(reply) => reply.ok().map(ControlReply::Meta),
             None => return Err(ControlError::NoMetaShard),

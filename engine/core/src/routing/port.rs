@@ -2,12 +2,9 @@
 
 use super::routing_table::{Position, RoutingTable};
 use super::slot::Wait;
-use crate::protocol::transaction::{
-    Failure, Route, TransactionReply, TransactionRequest, TransactionResult, result_of,
-};
+use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
-use floe_shard::transaction::LeaderRequest;
-use floe_shard::{Descriptor, Request};
+use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
 
 pub const MS: Nanos = 1_000_000;
 /// How long a request may take for which nobody waits.
@@ -27,10 +24,8 @@ pub trait Port: Send + Sync {
     fn routing_table(&self) -> &RoutingTable;
     /// Has the map learn the range at a position, if it doesn't fill its gaps by itself.
     fn look_up(&self, position: Position, deadline: Nanos) -> Wait;
-    /// Sends one copy of a write.
-    fn send(&self, request: Request, deadline: Nanos) -> Wait;
-    /// Sends any other request.
-    fn ask(&self, request: TransactionRequest, deadline: Nanos) -> Wait<TransactionResult>;
+    /// Sends one copy of an op.
+    fn send(&self, request: Op, deadline: Nanos) -> Wait;
 }
 
 impl dyn Port + '_ {
@@ -38,33 +33,32 @@ impl dyn Port + '_ {
         u128::from(self.random()) << 64 | u128::from(self.random())
     }
 
-    pub fn ask_leader(
-        &self,
-        route: Route,
-        request: LeaderRequest,
-        deadline: Nanos,
-    ) -> Wait<TransactionResult> {
-        self.ask(TransactionRequest::Leader(route, request), deadline)
+    pub fn ask_leader(&self, route: Route, request: LeaderRequest, deadline: Nanos) -> Wait {
+        self.send(Op::Leader(route, request.into()), deadline)
     }
 
     /// Has `send` ask the shard at a position, again and again until that finds the shard's leader.
-    pub async fn route<F: Future<Output = TransactionResult>>(
+    pub async fn route(
         &self,
         position: &Position,
         deadline: Nanos,
-        mut send: impl FnMut(&Descriptor) -> F,
-    ) -> Result<(Route, TransactionReply), Failure> {
+        mut send: impl FnMut(&Descriptor) -> Wait,
+    ) -> Outcome<(Route, Reply)> {
         let mut backoff = Backoff::default();
         loop {
             let sent = {
                 let map = self.routing_table().map();
-                position.entry_in(&map).filter(|it| it.epoch.range > 0).map(|it| (route_of(it), send(it)))
+                position.entry_in(&map).filter(|it| it.epoch.range > 0).map(|it| (it.route(), send(it)))
             };
             match sent {
-                None => drop(result_of(self.look_up(position.clone(), deadline).await)?),
-                Some((route, sent)) => match sent.await {
-                    Err(Failure::WrongEpoch(newer)) => self.routing_table().learn_encoded(&[newer.into()]),
-                    Err(Failure::NoSuchShard(_)) => drop(self.look_up(position.clone(), deadline)),
+                None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
+                Some((route, sent)) => match sent.await.outcome() {
+                    Err(Reply::Refused(Refusal::WrongEpoch { descriptor })) => {
+                        self.routing_table().learn([&*descriptor])
+                    }
+                    Err(Reply::Refused(Refusal::NoSuchShard { .. })) => {
+                        drop(self.look_up(position.clone(), deadline))
+                    }
                     Err(failure) if failure.is_of_routing() => {}
                     result => return Ok((route, result?)),
                 },
@@ -72,10 +66,6 @@ impl dyn Port + '_ {
             backoff.wait(self, deadline).await?;
         }
     }
-}
-
-pub(crate) fn route_of(descriptor: &Descriptor) -> Route {
-    (descriptor.shard.0, descriptor.epoch.range)
 }
 
 /// Random pauses, so that those who have met don't meet again.
@@ -105,13 +95,13 @@ impl Backoff {
 
     /// # Errors
     /// No time would be left after the pause.
-    pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Result<(), Failure> {
+    pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Outcome<()> {
         let longest = self.longest_ms[self.tries % self.longest_ms.len()] * MS;
         let pause = port.random() % longest.min(Self::SHORT_NS.max(deadline.saturating_sub(port.now()) / 2));
         self.tries += 1;
         if port.now() + pause >= deadline {
-            return Err(Failure::DeadlinePassed);
+            return Err(Reply::Refused(Refusal::DeadlinePassed));
         }
-        result_of(port.sleep(pause).await).map(drop)
+        port.sleep(pause).await.outcome().map(drop)
     }
 }

@@ -13,11 +13,10 @@
 
 use super::once::OpenWrite;
 use super::routing_table::{Position, RoutingTable};
+use crate::op::{Op, Reply};
 use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
-use floe_shard::{
-    Answer, CommandHead, Descriptor, KeyRange, Query, Refusal, Request, ShardMap, UnknownReason, with_batch,
-};
+use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, UnknownReason, with_batch};
 
 /// The pause before a copy that has no better route than the last one. It doubles each time.
 const PAUSE_MIN_NS: Nanos = 2_000_000;
@@ -39,7 +38,7 @@ pub enum RoutingKey {
 /// One call with its routing and retry state, across all copies of its request.
 #[derive(Debug)]
 pub struct RoutedRequest {
-    request: Request,
+    request: Op,
     routing_key: RoutingKey,
     deadline: Nanos,
     once: Option<Box<Once>>,
@@ -60,7 +59,7 @@ struct Once {
 
 impl RoutedRequest {
     /// A routed request that ends by `deadline`.
-    pub fn new(request: Request, routing_key: RoutingKey, deadline: Nanos) -> Self {
+    pub fn new(request: Op, routing_key: RoutingKey, deadline: Nanos) -> Self {
         let is_unrouted = range_epoch_of(&request) == Some(0);
         Self {
             request,
@@ -80,7 +79,7 @@ impl RoutedRequest {
     }
 
     /// The copy that is to be sent now, and its deadline.
-    pub fn copy(&self, now: impl FnOnce() -> Nanos) -> (Request, Nanos) {
+    pub fn copy(&self, now: impl FnOnce() -> Nanos) -> (Op, Nanos) {
         let patient_until =
             self.once.as_ref().map_or(Nanos::MAX, |once| now().saturating_add(once.patience_ns));
         (self.request.clone(), self.deadline.min(patient_until))
@@ -93,12 +92,12 @@ impl RoutedRequest {
     pub fn on_answer(
         &mut self,
         now: Nanos,
-        answer: Answer,
+        answer: Reply,
         routing_table: &RoutingTable,
-    ) -> Result<Nanos, Answer> {
+    ) -> Result<Nanos, Reply> {
         let mut last_word = Refusal::DeadlinePassed;
         match (answer, &mut self.once) {
-            (Answer::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })), _) => {
+            (Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })), _) => {
                 if let Refusal::WrongEpoch { descriptor } = &refusal {
                     routing_table.learn([&**descriptor]);
                 }
@@ -110,41 +109,40 @@ impl RoutedRequest {
                     return Ok(0);
                 }
             }
-            (Answer::Unknown(reason), Some(once)) => {
+            (Reply::Unknown(reason), Some(once)) => {
                 once.doubt = Some(reason).filter(|_| !is_planted(Planted::DoubtForgotten));
                 once.patience_ns =
                     once.patience_ns.saturating_mul(1 + u64::from(reason == UnknownReason::DeadlinePassed));
             }
-            (Answer::Refused(Refusal::Forgotten { horizon }), Some(once)) if once.doubt.is_none() => {
+            (Reply::Refused(Refusal::Forgotten { horizon }), Some(once)) if once.doubt.is_none() => {
                 once.write.renumber_above(horizon);
                 change_head(&mut self.request, |head| head.stamp = Some(once.write.stamp));
             }
-            (Answer::Refused(refusal), Some(once)) if once.may_outlast(&refusal) => last_word = refusal,
+            (Reply::Refused(refusal), Some(once)) if once.may_outlast(&refusal) => last_word = refusal,
             (answer, _) => return Err(self.end_with(answer)),
         }
         let pause = self.pause_ns;
         self.pause_ns = PAUSE_MAX_NS.min(2 * pause);
-        if now + pause < self.deadline { Ok(pause) } else { Err(self.end_with(Answer::Refused(last_word))) }
+        if now + pause < self.deadline { Ok(pause) } else { Err(self.end_with(Reply::Refused(last_word))) }
     }
 
     /// Routes the next copy by the newest map, if the last one was misrouted.
     ///
     /// # Errors
     /// No shard can take the request as it is, and this is its caller's answer.
-    pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Answer> {
+    pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Reply> {
         let (Some(refusal), map) = (self.misrouted.take(), routing_table.map()) else { return Ok(()) };
         let owner = self
             .owner(&map)
             .unwrap_or(Err(*refusal))
-            .map_err(|refusal| self.end_with(Answer::Refused(refusal)))?;
+            .map_err(|refusal| self.end_with(Reply::Refused(refusal)))?;
         self.is_unrouted &= owner.epoch.range == 0;
         change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
         match &mut self.request {
-            Request::Read { shard, range_epoch, .. } => {
-                (*shard, *range_epoch) = (owner.shard, owner.epoch.range)
-            }
-            Request::Write { shard, .. } => *shard = owner.shard,
-            Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => {}
+            Op::Read { shard, range_epoch, .. } => (*shard, *range_epoch) = (owner.shard, owner.epoch.range),
+            Op::Write { shard, .. } => *shard = owner.shard,
+            Op::Query { route, .. } => *route = owner.route(),
+            _ => {}
         }
         Ok(())
     }
@@ -157,20 +155,20 @@ impl RoutedRequest {
     /// Where the request's keys lie.
     pub fn position(&self) -> Option<Position> {
         Some(match (&self.routing_key, &self.request) {
-            (RoutingKey::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) => {
+            (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) => {
                 Position::At(key.clone())
             }
-            (_, Request::Read { query: Query::Scan { end, reverse: true, .. }, .. }) => {
+            (_, Op::Read { query: Query::Scan { end, reverse: true, .. }, .. }) => {
                 Position::Below(end.clone())
             }
-            (_, Request::Read { query: Query::Scan { start, .. }, .. }) => Position::At(start.clone()),
+            (_, Op::Read { query: Query::Scan { start, .. }, .. }) => Position::At(start.clone()),
             _ => Position::At(self.span()?.start),
         })
     }
 
     /// Goes on after the ranges at [`RoutedRequest::position_in_gap`] were looked up. Returns what
     /// [`RoutedRequest::on_answer`] does.
-    pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Answer> {
+    pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Reply> {
         // A caller that has found a gap has known no shard's end.
         if self.is_unrouted
             && let (Some(position), RoutingKey::UpTo(end)) = (self.position_in_gap(), &mut self.routing_key)
@@ -180,7 +178,7 @@ impl RoutedRequest {
         }
         self.on_answer(
             now,
-            Answer::Refused(Refusal::NoSuchShard { shard: self.request.shard() }),
+            Reply::Refused(Refusal::NoSuchShard { shard: self.request.shard() }),
             routing_table,
         )
     }
@@ -196,16 +194,16 @@ impl RoutedRequest {
     }
 
     /// What the caller hears if no further copy follows this answer.
-    pub fn end_with(&self, answer: Answer) -> Answer {
+    pub fn end_with(&self, answer: Reply) -> Reply {
         match (answer, self.once.as_ref().and_then(|once| once.doubt)) {
-            (Answer::Refused(_), Some(doubt)) => Answer::Unknown(doubt),
+            (Reply::Refused(_), Some(doubt)) => Reply::Unknown(doubt),
             (answer, _) => answer,
         }
     }
 
     /// The shard that has the request's keys, or the boundary between them. `None` = that can't be told here.
     fn owner<'a>(&self, map: &'a ShardMap) -> Option<Result<&'a Descriptor, Refusal>> {
-        if let (RoutingKey::Key(key), _) | (_, Request::Read { query: Query::Get { key }, .. }) =
+        if let (RoutingKey::Key(key), _) | (_, Op::Read { query: Query::Get { key }, .. }) =
             (&self.routing_key, &self.request)
         {
             return map.locate(key).map(Ok);
@@ -229,7 +227,7 @@ impl RoutedRequest {
 
     /// The keys of a batch, from the lowest to the highest.
     fn span(&self) -> Option<KeyRange> {
-        let Request::Write { command, .. } = &self.request else { return None };
+        let Op::Write { command, .. } = &self.request else { return None };
         with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok()
     }
 
@@ -239,11 +237,12 @@ impl RoutedRequest {
 }
 
 /// The range epoch by which a request was routed.
-fn range_epoch_of(request: &Request) -> Option<u64> {
+fn range_epoch_of(request: &Op) -> Option<u64> {
     match request {
-        Request::Read { range_epoch, .. } => Some(*range_epoch),
-        Request::Write { command, .. } => CommandHead::split(command).map(|(head, _)| head.range_epoch),
-        Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => None,
+        Op::Read { range_epoch, .. } => Some(*range_epoch),
+        Op::Write { command, .. } => CommandHead::split(command).map(|(head, _)| head.range_epoch),
+        Op::Query { route, .. } => Some(route.range_epoch),
+        _ => None,
     }
 }
 
@@ -258,8 +257,8 @@ impl Once {
     }
 }
 
-fn change_head(request: &mut Request, change: impl FnOnce(&mut CommandHead)) {
-    if let Request::Write { command, .. } = request
+fn change_head(request: &mut Op, change: impl FnOnce(&mut CommandHead)) {
+    if let Op::Write { command, .. } = request
         && let Some((mut head, payload)) = CommandHead::split(command)
     {
         change(&mut head);

@@ -5,9 +5,7 @@
 //! which bars the commit, and the batch is sent under a new stamp.
 
 use crate::error::{CommitOutcome, WriteError, failure};
-use crate::protocol::transaction::{
-    Failure, Transact, TransactionReply, TransactionRequest, TransactionResult, result_of,
-};
+use crate::op::{Op, Outcome, Reply, Transact};
 use crate::routing::once::Handle;
 use crate::routing::port::{Backoff, Port};
 use crate::routing::routing_table::Position;
@@ -16,7 +14,7 @@ use crate::routing::task::spawn;
 use crate::transaction::coordinator::stamped;
 use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Check, Part, SmallBytes};
-use floe_shard::{Answer, BusyReason, CommandError, Request, Stamp};
+use floe_shard::{BusyReason, CommandError, Refusal, Stamp};
 use std::sync::Arc;
 
 /// How long the first copy of an exactly-once batch, and each probe, may go unanswered. For batches it doubles.
@@ -39,11 +37,11 @@ impl Caller {
     }
 
     /// Sends a request again while its node finds no leader. It then surely had no effect.
-    pub async fn ask(&self, request: &TransactionRequest, deadline: Nanos) -> TransactionResult {
+    pub async fn ask(&self, request: &Op, deadline: Nanos) -> Outcome {
         let mut backoff = Backoff::default();
         loop {
-            match self.port.ask(request.clone(), deadline).await {
-                Err(Failure::NotLeader(_)) => backoff.wait(&*self.port, deadline).await?,
+            match self.port.send(request.clone(), deadline).await.outcome() {
+                Err(Reply::Refused(Refusal::NotLeader { .. })) => backoff.wait(&*self.port, deadline).await?,
                 result => return result,
             }
         }
@@ -62,13 +60,9 @@ impl Caller {
                 let transact = Transact { batch, primary, stamp: None };
                 let result = match &self.once {
                     Some(session) => Box::pin(self.commit_once(session, transact, deadline)).await,
-                    None => self.ask(&TransactionRequest::Transact(transact), deadline).await,
+                    None => self.ask(&Op::Transact(transact.into()), deadline).await,
                 };
-                slot.answer(match result {
-                    Ok(TransactionReply::Done) => Answer::Done,
-                    Ok(TransactionReply::ConditionFailed(condition)) => Answer::ConditionFailed { condition },
-                    other => other.err().unwrap_or(Failure::MISFIT).into_answer(),
-                });
+                slot.answer(result.into());
             });
             wait
         });
@@ -80,29 +74,24 @@ impl Caller {
         commit_outcome(self.begin_commit(batch, primary)?.await)
     }
 
-    async fn commit_once(
-        &self,
-        session: &Arc<Handle>,
-        mut transact: Transact,
-        deadline: Nanos,
-    ) -> TransactionResult {
+    async fn commit_once(&self, session: &Arc<Handle>, mut transact: Transact, deadline: Nanos) -> Outcome {
         let (mut backoff, mut patience_ns, mut horizon) = (Backoff::default(), PATIENCE_NS, 0);
         loop {
             let write =
-                session.open(self.port.wall().max(horizon)).ok_or(Failure::busy(BusyReason::Requests))?;
+                session.open(self.port.wall().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
             transact.stamp = Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
             let until = deadline.min(self.port.now().saturating_add(patience_ns));
-            match self.ask(&TransactionRequest::Transact(transact.clone()), until).await {
+            match self.ask(&Op::Transact(transact.clone().into()), until).await {
                 // Without effects, a second execution does no harm.
-                Err(Failure::Unknown(_)) if transact.batch.changes.is_empty() => {}
-                Err(Failure::Unknown(_)) if Bug::SentAgainWithoutProbe.is_planted() => {}
-                Err(doubt @ Failure::Unknown(_)) => {
+                Err(Reply::Unknown(_)) if transact.batch.changes.is_empty() => {}
+                Err(Reply::Unknown(_)) if Bug::SentAgainWithoutProbe.is_planted() => {}
+                Err(doubt @ Reply::Unknown(_)) => {
                     if self.probe(&transact.primary, write.stamp, deadline).await.ok_or(doubt)? {
-                        return Ok(TransactionReply::Done);
+                        return Ok(Reply::Done);
                     }
                 }
-                Err(Failure::Forgotten(newer)) => horizon = newer,
-                Err(Failure::DeadlinePassed) => {}
+                Err(Reply::Refused(Refusal::Forgotten { horizon: newer })) => horizon = newer,
+                Err(Reply::Refused(Refusal::DeadlinePassed)) => {}
                 result => return result,
             }
             patience_ns = patience_ns.saturating_mul(2);
@@ -121,12 +110,13 @@ impl Caller {
                     &probe.encode_plain(shard.epoch.range).expect("its key was checked"),
                     Some(stamp),
                 );
-                let answer = self.port.send(Request::Write { shard: shard.shard, command }, until);
-                async { result_of(answer.await) }
+                self.port.send(Op::Write { shard: shard.shard, command }, until)
             });
             match sent.await {
-                Ok((_, reply)) => return Some(reply == TransactionReply::Done),
-                Err(Failure::Forgotten(_) | Failure::Denied(_) | Failure::Refused(_)) => return None,
+                Ok((_, reply)) => return Some(reply == Reply::Done),
+                Err(Reply::Refused(
+                    Refusal::Forgotten { .. } | Refusal::Denied { .. } | Refusal::BadCommand { .. },
+                )) => return None,
                 Err(_) => backoff.wait(&*self.port, deadline).await.ok()?,
             }
         }
@@ -134,10 +124,10 @@ impl Caller {
 }
 
 /// What the answer to [`Caller::begin_commit`] means.
-pub fn commit_outcome(answer: Answer) -> Result<CommitOutcome, WriteError> {
+pub fn commit_outcome(answer: Reply) -> Result<CommitOutcome, WriteError> {
     match answer {
-        Answer::Done => Ok(CommitOutcome::Committed),
-        Answer::ConditionFailed { condition } => Ok(CommitOutcome::ConditionFailed { condition }),
+        Reply::Done => Ok(CommitOutcome::Committed),
+        Reply::ConditionFailed { condition } => Ok(CommitOutcome::ConditionFailed { condition }),
         other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
     }
 }

@@ -9,21 +9,17 @@
 
 use super::plan::{Plan, Share};
 use super::snapshot;
+use crate::op::{Op, Outcome, Reply, Transact};
 use crate::placement::MergeOrder;
-use crate::protocol::transaction::{
-    Failure, Route, Transact, TransactionReply, TransactionRequest, TransactionResult, result_of,
-};
-use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS, route_of};
+use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
 use floe_shard::ownership::Frozen;
-use floe_shard::transaction::{
-    Change, Check, Cleanup, LeaderRequest, Recovery, SmallBytes, Span, Step, TransactionId,
-};
-use floe_shard::{BusyReason, CommandHead, KEY_BYTES_MAX, Request, ShardId, Stamp};
+use floe_shard::transaction::{Change, Check, Cleanup, Recovery, SmallBytes, Span, Step, TransactionId};
+use floe_shard::{BusyReason, CommandHead, Descriptor, KEY_BYTES_MAX, LeaderRequest, Refusal, Route, Stamp};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,37 +60,41 @@ impl Coordinator {
     ///
     /// # Errors
     /// Why it has no reply.
-    pub async fn serve(self: &Arc<Self>, request: TransactionRequest, deadline: Nanos) -> TransactionResult {
+    pub async fn serve(self: &Arc<Self>, request: Op, deadline: Nanos) -> Outcome {
         let bytes = REQUEST_BYTES + request.size();
         let result = match request {
             _ if self.bytes.fetch_add(bytes, Relaxed) + bytes > BYTES_MAX => {
-                Err(Failure::busy(BusyReason::Requests))
+                Err(Reply::busy(BusyReason::Requests))
             }
-            TransactionRequest::Transact(batch) => self.commit(&batch, deadline).await,
-            TransactionRequest::Snapshot { spans, backup } => {
+            Op::Transact(batch) => self.commit(&batch, deadline).await,
+            Op::Snapshot { spans, backup } => {
                 Box::pin(snapshot::take(&*self.port, spans, backup, deadline)).await
             }
-            request => self.port.ask(request, deadline).await,
+            request => self.port.send(request, deadline).await.outcome(),
         };
         self.bytes.fetch_sub(bytes, Relaxed);
         result
     }
 
-    async fn commit(self: &Arc<Self>, transact: &Transact, deadline: Nanos) -> TransactionResult {
-        transact.batch.check().map_err(|error| Failure::Refused(error.to_string()))?;
+    async fn commit(self: &Arc<Self>, transact: &Transact, deadline: Nanos) -> Outcome {
+        transact.batch.check().map_err(|error| Reply::bad(error.to_string()))?;
         // Its caller's role was checked on the batch's keys. A range that begins with no key has the lowest one.
         let (Transact { batch, primary, .. }, key) = (transact, Span::Key(&transact.primary));
         let mut spans = batch.changes.iter().map(Change::span).chain(batch.checks.iter().map(Check::span));
         if primary.len() > KEY_BYTES_MAX
             || !spans.any(|span| span.overlaps(&key) || span.start().is_empty() && **primary == [0])
         {
-            return Err(Failure::Refused("the primary key is none of the batch's".into()));
+            return Err(Reply::bad("the primary key is none of the batch's".into()));
         }
         let (mut backoff, mut time_to_live_ms) = (Backoff::default(), TIME_TO_LIVE_MS);
         loop {
             match self.attempt(transact, time_to_live_ms, deadline).await {
-                Err(Failure::Aborted) => time_to_live_ms = TIME_TO_LIVE_MS_MAX.min(2 * time_to_live_ms),
-                Err(Failure::Locked | Failure::WrongEpoch(_) | Failure::NoSuchShard(_)) => {}
+                Err(Reply::Refused(Refusal::Aborted)) => {
+                    time_to_live_ms = TIME_TO_LIVE_MS_MAX.min(2 * time_to_live_ms)
+                }
+                Err(Reply::Refused(
+                    Refusal::Locked { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. },
+                )) => {}
                 result => return result,
             }
             backoff.wait(&*self.port, deadline).await?;
@@ -106,34 +106,41 @@ impl Coordinator {
         transact: &Transact,
         time_to_live_ms: u32,
         deadline: Nanos,
-    ) -> TransactionResult {
+    ) -> Outcome {
         let plan = Plan::new(transact, &self.port.routing_table().map());
         let Plan { primary: (route, Share { part, numbers }), others } = match plan {
             Ok(plan) => plan,
-            Err(result) => return result,
+            Err(reply) => return reply.outcome(),
         };
         let serial = (self.boot_epoch, self.attempts.fetch_add(1, Relaxed) + 1);
         let (id, primary) = (TransactionId { coordinator: self.directory_id, serial }, &transact.primary);
         let (prepared, mut result) = self.prepare(id, primary, others, time_to_live_ms, deadline).await;
-        if result == Ok(TransactionReply::Done) {
+        if result == Ok(Reply::Done) {
             let stamp =
                 transact.stamp.map(|(handle, number, lowest_open)| Stamp { handle, number, lowest_open });
-            result =
-                numbers.translate(match prepared.is_empty().then(|| part.encode_plain(route.1)).flatten() {
+            result = numbers.translate(
+                match prepared.is_empty().then(|| part.encode_plain(route.range_epoch)).flatten() {
                     Some(plain) => {
                         let command = if stamp.is_some() { stamped(&plain, stamp) } else { plain };
-                        result_of(self.write(route, command, deadline).await)
+                        self.write(route, command, deadline).await.outcome()
                     }
                     None => {
                         let step =
                             Step::Commit { id, primary: primary.clone(), others: prepared.clone(), part };
                         let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
-                        self.write_while_busy(route, || step.encode(route.1, stamp), tries, deadline).await
+                        self.write_while_busy(
+                            route,
+                            || step.encode(route.range_epoch, stamp),
+                            tries,
+                            deadline,
+                        )
+                        .await
                     }
-                });
+                },
+            );
         }
-        let is_in_doubt = matches!(result, Err(Failure::Unknown(_))) && !Bug::AbortAfterDoubt.is_planted();
-        if result != Ok(TransactionReply::Done) && !is_in_doubt && !prepared.is_empty() {
+        let is_in_doubt = matches!(result, Err(Reply::Unknown(_))) && !Bug::AbortAfterDoubt.is_planted();
+        if result != Ok(Reply::Done) && !is_in_doubt && !prepared.is_empty() {
             let (this, deadline) = (Arc::clone(self), self.port.now() + UNAWAITED_NS);
             // If that fails, the parts' leaders ask the primary.
             spawn(async move { drop(this.resolve(id, prepared, false, deadline).await) });
@@ -150,7 +157,7 @@ impl Coordinator {
         shares: BTreeMap<Route, Share>,
         time_to_live_ms: u32,
         deadline: Nanos,
-    ) -> (Vec<Span>, TransactionResult) {
+    ) -> (Vec<Span>, Outcome) {
         let time_to_live_ns = Nanos::from(time_to_live_ms) * MS;
         // From then on the other parts may be aborted, so a much later yes is of no use.
         let overdue_at = self.port.now() + time_to_live_ns;
@@ -158,21 +165,24 @@ impl Coordinator {
         let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
             let (hull, step) =
                 (part.hull(), Step::Prepare { id, primary: primary.clone(), time_to_live_ms, part });
-            (self.write(route, step.encode(route.1, None), deadline), hull, numbers)
+            (self.write(route, step.encode(route.range_epoch, None), deadline), hull, numbers)
         }));
-        let (mut prepared, mut verdict) = (Vec::new(), Ok(TransactionReply::Done));
+        let (mut prepared, mut verdict) = (Vec::new(), Ok(Reply::Done));
         for (answer, hull, numbers) in sent {
-            let result = numbers.translate(result_of(answer.await));
-            prepared.extend(
-                hull.filter(|_| matches!(result, Ok(TransactionReply::Done) | Err(Failure::Unknown(_)))),
-            );
+            let result = numbers.translate(answer.await.outcome());
+            prepared.extend(hull.filter(|_| matches!(result, Ok(Reply::Done) | Err(Reply::Unknown(_)))));
             verdict = match result {
-                _ if matches!(verdict, Ok(TransactionReply::ConditionFailed(_))) => continue,
-                Ok(TransactionReply::Done) => continue,
-                Err(Failure::Unknown(_)) if Bug::DoubtTakenForYes.is_planted() => continue,
+                _ if matches!(verdict, Ok(Reply::ConditionFailed { .. })) => continue,
+                Ok(Reply::Done) => continue,
+                Err(Reply::Unknown(_)) if Bug::DoubtTakenForYes.is_planted() => continue,
                 // Only an attempt that was too slow earns a longer time to live.
-                Err(Failure::Unknown(_) | Failure::DeadlinePassed) => {
-                    Err(if self.port.now() < overdue_at { Failure::Locked } else { Failure::Aborted })
+                Err(Reply::Unknown(_) | Reply::Refused(Refusal::DeadlinePassed)) => {
+                    let is_late = self.port.now() >= overdue_at;
+                    Err(Reply::Refused(if is_late {
+                        Refusal::Aborted
+                    } else {
+                        Refusal::Locked { leader: None }
+                    }))
                 }
                 result => result,
             };
@@ -186,12 +196,12 @@ impl Coordinator {
         command: impl Fn() -> Bytes,
         mut tries: u32,
         deadline: Nanos,
-    ) -> TransactionResult {
+    ) -> Outcome {
         let mut backoff = Backoff::default();
         loop {
-            let result = result_of(self.write(route, command(), deadline).await);
+            let result = self.write(route, command(), deadline).await.outcome();
             tries -= 1;
-            if !matches!(result, Err(Failure::Busy(_)))
+            if !matches!(result, Err(Reply::Refused(Refusal::Busy(_))))
                 || tries == 0
                 || backoff.wait(&*self.port, deadline).await.is_err()
             {
@@ -200,8 +210,8 @@ impl Coordinator {
         }
     }
 
-    fn write(&self, (shard, _): Route, command: Bytes, deadline: Nanos) -> Wait {
-        self.port.send(Request::Write { shard: ShardId(shard), command }, deadline)
+    fn write(&self, route: Route, command: Bytes, deadline: Nanos) -> Wait {
+        self.port.send(Op::Write { shard: route.shard, command }, deadline)
     }
 
     /// Begins what a leader has asked for. If it fails, the leader asks again.
@@ -238,11 +248,11 @@ impl Coordinator {
         let request = LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary });
         match self
             .port
-            .route(&position, deadline, |it| self.port.ask_leader(route_of(it), request.clone(), deadline))
+            .route(&position, deadline, |it| self.port.ask_leader(it.route(), request.clone(), deadline))
             .await
         {
-            Ok((_, TransactionReply::Done)) => Some(true),
-            Err(Failure::Aborted) => Some(false),
+            Ok((_, Reply::Done)) => Some(true),
+            Err(Reply::Refused(Refusal::Aborted)) => Some(false),
             _ => None,
         }
     }
@@ -254,15 +264,15 @@ impl Coordinator {
         mut spans: Vec<Span>,
         commits: bool,
         deadline: Nanos,
-    ) -> Result<(), Failure> {
+    ) -> Outcome<()> {
         let (mut backoff, request) =
             (Backoff::default(), LeaderRequest::Cleanup(Cleanup::Resolve { id, commits }));
         loop {
             let mut sent = Vec::new();
             for span in spans.drain(..) {
                 let map = self.port.routing_table().map();
-                let mut send = |shard, span| {
-                    sent.push((self.port.ask_leader(route_of(shard), request.clone(), deadline), span))
+                let mut send = |shard: &Descriptor, span| {
+                    sent.push((self.port.ask_leader(shard.route(), request.clone(), deadline), span))
                 };
                 match map.locate(span.start()).filter(|shard| span.lies_in(&shard.range)) {
                     Some(shard) => send(shard, Some(span)),
@@ -272,9 +282,9 @@ impl Coordinator {
                 }
             }
             for (result, span) in sent {
-                match result.await {
-                    Ok(TransactionReply::Done) => {}
-                    Err(failure @ Failure::Unavailable(_)) => return Err(failure),
+                match result.await.outcome() {
+                    Ok(Reply::Done) => {}
+                    Err(failure @ Reply::Refused(Refusal::Unavailable { .. })) => return Err(failure),
                     _ => spans.extend(span),
                 }
             }
@@ -299,7 +309,7 @@ impl Coordinator {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for (primary, id) in finished {
             by_shard
-                .entry(route_of(map.locate(&primary).expect("the map covers every key")))
+                .entry(map.locate(&primary).expect("the map covers every key").route())
                 .or_default()
                 .push(id);
         }
@@ -322,15 +332,16 @@ pub(crate) fn stamped(command: &[u8], stamp: Option<Stamp>) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::op::Reply;
     use crate::routing::routing_table::RoutingTable;
-    use crate::routing::slot::{Outcome, Slot};
+    use crate::routing::slot::Slot;
     use crate::routing::task::block_on;
-    use floe_shard::{Answer, NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
+    use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
 
     /// Gives writes these answers at once, and notes their steps.
-    struct Script(RoutingTable, Vec<Answer>, Mutex<Vec<Step>>);
+    struct Script(RoutingTable, Vec<Reply>, Mutex<Vec<Step>>);
 
-    fn ready<A: Outcome>(answer: A) -> Wait<A> {
+    fn ready(answer: Reply) -> Wait {
         let slot = Slot::new();
         slot.answer(answer);
         Wait { slot, deadline: 0 }
@@ -347,28 +358,25 @@ mod tests {
             0
         }
         fn sleep(&self, _: Nanos) -> Wait {
-            ready(Answer::Done)
+            ready(Reply::Done)
         }
         fn routing_table(&self) -> &RoutingTable {
             &self.0
         }
         fn look_up(&self, _: Position, _: Nanos) -> Wait {
-            ready(Answer::Done)
+            ready(Reply::Done)
         }
-        fn send(&self, request: Request, _: Nanos) -> Wait {
-            let (Request::Write { command, .. }, mut steps) = (request, self.2.lock()) else {
-                panic!("no write")
+        fn send(&self, request: Op, _: Nanos) -> Wait {
+            let (Op::Write { command, .. }, mut steps) = (request, self.2.lock()) else {
+                return ready(Reply::Done);
             };
             steps.push(Step::decode(split_head(&command).unwrap().1).unwrap());
             ready(self.1[steps.len() - 1].clone())
         }
-        fn ask(&self, _: TransactionRequest, _: Nanos) -> Wait<TransactionResult> {
-            ready(Ok(TransactionReply::Done))
-        }
     }
 
     /// Commits a batch on two shards. Returns the result, and each step's attempt and time to live.
-    fn commit(answers: Vec<Answer>) -> (TransactionResult, Vec<(u64, Option<u32>)>) {
+    fn commit(answers: Vec<Reply>) -> (Outcome, Vec<(u64, Option<u32>)>) {
         let port =
             Arc::new(Script(RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1)), answers, Mutex::default()));
         let batch = (&*WriteBatch::new().put("a", "").put(&[0xF0], "")).into();
@@ -384,25 +392,24 @@ mod tests {
 
     #[test]
     fn no_step_is_repeated_after_a_doubt_and_a_broken_connection_earns_no_longer_locks() {
-        let doubt = Answer::Unknown(UnknownReason::Disconnected);
+        let doubt = Reply::Unknown(UnknownReason::Disconnected);
         let (result, sent) = commit(vec![
             doubt.clone(),
-            Answer::Done,
-            Answer::Refused(Refusal::Aborted),
-            Answer::Done,
+            Reply::Done,
+            Reply::Refused(Refusal::Aborted),
+            Reply::Done,
             doubt.clone(),
         ]);
-        assert_eq!(result, result_of(doubt));
+        assert_eq!(result, doubt.outcome());
         assert_eq!(sent, [(1, Some(1000)), (2, Some(1000)), (2, None), (3, Some(2000)), (3, None)]);
     }
 
     #[test]
     fn a_commit_that_finds_its_shard_busy_is_sent_again_a_few_times() {
-        let busy = Answer::Refused(Refusal::Busy(BusyReason::LogMemory));
-        let after = |refusals| {
-            commit([vec![Answer::Done], vec![busy.clone(); refusals], vec![Answer::Done]].concat())
-        };
-        assert_eq!(after(1), (Ok(TransactionReply::Done), vec![(1, Some(1000)), (1, None), (1, None)]));
-        assert_eq!(after(COMMIT_TRIES as usize).0, result_of(busy));
+        let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
+        let after =
+            |refusals| commit([vec![Reply::Done], vec![busy.clone(); refusals], vec![Reply::Done]].concat());
+        assert_eq!(after(1), (Ok(Reply::Done), vec![(1, Some(1000)), (1, None), (1, None)]));
+        assert_eq!(after(COMMIT_TRIES as usize).0, busy.outcome());
     }
 }

@@ -5,7 +5,7 @@
 //! transaction sees one state even if it aborts later (*opacity*).
 
 use crate::error::{CommitOutcome, ReadError, TransactError, WriteError, read_failure};
-use crate::protocol::transaction::{Failure, TransactionReply};
+use crate::op::{Outcome, Reply};
 use crate::routing::port::{Backoff, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::task::block_on;
@@ -15,10 +15,10 @@ use crate::transaction::read_set::ReadSet;
 use crate::transaction::write_set::WriteSet;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::transaction::{
-    Change, LeaderReply, LeaderRequest, Page, Part, SmallBytes, Span, TRANSACTION_BYTES_MAX,
+use floe_shard::transaction::{Change, Page, Part, SmallBytes, Span, TRANSACTION_BYTES_MAX};
+use floe_shard::{
+    CommandError, Data, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, Row, UnknownReason,
 };
-use floe_shard::{CommandError, Data, KEY_BYTES_MAX, KeyRange, Row, UnknownReason};
 use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::sync::Arc;
@@ -281,24 +281,20 @@ impl Transaction {
                 true => asked.clone(),
                 false => asked.clip(&shard.range).expect("the shard has the range's first key").into(),
             };
-            let route = (shard.shard.0, shard.epoch.range);
+            let route = shard.route();
             let lock = self.0.state.lock().reads.lock_at(route);
             port.ask_leader(route, LeaderRequest::Read { reader, lock, span, limit, reverse }, deadline)
         });
-        let (route, page) = match sent.await {
-            Ok((route, TransactionReply::Leader(LeaderReply::Page(page))))
-                if begins(&page, &asked, reverse) =>
-            {
-                (route, page)
-            }
+        let (route, page) = match sent.await.and_then(|(route, reply)| Ok((route, reply.of_leader()?))) {
+            Ok((route, LeaderReply::Page(page))) if begins(&page, &asked, reverse) => (route, page),
             other => return self.fail(other.map(|(_, reply)| reply)),
         };
         let locks = self.change(|state| state.reads.add(ticket, route, &page))?;
         let validate =
             |(route, lock)| port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
         for result in Vec::from_iter(locks.into_iter().map(validate)) {
-            match result.await {
-                Ok(TransactionReply::Leader(LeaderReply::Done)) => {}
+            match result.await.of_leader() {
+                Ok(LeaderReply::Done) => {}
                 other => return self.fail(other),
             }
         }
@@ -306,11 +302,11 @@ impl Transaction {
     }
 
     /// The error for a read or a validation that hasn't succeeded. A lock doesn't outlast its leader or its range.
-    fn fail<T>(&self, result: Result<TransactionReply, Failure>) -> Result<T, TransactError> {
+    fn fail<T>(&self, result: Outcome<LeaderReply>) -> Result<T, TransactError> {
         match result {
-            Ok(TransactionReply::Leader(LeaderReply::Broken)) => {}
+            Ok(LeaderReply::Broken) => {}
             Err(failure) if failure.is_of_routing() => {}
-            other => return Err(read_failure(other.err().unwrap_or(Failure::MISFIT).into_answer()).into()),
+            other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
         }
         self.change(|_| Err(TransactError::Conflict))
     }

@@ -1,9 +1,8 @@
 //! Cuts a batch into the parts of its shards.
 
-use crate::protocol::transaction::{Failure, Route, Transact, TransactionReply, TransactionResult};
-use crate::routing::port::route_of;
+use crate::op::{Outcome, Reply, Transact};
 use floe_shard::transaction::{Change, Part, Span, TRANSACTION_BYTES_MAX};
-use floe_shard::{CommandError, Descriptor, KeyRange, ShardMap};
+use floe_shard::{CommandError, Descriptor, KeyRange, Refusal, Route, ShardMap};
 use std::collections::BTreeMap;
 
 /// One shard's share of a batch.
@@ -19,12 +18,12 @@ pub(super) struct Numbers(Vec<u32>);
 
 impl Numbers {
     /// A shard's result as the caller understands it.
-    pub(super) fn translate(&self, result: TransactionResult) -> TransactionResult {
-        let Ok(TransactionReply::ConditionFailed(at)) = result else { return result };
+    pub(super) fn translate(&self, result: Outcome) -> Outcome {
+        let Ok(Reply::ConditionFailed { condition: at }) = result else { return result };
         self.0
             .get(at as usize)
-            .map(|number| TransactionReply::ConditionFailed(*number))
-            .ok_or(Failure::MISFIT)
+            .map(|number| Reply::ConditionFailed { condition: *number })
+            .ok_or(Reply::MISFIT)
     }
 }
 
@@ -38,13 +37,9 @@ impl Plan {
     /// # Errors
     /// The result of this attempt: a key lies in a gap of the map, a split has cut a range condition, or the pieces of
     /// the range deletes make the batch too large.
-    pub(super) fn new(
-        Transact { batch, primary, .. }: &Transact,
-        map: &ShardMap,
-    ) -> Result<Self, TransactionResult> {
+    pub(super) fn new(Transact { batch, primary, .. }: &Transact, map: &ShardMap) -> Outcome<Self> {
         let owner = |key| map.locate(key).expect("the map covers every key");
-        let mut plan =
-            Self { primary: (route_of(owner(primary)), Share::default()), others: BTreeMap::new() };
+        let mut plan = Self { primary: (owner(primary).route(), Share::default()), others: BTreeMap::new() };
         let (mut number, mut bytes) = (0, 0);
         plan.share_of(owner(primary))?;
         for check in &batch.checks {
@@ -52,7 +47,7 @@ impl Plan {
             let shard = owner(start);
             let share = plan.share_of(shard)?;
             if !check.span().lies_in(&shard.range) {
-                return Err(Ok(TransactionReply::ConditionFailed(number)));
+                return Err(Reply::ConditionFailed { condition: number });
             }
             share.part.checks.push(check.clone());
             share.numbers.0.push(number);
@@ -66,12 +61,8 @@ impl Plan {
             }
             bytes += change.size();
             share.part.changes.push(change);
-            let too_large = || {
-                Err(Failure::Refused(format!(
-                    "cut into shards, {}",
-                    CommandError::TransactionTooLarge(bytes)
-                )))
-            };
+            let too_large =
+                || Reply::bad(format!("cut into shards, {}", CommandError::TransactionTooLarge(bytes)));
             if bytes > TRANSACTION_BYTES_MAX { Err(too_large()) } else { Ok(()) }
         };
         for change in &batch.changes {
@@ -90,9 +81,9 @@ impl Plan {
         Ok(plan)
     }
 
-    fn share_of(&mut self, shard: &Descriptor) -> Result<&mut Share, TransactionResult> {
-        match route_of(shard) {
-            (gap, 0) => Err(Err(Failure::NoSuchShard(gap))),
+    fn share_of(&mut self, shard: &Descriptor) -> Outcome<&mut Share> {
+        match shard.route() {
+            Route { shard, range_epoch: 0 } => Err(Reply::Refused(Refusal::NoSuchShard { shard })),
             route if route == self.primary.0 => Ok(&mut self.primary.1),
             route => Ok(self.others.entry(route).or_default()),
         }

@@ -1,7 +1,7 @@
 //! [`ReadSet`]: what a transaction has read, as optimistic locks and as the conditions of its commit.
 
 use crate::error::TransactError;
-use crate::protocol::transaction::Route;
+use floe_shard::Route;
 
 use floe_raft::Bug;
 use floe_shard::transaction::{Check, Page, Span, Token};

@@ -5,13 +5,11 @@
 //! 3. When all have, each is told to resume, and says whether its pause was unbroken. If all were, the views were all
 //!    current at one moment.
 
-use crate::protocol::transaction::{
-    Failure, HeldView, HolderRequest, Route, TransactionReply, TransactionRequest, TransactionResult,
-};
-use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS, route_of};
+use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
+use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use floe_raft::Nanos;
-use floe_shard::transaction::{LeaderReply, LeaderRequest, Span};
-use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange};
+use floe_shard::transaction::Span;
+use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, NodeId, Refusal, Route};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Most ranges of one snapshot.
@@ -58,8 +56,8 @@ pub(super) async fn take(
     spans: Vec<Span>,
     backup: Option<u128>,
     deadline: Nanos,
-) -> TransactionResult {
-    let ranges = normalized(spans.iter().map(Span::to_range).collect()).map_err(Failure::Refused)?;
+) -> Outcome {
+    let ranges = normalized(spans.iter().map(Span::to_range).collect()).map_err(Reply::bad)?;
     let (mut backoff, mut stretch) = (Backoff::default(), 1_u64);
     let mut leaders = Leaders { port, window: WINDOW_MAX };
     loop {
@@ -71,8 +69,10 @@ pub(super) async fn take(
             let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(2 * first_ns));
             match attempt(&mut leaders, shards, id, backup.is_some(), limit_ns).await {
                 Err(failure) if failure.is_of_routing() => {}
-                Err(Failure::Locked | Failure::DeadlinePassed) => stretch = stretch.saturating_mul(2),
-                views => return Ok(TransactionReply::Snapshot(id, views?)),
+                Err(Reply::Refused(Refusal::Locked { .. } | Refusal::DeadlinePassed)) => {
+                    stretch = stretch.saturating_mul(2)
+                }
+                views => return Ok(Reply::Snapshot((id, views?).into())),
             }
             port.sleep((WRITERS_SHARE * (port.now() - began)).min(deadline.saturating_sub(port.now()))).await;
         }
@@ -81,20 +81,20 @@ pub(super) async fn take(
 }
 
 /// The shards that have keys of the ranges, in order, each with those keys.
-fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Result<Vec<(Route, Vec<Span>)>, Failure> {
+fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Vec<(Route, Vec<Span>)>> {
     let (map, mut shards, mut bytes) = (port.routing_table().map(), Vec::<(Route, Vec<Span>)>::new(), 0);
     for range in ranges {
         for shard in map.covering(range) {
             let own = Span::from(range.clone()).clip(&shard.range).map(Span::from);
-            match shards.last_mut().filter(|(route, _)| *route == route_of(shard)) {
+            match shards.last_mut().filter(|(route, _)| *route == shard.route()) {
                 Some((_, spans)) => spans.extend(own),
-                None => shards.push((route_of(shard), Vec::from_iter(own))),
+                None => shards.push((shard.route(), Vec::from_iter(own))),
             }
             bytes += 64 + shard.range.start.len() + shard.range.end.len();
         }
     }
     if bytes > VIEWS_BYTES_MAX {
-        return Err(Failure::Refused(format!(
+        return Err(Reply::bad(format!(
             "the snapshot's list of shards has {bytes} bytes; at most {VIEWS_BYTES_MAX}"
         )));
     }
@@ -115,16 +115,16 @@ impl Leaders<'_> {
         &mut self,
         mut requests: VecDeque<(Route, LeaderRequest)>,
         deadline: Nanos,
-        mut take: impl FnMut(Route, TransactionResult) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let busy = Err(Failure::busy(BusyReason::Requests));
+        mut take: impl FnMut(Route, Outcome) -> Outcome<()>,
+    ) -> Outcome<()> {
+        let busy = Err(Reply::busy(BusyReason::Requests));
         while let count @ 1.. = self.window.min(requests.len()) {
             let sent = Vec::from_iter(requests.drain(..count).map(|(route, request)| {
                 (route, self.port.ask_leader(route, request.clone(), deadline), request)
             }));
             let mut refused = Vec::new();
             for (route, result, request) in sent {
-                match result.await {
+                match result.await.outcome() {
                     result if result == busy => refused.push((route, request)),
                     result => take(route, result)?,
                 }
@@ -141,16 +141,12 @@ impl Leaders<'_> {
 }
 
 /// Whether the map is right. It waits for the shards' leaders.
-async fn ping(
-    leaders: &mut Leaders<'_>,
-    shards: &[(Route, Vec<Span>)],
-    deadline: Nanos,
-) -> Result<bool, Failure> {
+async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline: Nanos) -> Outcome<bool> {
     let (pings, mut is_right) =
         (shards.iter().map(|(route, _)| (*route, LeaderRequest::Ping)).collect(), true);
-    let take = |_, result: TransactionResult| {
+    let take = |_, result: Outcome| {
         match result {
-            Err(Failure::WrongEpoch(_) | Failure::NoSuchShard(_)) => is_right = false,
+            Err(Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })) => is_right = false,
             result => drop(result?),
         }
         Ok(())
@@ -164,13 +160,13 @@ async fn attempt(
     snapshot: u128,
     is_for_backup: bool,
     limit_ns: Nanos,
-) -> Result<Vec<HeldView>, Failure> {
+) -> Outcome<Vec<HeldView>> {
     let (port, mut paused, mut failure) = (leaders.port, Vec::new(), None);
     let pause = |(route, spans)| (route, LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup });
-    let take = |route, result: TransactionResult| {
-        match result {
-            Ok(TransactionReply::Leader(LeaderReply::Paused(pause))) => paused.push((route, pause)),
-            result => failure = result.err().or(Some(Failure::MISFIT)),
+    let take = |route, result: Outcome| {
+        match result.and_then(Reply::of_leader) {
+            Ok(LeaderReply::Paused(pause)) => paused.push((route, pause)),
+            result => failure = result.err().or(Some(Reply::MISFIT)),
         }
         Ok(())
     };
@@ -179,9 +175,11 @@ async fn attempt(
     let (keeps_view, until, mut views) = (failure.is_none(), port.now() + 2 * limit_ns, Vec::new());
     let resume = |(route, pause)| port.ask_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
     for result in Vec::from_iter(paused.into_iter().map(resume)) {
-        match result.await {
-            Ok(TransactionReply::View(view)) => views.push(view),
-            result => failure = failure.or(result.err()).or(Some(Failure::Locked)),
+        match result.await.outcome() {
+            Ok(Reply::View(view)) => views.push(*view),
+            result => {
+                failure = failure.or(result.err()).or(Some(Reply::Refused(Refusal::Locked { leader: None })))
+            }
         }
     }
     views.sort_by(|one, other| one.span.start().cmp(other.span.start()));
@@ -199,6 +197,6 @@ pub fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_ch
             true => HolderRequest::DropCheckpoints(snapshot, Some(numbers)),
             false => HolderRequest::Release(snapshot),
         };
-        port.ask(TransactionRequest::Holder(node, request), port.now() + UNAWAITED_NS);
+        port.send(Op::Holder(NodeId(node), request), port.now() + UNAWAITED_NS);
     }
 }

@@ -14,9 +14,10 @@
 //! At most [`VIEWS_MAX`] states are held. Released ones are freed in the background (`Core::housekeep`).
 
 use super::checkpoints::Checkpoints;
+use crate::op::{HolderRequest, Op, Reply};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, BusyReason, Consistency, Query, Refusal, Request, Rest};
+use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest};
 use floe_shard::{NodeId, ShardId, StateView, ViewId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -28,10 +29,10 @@ pub const VIEWS_MAX: usize = 256;
 pub const HELD_NS_MAX: Nanos = 30_000_000_000;
 
 /// The request that releases a scan's view, wherever that is held. It asks for the last page, that of an empty range.
-pub fn release(shard: ShardId, range_epoch: u64, view: ViewId) -> Request {
+pub fn release(shard: ShardId, range_epoch: u64, view: ViewId) -> Op {
     let [start, end] = [const { Bytes::from_static(b"\0") }; 2];
     let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
-    Request::Read { shard, range_epoch, query, consistency: Consistency::Linearizable }
+    Op::Read { shard, range_epoch, query, consistency: Consistency::Linearizable, is_keys_only: false }
 }
 
 /// The states that a node holds.
@@ -74,13 +75,13 @@ impl HeldViews {
     /// Finishes an answer that was read here. If the scan goes on, the state that was read is held, and the answer
     /// names it. `of` is the view that the page was read from, or `None` for a first page. The view is released after
     /// its last page.
-    pub fn hold_rest(&self, now: Nanos, of: Option<ViewId>, answer: Answer) -> Answer {
-        let Answer::Rows { rows, rest } = answer else { return answer };
+    pub fn hold_rest(&self, now: Nanos, of: Option<ViewId>, answer: Reply) -> Reply {
+        let Reply::Rows { rows, rest } = answer else { return answer };
         let rest = match (rest, of) {
             (Rest::In(_), Some(view)) => Rest::Held(view),
             (Rest::In(state), None) => match self.hold(now, state) {
                 Some(view) => Rest::Held(view),
-                None => return Answer::Refused(Refusal::Busy(BusyReason::Views)),
+                None => return Reply::Refused(Refusal::Busy(BusyReason::Views)),
             },
             (rest, of) => {
                 if let Some(view) = of {
@@ -89,7 +90,7 @@ impl HeldViews {
                 rest
             }
         };
-        Answer::Rows { rows, rest }
+        Reply::Rows { rows, rest }
     }
 
     fn hold(&self, now: Nanos, state: StateView) -> Option<ViewId> {
@@ -121,6 +122,20 @@ impl HeldViews {
         held.last
     }
 
+    /// Serves a request about the views that this node holds.
+    pub(crate) fn serve(&self, now: Nanos, request: HolderRequest) -> Reply {
+        match request {
+            HolderRequest::ListCheckpoints(backup) => {
+                return Reply::Checkpoints(self.checkpoints.list(now, backup));
+            }
+            HolderRequest::DropCheckpoints(backup, numbers) => {
+                self.checkpoints.release(backup, numbers.as_deref())
+            }
+            HolderRequest::Release(snapshot) => self.release_snapshot(snapshot),
+        }
+        Reply::Done
+    }
+
     pub(crate) fn release_snapshot(&self, snapshot: u128) {
         self.held.lock().release_snapshots(|id, _| id == snapshot);
     }
@@ -138,11 +153,11 @@ impl HeldViews {
     }
 
     /// Reads a later page of a scan on this thread, from a view that is held here.
-    pub fn read(&self, now: Nanos, view: ViewId, query: &Query) -> Answer {
-        let Some(state) = self.get(now, view) else { return Answer::Refused(Refusal::ViewGone) };
+    pub fn read(&self, now: Nanos, view: ViewId, query: &Query) -> Reply {
+        let Some(state) = self.get(now, view) else { return Reply::Refused(Refusal::ViewGone) };
         match state.read(query) {
-            Ok(answer) => self.hold_rest(now, Some(view), answer),
-            Err(reason) => Answer::Refused(Refusal::Unavailable { reason }),
+            Ok(answer) => self.hold_rest(now, Some(view), answer.into()),
+            Err(reason) => Reply::Refused(Refusal::Unavailable { reason }),
         }
     }
 
@@ -203,14 +218,14 @@ mod tests {
         StateView { view: MemoryStore::new().view().expect("it has views"), range: KeyRange::all() }
     }
 
-    fn page(rest: Rest) -> Answer {
-        Answer::Rows { rows: Vec::new(), rest }
+    fn page(rest: Rest) -> Reply {
+        Reply::Rows { rows: Vec::new(), rest }
     }
 
     fn hold(views: &HeldViews, now: Nanos) -> Option<ViewId> {
         match views.hold_rest(now, None, page(Rest::In(state()))) {
-            Answer::Rows { rest: Rest::Held(view), .. } => Some(view),
-            Answer::Refused(Refusal::Busy(BusyReason::Views)) => None,
+            Reply::Rows { rest: Rest::Held(view), .. } => Some(view),
+            Reply::Refused(Refusal::Busy(BusyReason::Views)) => None,
             other => panic!("{other:?}"),
         }
     }
@@ -257,11 +272,11 @@ mod tests {
         hold(&after, 1).expect("there is room");
         let (start, end) = (Bytes::new(), Bytes::new());
         let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };
-        assert_eq!(after.read(1, view, &query), Answer::Refused(Refusal::ViewGone));
+        assert_eq!(after.read(1, view, &query), Reply::Refused(Refusal::ViewGone));
         assert_eq!(
             before.read(1, ViewId { node: NodeId(4), ..view }, &query),
-            Answer::Refused(Refusal::ViewGone)
+            Reply::Refused(Refusal::ViewGone)
         );
-        assert!(matches!(before.read(1, view, &query), Answer::Rows { .. }));
+        assert!(matches!(before.read(1, view, &query), Reply::Rows { .. }));
     }
 }

@@ -20,13 +20,14 @@
 //! it. One that wasn't used since it was published is withdrawn with the next write. A reader that finds no view asks
 //! the core, and leaves a mark that a view is wanted.
 
+use crate::op::{Op, Reply};
 use crate::routing::routing_table::RoutingTable;
 use crate::views::checks::Checks;
 use crate::views::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Support, Term, is_planted};
 use floe_shard::descriptor::Descriptor;
-use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Versioned};
+use floe_shard::request::{Consistency, Query, Refusal, Versioned};
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -162,20 +163,17 @@ impl ReadCells {
     }
 
     /// A page of a scan, if it can be read without a wait; `None` = post the read.
-    pub fn page_now(&self, request: &Request, clock: impl Fn() -> Nanos) -> Option<Answer> {
-        let Request::Read { query, .. } = request else { return None };
+    pub fn page_now(&self, request: &Op, clock: impl Fn() -> Nanos) -> Option<Reply> {
+        let Op::Read { query, .. } = request else { return None };
         let state = self.state_for(request, &clock)?;
         let page = state.view.read_now(query, &state.range)?.into_answer(query, || Some(state.clone()));
-        Some(self.views.hold_rest(clock(), request.view(), page))
+        Some(self.views.hold_rest(clock(), request.view(), page.into()))
     }
 
     /// The state that answers a read; `None` = ask the core. It may be read at any later time, because it was right at
     /// a moment of the call. `clock` is called once, after the view was taken.
-    pub fn state_for(&self, request: &Request, clock: impl FnOnce() -> Nanos) -> Option<StateView> {
-        let Request::Read { shard, range_epoch, query, consistency } = request else { return None };
-        if query.as_custom().is_some() {
-            return None;
-        }
+    pub fn state_for(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<StateView> {
+        let Op::Read { shard, range_epoch, query, consistency, .. } = request else { return None };
         if let Some(view) = request.view() {
             return self.views.get(clock(), view);
         }
@@ -200,15 +198,12 @@ impl ReadCells {
 
     /// The answer to a read on this thread, which may wait for the disk; `None` = ask the core. `clock` is called once,
     /// after the view was taken.
-    pub fn read(&self, request: &Request, clock: impl FnOnce() -> Nanos) -> Option<Answer> {
-        let Request::Read { shard, range_epoch, query, consistency } = request else { return None };
-        if query.as_custom().is_some() {
-            return None; // only the state machine can answer it, not its view
-        }
+    pub fn read(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<Reply> {
+        let Op::Read { shard, range_epoch, query, consistency, .. } = request else { return None };
         if let Some(view) = request.view() {
             let page = (view.node == self.views.node()).then(|| self.go_on_in(*shard, view, query, clock()));
             // The core knows whether another replica can serve what this one can't read.
-            return page.filter(|page| !matches!(page, Answer::Refused(Refusal::Unavailable { .. })));
+            return page.filter(|page| !matches!(page, Reply::Refused(Refusal::Unavailable { .. })));
         }
         let open = self.look(*shard, *consistency)?;
         let now = clock();
@@ -217,12 +212,12 @@ impl ReadCells {
     }
 
     /// A later page of a scan, from the view that it names.
-    fn go_on_in(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Answer {
+    fn go_on_in(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Reply {
         if is_planted(Planted::PageOfCurrentState)
             && let Some(open) = self.load(shard, Consistency::ANY_AGE)
             && let Ok(answer) = open.state.read(query)
         {
-            return self.views.hold_rest(now, Some(view), answer);
+            return self.views.hold_rest(now, Some(view), answer.into());
         }
         self.views.read(now, view, query)
     }
@@ -397,12 +392,12 @@ impl Open {
         query: &Query,
         consistency: Consistency,
         now: Nanos,
-    ) -> Option<Answer> {
+    ) -> Option<Reply> {
         if let Query::Get { key } = query {
-            return self.get(range_epoch, key, consistency, now).map(Answer::Value);
+            return self.get(range_epoch, key, consistency, now).map(Reply::Value);
         }
         let may = self.may_be_read(range_epoch, consistency, now);
-        may.then(|| self.state.read(query).ok()).flatten()
+        may.then(|| self.state.read(query).ok().map(Reply::from)).flatten()
     }
 }
 
@@ -449,12 +444,18 @@ mod tests {
         cells.get((SHARD, 1), b"a", Consistency::Linearizable, clock)
     }
 
-    fn request() -> Request {
+    fn request() -> Op {
         let query = Query::Get { key: Bytes::from_static(b"a") };
-        Request::Read { shard: SHARD, range_epoch: 1, query, consistency: Consistency::Linearizable }
+        Op::Read {
+            shard: SHARD,
+            range_epoch: 1,
+            query,
+            consistency: Consistency::Linearizable,
+            is_keys_only: false,
+        }
     }
 
-    fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Answer> {
+    fn read(cells: &ReadCells, clock: impl FnOnce() -> Nanos) -> Option<Reply> {
         cells.read(&request(), clock)
     }
 
@@ -462,7 +463,7 @@ mod tests {
     fn put(multi: &mut MultiRaft, cells: &ReadCells, at: Nanos) -> Nanos {
         let command = encode_put(1, b"a", b"1").expect("it is small");
         let id = RequestId(at);
-        multi.submit(at, id, Request::Write { shard: SHARD, command }).expect("it leads");
+        multi.submit_write(at, id, SHARD, command).expect("it leads");
         run(multi, at..at + 10);
         cells.refresh(SHARD, multi);
         at + 10
@@ -483,7 +484,7 @@ mod tests {
         assert_eq!(get(&cells, || put(&mut multi, &cells, 30)), Some(None), "the view before the write");
         let Some(Some(first)) = get(&cells, || 40) else { panic!("the write isn't there") };
         let before = read(&cells, || put(&mut multi, &cells, 50));
-        assert_eq!(before, Some(Answer::Value(Some(first.clone()))), "the view before the second write");
+        assert_eq!(before, Some(Reply::Value(Some(first.clone()))), "the view before the second write");
         let Some(Some(second)) = get(&cells, || 60) else { panic!("the write isn't there") };
         assert!(second.version > first.version, "{second:?} after {first:?}");
         let before =

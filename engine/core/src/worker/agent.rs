@@ -2,14 +2,14 @@
 //! it leads, and posts news of them to the node's cluster state. The core that owns the meta shard's id takes the news
 //! to the placement driver.
 
-use crate::placement::{ClusterState, MetaRequest, Reply, Report, ShardReport};
+use crate::op::Op;
+use crate::placement::{ClusterState, MetaReply, MetaRequest, Report, ShardReport};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::seam::Effects;
 use crate::worker::core::Core;
-use crate::worker::requests::{Origin, Task};
+use crate::worker::requests::Origin;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
-
 use floe_shard::ownership::Service;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
@@ -230,8 +230,8 @@ impl Core {
         };
         drop(pins);
         self.agent.reporting = Some(shards);
-        let task = Task::Meta(MetaRequest::Report(report).into());
-        self.admit(now, Origin::Agent, now + interval, now + interval / 20, task, effects);
+        let op = Op::Meta(MetaRequest::Report(report).into());
+        self.admit(now, Origin::Agent, now + interval, now + interval / 20, op, effects);
     }
 
     fn take_reply(&mut self, now: Nanos, cluster_state: &ClusterState) {
@@ -242,7 +242,7 @@ impl Core {
         {
             tracing::warn!("the meta shard refuses this node's reports, so the node counts as silent: {why}");
         }
-        let Ok(Reply::Heard { term, registry, status, newer }) = reply else {
+        let Ok(MetaReply::Heard { term, registry, status, newer }) = reply else {
             for (shard, report) in shards {
                 pins.untold.entry(shard).or_insert(report);
             }

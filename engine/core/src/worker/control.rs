@@ -1,9 +1,10 @@
 //! Control messages between cores.
 
+use crate::op::{Lane, MetaResult, Op};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use crate::seam::Effects;
 use crate::worker::core::Core;
-use crate::worker::requests::{Origin, Task};
+use crate::worker::requests::Origin;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, RequestId};
 use std::sync::Arc;
@@ -21,9 +22,8 @@ impl Core {
             ControlMessage::Request { id, remaining_ns, request } => {
                 let reply = match request {
                     ControlRequest::Meta(request) => {
-                        let (task, deadline) =
-                            (Task::Meta(Arc::new(request)), now.saturating_add(remaining_ns));
-                        return self.admit(now, Origin::Peer(from, id), deadline, deadline, task, effects);
+                        let (op, deadline) = (Op::Meta(Arc::new(request)), now.saturating_add(remaining_ns));
+                        return self.admit(now, Origin::Peer(from, id), deadline, deadline, op, effects);
                     }
                     ControlRequest::Founding => Ok(self.founders.reply()),
                     ControlRequest::Ranges(after) => match self.config.cells.routing_table.since(after) {
@@ -45,8 +45,17 @@ impl Core {
                 self.outbox.send_control(from, ControlMessage::Reply(id, reply));
             }
             ControlMessage::Reply(id, reply) => match reply {
-                Ok(ControlReply::Meta(reply)) => self.on_reply(now, RequestId(id), from, Ok(reply), effects),
-                Err(error) => self.on_reply(now, RequestId(id), from, Err(error), effects),
+                Ok(ControlReply::Meta(reply)) => {
+                    self.on_reply(now, RequestId(id), from, Lane::Meta, MetaResult::Ok(reply).into(), effects)
+                }
+                Err(error) => self.on_reply(
+                    now,
+                    RequestId(id),
+                    from,
+                    Lane::Meta,
+                    MetaResult::Err(error).into(),
+                    effects,
+                ),
                 Ok(ControlReply::Founding(stage, digest)) => self.founders.hear(from.node, stage, digest),
                 Ok(ControlReply::Ranges(told, descriptors)) => {
                     self.agent.ranges_heard.insert(from.node, told);

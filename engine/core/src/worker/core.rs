@@ -1,6 +1,7 @@
 //! A core that runs: one turn after another over its replicas, log and requests.
 
 use crate::metrics::{add, set};
+use crate::op::{Lane, Reply};
 use crate::placement::PlacementDriver;
 use crate::protocol::control::ControlMessage;
 use crate::protocol::transaction::refuse_step;
@@ -14,18 +15,17 @@ use crate::worker::disk_watch::{Change, DiskWatch};
 use crate::worker::founding::Founders;
 use crate::worker::outbox::Outbox;
 use crate::worker::promise::DurablePromise;
-use crate::worker::requests::{Origin, Place, Requests, Task};
+use crate::worker::requests::{Origin, Place, Requests};
 use crate::worker::settle::Settling;
 use crate::worker::snapshots::Snapshots;
-use floe_wal::disk::{DiskResult, OpId, OpOwner};
-use floe_wal::{FrameSeq, Record, Wal};
-
 use crate::worker::stopping::Stopping;
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 use floe_shard::output::{LogWrite, Output, PersistToken, RefusedMessage};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::request::{Answer, Refusal, Request, RequestId};
-use floe_shard::{CoreAddr, Epoch, MultiRaft, NodeId, ShardId, Sink};
+use floe_shard::request::{Refusal, RequestId};
+use floe_shard::{Answer, CoreAddr, Epoch, MultiRaft, NodeId, Request, ShardId, Sink};
+use floe_wal::disk::{DiskResult, OpId, OpOwner};
+use floe_wal::{FrameSeq, Record, Wal};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 
@@ -96,15 +96,7 @@ impl Core {
         match input {
             Input::Request { id, deadline, park_until, request } => {
                 add(&self.config.metrics.requests, 1);
-                self.admit(now, Origin::Local(id), deadline, park_until, Task::Shard(request), effects);
-            }
-            Input::Meta { id, deadline, park_until, request } => {
-                add(&self.config.metrics.requests, 1);
-                self.admit(now, Origin::Local(id), deadline, park_until, Task::Meta(request), effects);
-            }
-            Input::Transaction { id, deadline, park_until, request } => {
-                add(&self.config.metrics.requests, 1);
-                self.admit(now, Origin::Local(id), deadline, park_until, Task::Transaction(request), effects);
+                self.admit(now, Origin::Local(id), deadline, park_until, request, effects);
             }
             Input::Frame { from, body } => {
                 if let Some(batch) = self.receive(from, codec::decode(body), effects) {
@@ -155,7 +147,8 @@ impl Core {
         let is_for_worker =
             |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
         for message in batch.messages.extract_if(.., is_for_worker) {
-            let is_meta = |id| self.requests.get_mut(RequestId(id)).is_some_and(|it| it.task.is_meta());
+            let is_meta =
+                |id| self.requests.get_mut(RequestId(id)).is_some_and(|it| it.op.lane() == Lane::Meta);
             if is_older && let Some(control) = v5::decode(&message, is_meta) {
                 self.on_control(now, from, control, effects);
                 continue;
@@ -169,17 +162,10 @@ impl Core {
                 }
                 PeerMessage::Request { id, remaining_ns, request, .. } => {
                     let deadline = now.saturating_add(remaining_ns);
-                    self.admit(
-                        now,
-                        Origin::Peer(from, id),
-                        deadline,
-                        deadline,
-                        Task::Shard(request),
-                        effects,
-                    );
+                    self.admit(now, Origin::Peer(from, id), deadline, deadline, request.into(), effects);
                 }
                 PeerMessage::Answer { id, answer } => {
-                    self.on_answer(now, RequestId(id), answer, Some(from), effects);
+                    self.on_answer(now, RequestId(id), answer.into(), Some(from), effects);
                 }
                 _ => unreachable!("only requests and answers are taken out"),
             }
@@ -364,7 +350,7 @@ impl Core {
             if let Some((ahead, _)) = answers.as_slice().get(ANSWERS_AHEAD) {
                 self.requests.prefetch(*ahead);
             }
-            self.on_answer(now, id, answer, None, effects);
+            self.on_answer(now, id, answer.into(), None, effects);
         }
     }
 
@@ -387,7 +373,7 @@ impl Core {
             match self.requests.get_mut(id) {
                 Some(pending) if pending.place != Place::Parked => {}
                 Some(pending) if pending.park_until <= now && now < pending.deadline => {
-                    self.finish(now, id, Answer::Refused(Refusal::NotLeader { leader: None }), effects);
+                    self.finish(now, id, Reply::Refused(Refusal::NotLeader { leader: None }), effects);
                 }
                 Some(_) => self.try_once(now, id, effects),
                 None => {}

@@ -5,6 +5,7 @@
 
 use crate::protocol::codec::{Encoder, OutFrame};
 use crate::protocol::control::ControlMessage;
+use crate::protocol::ops::Message;
 use crate::protocol::transaction::TransactionMessage;
 use crate::protocol::{codec, v5};
 use crate::worker::connections::Connections;
@@ -102,8 +103,13 @@ impl Outbox {
         self.of(peer).controls.push(message);
     }
 
-    pub(crate) fn send_transaction(&mut self, peer: CoreAddr, message: TransactionMessage) {
-        self.of(peer).transactions.push(message);
+    /// Sends an op or a reply.
+    pub(crate) fn send_any(&mut self, peer: CoreAddr, message: Message) {
+        match message {
+            Message::Batch(message) => self.send(peer, message),
+            Message::Transaction(message) => self.of(peer).transactions.push(message),
+            Message::Control(message) => self.send_control(peer, message),
+        }
     }
 
     /// Adds a batch. Even an empty one makes a frame if the peer is owed a sign of life.

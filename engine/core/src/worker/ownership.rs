@@ -1,8 +1,9 @@
 //! A core's part in merges and recoveries: it destroys superseded replicas, tells callers who has their keys now, and
 //! does what a recovery asks.
 
+use crate::op::Reply;
 use floe_raft::Nanos;
-use floe_shard::{Answer, CoreAddr, Refusal, ShardId};
+use floe_shard::{CoreAddr, Refusal, ShardId};
 
 use super::core::Core;
 use crate::placement::ClusterState;
@@ -20,7 +21,7 @@ impl Core {
 
     /// Learns from a refusal. If it says that nobody serves the shard, returns one that names the shard's successor. If
     /// none is known, the peers are asked.
-    pub(crate) fn successor_of(&self, shard: ShardId, refusal: &Refusal) -> Option<Answer> {
+    pub(crate) fn successor_of(&self, shard: ShardId, refusal: &Refusal) -> Option<Reply> {
         let table = &self.config.cells.routing_table;
         match refusal {
             Refusal::WrongEpoch { descriptor } => table.learn([&**descriptor]),
@@ -31,7 +32,7 @@ impl Core {
         if successor.is_none() && self.agent.has_merges {
             table.doubt();
         }
-        successor.map(|descriptor| Answer::Refused(Refusal::WrongEpoch { descriptor }))
+        successor.map(|descriptor| Reply::Refused(Refusal::WrongEpoch { descriptor }))
     }
 
     /// Closes a connection with a lost node, whose hello may have passed just before it was barred.

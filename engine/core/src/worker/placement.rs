@@ -8,19 +8,18 @@
 //! tell a node what was committed once, and nothing that it proposes is committed.
 
 use crate::key_text::escape;
+use crate::op::Op;
 use crate::placement::{
-    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaRequest, PlacementDriver,
-    Registry, Reply,
+    Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply, MetaRequest,
+    PlacementDriver, Registry,
 };
 use crate::protocol::control::ControlError;
 use crate::seam::{Chore, Effects};
-
 use crate::worker::core::Core;
-use crate::worker::requests::{NOBODY, Task};
-
+use crate::worker::requests::NOBODY;
 use floe_raft::Nanos;
-use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, RequestId, Row};
-use floe_shard::{Descriptor, KeyRange, MultiRaft, ShardId, StateView, WriteBatch};
+use floe_shard::request::{Consistency, Query, Refusal, RequestId, Row};
+use floe_shard::{Answer, Descriptor, KeyRange, MultiRaft, Route, ShardId, StateView, WriteBatch};
 
 const REGISTRY_KEY: &[u8] = b"registry";
 /// The meta shard never splits.
@@ -40,17 +39,17 @@ impl Core {
             return self.ask_placement_driver(now, id, effects);
         }
         let (query, consistency) = (Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable);
-        let read = Request::Read { shard: ShardId::META, range_epoch: RANGE_EPOCH, query, consistency };
-        if let Err(answer) = self.multi.submit(now, id, read) {
-            self.on_answer(now, id, answer, None, effects);
+        let route = Route { shard: ShardId::META, range_epoch: RANGE_EPOCH };
+        if let Err(answer) = self.multi.submit_read(now, id, route, query, consistency) {
+            self.on_answer(now, id, answer.into(), None, effects);
         }
     }
 
     /// Has the placement driver on this core answer a meta request, or parks the request.
     pub(crate) fn ask_placement_driver(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
-        let Some(Task::Meta(request)) = self.requests.get_mut(id).map(|it| it.task.clone()) else { return };
+        let Some(Op::Meta(request)) = self.requests.get_mut(id).map(|it| it.op.clone()) else { return };
         match self.placement_reply(now, &request) {
-            Some(reply) => self.finish_meta(id, reply.map_err(ControlError::Refused), effects),
+            Some(reply) => self.finish(now, id, reply.map_err(ControlError::Refused).into(), effects),
             None => self.park(id),
         }
         effects
@@ -59,7 +58,11 @@ impl Core {
     }
 
     /// `None` = ask again in a moment.
-    fn placement_reply(&mut self, now: Nanos, meta_request: &MetaRequest) -> Option<Result<Reply, String>> {
+    fn placement_reply(
+        &mut self,
+        now: Nanos,
+        meta_request: &MetaRequest,
+    ) -> Option<Result<MetaReply, String>> {
         let (cluster_state, multi) = (self.config.cluster_state.as_ref()?, &mut self.multi);
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
@@ -123,7 +126,7 @@ impl Core {
         }
         (!has_changed || matches!(meta_request, MetaRequest::Report(_)))
             .then_some(reply)
-            .filter(|reply| *reply != Ok(Reply::NotYet))
+            .filter(|reply| *reply != Ok(MetaReply::NotYet))
     }
 }
 
@@ -192,7 +195,7 @@ fn write_registry(
 /// Proposes a write. Once it has entered the log, it is committed or this term ends.
 fn write(now: Nanos, multi: &mut MultiRaft, batch: &WriteBatch) -> Result<(), String> {
     let command = floe_shard::encode(batch, RANGE_EPOCH).map_err(|error| error.to_string())?;
-    let submitted = multi.submit(now, NOBODY, Request::Write { shard: ShardId::META, command });
+    let submitted = multi.submit_write(now, NOBODY, ShardId::META, command);
     submitted.map_err(|answer| match answer {
         Answer::Refused(Refusal::Busy(reason)) => reason.to_string(),
         Answer::Refused(Refusal::Unavailable { reason }) => reason,

@@ -2,11 +2,12 @@
 //! operator, and routes reads around them.
 
 use crate::metrics::{add, set};
+use crate::op::Reply;
 use crate::placement::PROTOCOL_0_4;
 use crate::protocol::control::ControlMessage;
 use crate::worker::core::Core;
 use floe_raft::Nanos;
-use floe_shard::{Answer, CoreAddr, Refusal, RepairEvent, Request, RequestId};
+use floe_shard::{CoreAddr, Refusal, RepairEvent, RequestId};
 
 /// Findings of damage that a core keeps for the metrics.
 const FINDINGS_MAX: usize = 16;
@@ -44,23 +45,23 @@ impl Core {
         &mut self,
         now: Nanos,
         id: RequestId,
-        answer: &Answer,
+        answer: &Reply,
         from: Option<CoreAddr>,
-    ) -> Option<Answer> {
-        if from.is_some() || !matches!(answer, Answer::Refused(Refusal::Unavailable { .. })) {
+    ) -> Option<Reply> {
+        if from.is_some() || !matches!(answer, Reply::Refused(Refusal::Unavailable { .. })) {
             return None;
         }
-        let task = &self.requests.get_mut(id)?.task;
-        let (shard, views) = (task.shard(), &self.config.cells.views);
-        if task.changes_something() || self.multi.is_last_resort(shard) {
+        let op = &self.requests.get_mut(id)?.op;
+        let (shard, views) = (op.shard(), &self.config.cells.views);
+        if op.changes_something() || self.multi.is_last_resort(shard) {
             return None;
         }
-        let Some(view) = task.request().and_then(Request::view) else {
-            return self.multi.is_damaged(shard).then_some(Answer::Refused(Refusal::NoSuchShard { shard }));
+        let Some(view) = op.view() else {
+            return self.multi.is_damaged(shard).then_some(Reply::Refused(Refusal::NoSuchShard { shard }));
         };
         views.get(now, view)?.view.is_damaged().then(|| {
             views.let_go(view);
-            Answer::Refused(Refusal::ViewGone)
+            Reply::Refused(Refusal::ViewGone)
         })
     }
 }

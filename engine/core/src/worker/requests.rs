@@ -4,49 +4,13 @@
 //! leads (`Forwarded`), or waiting for a leader to be known (`Parked`). Each has a deadline; a lower
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
-use crate::placement::MetaRequest;
-use crate::protocol::transaction::TransactionRequest;
+use crate::op::Op;
 use floe_raft::{Nanos, Planted, is_planted, prefetch};
-use floe_shard::request::{Request, RequestId};
-use floe_shard::{CoreAddr, ShardId};
-use std::sync::Arc;
+use floe_shard::CoreAddr;
+use floe_shard::request::RequestId;
 
 /// An id that the table never gives out, for a proposal whose answer nobody waits for.
 pub(crate) const NOBODY: RequestId = RequestId(u64::MAX);
-
-/// What is asked. All kinds are routed to a shard's leader.
-#[derive(Clone, Debug)]
-pub enum Task {
-    /// A request to a shard.
-    Shard(Request),
-    /// A request to the placement driver, which is the meta shard's leader.
-    Meta(Arc<MetaRequest>),
-    /// A request of a transaction or a snapshot. Some name a node instead.
-    Transaction(Arc<TransactionRequest>),
-}
-
-impl Task {
-    pub(crate) fn request(&self) -> Option<&Request> {
-        if let Self::Shard(request) = self { Some(request) } else { None }
-    }
-
-    pub(crate) fn is_meta(&self) -> bool {
-        matches!(self, Self::Meta(_))
-    }
-
-    pub(crate) fn shard(&self) -> ShardId {
-        match self {
-            Self::Shard(request) => request.shard(),
-            Self::Meta(_) => ShardId::META,
-            Self::Transaction(request) => request.shard(),
-        }
-    }
-
-    /// Whether a second copy could have an effect of its own. Only that of a request to a shard can.
-    pub(crate) fn changes_something(&self) -> bool {
-        self.request().is_some_and(|request| !matches!(request, Request::Read { .. }))
-    }
-}
 
 /// Where a request came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +57,7 @@ pub struct Pending {
     /// How many nodes were asked because there is no replica of its shard here.
     pub asked: usize,
     /// The request itself, kept for another try.
-    pub task: Task,
+    pub op: Op,
 }
 
 #[allow(clippy::large_enum_variant, reason = "a place that was used once is there to be used again")]
@@ -223,12 +187,12 @@ fn parts(RequestId(id): RequestId) -> (u32, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use floe_shard::NodeId;
+    use floe_shard::{NodeId, ShardId};
 
     fn pending(deadline: Nanos) -> Pending {
-        let task = Task::Shard(Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) });
+        let op = Op::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
         let origin = Origin::Local(RequestId(0));
-        Pending { origin, deadline, park_until: deadline, since: 0, place: Place::Parked, asked: 0, task }
+        Pending { origin, deadline, park_until: deadline, since: 0, place: Place::Parked, asked: 0, op }
     }
 
     #[test]

@@ -7,21 +7,18 @@
 //! routed as a read of the meta shard is, and may be repeated as a read may.
 
 use crate::metrics::add;
-use crate::protocol::codec::check_protocol;
-use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest, MetaResult};
-use crate::protocol::transaction::{TransactionMessage, result_of};
+use crate::op::{Lane, Op, Reply};
+use crate::protocol::control::{ControlError, MetaResult};
+use crate::protocol::ops::{Message, check_protocol};
 use crate::seam::{Effects, Misrouted, SHARED_COMMAND_BYTES_MAX};
-use crate::views::page_size;
 use crate::worker::WorkerConfig;
-use bytes::Bytes;
-
 use crate::worker::connections::Connections;
 use crate::worker::core::Core;
-use crate::worker::requests::{Origin, Pending, Place, Task};
+use crate::worker::requests::{Origin, Pending, Place};
+use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
-use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, BusyReason, Refusal, Request, RequestId, UnknownReason};
-use floe_shard::{CoreAddr, NodeId, ShardId, ViewId};
+use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
+use floe_shard::{Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
@@ -40,7 +37,7 @@ impl Core {
         self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));
         self.multi.peer_down(now, peer);
         for id in self.forwarded_to(peer) {
-            self.retry_or(id, Answer::Unknown(UnknownReason::Disconnected), effects, now);
+            self.retry_or(id, Reply::Unknown(UnknownReason::Disconnected), effects, now);
         }
         // Nobody takes the answers to the requests that the peer forwarded here.
         let from_there = |pending: &Pending| matches!(pending.origin, Origin::Peer(from, _) if from == peer);
@@ -63,13 +60,13 @@ impl Core {
         origin: Origin,
         deadline: Nanos,
         park_until: Nanos,
-        task: Task,
+        op: Op,
         effects: &mut Effects,
     ) {
-        let beyond = match &task {
-            Task::Meta(_) => META_BEYOND,
+        let beyond = match &op {
+            Op::Meta(_) => META_BEYOND,
             // The locks and the pauses that they free bound these.
-            Task::Transaction(request) if request.frees() => usize::MAX,
+            op if op.frees() => usize::MAX,
             _ => 0,
         };
         let refusal = if self.stopping.as_ref().is_some_and(|stopping| !stopping.serves()) {
@@ -79,7 +76,7 @@ impl Core {
                 }
                 Origin::Peer(..) => Refusal::NotLeader { leader: None },
             })
-        } else if task.request().is_some_and(|request| request.shard() == ShardId::META) {
+        } else if op.shard() == ShardId::META && op.lane() == Lane::Shard {
             Some(Refusal::BadCommand {
                 reason: "shard 0 is the meta shard, which serves only meta requests".into(),
             })
@@ -87,18 +84,17 @@ impl Core {
             Some(Refusal::DeadlinePassed)
         } else if self.requests.len().saturating_sub(beyond) >= self.config.requests_max {
             Some(Refusal::Busy(BusyReason::Requests))
-        } else if self.wal.queued_bytes() > self.config.wal.queued_bytes_max
-            && matches!(task, Task::Shard(Request::Write { .. }))
+        } else if self.wal.queued_bytes() > self.config.wal.queued_bytes_max && matches!(op, Op::Write { .. })
         {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))
         } else {
             None
         };
         if let Some(refusal) = refusal {
-            return self.deliver(origin, &task, Answer::Refused(refusal), effects);
+            return self.deliver(origin, &op, Reply::Refused(refusal), effects);
         }
         let place = Place::Parked;
-        let pending = Pending { origin, deadline, park_until, since: now, place, asked: 0, task };
+        let pending = Pending { origin, deadline, park_until, since: now, place, asked: 0, op };
         let id = self.requests.insert(pending);
         self.try_once(now, id, effects);
     }
@@ -106,17 +102,46 @@ impl Core {
     /// Hands a request to the replicas here, or else to the node that leads, or else parks it.
     pub(crate) fn try_once(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
         let Some(pending) = self.requests.get_mut(id) else { return };
-        if let Some(view) = pending.task.request().and_then(Request::view) {
+        if let Some(view) = pending.op.view() {
             return self.go_on_in(now, id, view, effects);
         }
         pending.place = Place::Submitted;
-        let request = match pending.task.clone() {
-            Task::Shard(request) => request,
-            Task::Meta(request) => return self.try_meta(now, id, &request, effects),
-            Task::Transaction(request) => return self.try_transaction(now, id, &request, effects),
+        let (op, is_local) = (pending.op.clone(), pending.origin.is_local());
+        if let Err(reply) = self.check_version(&op) {
+            return self.on_answer(now, id, reply, None, effects);
+        }
+        let (multi, views) = (&mut self.multi, &self.config.cells.views);
+        let submitted = match op {
+            Op::Write { shard, command } => multi.submit_write(now, id, shard, command),
+            Op::Read { shard, range_epoch, query, consistency, .. } => {
+                multi.submit_read(now, id, Route { shard, range_epoch }, query, consistency)
+            }
+            Op::Query { route, key, payload, consistency } => {
+                multi.submit_query(now, id, route, key, payload, consistency)
+            }
+            Op::TransferLeadership { shard, to } => multi.submit_transfer(now, id, shard, to),
+            Op::ChangeMembers { shard, changes, force } => {
+                multi.submit_member_change(now, id, shard, changes, force)
+            }
+            Op::Leader(route, request) if route.shard != ShardId::META => {
+                multi.submit_to_leader(now, id, route, (*request).clone())
+            }
+            Op::Holder(node, request) if node == views.node() => {
+                return self.finish(now, id, views.serve(now, request), effects);
+            }
+            Op::Holder(node, _) if is_local => return self.forward(now, id, Some(node), effects),
+            Op::Meta(request) => return self.try_meta(now, id, &request, effects),
+            Op::Leader(..) | Op::Holder(..) | Op::Transact(_) | Op::Snapshot { .. } => {
+                return self.finish(
+                    now,
+                    id,
+                    Reply::bad("the request isn't one for this core".into()),
+                    effects,
+                );
+            }
         };
-        if let Err(answer) = self.check_version(&request).and_then(|()| self.multi.submit(now, id, request)) {
-            self.on_answer(now, id, answer, None, effects);
+        if let Err(answer) = submitted {
+            self.on_answer(now, id, answer.into(), None, effects);
         }
     }
 
@@ -124,7 +149,7 @@ impl Core {
     fn go_on_in(&mut self, now: Nanos, id: RequestId, view: ViewId, effects: &mut Effects) {
         let Some(pending) = self.requests.get_mut(id) else { return };
         if let Some(state) = self.config.cells.views.get(now, view)
-            && let Task::Shard(Request::Read { query, .. }) = &pending.task
+            && let Op::Read { query, .. } = &pending.op
         {
             pending.place = Place::Submitted;
             return self.multi.read_in(id, query.clone(), state);
@@ -133,7 +158,7 @@ impl Core {
         if is_local && view.node != self.config.me.node && self.connections.reaches(view.node) {
             return self.forward(now, id, Some(view.node), effects);
         }
-        self.finish(now, id, Answer::Refused(Refusal::ViewGone), effects);
+        self.finish(now, id, Reply::Refused(Refusal::ViewGone), effects);
     }
 
     /// Takes an answer of the replicas here, or of the core `from`, to which the request was forwarded.
@@ -141,7 +166,7 @@ impl Core {
         &mut self,
         now: Nanos,
         id: RequestId,
-        answer: Answer,
+        answer: Reply,
         from: Option<CoreAddr>,
         effects: &mut Effects,
     ) {
@@ -150,11 +175,10 @@ impl Core {
         if from.is_some_and(|from| pending.place != Place::Forwarded(from)) {
             return; // the answer to an earlier try
         }
-        let request = pending.task.request();
         if let Some(peer) = from
-            && !request.map_or(matches!(answer, Answer::Refused(_)), |request| request.accepts(&answer))
+            && !pending.op.accepts(&answer)
         {
-            let in_its_place = bad_answer(&self.config, peer, &pending.task, &answer);
+            let in_its_place = bad_answer(&self.config, peer, &pending.op, &answer);
             return self.finish(now, id, in_its_place, effects);
         }
         let answer = match from {
@@ -162,69 +186,71 @@ impl Core {
             None => settle(&self.config, &mut self.connections, now, pending, answer),
         };
         let is_local = pending.origin.is_local();
-        let stays_here = request.is_some_and(Request::is_for_local_replica);
-        let is_transfer = matches!(request, Some(Request::TransferLeadership { .. }));
+        let stays_here = pending.op.consistency() == Some(Consistency::LinearizableLocal);
+        let is_transfer = matches!(pending.op, Op::TransferLeadership { .. });
         if let Some(from) = from
             && pending.asked > 0
         {
-            note_member(&mut self.members_found, pending.task.shard(), from.node, &answer);
+            note_member(&mut self.members_found, pending.op.shard(), from.node, &answer);
         }
-        let (is_meta, is_read) = (pending.task.is_meta(), matches!(request, Some(Request::Read { .. })));
-        let shard = pending.task.shard();
-        if let Answer::Refused(refusal) = &answer
+        let (is_meta, is_read) = (pending.op.lane() == Lane::Meta, pending.op.is_read());
+        let shard = pending.op.shard();
+        if let Reply::Refused(refusal) = &answer
             && let Some(better) = self.successor_of(shard, refusal)
         {
             return self.finish(now, id, better, effects);
         }
         match answer {
-            Answer::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
+            Reply::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
             // That replica may have been removed long ago, and only the placement driver can tell it.
-            Answer::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
+            Reply::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
                 self.seek(now, id, ShardId::META, from, effects);
             }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
-            Answer::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => self.park(id),
-            Answer::Refused(Refusal::NotLeader { leader }) if is_local => {
+            Reply::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => self.park(id),
+            Reply::Refused(Refusal::NotLeader { leader }) if is_local => {
                 self.forward(now, id, leader, effects)
             }
-            Answer::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
+            Reply::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
                 self.seek(now, id, shard, from, effects);
             }
             // Only the leader lets a read wait for a lock.
-            Answer::Refused(Refusal::Locked { leader }) if is_local && is_read => {
+            Reply::Refused(Refusal::Locked { leader }) if is_local && is_read => {
                 self.forward(now, id, leader, effects)
             }
-            Answer::Refused(Refusal::Overwritten) if is_local => self.park(id),
+            Reply::Refused(Refusal::Overwritten) if is_local => self.park(id),
             // The next leader can take the request in a moment.
-            Answer::Refused(Refusal::Busy(BusyReason::Transfer)) if !is_transfer => match is_local {
+            Reply::Refused(Refusal::Busy(BusyReason::Transfer)) if !is_transfer => match is_local {
                 true => self.park(id),
                 false => {
-                    self.finish(now, id, Answer::Refused(Refusal::NotLeader { leader: None }), effects);
+                    self.finish(now, id, Reply::Refused(Refusal::NotLeader { leader: None }), effects);
                 }
             },
-            Answer::Unknown(reason) => self.retry_or(id, Answer::Unknown(reason), effects, now),
+            Reply::Unknown(reason) => self.retry_or(id, Reply::Unknown(reason), effects, now),
             answer => self.finish(now, id, answer, effects),
         }
     }
 
-    /// Takes what came of a meta request that was forwarded to the core `from`.
+    /// Takes a reply in a control frame. Its id may be that of another lane's op.
     pub(crate) fn on_reply(
         &mut self,
         now: Nanos,
         id: RequestId,
         from: CoreAddr,
-        reply: MetaResult,
+        lane: Lane,
+        reply: Reply,
         effects: &mut Effects,
     ) {
-        let is_awaited = |it: &&mut Pending| it.task.is_meta() && it.place == Place::Forwarded(from);
-        let Some(pending) = self.requests.get_mut(id).filter(is_awaited) else { return };
-        if let Some(refusal) = reply.as_ref().err().and_then(ControlError::for_routing) {
-            return self.on_answer(now, id, Answer::Refused(refusal), Some(from), effects);
+        if self
+            .requests
+            .get_mut(id)
+            .is_some_and(|it| it.op.lane() == lane && it.place == Place::Forwarded(from))
+        {
+            match reply {
+                Reply::Unknown(_) => self.park(id),
+                reply => self.on_answer(now, id, reply, Some(from), effects),
+            }
         }
-        if pending.asked > 0 {
-            self.members_found.insert(ShardId::META, from.node);
-        }
-        self.finish_meta(id, reply, effects);
     }
 
     pub(crate) fn forward(
@@ -238,43 +264,28 @@ impl Core {
         let Some(pending) = self.requests.get_mut(id) else { return };
         let target = leader.filter(|&node| node != me.node).and_then(|node| {
             let cores = self.connections.cores_of(node)?;
-            let peer = CoreAddr { node, core: pending.task.shard().core(cores) };
+            let peer = CoreAddr { node, core: pending.op.shard().core(cores) };
             self.connections.takes_requests(peer).then_some(peer)
         });
         // The node that has just refused the request is still named as the leader: wait a little.
         let Some(peer) = target.filter(|&peer| pending.place != Place::Forwarded(peer)) else {
             return self.park(id);
         };
-        if let Some(request) = pending.task.request()
-            && let Err(refusal) = check_protocol(request, peer.node, self.connections.version(peer))
-        {
-            return self.finish(now, id, Answer::Refused(refusal), effects);
-        }
-        if matches!(&pending.task, Task::Meta(request) if !request.fits(self.connections.version(peer))) {
-            let why = format!("node {} runs an older release: upgrade it", peer.node.0);
-            return self.finish_meta(id, Err(ControlError::Refused(why)), effects);
-        }
-        if let Some(bytes) =
-            pending.task.request().map(Request::size).filter(|bytes| *bytes > SHORT_BYTES_MAX)
-            && let Err(refusal) = self.connections.reserve(peer, bytes, self.config.send_queue_bytes_max)
-        {
-            return self.finish(now, id, Answer::Refused(refusal), effects);
+        let (op, bytes_max) = (&pending.op, self.config.send_queue_bytes_max);
+        let refused = match (op.lane(), check_protocol(op, peer.node, self.connections.version(peer))) {
+            (Lane::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
+            (Lane::Shard, Err(reason)) => Some(Reply::Refused(Refusal::Unavailable { reason })),
+            (Lane::Shard, _) if op.size() > SHORT_BYTES_MAX => {
+                self.connections.reserve(peer, op.size(), bytes_max).err().map(Reply::Refused)
+            }
+            _ => None,
+        };
+        if let Some(reply) = refused {
+            return self.finish(now, id, reply, effects);
         }
         pending.place = Place::Forwarded(peer);
-        let (id, remaining_ns) = (id.0, pending.deadline.saturating_sub(now));
-        match pending.task.clone() {
-            Task::Shard(request) => {
-                add(&self.config.metrics.forwarded, 1);
-                self.outbox.send(peer, PeerMessage::Request { id, origin: me.node, remaining_ns, request });
-            }
-            Task::Transaction(request) => self
-                .outbox
-                .send_transaction(peer, TransactionMessage::Request(id, remaining_ns, (*request).clone())),
-            Task::Meta(request) => {
-                let request = ControlRequest::Meta((*request).clone());
-                self.outbox.send_control(peer, ControlMessage::Request { id, remaining_ns, request });
-            }
-        }
+        add(&self.config.metrics.forwarded, u64::from(op.lane() == Lane::Shard));
+        self.outbox.send_any(peer, Message::of_op(id.0, me.node, pending.deadline.saturating_sub(now), op));
     }
 
     /// Whether the cluster has such a shard.
@@ -320,7 +331,7 @@ impl Core {
             pending.place = Place::Parked;
             self.parked.push(id);
             // A write that may wait for seconds must not keep the buffer that it shares with others.
-            if let Task::Shard(Request::Write { command, .. }) = &mut pending.task
+            if let Op::Write { command, .. } = &mut pending.op
                 && command.len() <= SHARED_COMMAND_BYTES_MAX
                 && !command.is_unique()
             {
@@ -345,7 +356,7 @@ impl Core {
             return;
         }
         let is_due =
-            |pending: &mut Pending| pending.place == Place::Parked && led.contains(&pending.task.shard());
+            |pending: &mut Pending| pending.place == Place::Parked && led.contains(&pending.op.shard());
         let due = BTreeSet::from_iter(
             self.parked.extract_if(.., |id| self.requests.get_mut(*id).is_some_and(is_due)),
         );
@@ -353,10 +364,10 @@ impl Core {
     }
 
     /// A read can be tried again whatever happened to it; a write can't.
-    fn retry_or(&mut self, id: RequestId, answer: Answer, effects: &mut Effects, now: Nanos) {
+    fn retry_or(&mut self, id: RequestId, answer: Reply, effects: &mut Effects, now: Nanos) {
         match self.requests.get_mut(id) {
             Some(pending)
-                if (!pending.task.changes_something() || is_planted(Planted::DoubleForward))
+                if (!pending.op.changes_something() || is_planted(Planted::DoubleForward))
                     && pending.origin.is_local() =>
             {
                 self.park(id);
@@ -366,48 +377,31 @@ impl Core {
         }
     }
 
-    pub(crate) fn finish(&mut self, now: Nanos, id: RequestId, answer: Answer, effects: &mut Effects) {
-        let Some(Pending { origin, deadline, since, task, .. }) = self.requests.remove(id) else { return };
-        if !task.is_meta() {
+    pub(crate) fn finish(&mut self, now: Nanos, id: RequestId, answer: Reply, effects: &mut Effects) {
+        let Some(Pending { origin, deadline, since, op, .. }) = self.requests.remove(id) else { return };
+        if op.lane() == Lane::Shard {
             self.latencies.push(now.saturating_sub(since));
         }
-        match (origin, task, answer) {
+        match (origin, op, answer) {
             (
                 Origin::Local(id),
-                Task::Shard(request),
-                Answer::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
-            ) => effects.misrouted.push((id, Misrouted { request, deadline, refusal })),
-            (origin, task, answer) => self.deliver(origin, &task, answer, effects),
+                request,
+                Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
+            ) if request.lane() == Lane::Shard => {
+                effects.misrouted.push((id, Misrouted { request, deadline, refusal }))
+            }
+            (origin, op, answer) => self.deliver(origin, &op, answer, effects),
         }
     }
 
-    pub(crate) fn finish_meta(&mut self, id: RequestId, reply: MetaResult, effects: &mut Effects) {
-        if let Some(pending) = self.requests.remove(id) {
-            self.deliver_reply(pending.origin, reply, effects);
-        }
-    }
-
-    fn deliver(&mut self, origin: Origin, task: &Task, answer: Answer, effects: &mut Effects) {
-        if matches!(answer, Answer::Refused(Refusal::Busy(_))) {
+    fn deliver(&mut self, origin: Origin, op: &Op, answer: Reply, effects: &mut Effects) {
+        if matches!(answer, Reply::Refused(Refusal::Busy(_))) {
             add(&self.config.metrics.busy, 1);
         }
-        match (task, origin) {
-            (Task::Shard(_), Origin::Local(id)) => effects.answers.push((id, answer)),
-            (Task::Shard(_), Origin::Peer(peer, id)) => {
-                self.outbox.send(peer, PeerMessage::Answer { id, answer })
-            }
-            (Task::Transaction(_), _) => self.deliver_result(origin, result_of(answer), effects),
-            _ => self.deliver_reply(origin, Err(ControlError::of_routing(answer)), effects),
-        }
-    }
-
-    fn deliver_reply(&mut self, origin: Origin, reply: MetaResult, effects: &mut Effects) {
         match origin {
-            Origin::Local(id) => effects.replies.push((id, reply)),
-            Origin::Peer(peer, id) => {
-                self.outbox.send_control(peer, ControlMessage::Reply(id, reply.map(ControlReply::Meta)))
-            }
-            Origin::Agent => self.agent.reply = Some(reply),
+            Origin::Local(id) => effects.answers.push((id, answer)),
+            Origin::Peer(peer, id) => self.outbox.send_any(peer, Message::of_reply(id, op.lane(), answer)),
+            Origin::Agent => self.agent.reply = Some(answer.into_meta()),
         }
     }
 
@@ -416,13 +410,12 @@ impl Core {
         self.requests.expired(now, &mut expired);
         for id in expired.drain(..) {
             let Some(pending) = self.requests.get_mut(id) else { continue };
-            let was_blocked = self.multi.withdraw(pending.task.shard(), id);
-            let executing =
-                !was_blocked && pending.place != Place::Parked && pending.task.changes_something();
+            let was_blocked = self.multi.withdraw(pending.op.shard(), id);
+            let executing = !was_blocked && pending.place != Place::Parked && pending.op.changes_something();
             let answer = if executing {
-                Answer::Unknown(UnknownReason::DeadlinePassed)
+                Reply::Unknown(UnknownReason::DeadlinePassed)
             } else {
-                Answer::Refused(Refusal::DeadlinePassed)
+                Reply::Refused(Refusal::DeadlinePassed)
             };
             if !was_blocked {
                 self.multi.abandon(id);
@@ -436,12 +429,12 @@ impl Core {
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
-            let answer = if pending.task.changes_something() && pending.place != Place::Parked {
-                Answer::Unknown(UnknownReason::ShuttingDown)
+            let answer = if pending.op.changes_something() && pending.place != Place::Parked {
+                Reply::Unknown(UnknownReason::ShuttingDown)
             } else {
-                Answer::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
+                Reply::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
             };
-            self.deliver(pending.origin, &pending.task, answer, effects);
+            self.deliver(pending.origin, &pending.op, answer, effects);
         }
     }
 }
@@ -454,26 +447,29 @@ fn settle(
     connections: &mut Connections,
     now: Nanos,
     pending: &Pending,
-    mut answer: Answer,
-) -> Answer {
-    let Task::Shard(request @ Request::Read { .. }) = &pending.task else { return answer };
+    mut answer: Reply,
+) -> Reply {
+    let op = &pending.op;
+    if !op.is_read() && (op.lane() != Lane::Coordination || answer.row_bytes() == 0) {
+        return answer;
+    }
     if let Origin::Peer(peer, _) = pending.origin {
-        if page_size::is_keys_only(request) {
-            page_size::drop_values(&mut answer);
+        if let Op::Read { is_keys_only: true, .. } = op {
+            answer.drop_values();
         }
         if let Err(refusal) = connections.reserve(peer, answer.row_bytes(), config.send_queue_bytes_max) {
-            return Answer::Refused(refusal);
+            return Reply::Refused(refusal);
         }
     }
-    config.cells.views.hold_rest(now, request.view(), answer)
+    config.cells.views.hold_rest(now, op.view(), answer)
 }
 
 /// Learns from a peer's answer which node has a replica of the shard.
-fn note_member(found: &mut BTreeMap<ShardId, NodeId>, shard: ShardId, from: NodeId, answer: &Answer) {
+fn note_member(found: &mut BTreeMap<ShardId, NodeId>, shard: ShardId, from: NodeId, answer: &Reply) {
     match answer {
-        Answer::Refused(Refusal::NotLeader { leader: Some(leader) }) => found.insert(shard, *leader),
+        Reply::Refused(Refusal::NotLeader { leader: Some(leader) }) => found.insert(shard, *leader),
         // A node that knows no leader may be cut off from those that do.
-        Answer::Refused(Refusal::NoSuchShard { .. } | Refusal::NotLeader { leader: None }) => {
+        Reply::Refused(Refusal::NoSuchShard { .. } | Refusal::NotLeader { leader: None }) => {
             found.remove(&shard)
         }
         _ => found.insert(shard, from),
@@ -482,28 +478,29 @@ fn note_member(found: &mut BTreeMap<ShardId, NodeId>, shard: ShardId, from: Node
 
 /// What the caller gets if a peer's answer doesn't fit the request. Nobody knows what the peer did with the request,
 /// and to ask it again would bring the same.
-fn bad_answer(config: &WorkerConfig, peer: CoreAddr, task: &Task, answer: &Answer) -> Answer {
+fn bad_answer(config: &WorkerConfig, peer: CoreAddr, op: &Op, answer: &Reply) -> Reply {
     add(&config.metrics.answers_refused, 1);
     tracing::warn!(
-        core = %config.me, %peer, shard = %task.shard(), answer = kind_of(answer),
+        core = %config.me, %peer, shard = %op.shard(), answer = kind_of(answer),
         "a peer's answer doesn't fit the request; is the peer faulty?"
     );
-    if task.changes_something() {
-        return Answer::Unknown(UnknownReason::BadAnswer);
+    if op.changes_something() {
+        return Reply::Unknown(UnknownReason::BadAnswer);
     }
     let reason = format!("the answer of node {} doesn't fit the request; look at that node's log", peer.node);
-    Answer::Refused(Refusal::Unavailable { reason })
+    Reply::Refused(Refusal::Unavailable { reason })
 }
 
 /// The kind of an answer, without a caller's data.
-fn kind_of(answer: &Answer) -> &'static str {
+fn kind_of(answer: &Reply) -> &'static str {
     match answer {
-        Answer::Written { .. } => "written",
-        Answer::ConditionFailed { .. } => "condition failed",
-        Answer::Value(_) => "value",
-        Answer::Rows { .. } => "rows",
-        Answer::Done => "done",
-        Answer::Refused(_) => "refused",
-        Answer::Unknown(_) => "unknown",
+        Reply::Written { .. } => "written",
+        Reply::ConditionFailed { .. } => "condition failed",
+        Reply::Value(_) => "value",
+        Reply::Rows { .. } => "rows",
+        Reply::Done => "done",
+        Reply::Refused(_) => "refused",
+        Reply::Unknown(_) => "unknown",
+        _ => "of another lane",
     }
 }

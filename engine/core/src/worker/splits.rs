@@ -6,14 +6,13 @@
 //! split leave that count as it was, so where shards merge a node also asks at intervals.
 
 use super::core::Core;
+use crate::op::{Op, Reply};
 use crate::placement::{ClusterState, Missed, ShardReport};
 use crate::protocol::control::ControlRequest;
 use crate::seam::{CoreMessage, Effects, SplitChildMessage};
 use floe_raft::{Bug, Nanos};
 use floe_shard::ownership::Service;
-use floe_shard::{
-    Answer, CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, Request, ShardId, SplitEvent,
-};
+use floe_shard::{CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, ShardId, SplitEvent};
 use std::sync::Arc;
 
 /// Intervals between reports after which a node asks for ranges unprompted, if shards may have merged.
@@ -134,8 +133,8 @@ impl Core {
     }
 
     /// Refuses a command of version 2 while some node may run a release that would take it for another one.
-    pub(crate) fn check_version(&mut self, request: &Request) -> Result<(), Answer> {
-        let Request::Write { shard, command } = request else { return Ok(()) };
+    pub(crate) fn check_version(&mut self, request: &Op) -> Result<(), Reply> {
+        let Op::Write { shard, command } = request else { return Ok(()) };
         if self.agent.all_are_current || CommandHead::version_of(command) != 2 {
             return Ok(());
         }
@@ -156,7 +155,7 @@ impl Core {
         let reason = format!(
             "replies, additions and exactly-once writes need node {node} to run this release, or to be drained"
         );
-        Err(Answer::Refused(Refusal::Unavailable { reason }))
+        Err(Reply::Refused(Refusal::Unavailable { reason }))
     }
 }
 

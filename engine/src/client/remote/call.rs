@@ -3,14 +3,12 @@
 use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
 use bytes::Bytes;
-use floe_core::placement::MetaRequest;
-use floe_core::protocol::codec::{PlainAnswer, PlainRequest, check_protocol};
-use floe_core::protocol::control::{CONTROL_VERSION, ControlError, MetaResult};
-use floe_core::protocol::transaction::{TransactionRequest, TransactionResult, result_of};
+use floe_core::op::{Lane, Op, Reply};
+use floe_core::protocol::codec::{PlainAnswer, PlainRequest};
 use floe_core::routing::slot::Slot;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
-use floe_shard::{Answer, NodeId, Refusal, Request, ShardId};
+use floe_shard::{Refusal, ShardId};
 use std::sync::Arc;
 
 /// The most buffers that are kept for later calls, and the most bytes in each.
@@ -20,9 +18,7 @@ const SPARE_BYTES_MAX: usize = 512;
 /// A request, and where its outcome goes.
 pub(super) enum Call {
     Plain(PlainCall),
-    Shard(Box<Request>, Arc<Slot>),
-    Meta(Box<MetaRequest>, Arc<Slot<MetaResult>>),
-    Transaction(Box<TransactionRequest>, Arc<Slot<TransactionResult>>),
+    Op(Box<Op>, Arc<Slot>),
 }
 
 /// A get, a put or a delete, with its place in a block of completions.
@@ -38,12 +34,10 @@ pub(super) struct PlainCall {
 pub(super) enum Done {
     Succeeded(Arc<Completions>, u32, PlainAnswer),
     /// Any other end of a plain call.
-    Ended(Arc<Completions>, u32, Box<Answer>),
+    Ended(Arc<Completions>, u32, Box<Reply>),
     /// A plain call goes on by another route.
     Misrouted(Arc<Completions>, u32, Box<Misrouted>),
-    Answer(Arc<Slot>, Box<Answer>),
-    Reply(Arc<Slot<MetaResult>>, Box<MetaResult>),
-    Result(Arc<Slot<TransactionResult>>, Box<TransactionResult>),
+    Answer(Arc<Slot>, Box<Reply>),
 }
 
 impl Call {
@@ -51,53 +45,36 @@ impl Call {
     pub(super) fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Plain(call) => Some(call.request.shard()),
-            Self::Shard(request, _) => Some(request.shard()),
-            Self::Meta(..) => None,
-            Self::Transaction(request, _) => Some(request.shard()).filter(|shard| *shard != ShardId::META),
+            Self::Op(request, _) => Some(request.shard()).filter(|shard| *shard != ShardId::META),
         }
     }
 
-    /// Refuses a call that a node with this protocol doesn't know.
-    pub(super) fn check_protocol(&self, node: NodeId, protocol: u16) -> Result<(), Refusal> {
-        match self {
-            Self::Shard(request, _) => check_protocol(request, node, protocol),
-            Self::Transaction(..) if protocol < CONTROL_VERSION => Err(Refusal::Unavailable {
-                reason: format!("node {} runs a release without transactions: upgrade it", node.0),
-            }),
-            Self::Meta(request, _) if !request.fits(protocol) => Err(Refusal::Unavailable {
-                reason: format!("node {} runs an older release: upgrade it", node.0),
-            }),
-            _ => Ok(()),
-        }
+    pub(super) fn lane(&self) -> Lane {
+        if let Self::Op(op, _) = self { op.lane() } else { Lane::Shard }
     }
 
     /// What the call counts for in byte budgets.
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Plain(call) => PlainRequest::size(&call.payload),
-            Self::Shard(request, _) => request.size(),
-            Self::Meta(..) => size_of::<MetaRequest>(),
-            Self::Transaction(request, _) => request.size(),
+            Self::Op(request, _) => request.size(),
         }
     }
 
-    /// Whether a second copy could have an effect of its own. That of a meta request has none.
+    /// Whether a second copy could have an effect of its own.
     pub(super) fn changes_something(&self) -> bool {
         match self {
             Self::Plain(call) => matches!(call.request, PlainRequest::Write { .. }),
-            Self::Shard(request, _) => !matches!(**request, Request::Read { .. }),
-            Self::Meta(..) => false,
-            Self::Transaction(request, _) => matches!(**request, TransactionRequest::Transact(_)),
+            Self::Op(request, _) => request.changes_something(),
         }
     }
 
     /// Whether a working node could give this answer.
-    pub(super) fn accepts(&self, answer: &Answer) -> bool {
+    pub(super) fn accepts(&self, answer: &Reply) -> bool {
         match self {
             // The payload matters only if a command wants a reply, and no plain one does.
-            Self::Plain(call) => call.request.with(Bytes::new()).accepts(answer),
-            Self::Shard(request, _) => request.accepts(answer),
-            Self::Meta(..) | Self::Transaction(..) => true,
+            Self::Plain(call) => Op::from(call.request.with(Bytes::new())).accepts(answer),
+            Self::Op(request, _) => request.accepts(answer),
         }
     }
 
@@ -108,21 +85,17 @@ impl Call {
     }
 
     /// Ends this copy of a call that lasts until `deadline`.
-    pub(super) fn end(self, answer: Answer, deadline: Nanos) -> Done {
+    pub(super) fn end(self, answer: Reply, deadline: Nanos) -> Done {
         match (self, answer) {
             (
                 Self::Plain(PlainCall { request, payload, block, place }),
-                Answer::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
+                Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
             ) => {
-                let request = request.with(payload.into());
+                let request = request.with(payload.into()).into();
                 Done::Misrouted(block, place, Box::new(Misrouted { request, deadline, refusal }))
             }
             (Self::Plain(call), answer) => Done::Ended(call.block, call.place, Box::new(answer)),
-            (Self::Shard(_, slot), answer) => Done::Answer(slot, Box::new(answer)),
-            (Self::Transaction(_, slot), answer) => Done::Result(slot, Box::new(result_of(answer))),
-            (Self::Meta(_, slot), answer) => {
-                Done::Reply(slot, Box::new(Err(ControlError::of_routing(answer))))
-            }
+            (Self::Op(_, slot), answer) => Done::Answer(slot, Box::new(answer)),
         }
     }
 }
@@ -162,8 +135,6 @@ pub(super) fn deliver(all: impl IntoIterator<Item = Done>) {
             Done::Ended(block, place, answer) => block.receive(place, *answer),
             Done::Misrouted(block, place, misrouted) => block.reroute(place, *misrouted),
             Done::Answer(slot, answer) => slot.answer(*answer),
-            Done::Reply(slot, reply) => slot.answer(*reply),
-            Done::Result(slot, result) => slot.answer(*result),
         }
     }
 }

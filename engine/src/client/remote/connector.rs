@@ -8,7 +8,7 @@ use crate::client::{Backend, Client};
 use crate::config::DriverKind;
 use crate::error::ClusterError;
 use crate::tls::{Keyring, Tls, TlsStatus};
-use floe_core::placement::{ClusterStatus, ClusterVersion, MetaRequest, Reply, StuckOrder};
+use floe_core::placement::{ClusterStatus, ClusterVersion, MetaReply, MetaRequest, StuckOrder};
 use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::check::{CheckReply, CheckStep};
 use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune};
@@ -197,7 +197,7 @@ impl Connector {
     /// The node can't be reached, or gets no answer from the meta shard.
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Status, limit)? {
-            Reply::Status(status) => Ok(status),
+            MetaReply::Status(status) => Ok(status),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
     }
@@ -208,7 +208,7 @@ impl Connector {
     /// As there, and as [`Connector::ask_cluster`].
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Stuck, limit)? {
-            Reply::Stuck(orders) => Ok(orders),
+            MetaReply::Stuck(orders) => Ok(orders),
             _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
         }
     }
@@ -219,7 +219,7 @@ impl Connector {
         endpoint: &str,
         meta_request: &MetaRequest,
         limit: Duration,
-    ) -> Result<Reply, ClusterError> {
+    ) -> Result<MetaReply, ClusterError> {
         let reply = self.ask_node(endpoint, ControlRequest::Meta(meta_request.clone()), limit);
         match reply.map_err(|error| ClusterError::Unanswered(error.reason()))?? {
             ControlReply::Meta(reply) => Ok(reply),

@@ -10,16 +10,17 @@ use super::slab::Slab;
 use crate::mailbox::completions::Places;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
+use floe_core::op::{Lane, Reply};
 use floe_core::protocol::codec::{ClientMessage, Info, MapInfo, PlainAnswer, encode_info};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Lookup, Members, span_of};
-use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use floe_core::protocol::transaction::{Failure, TransactionMessage};
+use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply};
+use floe_core::protocol::ops::{Message, check_protocol};
+use floe_core::protocol::transaction::TransactionMessage;
 use floe_core::protocol::v5;
 use floe_core::routing::routing_table::Position;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, Refusal, UnknownReason};
-use floe_shard::{Descriptor, KeyRange, NodeId, ShardId, ShardMap};
+use floe_shard::{Descriptor, KeyRange, NodeId, Refusal, ShardId, ShardMap, UnknownReason};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -113,7 +114,7 @@ impl Table {
         Some(pending)
     }
 
-    fn end(&mut self, id: u64, answer: Answer) -> Option<Done> {
+    fn end(&mut self, id: u64, answer: Reply) -> Option<Done> {
         self.remove(id).map(|pending| pending.call.end(answer, pending.deadline))
     }
 
@@ -121,7 +122,7 @@ impl Table {
     fn route(&mut self, id: u64) {
         let Some(pending) = self.requests.get_mut(id) else { return };
         // A plain request names no view, and nodes of all protocols know it.
-        let request = if let Call::Shard(request, _) = &pending.call { Some(request) } else { None };
+        let request = if let Call::Op(request, _) = &pending.call { Some(request) } else { None };
         let (view, shard) = (request.and_then(|request| request.view()), pending.call.shard());
         let best = view.map(|view| view.node).or_else(|| self.leaders.get(shard?));
         let mut target = self.links.choose(self.now, best, pending.avoid);
@@ -130,8 +131,9 @@ impl Table {
         }
         if let Some(at) = target
             && let Some(node) = self.links[at].node
-            && let Err(refusal) = pending.call.check_protocol(node, self.links[at].protocol)
+            && let Some(Err(reason)) = request.map(|op| check_protocol(op, node, self.links[at].protocol))
         {
+            let refusal = Refusal::Unavailable { reason };
             (pending.refusal, pending.avoid, target) = (Some(Box::new(refusal)), Some(at), None);
             self.links.want_all();
         }
@@ -171,18 +173,12 @@ impl Table {
                 Call::Plain(call) => {
                     out.messages.push(message(call.request.with(Bytes::copy_from_slice(&call.payload))));
                 }
-                Call::Shard(request, _) => out.messages.push(message((**request).clone())),
-                Call::Transaction(request, _) => {
-                    out.transactions.push(TransactionMessage::Request(id, remaining_ns, (**request).clone()))
-                }
-                Call::Meta(request, _) => {
-                    let request = ControlRequest::Meta((**request).clone());
-                    let message = ControlMessage::Request { id, remaining_ns, request };
-                    match link.has_pages {
-                        true => out.encoded.push(message.encode()),
-                        false => out.messages.extend(v5::encode(message, origin)),
+                Call::Op(op, _) => match Message::of_op(id, origin, remaining_ns, op) {
+                    Message::Control(message) if !link.has_pages => {
+                        out.messages.extend(v5::encode(message, origin))
                     }
-                }
+                    message => out.push(message),
+                },
             }
         }
         out
@@ -263,7 +259,7 @@ impl Table {
     fn lose(&mut self, id: u64, at: usize) -> Option<Done> {
         let pending = self.requests.get_mut(id)?;
         if pending.place == Place::Sent(at) && pending.call.changes_something() {
-            return self.end(id, Answer::Unknown(UnknownReason::Disconnected));
+            return self.end(id, Reply::Unknown(UnknownReason::Disconnected));
         }
         pending.avoid = Some(at);
         self.route(id);
@@ -306,14 +302,14 @@ impl Table {
     }
 
     fn on_message(&mut self, at: usize, message: PeerMessage) -> Option<Done> {
-        let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.shard().is_none());
+        let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.lane() == Lane::Meta);
         if !self.links[at].has_pages
             && let Some(control) = v5::decode(&message, is_meta)
         {
             return self.on_control(at, control);
         }
         let PeerMessage::Answer { id, answer } = message else { return None };
-        self.on_answer(at, id, answer)
+        self.on_answer(at, id, answer.into())
     }
 
     /// Takes in a farewell, or the reply to a meta request. Returns what its caller gets.
@@ -322,40 +318,27 @@ impl Table {
             self.stops(at);
         }
         let ControlMessage::Reply(id, reply) = message else { return None };
-        let pending = self.requests.get(id).filter(|pending| pending.place == Place::Sent(at))?;
-        let Call::Meta(_, slot) = &pending.call else { return None };
-        let reply = match reply {
-            Ok(ControlReply::Meta(reply)) => Ok(reply),
-            Ok(_) => Err(ControlError::Unanswered(MISFIT.into())),
-            Err(error) => match error.for_routing() {
-                Some(refusal) => return self.on_answer(at, id, Answer::Refused(refusal)),
-                None => Err(error),
-            },
-        };
-        let done = Done::Reply(slot.clone(), Box::new(reply));
-        self.remove(id).map(|_| done)
+        let reply = reply.and_then(|reply| match reply {
+            ControlReply::Meta(reply) => Ok(reply),
+            _ => Err(ControlError::Unanswered(MISFIT.into())),
+        });
+        self.requests.get(id).filter(|pending| pending.call.lane() == Lane::Meta)?;
+        self.on_answer(at, id, reply.into())
     }
 
     /// Takes in what came of a transaction's request. Returns what its caller gets.
     pub(super) fn on_transaction(&mut self, at: usize, message: TransactionMessage) -> Option<Done> {
         let TransactionMessage::Reply(id, result) = message else { return None };
-        let pending = self.requests.get(id).filter(|pending| pending.place == Place::Sent(at))?;
-        let Call::Transaction(_, slot) = &pending.call else { return None };
-        let done = match result {
-            Err(it @ (Failure::Unavailable(_) | Failure::NotLeader(_))) => {
-                return self.on_answer(at, id, it.into_answer());
-            }
-            result => Done::Result(slot.clone(), Box::new(result)),
-        };
-        self.remove(id).map(|_| done)
+        self.requests.get(id).filter(|pending| pending.call.lane() == Lane::Coordination)?;
+        self.on_answer(at, id, result.into())
     }
 
     /// Takes in an answer. Returns what the caller gets, or `None` if the request is tried elsewhere.
-    fn on_answer(&mut self, at: usize, id: u64, answer: Answer) -> Option<Done> {
+    fn on_answer(&mut self, at: usize, id: u64, answer: Reply) -> Option<Done> {
         let pending = self.requests.get_mut(id).filter(|pending| pending.place == Place::Sent(at))?;
         let answer = match answer {
             answer if !pending.call.accepts(&answer) => bad_answer(pending),
-            Answer::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
+            Reply::Refused(refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. })) => {
                 pending.avoid = Some(at);
                 // `NotLeader` isn't kept: if no node finds a leader, the request ends as timed out.
                 pending.refusal = matches!(refusal, Refusal::Unavailable { .. }).then(|| Box::new(refusal));
@@ -364,14 +347,14 @@ impl Table {
                 self.has_parked = true;
                 return None;
             }
-            Answer::Unknown(_) if !pending.call.changes_something() => {
+            Reply::Unknown(_) if !pending.call.changes_something() => {
                 (pending.avoid, pending.place) = (Some(at), Place::Parked);
                 self.has_parked = true;
                 return None;
             }
             answer => answer,
         };
-        if let Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
+        if let Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
             self.links[at].asks |= !self.links[at].has_pages;
         }
         self.end(id, answer)
@@ -451,7 +434,7 @@ impl Table {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
             let refusal = self.turned_away().unwrap_or(Refusal::DeadlinePassed);
-            Done::Answer(waiter.slot, Box::new(Answer::Refused(refusal)))
+            Done::Answer(waiter.slot, Box::new(Reply::Refused(refusal)))
         })
         .collect()
     }
@@ -524,7 +507,7 @@ impl Table {
         self.has_ranges = true;
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
-        Ok(done.into_iter().map(|slot| Done::Answer(slot, Box::new(Answer::Done))).collect())
+        Ok(done.into_iter().map(|slot| Done::Answer(slot, Box::new(Reply::Done))).collect())
     }
 
     /// Takes in from an older node which nodes there are, and who leads the shards of `map`. What a node says of shards
@@ -551,19 +534,19 @@ impl Table {
 fn unanswered(pending: Pending) -> Done {
     let may_be_done = matches!(pending.place, Place::Sent(_)) && pending.call.changes_something();
     let answer = match pending.refusal {
-        _ if may_be_done => Answer::Unknown(UnknownReason::DeadlinePassed),
-        Some(refusal) => Answer::Refused(*refusal),
-        None => Answer::Refused(Refusal::DeadlinePassed),
+        _ if may_be_done => Reply::Unknown(UnknownReason::DeadlinePassed),
+        Some(refusal) => Reply::Refused(*refusal),
+        None => Reply::Refused(Refusal::DeadlinePassed),
     };
     pending.call.end(answer, pending.deadline)
 }
 
 /// What the caller gets if a node's answer doesn't fit the request. Nobody knows what the node did with it.
-fn bad_answer(pending: &Pending) -> Answer {
+fn bad_answer(pending: &Pending) -> Reply {
     tracing::warn!(shard = ?pending.call.shard(), "a node's answer doesn't fit the request; is it faulty?");
     match pending.call.changes_something() {
-        true => Answer::Unknown(UnknownReason::BadAnswer),
-        false => Answer::Refused(Refusal::Unavailable {
+        true => Reply::Unknown(UnknownReason::BadAnswer),
+        false => Reply::Refused(Refusal::Unavailable {
             reason: "the node's answer doesn't fit the request".into(),
         }),
     }

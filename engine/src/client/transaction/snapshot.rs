@@ -8,7 +8,7 @@ use crate::error::ReadError;
 use bytes::Bytes;
 use floe_core::error::read_failure;
 use floe_core::key_text::escape;
-use floe_core::protocol::transaction::{Failure, HeldView, TransactionReply, TransactionRequest};
+use floe_core::op::{HeldView, Op, Reply};
 use floe_core::routing::port::Port;
 use floe_core::routing::task::block_on;
 use floe_core::transaction::{normalized, release_views};
@@ -73,13 +73,10 @@ impl Client {
     }
 
     async fn take_views(&self, ranges: &[KeyRange]) -> Result<(u128, Vec<HeldView>), ReadError> {
-        let request = TransactionRequest::Snapshot {
-            spans: ranges.iter().cloned().map(Span::from).collect(),
-            backup: None,
-        };
+        let request = Op::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup: None };
         match self.caller().ask(&request, self.deadline()).await {
-            Ok(TransactionReply::Snapshot(id, held)) => Ok((id, held)),
-            other => Err(read_failure(other.err().unwrap_or(Failure::MISFIT).into_answer())),
+            Ok(Reply::Snapshot(snapshot)) => Ok(*snapshot),
+            other => Err(read_failure(other.err().unwrap_or(Reply::MISFIT))),
         }
     }
 

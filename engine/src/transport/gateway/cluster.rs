@@ -4,7 +4,7 @@ use super::{Gateway, Permit, Sessions};
 use crate::dispatch::change;
 use crate::mailbox::Control;
 use floe_core::placement::recovery::Losses;
-use floe_core::placement::{Balance, Change, MemberState, MetaRequest, Reply};
+use floe_core::placement::{Balance, Change, MemberState, MetaReply, MetaRequest};
 use floe_core::protocol::control::listing::Listing;
 use floe_core::protocol::control::{ControlError, MetaResult, Notice};
 use floe_core::routing::slot::{Slot, Wait};
@@ -57,7 +57,7 @@ impl Gateway {
                     cluster_state.see(node_infos.clone(), copy.clone());
                 }
                 let (node_infos, copy) = cluster_state.show();
-                Some(Ok(Reply::Swap(node_infos, copy)))
+                Some(Ok(MetaReply::Swap(node_infos, copy)))
             }
             MetaRequest::Report(_) => Some(Err(ControlError::Refused("only nodes report".into()))),
             _ => {
@@ -99,8 +99,8 @@ impl Gateway {
         loop {
             let (slot, evict) = (Slot::new(), MetaRequest::ChangeAt(None, Change::Evict(node.0)));
             change::ask(&self.shared, evict, deadline, slot.clone());
-            let registry = match (Wait { slot, deadline }).wait() {
-                Ok(Reply::Changed(registry)) => registry,
+            let registry = match (Wait { slot, deadline }).wait().into_meta() {
+                Ok(MetaReply::Changed(registry)) => registry,
                 Err(ControlError::Refused(reason)) => return Err(reason),
                 _ if cluster_state.status(clock::now()).is_none() => {
                     cluster_state.forget_store(node);

@@ -3,14 +3,13 @@
 use super::requests::REMAINING_MAX_NS;
 use super::{Permit, Visit};
 use crate::dispatch::RequestSink;
+use floe_core::op::{Lane, Op};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use floe_core::protocol::transaction::{FOR_NODES, Failure, TransactionMessage, TransactionRequest};
+use floe_core::protocol::transaction::TransactionMessage;
 use floe_core::routing::slot::Slot;
 use floe_os::clock;
 use floe_raft::Nanos;
-use floe_shard::Answer;
-use floe_shard::transaction::LeaderRequest;
 use std::sync::Arc;
 
 impl Visit {
@@ -35,10 +34,7 @@ impl Visit {
                 let deadline = clock::now() + remaining_ns.min(REMAINING_MAX_NS);
                 self.serve(request, deadline, move |reply| session.finish_control(ticket, reply));
             }
-            Err(refusal) => {
-                let error = ControlError::of_routing(Answer::Refused(refusal));
-                session.send_control(&ControlMessage::Reply(id, Err(error)));
-            }
+            Err(refusal) => session.refuse(id, Lane::Meta, refusal),
         }
         Ok(())
     }
@@ -47,36 +43,8 @@ impl Visit {
         let TransactionMessage::Request(id, remaining_ns, request) = message else {
             return Err("a client sent a reply".into());
         };
-        let session = Arc::clone(&self.session);
-        match self.check_transaction(&request).and_then(|()| Ok(session.begin_control(id, request.size())?)) {
-            Ok(ticket) => {
-                let slot = Slot::calling(Box::new(move |result| {
-                    session.finish_transaction(id, Some(ticket), result)
-                }));
-                self.gateway.transact(request, clock::now() + remaining_ns.min(REMAINING_MAX_NS), slot);
-            }
-            Err(failure) => session.finish_transaction(id, None, Err(failure)),
-        }
+        self.on_op(id, request.into(), clock::now() + remaining_ns.min(REMAINING_MAX_NS));
         Ok(())
-    }
-
-    fn check_transaction(&mut self, request: &TransactionRequest) -> Result<(), Failure> {
-        if let TransactionRequest::Leader(_, request) = request
-            && !matches!(
-                request,
-                LeaderRequest::Read { .. }
-                    | LeaderRequest::Validate { .. }
-                    | LeaderRequest::Release { .. }
-                    | LeaderRequest::RaiseVersions(_)
-            )
-        {
-            return Err(Failure::Refused(FOR_NODES.into()));
-        }
-        self.permit
-            .iter()
-            .try_for_each(|permit| permit.check_transaction(request))
-            .map_err(Failure::Denied)?;
-        Ok(self.check_rows()?)
     }
 
     /// Replies at once, or passes the request on to the placement driver.
@@ -134,8 +102,8 @@ impl Visit {
                 Some(reply) => reply.map(ControlReply::Meta),
                 None => {
                     let slot =
-                        Slot::calling(Box::new(|reply: Result<_, _>| done(reply.map(ControlReply::Meta))));
-                    return gateway.ask(request, deadline, slot);
+                        Slot::calling(Box::new(|reply| done(reply.into_meta().map(ControlReply::Meta))));
+                    return gateway.ask(Op::Meta(request.into()), deadline, slot);
                 }
             },
             ControlRequest::Founding | ControlRequest::Ranges(_) => {

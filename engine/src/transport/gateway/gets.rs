@@ -102,7 +102,7 @@ impl Gateway {
         began: Nanos,
     ) -> Result<(), String> {
         let post = |Plain { ticket, deadline, request, .. }, key| {
-            self.post(session, Taken { ticket, request: request.with(key), deadline, follows });
+            self.post(session, Taken { ticket, request: request.with(key).into(), deadline, follows });
         };
         session.finish_gets(gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
         if gets.left.len() == 0 || session.is_closed() {

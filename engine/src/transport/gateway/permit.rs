@@ -17,14 +17,14 @@
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
 use floe_core::key_text::escape;
+use floe_core::op::{HolderRequest, Op};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::codec::PlainRequest;
-use floe_core::protocol::transaction::{HolderRequest, Transact, TransactionRequest};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::command::{Batch, EffectView};
-use floe_shard::request::{Query, Refusal, Request};
-use floe_shard::transaction::{LeaderRequest, Span};
-use floe_shard::{CommandHead, KeyRange, NodeId, ShardId, with_batch};
+use floe_shard::request::{Query, Refusal};
+use floe_shard::transaction::{Part, Span};
+use floe_shard::{CommandHead, KeyRange, LeaderRequest, NodeId, ShardId, with_batch};
 
 /// Bytes of a key that a refusal quotes.
 const QUOTED_BYTES_MAX: usize = 64;
@@ -60,33 +60,47 @@ impl Permit {
         if let Holder::Node(node) = self.holder { Some(node) } else { None }
     }
 
-    /// Says what is missing for a request to a shard. With `takes_batches` the keys of commands can be read.
+    /// Says what is missing for an op. With `takes_batches` the keys of commands can be read.
     pub(super) fn check(
         &self,
-        request: &Request,
+        request: &Op,
         routing_table: &RoutingTable,
         takes_batches: bool,
     ) -> Result<(), Refusal> {
         let checked = match request {
-            Request::Read { shard, range_epoch, query, .. } if query.as_custom().is_some() => self
-                .check_range(
-                    Right::Read,
-                    &self.range_of((*shard, *range_epoch), Right::Read, routing_table)?,
-                ),
-            Request::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
-            Request::Read { query: Query::Scan { start, end, view: Some(_), .. }, .. }
+            Op::Query { route, .. } => self.check_range(
+                Right::Read,
+                &self.range_of((route.shard, route.range_epoch), Right::Read, routing_table)?,
+            ),
+            Op::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
+            Op::Read { query: Query::Scan { start, end, view: Some(_), .. }, .. }
                 if start == end && !end.is_empty() =>
             {
                 Ok(())
             }
             // A held view may reach beyond the shard that the request names, so that shard's end is no bound.
-            Request::Read { query: Query::Scan { start, end, .. }, .. } => {
+            Op::Read { query: Query::Scan { start, end, .. }, .. } => {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
             }
-            Request::Write { shard, command } => {
+            Op::Write { shard, command } => {
                 return self.check_write(*shard, command, routing_table, takes_batches);
             }
-            Request::TransferLeadership { .. } | Request::ChangeMembers { .. } => self.check_admin(),
+            Op::Transact(transact) => self.check_batch_across(&transact.batch),
+            Op::Snapshot { spans, backup: None } => {
+                spans.iter().try_for_each(|span| self.check_span(Right::Read, span))
+            }
+            Op::Leader(_, request) => match &**request {
+                LeaderRequest::Read { span, .. } => self.check_span(Right::Read, span),
+                // These name a random id, which only its owner knows. So does the release of a snapshot.
+                LeaderRequest::Validate { .. } | LeaderRequest::Release { .. } => Ok(()),
+                _ => self.check_admin(),
+            },
+            Op::Holder(_, HolderRequest::Release(_)) => Ok(()),
+            Op::Meta(request) => self.check_meta(request),
+            Op::TransferLeadership { .. }
+            | Op::ChangeMembers { .. }
+            | Op::Snapshot { .. }
+            | Op::Holder(..) => self.check_admin(),
         };
         checked.map_err(denied)
     }
@@ -148,27 +162,9 @@ impl Permit {
         }
     }
 
-    /// Says what is missing for a request of a transaction or a snapshot.
-    pub(super) fn check_transaction(&self, request: &TransactionRequest) -> Result<(), String> {
-        match request {
-            TransactionRequest::Transact(Transact { batch, .. }) => {
-                batch.checks.iter().try_for_each(|it| self.check_span(Right::Read, &it.span().cloned()))?;
-                batch.changes.iter().try_for_each(|it| self.check_span(Right::Write, &it.span().cloned()))
-            }
-            TransactionRequest::Snapshot { spans, backup } => {
-                backup.map_or(Ok(()), |_| self.check_admin())?;
-                spans.iter().try_for_each(|span| self.check_span(Right::Read, span))
-            }
-            TransactionRequest::Leader(_, LeaderRequest::Read { span, .. }) => {
-                self.check_span(Right::Read, span)
-            }
-            TransactionRequest::Leader(_, LeaderRequest::RaiseVersions(_)) => self.check_admin(),
-            // These name a random id, which only its owner knows.
-            TransactionRequest::Leader(..) | TransactionRequest::Holder(_, HolderRequest::Release(_)) => {
-                Ok(())
-            }
-            TransactionRequest::Holder(..) => self.check_admin(),
-        }
+    fn check_batch_across(&self, batch: &Part) -> Result<(), String> {
+        batch.checks.iter().try_for_each(|it| self.check_span(Right::Read, &it.span().cloned()))?;
+        batch.changes.iter().try_for_each(|it| self.check_span(Right::Write, &it.span().cloned()))
     }
 
     /// Whether the status may name this key.

@@ -6,34 +6,30 @@
 use super::{Gateway, Visit};
 use crate::dispatch;
 use crate::dispatch::RequestSink;
+use crate::node_handle::PARK_NS;
 use crate::session::frames::Frame;
 use crate::session::{Session, Ticket};
 use crate::transport::Hello;
-use floe_core::placement::MetaRequest;
+use floe_core::op::{Lane, Op, Reply};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
-use floe_core::protocol::control::MetaResult;
-use floe_core::protocol::transaction::{TransactionRequest, TransactionResult, refuse_step};
+use floe_core::protocol::transaction::{FOR_NODES, refuse_step};
 use floe_core::protocol::v5;
 use floe_core::routing::port::UNAWAITED_NS;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::Slot;
 use floe_core::seam::SHARED_COMMAND_BYTES_MAX;
-use floe_core::views::held_views;
-use floe_core::views::page_size::PAGE_BYTES_MAX;
+use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::{Answer, Query, Refusal, Request, Rest};
-use floe_shard::{ShardId, ViewId};
+use floe_shard::request::{Query, Refusal, Rest};
+use floe_shard::{LeaderRequest, Request, ShardId, ViewId};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 /// No client waits longer; a later deadline would let forgotten requests stay.
 pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
-/// How long a request may wait for a leader to be known here: longer than an election takes. The client can ask a node
-/// that isn't cut off from the others.
-pub(super) const PARK_NS: Nanos = 1_000_000_000;
 
 /// The changes of ranges that a client's release can follow.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,7 +52,7 @@ impl Follows {
 /// A request that its session has counted in.
 pub(super) struct Taken {
     pub(super) ticket: Ticket,
-    pub(super) request: Request,
+    pub(super) request: Op,
     pub(super) deadline: Nanos,
     pub(super) follows: Follows,
 }
@@ -128,7 +124,7 @@ impl Visit {
                     let (bytes, is_get) =
                         (&body[payload.clone()], matches!(request, PlainRequest::Get { .. }));
                     if let Err(refusal) = self.check_plain(request, bytes) {
-                        self.session.answer(id, Answer::Refused(refusal));
+                        self.session.refuse(id, Lane::Shard, refusal);
                         continue;
                     }
                     let (ticket, deadline) = (Ticket::of_plain(id, bytes, is_get), deadline_of(remaining_ns));
@@ -157,21 +153,27 @@ impl Visit {
         self.serve_gets(gets, body, began)
     }
 
-    /// Serves a request by itself.
+    /// Serves an op by itself.
+    pub(super) fn on_op(&mut self, id: u64, op: Op, deadline: Nanos) {
+        let lane = op.lane();
+        match self.take(id, op, deadline) {
+            Ok(taken) => self.gateway.post(&self.session, taken),
+            Err(refusal) => self.session.refuse(id, lane, refusal),
+        }
+    }
+
+    /// Serves a request of a batch. An older client's control requests come there, too.
     fn on_request(&mut self, id: u64, request: Request, deadline: Nanos) {
         let Some(control) = v5::decode_request(&request) else {
-            return match self.take(id, request, deadline) {
-                Ok(taken) => self.gateway.post(&self.session, taken),
-                Err(answer) => self.session.answer(id, answer),
-            };
+            return self.on_op(id, request.into(), deadline);
         };
         let session = Arc::clone(&self.session);
         match (session.begin_control(id, request.size()), control) {
-            (Err(refusal), _) => session.answer(id, Answer::Refused(refusal)),
-            (Ok(ticket), Err(error)) => session.finish(ticket, v5::encode_reply(Err(error))),
-            (Ok(ticket), Ok(control)) => {
-                self.serve(control, deadline, move |reply| session.finish(ticket, v5::encode_reply(reply)))
-            }
+            (Err(refusal), _) => session.refuse(id, Lane::Shard, refusal),
+            (Ok(ticket), Err(error)) => session.finish(ticket, v5::encode_reply(Err(error)).into()),
+            (Ok(ticket), Ok(control)) => self.serve(control, deadline, move |reply| {
+                session.finish(ticket, v5::encode_reply(reply).into())
+            }),
         }
     }
 
@@ -187,7 +189,7 @@ impl Visit {
         self.check_rows()
     }
 
-    pub(super) fn check_rows(&mut self) -> Result<(), Refusal> {
+    fn check_rows(&mut self) -> Result<(), Refusal> {
         if self.may_have_rows() {
             Ok(())
         } else {
@@ -196,24 +198,29 @@ impl Visit {
     }
 
     /// Counts a request in, unless it is answered at once.
-    fn take(&mut self, id: u64, mut request: Request, deadline: Nanos) -> Result<Taken, Answer> {
-        if let Request::Write { command, .. } = &request {
-            refuse_step(command).map_err(Answer::Refused)?;
+    fn take(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<Taken, Refusal> {
+        use LeaderRequest::{RaiseVersions, Read, Release, Validate};
+        match &request {
+            Op::Write { command, .. } => refuse_step(command)?,
+            Op::Leader(_, it)
+                if !matches!(**it, Read { .. } | Validate { .. } | Release { .. } | RaiseVersions(_)) =>
+            {
+                return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
+            }
+            _ => {}
         }
         if let Some(permit) = &self.permit {
-            let checked = permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches);
-            checked.map_err(Answer::Refused)?;
+            permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches)?;
         }
-        if matches!(request, Request::TransferLeadership { .. } | Request::ChangeMembers { .. }) {
-            self.gateway.routing_table().check_shard(request.shard()).map_err(Answer::Refused)?;
+        if matches!(request, Op::TransferLeadership { .. } | Op::ChangeMembers { .. }) {
+            self.gateway.routing_table().check_shard(request.shard())?;
+        } else {
+            self.check_rows()?;
         }
-        if let Request::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
+        if let Op::Read { query: Query::Scan { bytes_max, .. }, .. } = &mut request {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
-        if matches!(request, Request::Read { .. } | Request::Write { .. }) {
-            self.check_rows().map_err(Answer::Refused)?;
-        }
-        let ticket = self.session.begin(id, &request).map_err(Answer::Refused)?;
+        let ticket = self.session.begin(id, &request)?;
         Ok(Taken { ticket, request, deadline, follows: self.follows })
     }
 }
@@ -223,21 +230,13 @@ impl RequestSink for Gateway {
         self.shared.routing_table()
     }
 
-    fn send(&self, request: Request, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
+    fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal> {
         self.shared.post(request, deadline, clock::now() + PARK_NS, slot)
-    }
-
-    fn ask(&self, request: MetaRequest, deadline: Nanos, slot: Arc<Slot<MetaResult>>) {
-        self.shared.mailbox_of(ShardId::META).ask(request, deadline, clock::now() + PARK_NS, slot);
-    }
-
-    fn transact(&self, request: TransactionRequest, deadline: Nanos, slot: Arc<Slot<TransactionResult>>) {
-        self.shared.transact(request, deadline, slot);
     }
 }
 
 /// What a client is told of a route that couldn't be mended here.
-pub(super) fn unmended(answer: Answer, follows: Follows, gateway: &Weak<Gateway>) -> Answer {
+pub(super) fn unmended(answer: Reply, follows: Follows, gateway: &Weak<Gateway>) -> Reply {
     const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
     const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, or use a release with protocol 6";
     let has_merges = || {
@@ -246,17 +245,17 @@ pub(super) fn unmended(answer: Answer, follows: Follows, gateway: &Weak<Gateway>
             .and_then(|it| it.shared.cluster_state.as_ref()?.registry())
             .is_some_and(|it| it.has_merges)
     };
-    Answer::Refused(match answer {
-        Answer::Refused(
+    Reply::Refused(match answer {
+        Reply::Refused(
             Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. } | Refusal::SpansShards { .. },
         ) if follows != Follows::Merges && has_merges() => Refusal::BadCommand { reason: MERGED.into() },
-        Answer::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. })
+        Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::SpansShards { .. })
             if follows == Follows::Nothing =>
         {
             Refusal::BadCommand { reason: UPGRADE.into() }
         }
         // The client finds the boundary by itself once it has a descriptor that ends there.
-        Answer::Refused(Refusal::SpansShards { boundary }) => {
+        Reply::Refused(Refusal::SpansShards { boundary }) => {
             let lower = gateway
                 .upgrade()
                 .and_then(|gateway| gateway.routing_table().map().last_below(&boundary).cloned());
@@ -289,12 +288,16 @@ impl Gateway {
     ) {
         let (asker, gateway) = (Arc::clone(session), Arc::downgrade(self));
         let (shard, is_later_page) = (request.shard(), request.view().is_some());
-        let read_at = if let Request::Read { range_epoch, .. } = request { Some(range_epoch) } else { None };
+        let read_at = match request {
+            Op::Read { range_epoch, .. } => Some(range_epoch),
+            Op::Query { route, .. } => Some(route.range_epoch),
+            _ => None,
+        };
         let done = move |answer| {
             let answer = unmended(answer, follows, &gateway);
             let Some(range_epoch) = read_at else { return asker.finish(ticket, answer) };
             let new_view = match answer {
-                Answer::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
+                Reply::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
                 _ => None,
             };
             // The client can't release a view that it never hears of.
@@ -305,14 +308,14 @@ impl Gateway {
             }
         };
         let shows_keys = match &request {
-            Request::Read { query: Query::Get { .. }, .. } => true,
-            Request::Write { .. } => self.takes_batches,
+            Op::Read { query: Query::Get { .. }, .. } => true,
+            Op::Write { .. } => self.takes_batches,
             _ => false,
         };
         let posted = match shows_keys {
             true => dispatch::start(self, RoutedRequest::new(request, RoutingKey::Inside, deadline), done),
             false => self.send(request, deadline, Slot::calling(Box::new(done))),
         };
-        posted.unwrap_or_else(|refusal| session.finish(ticket, Answer::Refused(refusal)));
+        posted.unwrap_or_else(|refusal| session.finish(ticket, Reply::Refused(refusal)));
     }
 }

@@ -1,13 +1,14 @@
 //! The short writes of a client's frame. They go to each core in groups, and share one recipient for their answers.
 
-use super::requests::{Follows, PARK_NS, Plain, unmended};
+use super::requests::{Follows, Plain, unmended};
 use super::{Gateway, Visit};
 use crate::mailbox::writes::{WRITES_MAX, Writes};
 use crate::mailbox::{Recipient, Rerouter};
+use crate::node_handle::PARK_NS;
 use crate::session::{Session, Ticket};
+use floe_core::op::Reply;
 use floe_core::seam::Misrouted;
 use floe_raft::Nanos;
-use floe_shard::Answer;
 use std::sync::{Arc, Weak};
 
 /// Gives a session the answers to its writes. A write's place is that of its ticket.
@@ -19,7 +20,7 @@ struct Tickets {
 }
 
 impl Recipient for Tickets {
-    fn receive(&self, place: u32, answer: Answer) {
+    fn receive(&self, place: u32, answer: Reply) {
         self.session.finish(self.tickets[place as usize], unmended(answer, self.follows, &self.gateway));
     }
 
@@ -27,7 +28,7 @@ impl Recipient for Tickets {
     fn reroute(self: Arc<Self>, place: u32, misrouted: Misrouted) {
         match self.gateway.upgrade().filter(|gateway| gateway.takes_batches) {
             Some(gateway) => gateway.resume(misrouted, Box::new(move |answer| self.receive(place, answer))),
-            None => self.receive(place, Answer::Refused(misrouted.refusal)),
+            None => self.receive(place, Reply::Refused(misrouted.refusal)),
         }
     }
 }

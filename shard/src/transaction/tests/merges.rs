@@ -25,7 +25,12 @@ fn abort(number: u64) -> LeaderRequest {
 
 fn ask(leader: &mut Leader, request: LeaderRequest) {
     leader.requests += 1;
-    _ = leader.multi.submit_to_leader(leader.now, RequestId(leader.requests), (RIGHT, 1), request);
+    _ = leader.multi.submit_to_leader(
+        leader.now,
+        RequestId(leader.requests),
+        crate::Route { shard: RIGHT, range_epoch: 1 },
+        request,
+    );
 }
 
 /// Asks for a freeze, and puts a key, a hundred times in ten seconds. Returns how many of the puts had to wait.

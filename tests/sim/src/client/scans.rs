@@ -9,8 +9,9 @@ use super::{Call, ClientId, Clients, Doing, Pending};
 use crate::checker::Violation;
 use crate::checker::raft_safety::RaftSafety;
 use bytes::Bytes;
+use floe_core::op::Op;
 use floe_raft::Nanos;
-use floe_shard::{Consistency, Descriptor, KeyRange, Query, Request, Rest, Row, ShardId, ViewId};
+use floe_shard::{Consistency, Descriptor, KeyRange, Query, Rest, Row, ShardId, ViewId};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -73,8 +74,13 @@ impl Clients {
         let KeyRange { start, end } = page.range.clone();
         let view = earlier.map(|(view, ..)| view);
         let query = Query::Scan { start, end, limit, bytes_max, reverse, view };
-        let request =
-            Request::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
+        let request = Op::Read {
+            shard: shard.shard,
+            range_epoch: shard.epoch.range,
+            query,
+            consistency,
+            is_keys_only: false,
+        };
         self.call(now, client, self.keys.founder_of(shard), Doing::Scan(page), request)
     }
 

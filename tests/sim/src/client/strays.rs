@@ -9,8 +9,9 @@ use crate::checker::intent::Outcome;
 use crate::checker::raft_safety::RaftSafety;
 use crate::clock::SEC;
 use bytes::Bytes;
+use floe_core::op::{Op, Reply};
 use floe_raft::Nanos;
-use floe_shard::{Answer, Consistency, KeyRange, Query, Refusal, Request};
+use floe_shard::{Consistency, KeyRange, Query, Refusal};
 
 impl Clients {
     /// A read or a write of a shard whose range doesn't have the key, or by an epoch that isn't its range's.
@@ -22,7 +23,7 @@ impl Clients {
         if self.random.percent(50) {
             let query = Query::Get { key: self.keys.name(key) };
             let consistency = Consistency::Linearizable;
-            let request = Request::Read { shard, range_epoch, query, consistency };
+            let request = Op::Read { shard, range_epoch, query, consistency, is_keys_only: false };
             return self.call(now, client, shard, Doing::Stray { command: None }, request);
         }
         let effects = match self.random.below(4) {
@@ -34,7 +35,7 @@ impl Clients {
         let write = Write { shard: self.keys.route(at).clone(), conditions: Vec::new(), effects };
         let (command, number, _) = self.command(&write, range_epoch, false);
         let doing = Doing::Stray { command: Some(number) };
-        self.call(now, client, shard, doing, Request::Write { shard, command })
+        self.call(now, client, shard, doing, Op::Write { shard, command })
     }
 
     /// A range of which a part lies in this key's shard, and a part in the one before or after it.
@@ -51,11 +52,11 @@ impl Clients {
         &mut self,
         pending: &Pending,
         command: Option<u64>,
-        answer: &Option<Answer>,
+        answer: &Option<Reply>,
         history: &RaftSafety,
     ) -> Result<(), Violation> {
         let outcome = match answer {
-            Some(Answer::Refused(refusal)) => {
+            Some(Reply::Refused(refusal)) => {
                 self.counts.rerouted += u64::from(reroutes(refusal));
                 Outcome::Refused
             }
@@ -73,10 +74,10 @@ impl Clients {
     pub(super) fn expected_refusal(
         &mut self,
         pending: &Pending,
-        answer: &Option<Answer>,
+        answer: &Option<Reply>,
     ) -> Result<(), Violation> {
         match answer {
-            Some(Answer::Refused(refusal)) if reroutes(refusal) => {
+            Some(Reply::Refused(refusal)) if reroutes(refusal) => {
                 let right = match (&pending.doing, refusal) {
                     (
                         Doing::Stray { .. },
@@ -90,7 +91,7 @@ impl Clients {
                 }
                 self.counts.refused += 1;
             }
-            None | Some(Answer::Unknown(_)) => {
+            None | Some(Reply::Unknown(_)) => {
                 let reads = matches!(
                     pending.doing,
                     Doing::Get { .. } | Doing::Scan(_) | Doing::Stray { command: None }
@@ -101,7 +102,7 @@ impl Clients {
                 let transfers = matches!(pending.doing, Doing::Transfer);
                 self.counts.unknown_in_time += u64::from(!reads && !transfers && !is_hasty);
             }
-            Some(Answer::Refused(refusal)) => {
+            Some(Reply::Refused(refusal)) => {
                 self.counts.refused += 1;
                 self.counts.busy += u64::from(matches!(refusal, Refusal::Busy(_)));
                 self.counts.disk_full +=

@@ -8,8 +8,9 @@ use crate::checker::intent::{Condition, Intent, Outcome};
 use crate::checker::raft_safety::RaftSafety;
 use crate::counter;
 use bytes::Bytes;
+use floe_core::op::{Op, Reply};
 use floe_raft::Nanos;
-use floe_shard::{Answer, Descriptor, KeyRange, Request, Versioned, WriteBatch};
+use floe_shard::{Descriptor, KeyRange, Versioned, WriteBatch};
 use std::collections::BTreeMap;
 
 /// What a client wants of a shard.
@@ -101,7 +102,7 @@ impl Clients {
         let (shard, founder) = (write.shard.shard, self.keys.founder_of(&write.shard));
         let (command, number, intent) = self.command(&write, write.shard.epoch.range, true);
         let doing = Doing::Write { write, intent, command: number };
-        self.call(now, client, founder, doing, Request::Write { shard, command })
+        self.call(now, client, founder, doing, Op::Write { shard, command })
     }
 
     /// A write as it is sent, the number by which the checker knows it, and what it means.
@@ -181,21 +182,21 @@ impl Clients {
     pub(crate) fn take_sum(
         &mut self,
         client: ClientId,
-        answer: Answer,
+        answer: Reply,
         history: &RaftSafety,
-    ) -> Result<Answer, Violation> {
+    ) -> Result<Reply, Violation> {
         let pending = self.clients[&client].pending.as_ref().expect("an answer ends one operation");
         let Doing::Write { write, .. } = &pending.doing else { return Ok(answer) };
         let (shard, &[Effect::Put(key)]) = (pending.shard, &write.effects[..]) else { return Ok(answer) };
         let (version, value) = match answer {
-            Answer::Value(Some(reply)) => (reply.version, counter::replied(&reply.value)),
-            Answer::Written { version } => (version, None),
+            Reply::Value(Some(reply)) => (reply.version, counter::replied(&reply.value)),
+            Reply::Written { version } => (version, None),
             other => return Ok(other),
         };
         let lacks =
             || Violation::new("sum", format!("the addition to counter {key} at {version} was told no sum"));
         self.stored(shard, key, &Versioned { version, value: value.ok_or_else(lacks)? }, history)?;
-        Ok(Answer::Written { version })
+        Ok(Reply::Written { version })
     }
 
     pub(super) fn end_write(
@@ -203,19 +204,17 @@ impl Clients {
         now: Nanos,
         client: ClientId,
         pending: &Pending,
-        answer: Option<Answer>,
+        answer: Option<Reply>,
         history: &RaftSafety,
     ) -> Result<(), Violation> {
         let Doing::Write { write, intent, command } = &pending.doing else { return Ok(()) };
         let outcome = match &answer {
-            Some(Answer::Written { version }) => Outcome::Written(*version),
-            Some(Answer::ConditionFailed { condition })
-                if (*condition as usize) < intent.conditions.len() =>
-            {
+            Some(Reply::Written { version }) => Outcome::Written(*version),
+            Some(Reply::ConditionFailed { condition }) if (*condition as usize) < intent.conditions.len() => {
                 Outcome::ConditionFailed(*condition)
             }
-            Some(Answer::Refused(_)) => Outcome::Refused,
-            None | Some(Answer::Unknown(_)) => Outcome::Unknown,
+            Some(Reply::Refused(_)) => Outcome::Refused,
+            None | Some(Reply::Unknown(_)) => Outcome::Unknown,
             _ => return Err(odd(pending, &answer)),
         };
         self.durability.answered(pending.shard, *command, outcome, history)?;

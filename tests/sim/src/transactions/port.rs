@@ -3,30 +3,28 @@
 //! While faults are on, a request may be late, also beyond a part's time to live, and so may a reply. A client's
 //! connection may break at any moment of a commit.
 
-use super::Awaited;
 use crate::checker::transactions::CommittedState;
 use crate::client::Call;
 use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Traffic};
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_core::protocol::transaction::{Failure, TransactionRequest, TransactionResult};
+use floe_core::op::{Lane, Op, Reply};
 use floe_core::routing::port::Port;
 use floe_core::routing::routing_table::{Position, RoutingTable};
-use floe_core::routing::slot::{Outcome, Slot, Wait};
+use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
-use floe_core::seam::Input;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Recovery, STEP_VERSION, Step};
-use floe_shard::{Answer, CommandHead, Refusal, Request, UnknownReason};
+use floe_shard::{CommandHead, Refusal, UnknownReason};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
 
 /// A `Commit` that is held back for so long is barred: its parts are overdue, and have asked for its status.
 const HELD_NS: Nanos = 1_400 * MS;
-const BROKEN: TransactionResult = Err(Failure::Unknown(UnknownReason::Disconnected as u8));
+const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
 
 /// What the futures share with the cluster.
 #[derive(Clone)]
@@ -112,10 +110,10 @@ fn any_node(cluster: &mut Cluster) -> Option<usize> {
 
 /// Whether a request is a `Commit` that is held back, in the last act. Just before it comes, its shard then gets a late
 /// `CheckStatus` for the coordinator's attempt before it.
-fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Request) -> bool {
+fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Op) -> bool {
     if cluster.disaster.has_begun
         && cluster.traffic == Traffic::Load
-        && let Request::Write { command, .. } = request
+        && let Op::Write { command, .. } = request
         && CommandHead::version_of(command) == STEP_VERSION
         && let Some((_, payload)) = CommandHead::split(command)
         && let Some(Step::Commit { mut id, primary, others, .. }) = Step::decode(payload)
@@ -147,12 +145,12 @@ impl SimPort {
     }
 
     /// Has a request travel. `arrive` gets the node that it reaches, if any, and the time that it has left.
-    fn travel<A: Outcome + Send + 'static>(
+    fn travel(
         &self,
         deadline: Nanos,
         stalls: bool,
-        arrive: impl FnOnce(&mut Cluster, Option<usize>, Nanos, Arc<Slot<A>>) + Send + 'static,
-    ) -> Wait<A> {
+        arrive: impl FnOnce(&mut Cluster, Option<usize>, Nanos, Arc<Slot>) + Send + 'static,
+    ) -> Wait {
         let (slot, node, incarnation) = (Slot::new(), self.node, self.incarnation);
         let wait = Wait { slot: slot.clone(), deadline };
         self.world.after_travel(stalls, move |cluster| {
@@ -184,7 +182,7 @@ impl Port for SimPort {
     fn sleep(&self, ns: Nanos) -> Wait {
         let (slot, deadline) = (Slot::new(), self.now() + ns);
         let wait = Wait { slot: slot.clone(), deadline };
-        self.world.after(ns, move |_| slot.answer(Answer::Done));
+        self.world.after(ns, move |_| slot.answer(Reply::Done));
         wait
     }
 
@@ -196,41 +194,38 @@ impl Port for SimPort {
         self.sleep(0)
     }
 
-    fn send(&self, request: Request, deadline: Nanos) -> Wait {
+    fn send(&self, request: Op, deadline: Nanos) -> Wait {
+        if request.lane() == Lane::Coordination {
+            return self.coordinate(request, deadline);
+        }
         // A write carries the time that it had left when it was sent. So a late one still takes effect.
         let patience_ns = deadline.saturating_sub(self.now());
-        let stalls = matches!(request, Request::Write { .. }) && self.world.lock().random.percent(1);
+        let stalls = matches!(request, Op::Write { .. }) && self.world.lock().random.percent(1);
         let world = self.world.clone();
         self.travel(deadline, stalls, move |cluster, node, _, slot| {
-            let Some(node) = node else { return slot.answer(Answer::Refused(nobody())) };
+            let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let number = cluster.transactions.next_number();
-            cluster.transactions.awaited.insert(number, Awaited::Answer(slot));
+            cluster.transactions.awaited.insert(number, slot);
             let is_held = !stalls && maybe_overtake_commit(cluster, &world, node, &request);
             let send =
                 move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, patience_ns });
             if is_held { world.after(HELD_NS, send) } else { send(cluster) }
         })
     }
+}
 
-    fn ask(&self, request: TransactionRequest, deadline: Nanos) -> Wait<TransactionResult> {
+impl SimPort {
+    /// A client asks its coordinator, and that asks a core.
+    fn coordinate(&self, request: Op, deadline: Nanos) -> Wait {
         let (world, is_client) = (self.world.clone(), self.incarnation.is_none());
-        self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot<TransactionResult>>| {
-            let Some(node) = node else { return slot.answer(Err(nobody().into())) };
+        self.travel(deadline, false, move |cluster, node, patience_ns, slot: Arc<Slot>| {
+            let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
-                let (number, shard, request) =
-                    (cluster.transactions.next_number(), request.shard(), Arc::new(request));
-                cluster.transactions.awaited.insert(number, Awaited::Result(slot));
-                return cluster.post(number, node, shard, patience_ns, |id, deadline| Input::Transaction {
-                    id,
-                    deadline,
-                    park_until: deadline,
-                    request,
-                });
+                let number = cluster.transactions.next_number();
+                cluster.transactions.awaited.insert(number, slot);
+                return cluster.ask_core(number, node, Call { request, patience_ns });
             };
-            if matches!(request, TransactionRequest::Transact(_))
-                && cluster.faults_on
-                && cluster.random.percent(8)
-            {
+            if matches!(request, Op::Transact(_)) && cluster.faults_on && cluster.random.percent(8) {
                 let slot = slot.clone();
                 world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
             }
@@ -238,7 +233,7 @@ impl Port for SimPort {
             spawn(async move {
                 let result = coordinator.serve(request, deadline).await;
                 world.after_travel(false, move |cluster| {
-                    slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result))
+                    slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()))
                 });
             });
         })

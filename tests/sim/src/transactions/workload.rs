@@ -6,7 +6,7 @@ use crate::checker::transactions::{Reads, Rows};
 use crate::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::error::{CommitOutcome, TransactError};
-use floe_core::protocol::transaction::{HolderRequest, TransactionReply, TransactionRequest};
+use floe_core::op::{HolderRequest, Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::{Slot, Wait};
@@ -14,7 +14,7 @@ use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
 use floe_core::transaction::{Caller, Transaction};
 use floe_shard::transaction::{Change, Check, Part, SmallBytes, Span};
-use floe_shard::{Answer, Consistency, KeyRange, NodeId, Query, Request, Row, ShardId, ViewId};
+use floe_shard::{Consistency, KeyRange, NodeId, Query, Row, ShardId, ViewId};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -199,7 +199,7 @@ impl SimPort {
             spawn(async move {
                 // A careless caller goes on after an error.
                 drop(attempt.read(span, limit, reverse).await);
-                slot.answer(Answer::Done);
+                slot.answer(Reply::Done);
             });
             if let Some(read) = under_way.pop_if(|_| !is_parallel) {
                 read.await;
@@ -247,27 +247,27 @@ impl SimPort {
 
     async fn snapshot(&self) {
         let span = Span::from(if self.below(2) == 0 { KeyRange::all() } else { self.any_range(16) });
-        let (since, request) =
-            (self.moment(), TransactionRequest::Snapshot { spans: vec![span.clone()], backup: None });
-        let Ok(TransactionReply::Snapshot(id, views)) = self.ask(request, self.now() + SEC / 2).await else {
+        let (since, request) = (self.moment(), Op::Snapshot { spans: vec![span.clone()], backup: None });
+        let Reply::Snapshot(snapshot) = self.send(request, self.now() + SEC / 2).await else {
             return;
         };
-        let mut reads = Reads::new();
+        let ((id, views), mut reads) = (*snapshot, Reads::new());
         for view in &views {
             let range = span.clip(&view.span.to_range()).expect("the snapshot has no needless view");
             let query = scan(range.clone(), Some(ViewId { node: NodeId(view.node), number: view.number }));
-            let request = Request::Read {
+            let request = Op::Read {
                 shard: ShardId(view.shard),
                 range_epoch: 1,
                 query,
                 consistency: Consistency::Linearizable,
+                is_keys_only: false,
             };
-            if let Answer::Rows { rows, .. } = self.send(request, self.now() + 100 * MS).await {
+            if let Reply::Rows { rows, .. } = self.send(request, self.now() + 100 * MS).await {
                 reads.push((range, own(rows)));
             }
         }
         for view in &views {
-            self.ask(TransactionRequest::Holder(view.node, HolderRequest::Release(id)), self.now() + SEC);
+            self.send(Op::Holder(NodeId(view.node), HolderRequest::Release(id)), self.now() + SEC);
         }
         let shared = &mut *self.world.lock();
         shared.snapshots += u64::from(reads.len() > 1);
@@ -286,11 +286,16 @@ impl SimPort {
             Query::Get { key: key.to_bytes() }
         };
         let since = if consistency == stale { 0 } else { self.moment() };
-        let request =
-            Request::Read { shard: shard.shard, range_epoch: shard.epoch.range, query, consistency };
+        let request = Op::Read {
+            shard: shard.shard,
+            range_epoch: shard.epoch.range,
+            query,
+            consistency,
+            is_keys_only: false,
+        };
         let read = match self.send(request, self.now() + 300 * MS).await {
-            Answer::Rows { rows, .. } => (shard.range, own(rows)),
-            Answer::Value(value) => found(key, value.map(|it| it.value)),
+            Reply::Rows { rows, .. } => (shard.range, own(rows)),
+            Reply::Value(value) => found(key, value.map(|it| it.value)),
             _ => return,
         };
         self.world.lock().checker.on_read("atomic visibility", since, &vec![read]);

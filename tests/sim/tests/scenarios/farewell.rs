@@ -3,6 +3,7 @@
 
 use floe_checker::random::Random;
 use floe_core::boot_record::{Founding, Stage};
+use floe_core::op::Reply;
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{FrameKind, OutFrame};
 use floe_core::protocol::control::{ControlMessage, ControlReply, ControlRequest};
@@ -35,7 +36,7 @@ struct Core {
     calls: Vec<u64>,
     inputs: Vec<Input>,
     now: Nanos,
-    answers: Vec<(RequestId, Answer)>,
+    answers: Vec<(RequestId, Reply)>,
     has_stopped: bool,
     /// The peer's protocol version. From 6 on, a farewell is a control message.
     version: u16,
@@ -231,7 +232,7 @@ fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
         let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
         let id = RequestId(3);
         let deadline = core.now + 10 * SEC;
-        core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write() });
+        core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write().into() });
         core.await_word(is_request);
         core.hear(farewell());
         assert_eq!(core.turn(), [farewell()], "the peer waits for it");
@@ -245,7 +246,7 @@ fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
         let PeerMessage::Request { id: again, .. } = core.await_word(is_request) else { unreachable!() };
         core.hear(PeerMessage::Answer { id: again, answer: WRITTEN });
         core.turn();
-        assert_eq!(core.answers, [(id, WRITTEN)]);
+        assert_eq!(core.answers, [(id, WRITTEN.into())]);
     }
 }
 

@@ -13,13 +13,13 @@ use floe::{
     Bytes, Client, ClusterError, Config, Engine, MemberChange, NodeId, RangePin, ReadError, ScanOptions,
     Seat, ShardId, Tls, TransferError, WriteBatch, WriteError,
 };
-use floe_core::placement::{Change, MetaRequest, NodeInfo, Reply};
+use floe_core::placement::{Change, MetaReply, MetaRequest, NodeInfo};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use floe_core::protocol::transaction::{Failure, TransactionMessage, TransactionRequest};
 use floe_core::protocol::{codec, v5};
-use floe_shard::transaction::{Cleanup, LeaderRequest, Step};
-use floe_shard::{MemoryStore, PeerBatch, PeerMessage};
+use floe_shard::transaction::{Cleanup, Step};
+use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};
 use std::sync::Arc;
 
@@ -245,7 +245,7 @@ fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
     drain(&first.client(), third);
     let node_infos =
         |files: &Tls, shown: Vec<NodeInfo>| match ask(&first, files, &MetaRequest::Swap(shown, None)) {
-            Ok(ControlReply::Meta(Reply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
+            Ok(ControlReply::Meta(MetaReply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
             other => panic!("{other:?}"),
         };
     let is_gone = |(_, registry): &(_, floe_core::placement::Registry)| {

@@ -41,7 +41,7 @@ fn a_cancelled_move_is_undone_and_a_late_copy_of_the_cancel_spares_the_next_one(
     order_move(&mut play);
     assert!(matches!(
         play.placement_driver.answer(play.now, &copy, &mut play.registry),
-        Ok(Reply::Version(_))
+        Ok(MetaReply::Version(_))
     ));
     assert!(play.change(Change::Cancel(1)).is_err(), "a copy without a version");
     assert_eq!(replicas(&play.run(5)), [0, 1, 1, 1]);

@@ -17,9 +17,9 @@ fn a_boundary_whose_split_is_not_reported_yet_does_not_count_as_merged() {
             let version = play.registry.version;
             ask(&mut play, MetaRequest::ChangeAt(Some(version), Change::Cancel(1)));
         }
-        assert_eq!(ask(&mut play, MetaRequest::Merge(None, "m".into())), Reply::NotYet);
+        assert_eq!(ask(&mut play, MetaRequest::Merge(None, "m".into())), MetaReply::NotYet);
         play.run(3);
-        assert_eq!(ask(&mut play, MetaRequest::Merge(None, "m".into())), Reply::Shard(2));
-        assert!(matches!(ask(&mut play, MetaRequest::Merge(None, "x".into())), Reply::Ranges(..)));
+        assert_eq!(ask(&mut play, MetaRequest::Merge(None, "m".into())), MetaReply::Shard(2));
+        assert!(matches!(ask(&mut play, MetaRequest::Merge(None, "x".into())), MetaReply::Ranges(..)));
     }
 }

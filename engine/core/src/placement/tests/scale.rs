@@ -82,7 +82,7 @@ fn the_shards_beside_many_boundaries_come_in_pages() {
             .answer(play.now, &MetaRequest::Split(keys.clone()), &mut play.registry)
             .unwrap();
         assert!(pack(&reply).len() < 512 << 10, "a reply of {} bytes", pack(&reply).len());
-        let Reply::Ranges(next, shards) = reply else { panic!("{reply:?}") };
+        let MetaReply::Ranges(next, shards) = reply else { panic!("{reply:?}") };
         told.extend(shards.iter().map(|bytes| Descriptor::decode(bytes).unwrap().shard));
         if next == 0 {
             break;

@@ -2,7 +2,7 @@ use super::*;
 use crate::placement::{Change, NodeInfo};
 use crate::protocol::codec::{HEADER_LEN, check_body, parse_client_header};
 use crate::protocol::v5;
-use floe_shard::{Consistency, PeerMessage, Query, Request, Versioned};
+use floe_shard::{Answer, Consistency, NodeId, PeerMessage, Query, Refusal, Request, ShardId, Versioned};
 use rkyv::util::AlignedVec;
 
 fn tune() -> ControlRequest {
@@ -23,7 +23,7 @@ fn exchanges() -> Vec<(ControlRequest, Outcome)> {
         (tune(), Ok(ControlReply::Tune(Ok(Vec::new())))),
         (tune(), Ok(ControlReply::Tune(Err("no such setting".into())))),
         (tune(), Err(ControlError::Denied("no admin".into()))),
-        (join(), Ok(ControlReply::Meta(Reply::Swap(vec![node_info.clone()], None)))),
+        (join(), Ok(ControlReply::Meta(MetaReply::Swap(vec![node_info.clone()], None)))),
         (join(), Err(ControlError::Refused("another kind".into()))),
         (join(), Err(ControlError::Unsupported)),
         (join(), Err(ControlError::NoMetaShard)),

@@ -5,7 +5,7 @@ use crate::mailbox::Rerouter;
 use crate::transport::RefusalCode;
 use floe_core::protocol::codec::PlainRequest;
 use floe_core::routing::slot::Slot;
-use floe_shard::request::{Consistency, Request};
+use floe_shard::request::Consistency;
 use std::sync::Weak;
 
 const SEC: Nanos = 1_000 * MS;
@@ -20,7 +20,7 @@ fn plain(request: PlainRequest) -> Call {
 }
 
 fn general(request: PlainRequest) -> Call {
-    Call::Shard(Box::new(request.with("p".into())), Slot::new())
+    Call::Op(Box::new(request.with("p".into()).into()), Slot::new())
 }
 
 /// A request that has left at second 100, on the first of two connections. The second one is always alive.
@@ -76,7 +76,7 @@ fn a_request_that_no_node_has_room_for_is_told_so() {
     assert!(table.down(0, full.clone()).is_empty());
     table.start(general(WRITE), 100 * SEC);
     let Done::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
-    assert_eq!(*answer, Answer::Refused(Refusal::Unavailable { reason: full }));
+    assert_eq!(*answer, Reply::Refused(Refusal::Unavailable { reason: full }));
 }
 
 /// What comes of a plain answer to the table's one request, on the connection `at`.
@@ -98,7 +98,7 @@ fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fit
         let [Done::Ended(.., answer)] = &answered(&mut sent(plain(request)), 0, other.clone())[..] else {
             panic!("{other:?} was taken for the answer to {request:?}")
         };
-        assert_eq!(**answer == Answer::Unknown(UnknownReason::BadAnswer), request == WRITE);
+        assert_eq!(**answer == Reply::Unknown(UnknownReason::BadAnswer), request == WRITE);
     }
 }
 
@@ -106,10 +106,10 @@ fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fit
 fn a_plain_call_whose_route_is_refused_is_handed_back_whole() {
     let mut table = sent(plain(WRITE));
     let (id, refusal) = (table.requests.ids_of(|_| true)[0], Refusal::NoSuchShard { shard: ShardId(1) });
-    let Some(Done::Misrouted(.., misrouted)) = table.on_answer(0, id, Answer::Refused(refusal)) else {
+    let Some(Done::Misrouted(.., misrouted)) = table.on_answer(0, id, Reply::Refused(refusal)) else {
         panic!("the call has ended")
     };
-    assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()), Nanos::MAX));
+    assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()).into(), Nanos::MAX));
 }
 
 #[test]
@@ -121,8 +121,8 @@ fn a_plain_request_overtakes_no_other_one() {
     assert!(matches!(
         &outgoing.messages[..],
         [
-            PeerMessage::Request { request: Request::Write { .. }, .. },
-            PeerMessage::Request { request: Request::Read { .. }, .. }
+            PeerMessage::Request { request: floe_shard::Request::Write { .. }, .. },
+            PeerMessage::Request { request: floe_shard::Request::Read { .. }, .. }
         ]
     ));
 }

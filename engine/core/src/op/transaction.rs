@@ -1,0 +1,64 @@
+//! What the ops of transactions and snapshots carry. The archived layouts are part of protocol 6.
+
+use floe_shard::LeaderRequest;
+use floe_shard::ownership::MergeRequest;
+use floe_shard::transaction::{Cleanup, Part, SmallBytes, Span};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A batch on any keys.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Transact {
+    pub batch: Part,
+    /// The shard with this key decides.
+    pub primary: SmallBytes,
+    /// The fields of the caller's `Stamp`, if the batch is exactly-once.
+    pub stamp: Option<(u128, u64, u64)>,
+}
+
+/// What a node is asked about the views that it holds.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum HolderRequest {
+    /// Lets go of this snapshot's views.
+    Release(u128),
+    /// Which checkpoints has this backup? They count as used.
+    ListCheckpoints(u128),
+    /// Drops these checkpoints of a backup; `None` = all.
+    DropCheckpoints(u128, Option<Vec<u64>>),
+}
+
+/// A shard's state that a node holds for a snapshot.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct HeldView {
+    pub shard: u64,
+    /// The shard's range.
+    pub span: Span,
+    /// The last log entry in the state.
+    pub index: u64,
+    pub node: u64,
+    /// The view's number on that node.
+    pub number: u64,
+}
+
+impl Transact {
+    pub(crate) fn size(&self) -> usize {
+        self.batch.size() + self.primary.len()
+    }
+}
+
+impl HolderRequest {
+    pub(crate) fn size(&self) -> usize {
+        if let Self::DropCheckpoints(_, Some(numbers)) = self { size_of_val(&numbers[..]) } else { 0 }
+    }
+}
+
+/// Bytes of the keys and rows in a request to a leader.
+pub(crate) fn size_of_leader_request(request: &LeaderRequest) -> usize {
+    match request {
+        LeaderRequest::Pause { spans, .. } => spans.iter().map(Span::size).sum(),
+        LeaderRequest::Read { span, .. } => span.size(),
+        LeaderRequest::Cleanup(Cleanup::CheckStatus { primary, .. }) => primary.len(),
+        LeaderRequest::Cleanup(Cleanup::Forget(ids)) => size_of_val(&ids[..]),
+        LeaderRequest::Merge(MergeRequest::MayAbsorb(bytes, _) | MergeRequest::Absorb(bytes)) => bytes.len(),
+        _ => 0,
+    }
+}

@@ -1,0 +1,162 @@
+//! How an [`Op`] and a [`Reply`] travel. Each [`Lane`] has its kind of message, and all three layouts are released.
+//!
+//! A scan that wants keys only says so in the lowest byte of its `bytes_max`. An older node ignores that, and sends the
+//! values.
+
+use super::control::{CONTROL_VERSION, ControlMessage, ControlReply, ControlRequest};
+use super::transaction::{TransactionMessage, TransactionRequest, result_of};
+use crate::op::{Lane, NODE_STOPPED, Op, Reply};
+use floe_raft::Nanos;
+use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Refusal, Request, Route};
+
+/// No released client sends this lowest byte for another reason.
+const KEYS_ONLY: u32 = 0xA5;
+
+/// An op or a reply, ready for its kind of frame.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
+pub enum Message {
+    Batch(PeerMessage),
+    Transaction(TransactionMessage),
+    Control(ControlMessage),
+}
+
+impl Message {
+    /// `id` is the sender's number for the op, and `origin` the node where it came in.
+    pub fn of_op(id: u64, origin: NodeId, remaining_ns: Nanos, op: &Op) -> Self {
+        let batch = |request| Self::Batch(PeerMessage::Request { id, origin, remaining_ns, request });
+        let transaction = |request| Self::Transaction(TransactionMessage::Request(id, remaining_ns, request));
+        match op.clone() {
+            Op::Write { shard, command } => batch(Request::Write { shard, command }),
+            Op::Read { shard, range_epoch, mut query, consistency, is_keys_only } => {
+                if is_keys_only && let Query::Scan { bytes_max, .. } = &mut query {
+                    *bytes_max = *bytes_max & !0xFF | KEYS_ONLY;
+                }
+                batch(Request::Read { shard, range_epoch, query, consistency })
+            }
+            Op::Query { route: Route { shard, range_epoch }, key, payload, consistency } => {
+                batch(Request::Read { shard, range_epoch, query: Query::custom(key, payload), consistency })
+            }
+            Op::TransferLeadership { shard, to } => batch(Request::TransferLeadership { shard, to }),
+            Op::ChangeMembers { shard, changes, force } => {
+                batch(Request::ChangeMembers { shard, changes, force })
+            }
+            Op::Leader(route, request) => transaction(TransactionRequest::Leader(
+                (route.shard.0, route.range_epoch),
+                (*request).clone(),
+            )),
+            Op::Transact(transact) => transaction(TransactionRequest::Transact((*transact).clone())),
+            Op::Snapshot { spans, backup } => transaction(TransactionRequest::Snapshot { spans, backup }),
+            Op::Holder(node, request) => transaction(TransactionRequest::Holder(node.0, request)),
+            Op::Meta(request) => {
+                let request = ControlRequest::Meta((*request).clone());
+                Self::Control(ControlMessage::Request { id, remaining_ns, request })
+            }
+        }
+    }
+
+    /// The reply to the op with this number, in that op's lane.
+    pub fn of_reply(id: u64, lane: Lane, reply: Reply) -> Self {
+        match lane {
+            Lane::Shard => Self::Batch(PeerMessage::Answer { id, answer: answer_of(reply) }),
+            Lane::Coordination => Self::Transaction(TransactionMessage::Reply(id, result_of(reply))),
+            Lane::Meta => Self::Control(ControlMessage::Reply(id, reply.into_meta().map(ControlReply::Meta))),
+        }
+    }
+}
+
+impl From<Request> for Op {
+    fn from(request: Request) -> Self {
+        match request {
+            Request::Write { shard, command } => Self::Write { shard, command },
+            Request::Read { shard, range_epoch, query, consistency } => {
+                if let Some((key, payload)) = query.as_custom() {
+                    let route = Route { shard, range_epoch };
+                    return Self::Query { route, key: key.clone(), payload: payload.clone(), consistency };
+                }
+                let is_keys_only =
+                    matches!(query, Query::Scan { bytes_max, .. } if bytes_max & 0xFF == KEYS_ONLY);
+                Self::Read { shard, range_epoch, query, consistency, is_keys_only }
+            }
+            Request::TransferLeadership { shard, to } => Self::TransferLeadership { shard, to },
+            Request::ChangeMembers { shard, changes, force } => Self::ChangeMembers { shard, changes, force },
+        }
+    }
+}
+
+fn answer_of(reply: Reply) -> Answer {
+    match reply {
+        Reply::Written { version } => Answer::Written { version },
+        Reply::ConditionFailed { condition } => Answer::ConditionFailed { condition },
+        Reply::Value(value) => Answer::Value(value),
+        Reply::Rows { rows, rest } => Answer::Rows { rows, rest },
+        Reply::Done => Answer::Done,
+        Reply::Refused(Refusal::Stopped) => {
+            Answer::Refused(Refusal::Unavailable { reason: NODE_STOPPED.into() })
+        }
+        Reply::Refused(refusal) => Answer::Refused(refusal),
+        Reply::Unknown(reason) => Answer::Unknown(reason),
+        Reply::Leader(_) | Reply::View(_) | Reply::Snapshot(_) | Reply::Checkpoints(_) | Reply::Meta(_) => {
+            answer_of(Reply::MISFIT)
+        }
+    }
+}
+
+/// Says why a node with this protocol can't be sent the op.
+pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(), String> {
+    let release = match op {
+        Op::Query { .. } if version < 6 => "an older release, which has no queries",
+        Op::Write { command, .. } if version < 4 && CommandHead::version_of(command) > 1 => {
+            "an older release, which has no replies, additions or exactly-once writes"
+        }
+        Op::Meta(request) if !request.fits(version) => "an older release",
+        _ if version < CONTROL_VERSION && op.lane() == Lane::Coordination => "a release without transactions",
+        _ => return Ok(()),
+    };
+    Err(format!("node {node} runs {release}: upgrade it"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use floe_shard::{Consistency, ShardId};
+
+    fn sent(op: &Op) -> Request {
+        let Message::Batch(PeerMessage::Request { request, .. }) = Message::of_op(1, NodeId(1), 0, op) else {
+            panic!("{op:?} is in no batch")
+        };
+        request
+    }
+
+    #[test]
+    fn a_scan_asks_for_keys_only_as_the_releases_do() {
+        for (is_keys_only, on_the_wire) in [(false, 0x1FF), (true, 0x1A5)] {
+            let scan = |bytes_max| {
+                let query = Query::Scan {
+                    start: "a".into(),
+                    end: "b".into(),
+                    limit: 0,
+                    bytes_max,
+                    reverse: false,
+                    view: None,
+                };
+                Op::Read {
+                    shard: ShardId(1),
+                    range_epoch: 1,
+                    query,
+                    consistency: Consistency::ANY_AGE,
+                    is_keys_only,
+                }
+            };
+            assert_eq!(Op::from(sent(&scan(0x1FF))), scan(on_the_wire));
+        }
+    }
+
+    #[test]
+    fn a_query_arrives_as_a_query_and_accepts_only_a_value() {
+        let route = Route { shard: ShardId(1), range_epoch: 2 };
+        let query =
+            Op::Query { route, key: "k".into(), payload: "p".into(), consistency: Consistency::ANY_AGE };
+        assert_eq!(Op::from(sent(&query)), query);
+        assert!(!query.accepts(&Reply::Done) && !query.accepts(&Reply::Value(None)));
+    }
+}

@@ -1,0 +1,199 @@
+//! [`Request`]: the released way to call a [`MultiRaft`].
+
+use crate::command::CommandHead;
+use crate::ids::{NodeId, Route, ShardId};
+use crate::multi_raft::MultiRaft;
+use crate::request::{Answer, Consistency, MemberChange, Query, RequestId, ViewId};
+use bytes::Bytes;
+use floe_raft::Nanos;
+
+/// A request to one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Replicate and apply a command.
+    Write {
+        /// The shard that owns every key of the command.
+        shard: ShardId,
+        /// The encoded command: see [`crate::command`].
+        command: Bytes,
+    },
+    /// Read from the state machine.
+    Read {
+        /// The shard that owns every key of the query.
+        shard: ShardId,
+        /// Range version of the descriptor by which the caller chose the shard.
+        range_epoch: u64,
+        /// What to read.
+        query: Query,
+        /// How fresh.
+        consistency: Consistency,
+    },
+    /// Hand the leadership of a shard over.
+    TransferLeadership {
+        /// The shard.
+        shard: ShardId,
+        /// The node whose replica is to lead.
+        to: NodeId,
+    },
+    /// Change the members of a shard: one change by itself, several at once through a joint configuration
+    /// that the leader leaves by itself. Answered with `Done` once the change is committed; for several,
+    /// once the joint configuration is.
+    ChangeMembers {
+        /// The shard.
+        shard: ShardId,
+        /// 1 to [`MEMBER_CHANGES_MAX`](crate::MEMBER_CHANGES_MAX), about different nodes.
+        changes: Vec<MemberChange>,
+        /// Even if too few of the resulting voters are known to be alive and caught up.
+        force: bool,
+    },
+}
+
+impl Request {
+    /// The shard that is asked.
+    pub fn shard(&self) -> ShardId {
+        match self {
+            Self::Write { shard, .. }
+            | Self::Read { shard, .. }
+            | Self::TransferLeadership { shard, .. }
+            | Self::ChangeMembers { shard, .. } => *shard,
+        }
+    }
+
+    /// Whether `answer` fits this request. A faulty peer may send an answer of another kind, or rows that would make a
+    /// scan jump or never end. Later code relies on this check.
+    pub fn accepts(&self, answer: &Answer) -> bool {
+        match answer {
+            Answer::Refused(_) | Answer::Unknown(_) => true,
+            _ if self.is_custom_query() => matches!(answer, Answer::Value(Some(_))),
+            Answer::Written { .. } | Answer::ConditionFailed { .. } => matches!(self, Self::Write { .. }),
+            Answer::Value(value) => match self {
+                Self::Write { command, .. } => {
+                    value.is_some() && CommandHead::split(command).is_some_and(|(head, _)| head.wants_reply)
+                }
+                _ => matches!(self, Self::Read { query: Query::Get { .. }, .. }),
+            },
+            Answer::Rows { rows, rest } => {
+                matches!(self, Self::Read { query, .. } if query.accepts(rows, rest))
+            }
+            Answer::Done => matches!(self, Self::TransferLeadership { .. } | Self::ChangeMembers { .. }),
+        }
+    }
+
+    /// The view that a scan goes on in. The node that holds it serves the request, whoever leads.
+    pub fn view(&self) -> Option<ViewId> {
+        match self {
+            Self::Read { query: Query::Scan { view, .. }, .. } if !self.is_custom_query() => *view,
+            _ => None,
+        }
+    }
+
+    fn is_custom_query(&self) -> bool {
+        matches!(self, Self::Read { query, .. } if query.as_custom().is_some())
+    }
+
+    /// Whether it is to be served by the replica that is asked, whoever leads.
+    pub fn is_for_local_replica(&self) -> bool {
+        matches!(self, Self::Read { consistency: Consistency::LinearizableLocal, .. })
+    }
+
+    /// What the request counts for in byte budgets.
+    pub fn size(&self) -> usize {
+        std::mem::size_of::<Self>()
+            + match self {
+                Self::Write { command, .. } => command.len(),
+                Self::Read { query: Query::Get { key }, .. } => key.len(),
+                Self::Read { query: Query::Scan { start, end, .. }, .. } => start.len() + end.len(),
+                Self::TransferLeadership { .. } => 0,
+                Self::ChangeMembers { changes, .. } => size_of_val(&changes[..]),
+            }
+    }
+}
+
+impl MultiRaft {
+    /// Takes a request. The answer follows in [`crate::Output::answers`].
+    ///
+    /// # Errors
+    /// The answer, if there is one at once: a refusal, or what a stale read found.
+    pub fn submit(&mut self, now: Nanos, id: RequestId, request: Request) -> Result<(), Answer> {
+        match request {
+            Request::Write { shard, command } => self.submit_write(now, id, shard, command),
+            Request::Read { shard, range_epoch, query, consistency } => {
+                let route = Route { shard, range_epoch };
+                match query.as_custom() {
+                    Some((key, payload)) => {
+                        self.submit_query(now, id, route, key.clone(), payload.clone(), consistency)
+                    }
+                    None => self.submit_read(now, id, route, query, consistency),
+                }
+            }
+            Request::TransferLeadership { shard, to } => self.submit_transfer(now, id, shard, to),
+            Request::ChangeMembers { shard, changes, force } => {
+                self.submit_member_change(now, id, shard, changes, force)
+            }
+        }
+    }
+}
+
+/// Marks a [custom](Query::custom) query. No view has the number 0.
+const CUSTOM: ViewId = ViewId { node: NodeId(0), number: 0 };
+
+impl Query {
+    /// A query for [`StateMachine::query`](crate::StateMachine::query) of the shard that owns `key`.
+    ///
+    /// A [`Request`] can get no variant, so it holds the query in a `Scan` that names an impossible view.
+    #[doc(hidden)]
+    pub fn custom(key: Bytes, payload: Bytes) -> Self {
+        Self::Scan { start: key, end: payload, limit: 0, bytes_max: 0, reverse: false, view: Some(CUSTOM) }
+    }
+
+    /// The key and the payload of a [custom](Query::custom) query.
+    #[doc(hidden)]
+    pub fn as_custom(&self) -> Option<(&Bytes, &Bytes)> {
+        match self {
+            Self::Scan { start, end, view: Some(CUSTOM), .. } => Some((start, end)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::{Refusal, Rest, Row, Versioned};
+
+    fn scan(reverse: bool) -> Request {
+        let (start, end) = (Bytes::from_static(b"b"), Bytes::from_static(b"f"));
+        let query = Query::Scan { start, end, limit: 0, bytes_max: 0, reverse, view: None };
+        Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency: Consistency::ANY_AGE }
+    }
+
+    fn rows(keys: &[&'static str], more: bool) -> Answer {
+        let value = || Versioned { version: 1, value: Bytes::new() };
+        let row = |key: &&'static str| Row { key: Bytes::from_static(key.as_bytes()), value: value() };
+        let rest = if more { Rest::More } else { Rest::Nothing };
+        Answer::Rows { rows: keys.iter().map(row).collect(), rest }
+    }
+
+    #[test]
+    fn rows_answer_a_scan_only_if_it_can_go_on_after_them() {
+        let (up, down) = (scan(false), scan(true));
+        assert!(up.accepts(&rows(&["b", "c"], true)) && down.accepts(&rows(&["e", "b"], true)));
+        assert!(up.accepts(&rows(&[], false)));
+        assert!(!up.accepts(&rows(&[], true)), "it would ask for the same again, for ever");
+        for keys in [&["c", "b"][..], &["a", "c"], &["c", "f"], &["c", "c"]] {
+            assert!(!up.accepts(&rows(keys, false)), "{keys:?}");
+        }
+        assert!(!down.accepts(&rows(&["b", "c"], false)));
+    }
+
+    #[test]
+    fn each_request_has_its_kind_of_answer() {
+        let write = Request::Write { shard: ShardId(1), command: Bytes::new() };
+        let transfer = Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
+        let written = Answer::Written { version: 1 };
+        assert!(write.accepts(&written) && !scan(false).accepts(&written) && !transfer.accepts(&written));
+        assert!(transfer.accepts(&Answer::Done) && !write.accepts(&Answer::Done));
+        assert!(!scan(false).accepts(&Answer::Value(None)) && !write.accepts(&Answer::Value(None)));
+        assert!(write.accepts(&Answer::Refused(Refusal::Overwritten)), "anything can be refused");
+    }
+}
