@@ -18,7 +18,7 @@ use super::snapshot_format::RowReader;
 use super::stores::{Home, Stores};
 use super::unflushed::UnflushedFile;
 use bytes::Bytes;
-use floe_raft::Bug;
+use floe_raft::{Bug, if_planted};
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump, open_dump};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,10 +68,9 @@ impl StagedTree {
         let unflushed = UnflushedFile::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         let body = body(unflushed.hash, &self.home);
         tree.ingest(|rows| unflushed.flush(&tables, rows), Some(&encode_dump(head, &body)))?;
-        if !Bug::ForeignRowsReceived.is_planted() {
-            tree.keep_to(&head.descriptor);
-            self.range.get_or_init(|| head.descriptor.range.clone());
-        }
+        if_planted!(Bug::ForeignRowsReceived => return Ok(body));
+        tree.keep_to(&head.descriptor);
+        self.range.get_or_init(|| head.descriptor.range.clone());
         Ok(body)
     }
 

@@ -4,7 +4,7 @@
 //! data directory, stream, segment, frame, offset), so that sound bytes in a wrong place don't pass: old frames in a
 //! recycled file, or a frame that a client stored as a value.
 
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Planted, if_planted, is_planted};
 
 /// The number at `at`; the caller has checked the length.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -69,9 +69,7 @@ pub(super) fn checksum(seed: u64, bytes: &[u8]) -> u32 {
 /// The salt of a segment. It follows from the file's name and directory, not from the header. So frames stay readable
 /// when both header copies are lost.
 pub fn salt(store_uuid: u128, stream: u32, segment: u64) -> u64 {
-    if is_planted(Planted::StaleFramesReplayed) {
-        return 0;
-    }
+    if_planted!(Planted::StaleFramesReplayed => return 0);
     let store = mix(mix(0, store_uuid as u64), (store_uuid >> 64) as u64);
     mix(mix(store, u64::from(stream)), segment)
 }

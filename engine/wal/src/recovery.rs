@@ -25,7 +25,7 @@ use crate::disk::{
     OpOwner,
 };
 use bytes::Bytes;
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -365,9 +365,7 @@ impl Recovery {
         let FoundSegment { file, header: Some(segment), .. } = &self.found[found] else { return false };
         let in_sequence = if self.cursor.seq.is_some() { header.seq == seq } else { header.seq >= seq };
         let linked = self.cursor.link.is_none_or(|link| link == header.previous);
-        if is_planted(Planted::StaleFramesReplayed) {
-            return true;
-        }
+        if_planted!(Planted::StaleFramesReplayed => return true);
         header.segment == file.id && header.boot_epoch == segment.boot_epoch && in_sequence && linked
     }
 
@@ -425,9 +423,7 @@ impl Recovery {
         let segment = self.found[found].file.id;
         for item in items {
             if let Err(Contradiction { shard, reason }) = self.replay.apply(item, segment) {
-                if is_planted(Planted::TornTailIgnored) {
-                    continue;
-                }
+                if_planted!(Planted::TornTailIgnored => continue);
                 let file = self.found[found].file.path.clone();
                 return Err(RecoveryError::Corruption {
                     file,
@@ -473,10 +469,7 @@ impl Recovery {
             self.become_looking_ahead(Some(bad));
             return Ok(());
         }
-        if is_planted(Planted::TornTailIgnored) {
-            self.enter_run(self.cursor.run + 1);
-            return Ok(());
-        }
+        if_planted!(Planted::TornTailIgnored => { self.enter_run(self.cursor.run + 1); return Ok(()) });
         let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(bad.found);
         Err(self.corrupt_frame(bad, last))
     }

@@ -11,6 +11,8 @@
 //! needs one. But its segments have 768 KiB, and those of earlier boots are freed at once, so that a program which
 //! writes little takes little of the disk.
 
+mod planted;
+
 use super::ops::{Ops, Purpose};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
 use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
@@ -264,9 +266,7 @@ impl Supply {
                 Step::Heading(file)
             }
             Step::Heading(file) if is_planted(Planted::SegmentNameNotSynced) => {
-                result?;
-                self.on_ready(file);
-                Step::Idle
+                self.skip_sync(file, result)?
             }
             Step::Heading(file) => {
                 result?;

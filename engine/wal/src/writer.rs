@@ -23,12 +23,13 @@ use super::supply::{Position, Supply};
 use super::{FrameSeq, StreamEnd, WalConfig, salt};
 use crate::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
 use crate::{Gather, WalSettings};
-use floe_raft::{Nanos, Planted, is_planted};
+use floe_raft::{Nanos, Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, VecDeque};
 
 mod append;
 mod freeing;
+mod planted;
 
 const LATENCIES_MAX: usize = 65_536;
 /// A frame with fewer bytes than this keeps the gap.
@@ -301,13 +302,8 @@ impl Wal {
 
     /// The highest sequence up to which everything is durable.
     pub fn durable(&self) -> FrameSeq {
-        if is_planted(Planted::AckBeforeDurable) {
-            return self.in_flight.back().map_or(self.durable, |last| last.seq);
-        }
-        if is_planted(Planted::OutOfOrderDurable) {
-            let done = self.in_flight.iter().rev().find(|frame| frame.done);
-            return done.map_or(self.durable, |frame| frame.seq);
-        }
+        if_planted!(Planted::AckBeforeDurable => return self.last_issued());
+        if_planted!(Planted::OutOfOrderDurable => return self.last_done());
         self.durable
     }
 
@@ -331,11 +327,11 @@ impl Wal {
             return Err(failure.clone());
         }
         let outcome = match op.purpose {
-            Purpose::Frame(seq) if is_planted(Planted::FailedWriteIgnored) => {
-                self.on_written(seq, now);
-                Ok(())
+            Purpose::Frame(seq) => {
+                let mut written = result.map(drop);
+                if_planted!(Planted::FailedWriteIgnored if written.is_err() => written = Ok(()));
+                written.map(|()| self.on_written(seq, now))
             }
-            Purpose::Frame(seq) => result.map(|_| self.on_written(seq, now)),
             Purpose::Supply => {
                 self.blocked = false;
                 let in_use = self.current.as_ref().map_or(0, |current| current.file.id);

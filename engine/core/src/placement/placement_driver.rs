@@ -13,7 +13,7 @@ use super::stalls::{Stalls, Waiting};
 use super::status::{ClusterStatus, NodeState, Order};
 use super::sweep::Sweep;
 use super::version::{ClusterVersion, Releases};
-use floe_raft::{Nanos, Planted, is_planted};
+use floe_raft::{Nanos, Planted, if_planted, is_planted};
 use floe_shard::{Descriptor, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -501,10 +501,9 @@ impl PlacementDriver {
         machine: &str,
         draft: &mut Registry,
     ) -> Result<(), String> {
-        let is_forgotten = |owner: &NodeRecord| {
-            is_planted(Planted::JoinedTwice) && !self.notes.contains_key(&owner.node_info.node)
-        };
-        if draft.owner_of(node_info.store).is_some_and(|owner| !is_forgotten(owner)) {
+        let mut owner = draft.owner_of(node_info.store);
+        if_planted!(Planted::JoinedTwice => owner.take_if(|it| !self.notes.contains_key(&it.node_info.node)));
+        if owner.is_some() {
             return Ok(());
         }
         if machine != draft.machine {

@@ -36,7 +36,7 @@ use crate::placement::{MemberState, NodeRecord};
 use crate::protocol::codec::checksum;
 use crate::protocol::hello::{Hello, RefusalCode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Planted, if_planted, is_planted};
 use floe_shard::NodeId;
 use std::collections::BTreeMap;
 
@@ -118,9 +118,7 @@ impl PeerIncarnations {
         if before.store != store {
             return Err(other_store(node));
         }
-        if is_planted(Planted::OlderCopyTaken) {
-            return Ok(());
-        }
+        if_planted!(Planted::OlderCopyTaken => return Ok(()));
         let is_another = before.start != 0 && peer.start != 0 && before.start != peer.start;
         if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_another) {
             return Err(older_copy(RefusalCode::OlderCopy, node));

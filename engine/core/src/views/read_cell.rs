@@ -20,12 +20,14 @@
 //! it. One that wasn't used since it was published is withdrawn with the next write. A reader that finds no view asks
 //! the core, and leaves a mark that a view is wanted.
 
+mod planted;
+
 use crate::op::{Op, Reply};
 use crate::routing::routing_table::RoutingTable;
 use crate::views::checks::Checks;
 use crate::views::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
-use floe_raft::{Index, Nanos, Planted, Support, Term, is_planted};
+use floe_raft::{Index, Nanos, Planted, Support, Term, if_planted, is_planted};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Consistency, Query, Refusal, Versioned};
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
@@ -213,12 +215,7 @@ impl ReadCells {
 
     /// A later page of a scan, from the view that it names.
     fn go_on_in(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Reply {
-        if is_planted(Planted::PageOfCurrentState)
-            && let Some(open) = self.load(shard, Consistency::ANY_AGE)
-            && let Ok(answer) = open.state.read(query)
-        {
-            return self.views.hold_rest(now, Some(view), answer.into());
-        }
+        if_planted!(Planted::PageOfCurrentState => return self.read_current(shard, view, query, now));
         self.views.read(now, view, query)
     }
 

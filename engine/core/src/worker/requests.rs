@@ -5,7 +5,7 @@
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
 use crate::op::Op;
-use floe_raft::{Nanos, Planted, is_planted, prefetch};
+use floe_raft::{Nanos, Planted, if_planted, is_planted, prefetch};
 use floe_shard::CoreAddr;
 use floe_shard::request::RequestId;
 
@@ -129,9 +129,9 @@ impl Requests {
         let (at, _) = parts(request);
         let (usage, entry) = &mut self.slots[at as usize];
         let taken = std::mem::replace(entry, Entry::Free { next: self.free });
-        if !is_planted(Planted::RequestNumberReused) {
-            *usage = usage.wrapping_add(1);
-        }
+
+        *usage = usage.wrapping_add(1);
+        if_planted!(Planted::RequestNumberReused => *usage -= 1);
         self.free = Some(at);
         self.len -= 1;
         match taken {

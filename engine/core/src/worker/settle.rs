@@ -7,7 +7,7 @@
 use crate::boot_record::{BootRecord, stream_name};
 use crate::seam::Failure;
 use crate::worker::boot::Boot;
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Planted, if_planted, is_planted};
 use floe_wal::disk::{DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,9 +37,7 @@ impl Settling {
 
     /// Notes that one more core has settled.
     pub fn core_settled(&mut self, calls: &mut DiskCalls) {
-        if is_planted(Planted::SettledEarly) && self.waiting_for == 0 {
-            return;
-        }
+        if_planted!(Planted::SettledEarly if self.waiting_for == 0 => return);
         assert!(self.waiting_for > 0, "a core settles once per start");
         self.waiting_for -= 1;
         if self.waiting_for > 0 {

@@ -5,7 +5,7 @@
 //! record name it. A file that no record names is a stray and is removed at start.
 
 use bytes::Bytes;
-use floe_raft::{Planted, ReplicaId, is_planted};
+use floe_raft::{Planted, ReplicaId, if_planted, is_planted};
 use floe_shard::output::{DumpRead, DumpRemove, DumpSave};
 use floe_shard::state_machine::Job;
 use floe_shard::{MultiRaft, ShardId};
@@ -133,10 +133,10 @@ impl Snapshots {
                     (temporary(shard, replica, generation), snapshot_path(shard, replica, generation));
                 (Step::Rename(len), DiskCall::Rename { from, to })
             }
-            (Step::Rename(len), _) if is_planted(Planted::DumpNameNotSynced) => {
-                return multi.dump_saved(shard, replica, generation, Ok(len));
+            (Step::Rename(len), _) => {
+                if_planted!(Planted::DumpNameNotSynced => return multi.dump_saved(shard, replica, generation, Ok(len)));
+                (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
             }
-            (Step::Rename(len), _) => (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() }),
             (Step::Sync(len), _) => return multi.dump_saved(shard, replica, generation, Ok(len)),
             (Step::Save, other) => panic!("saving a snapshot was answered by {other:?}"),
         };

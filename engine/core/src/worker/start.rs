@@ -9,7 +9,7 @@ use crate::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::Failure;
 use crate::worker::snapshots::{SNAPSHOT_DIR, snapshot_name, snapshot_path, snapshot_shard};
 use bytes::Bytes;
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use floe_shard::output::ShardState;
 use floe_wal::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskResult, OpId, OpOwner};
@@ -140,9 +140,7 @@ impl Start {
                 let Some(&lowest) = lowest.get(&shard) else { continue };
                 let age = |state: &ShardState| (state.replica, state.home_epoch);
                 let newer = best.get(&shard).is_none_or(|found| {
-                    if is_planted(Planted::HomeEpochIgnored) && stream != self.own_stream {
-                        return state.replica > found.state.replica;
-                    }
+                    if_planted!(Planted::HomeEpochIgnored if stream != self.own_stream => return state.replica > found.state.replica);
                     age(state) > age(&found.state)
                 });
                 if state.replica.get() >= lowest && newer {

@@ -5,7 +5,7 @@ use crate::RecoveryError;
 use crate::disk::{BLOCK, DiskCall};
 use crate::frame::{FRAME_HEAD, FrameHeader, parse_frame, parse_frame_header};
 use crate::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, segment_path};
-use floe_raft::{Planted, is_planted};
+use floe_raft::{Planted, if_planted, is_planted};
 use std::collections::VecDeque;
 
 impl Recovery {
@@ -18,9 +18,7 @@ impl Recovery {
         let later = (last.map_or(0, |at| at + 1)..self.found.len()).map(|at| (at, FRAMES_AT));
         let mut places: VecDeque<_> =
             last.map(|at| (at, self.cursor.offset)).into_iter().chain(later).collect();
-        if is_planted(Planted::TornTailIgnored) {
-            places.clear();
-        }
+        if_planted!(Planted::TornTailIgnored => places.clear());
         self.phase = Phase::LookingAhead(LookAhead { bad, places });
     }
 
@@ -102,18 +100,14 @@ impl Recovery {
                 calls.push_back(DiskCall::Write { path: found.file.path.clone(), offset: 0, data });
             }
         }
-        if is_planted(Planted::TailNotSettled) {
-            self.tail.clear();
-        }
+        if_planted!(Planted::TailNotSettled => self.tail.clear());
         self.phase = Phase::Settling(Settle { calls, frames: std::mem::take(&mut self.tail) });
         Ok(())
     }
 
     /// Checks that the log is complete from the oldest segment that is needed to the end.
     fn check_complete(&self) -> Result<(), RecoveryError> {
-        if is_planted(Planted::TornTailIgnored) {
-            return Ok(());
-        }
+        if_planted!(Planted::TornTailIgnored => return Ok(()));
         let missing = |id| {
             let (file, reason) =
                 (segment_path(&self.dir, id), "the segment is missing, or has no sound header");

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use floe_raft::{Bug, Index};
+use floe_raft::{Bug, Index, if_planted};
 use floe_shard::ownership::{PendingAbsorb, ReplicaReport, Service};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 
@@ -126,9 +126,7 @@ impl<'a> Census<'a> {
                 return;
             }
             self.owners.extend(shard.pieces.iter().map(|it| (it.start.clone(), (it.end.clone(), id.0))));
-            if Bug::ParentKeepsRange.is_planted() {
-                shard.pieces = vec![range.clone()];
-            }
+            if_planted!(Bug::ParentKeepsRange => shard.pieces = vec![range.clone()]);
         }
         self.shards.insert(id.0, shard);
     }

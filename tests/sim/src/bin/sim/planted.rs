@@ -52,7 +52,7 @@ const TRANSACTIONS: RangeInclusive<Bug> = Bug::LocksTestedOnEntry..=Bug::PauseIg
 /// Bugs that need `--merges`.
 const MERGES: RangeInclusive<Bug> = Bug::FrozenShardThaws..=Bug::ParentKeepsRange;
 
-/// Prints a table: bug, seeds needed, who found it. Fails if one isn't found.
+/// Prints a table: bug, seeds needed, how many of them reached the bug, and who found it. Fails if one isn't found.
 pub fn run_planted(options: &Options) -> ExitCode {
     if !cfg!(feature = "planted") {
         eprintln!("build with `--features planted` to plant bugs");
@@ -65,7 +65,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    println!("{:<24} {:>8} {:>10}  found by", "planted bug", "seeds", "seconds");
+    println!("{:<24} {:>8} {:>8} {:>10}  found by", "planted bug", "seeds", "reached", "seconds");
     let mut missed = 0;
     for bug in Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)) {
         let started = Instant::now();
@@ -78,20 +78,16 @@ pub fn run_planted(options: &Options) -> ExitCode {
             support: SUPPORT.contains(&bug),
             ..options.change.clone()
         };
-        let found = seed_in(&before, bug)
-            .and_then(|seed| find_again(&change, seed))
-            .or_else(|| search(options, &change));
-        let seconds = started.elapsed().as_secs_f64();
-        let name = bug.name();
-        match found {
-            Some((runs, seed, property)) => {
-                println!("{name:<24} {runs:>8} {seconds:>10.1}  {property} (seed {seed})")
-            }
-            None => {
-                missed += 1;
-                println!("{name:<24} {:>8} {seconds:>10.1}  NOT FOUND", options.planted_seeds);
-            }
-        }
+        let again =
+            seed_in(&before, bug).map(|seed| find_again(&change, seed)).filter(|it| it.found.is_some());
+        let Hunt { seeds, reached, found } = again.unwrap_or_else(|| search(options, &change));
+        missed += u32::from(found.is_none());
+        let found = found.map_or("NOT FOUND".into(), |(seed, property)| format!("{property} (seed {seed})"));
+        println!(
+            "{:<24} {seeds:>8} {reached:>8} {:>10.1}  {found}",
+            bug.name(),
+            started.elapsed().as_secs_f64()
+        );
     }
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -102,20 +98,42 @@ fn seed_in(table: &str, bug: Bug) -> Option<u64> {
     line.rsplit_once("(seed ")?.1.strip_suffix(')')?.parse().ok()
 }
 
-/// Runs a seed with the bug and without it, side by side.
-fn find_again(change: &Change, seed: u64) -> Option<(u64, u64, String)> {
-    let planted = run_all(1, vec![change.plan(seed)]);
-    let passes = passes_without(change, seed);
-    Some((1, seed, broken_in(&planted.recv().ok()?).filter(|_| passes)?))
+/// The search for one bug.
+#[derive(Default)]
+struct Hunt {
+    seeds: u64,
+    reached: u64,
+    /// The seed that has found it, and the property that broke.
+    found: Option<(u64, String)>,
 }
 
-/// How many seeds it took, the one that found the bug, and the property.
-fn search(options: &Options, change: &Change) -> Option<(u64, u64, String)> {
-    let plans = (0..options.planted_seeds).map(|seed| change.plan(seed)).collect();
-    (1..=options.planted_seeds).zip(run_all(options.jobs, plans)).find_map(|(runs, finished)| {
-        let property = broken_in(&finished)?;
-        passes_without(change, finished.seed).then_some((runs, finished.seed, property))
-    })
+impl Hunt {
+    fn of(runs: impl Iterator<Item = Finished>, passes_without: impl Fn(u64) -> bool) -> Self {
+        let mut hunt = Self::default();
+        for run in runs {
+            hunt.seeds += 1;
+            hunt.reached += u64::from(run.has_reached_bug);
+            hunt.found =
+                broken_in(&run).filter(|_| passes_without(run.seed)).map(|property| (run.seed, property));
+            if hunt.found.is_some() {
+                break;
+            }
+        }
+        hunt
+    }
+}
+
+/// Runs a seed with the bug and without it, side by side.
+fn find_again(change: &Change, seed: u64) -> Hunt {
+    let planted = run_all(1, vec![change.plan(seed)]);
+    let passes = passes_without(change, seed);
+    Hunt::of(planted.into_iter().take(1), |_| passes)
+}
+
+fn search(options: &Options, change: &Change) -> Hunt {
+    let plans = Vec::from_iter((0..options.planted_seeds).map(|seed| change.plan(seed)));
+    let count = plans.len();
+    Hunt::of(run_all(options.jobs, plans).into_iter().take(count), |seed| passes_without(change, seed))
 }
 
 fn broken_in(finished: &Finished) -> Option<String> {

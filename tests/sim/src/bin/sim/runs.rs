@@ -14,6 +14,8 @@ pub struct Finished {
     pub seed: u64,
     /// A report, or what it panicked with.
     pub report: Result<Report, String>,
+    /// The run has come to the line of its planted bug.
+    pub has_reached_bug: bool,
     /// The thread that ran it goes on to the next plan.
     lives: bool,
 }
@@ -41,13 +43,18 @@ pub fn report_panics() {
             return eprintln!("{info}");
         };
         let trace = std::backtrace::Backtrace::force_capture().to_string();
-        let is_ours = |line: &&str| {
-            ["raft/src", "shard/src", "engine/src", "tests/src"].iter().any(|dir| line.contains(dir))
-        };
+        let is_ours =
+            |line: &&str| ["raft/src", "shard/src", "engine/", "tests/"].iter().any(|dir| line.contains(dir));
         let ours = trace.lines().filter(is_ours).take(12).collect::<Vec<_>>().join("\n");
         let lives = cfg!(panic = "unwind");
         // The receiver is gone only when the process ends anyway.
-        let _ = sender.send(Finished { number, seed, report: Err(format!("{info}\n{ours}")), lives });
+        let _ = sender.send(Finished {
+            number,
+            seed,
+            has_reached_bug: take_reached(),
+            report: Err(format!("{info}\n{ours}")),
+            lives,
+        });
         if !lives {
             loop {
                 std::thread::park();
@@ -90,6 +97,15 @@ fn run_one(number: usize, plan: Plan, back: &Sender<Finished>) -> bool {
     let outcome = panic::catch_unwind(|| run(plan));
     RUNNING.set(None);
     // A panic has been reported by the hook.
-    outcome
-        .map_or(true, |report| back.send(Finished { number, seed, report: Ok(report), lives: true }).is_ok())
+    outcome.map_or(true, |report| {
+        back.send(Finished { number, seed, has_reached_bug: take_reached(), report: Ok(report), lives: true })
+            .is_ok()
+    })
+}
+
+fn take_reached() -> bool {
+    #[cfg(feature = "planted")]
+    return floe_raft::Bug::take_reached();
+    #[cfg(not(feature = "planted"))]
+    false
 }

@@ -1,0 +1,13 @@
+//! Wrong logic for planted bugs: frames that are taken for the durable end of the log.
+
+use super::{FrameSeq, Wal};
+
+impl Wal {
+    pub(super) fn last_issued(&self) -> FrameSeq {
+        self.in_flight.back().map_or(self.durable, |last| last.seq)
+    }
+
+    pub(super) fn last_done(&self) -> FrameSeq {
+        self.in_flight.iter().rfind(|frame| frame.done).map_or(self.durable, |frame| frame.seq)
+    }
+}
