@@ -20,10 +20,12 @@ mod backpressure;
 pub mod boot;
 mod checks;
 mod connections;
-mod control;
+mod context;
 pub mod core;
 mod disk_watch;
 mod founding;
+mod gauges;
+mod inbox;
 mod outbox;
 mod ownership;
 mod placement;
@@ -33,12 +35,12 @@ pub mod requests;
 mod restore;
 pub mod routing;
 pub mod settle;
+mod sink;
 pub mod snapshots;
 mod splits;
 pub mod start;
 mod stopping;
 mod transactions;
-mod tuning;
 
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
@@ -104,6 +106,11 @@ pub struct WorkerConfig {
 }
 
 impl WorkerConfig {
+    /// Whether the shard's replica on this node belongs to this core.
+    fn owns(&self, shard: ShardId) -> bool {
+        shard.core(self.cores) == self.me.core
+    }
+
     /// An empty state machine for a shard.
     fn machine(&self, shard: ShardId) -> Box<dyn StateMachine> {
         if shard == ShardId::META { Box::new(MemoryStore::new()) } else { (self.machines)(shard) }
@@ -168,11 +175,13 @@ impl Worker {
         let mut inputs = inputs.drain(..);
         while inputs.len() > 0 {
             if let Phase::Running(running) = &mut self.phase {
-                running.multi.prefetch(inputs.as_slice().iter().take(INPUTS_AHEAD).filter_map(Input::shard));
+                running
+                    .multi_mut()
+                    .prefetch(inputs.as_slice().iter().take(INPUTS_AHEAD).filter_map(Input::shard));
             }
             for input in inputs.by_ref().take(INPUTS_AHEAD) {
                 if let Err(failure) = self.take(now, input, effects) {
-                    self.fail(failure, effects);
+                    self.fail(now, failure, effects);
                 }
             }
         }
@@ -185,7 +194,7 @@ impl Worker {
                     self.phase = Phase::Ended("the node has shut down".into());
                 }
                 Ok(Progress::Lost(why)) => self.phase = Phase::Ended(why),
-                Err(failure) => self.fail(failure, effects),
+                Err(failure) => self.fail(now, failure, effects),
             }
         }
     }
@@ -215,7 +224,7 @@ impl Worker {
     #[doc(hidden)]
     pub fn multi_mut(&mut self) -> Option<&mut MultiRaft> {
         match &mut self.phase {
-            Phase::Running(running) => Some(&mut running.multi),
+            Phase::Running(running) => Some(running.multi_mut()),
             _ => None,
         }
     }
@@ -223,7 +232,7 @@ impl Worker {
     /// The files of this core's log, for checkers; none unless the core runs.
     pub fn log_files(&self) -> Vec<DiskPath> {
         match &self.phase {
-            Phase::Running(running) => running.wal.files().cloned().collect(),
+            Phase::Running(running) => running.wal().files().cloned().collect(),
             _ => Vec::new(),
         }
     }
@@ -330,14 +339,14 @@ impl Worker {
     }
 
     /// Stops this core for good: answers everything that waits and says why.
-    fn fail(&mut self, failure: Failure, effects: &mut Effects) {
+    fn fail(&mut self, now: Nanos, failure: Failure, effects: &mut Effects) {
         let reason = failure.to_string();
         tracing::error!(core = %self.config.me, %reason, "this core stops");
         // The first failure is the cause, so a later one doesn't replace it.
         let _ = self.config.metrics.failure.set(reason.clone());
         if let Phase::Running(running) = &mut self.phase {
             self.config.cells.close(running.multi().shards());
-            running.answer_all(effects);
+            running.answer_all(now, effects);
         }
         // Nothing that this turn prepared may leave: it could depend on records that didn't become durable.
         effects.disk.clear();

@@ -18,7 +18,7 @@ use super::snapshot_format::RowReader;
 use super::stores::{Home, Stores};
 use super::unflushed::UnflushedFile;
 use bytes::Bytes;
-use floe_raft::{Bug, if_planted};
+use floe_raft::if_planted;
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump, open_dump};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};

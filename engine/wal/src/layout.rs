@@ -4,7 +4,7 @@
 //! data directory, stream, segment, frame, offset), so that sound bytes in a wrong place don't pass: old frames in a
 //! recycled file, or a frame that a client stored as a value.
 
-use floe_raft::{Planted, if_planted, is_planted};
+use floe_raft::if_planted;
 
 /// The number at `at`; the caller has checked the length.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {

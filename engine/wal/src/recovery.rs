@@ -25,7 +25,7 @@ use crate::disk::{
     OpOwner,
 };
 use bytes::Bytes;
-use floe_raft::{Planted, if_planted, is_planted};
+use floe_raft::if_planted;
 use floe_shard::ShardId;
 use std::collections::{BTreeSet, VecDeque};
 

@@ -7,7 +7,7 @@ use super::bounds::{Bounds, Effect};
 use super::record::{Item, ResetPart};
 use super::{Record, ShardState};
 use bytes::{Bytes, BytesMut};
-use floe_raft::{Entry, Index, Mark, Planted, if_planted, is_planted};
+use floe_raft::{Entry, Index, Mark, if_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -13,7 +13,7 @@ use super::stalls::{Stalls, Waiting};
 use super::status::{ClusterStatus, NodeState, Order};
 use super::sweep::Sweep;
 use super::version::{ClusterVersion, Releases};
-use floe_raft::{Nanos, Planted, if_planted, is_planted};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::{Descriptor, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! Older peers and clients know no such frames, and `v5.rs` translates for them.
 //!
 //! A new request needs a variant here, an arm in `transport/gateway/control.rs` (who may ask, and the reply to a
-//! client), an arm in `worker/control.rs` (the reply to a peer's core), and a call in `client/remote/connector.rs`.
+//! client), an arm in `worker/inbox.rs` (the reply to a peer's core), and a call in `client/remote/connector.rs`.
 
 pub mod check;
 mod driver_kind;

@@ -36,7 +36,7 @@ use crate::placement::{MemberState, NodeRecord};
 use crate::protocol::codec::checksum;
 use crate::protocol::hello::{Hello, RefusalCode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use floe_raft::{Planted, if_planted, is_planted};
+use floe_raft::if_planted;
 use floe_shard::NodeId;
 use std::collections::BTreeMap;
 

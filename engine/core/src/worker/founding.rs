@@ -18,14 +18,14 @@
 //! Only nodes with the same `members`, `shards` and `replication` found a cluster together, or join one. So each answer
 //! also carries a checksum of these settings.
 
+use super::WorkerConfig;
+use super::boot::Boot;
+use super::context::Context;
+use super::settle::Settling;
 use crate::boot_record::{BootRecord, Founding, Stage};
 use crate::protocol::codec::checksum;
 use crate::protocol::control::{ControlReply, ControlRequest, Notice};
-use crate::seam::{CoreMessage, Effects, Failure};
-use crate::worker::WorkerConfig;
-use crate::worker::boot::Boot;
-use crate::worker::core::Core;
-use crate::worker::settle::Settling;
+use crate::seam::{CoreMessage, Failure};
 use floe_wal::disk::{DiskCalls, DiskErrorKind, DiskResult};
 
 use floe_raft::Nanos;
@@ -165,66 +165,61 @@ fn digest(founding: &Founding) -> u64 {
     ))
 }
 
-impl Core {
+impl Founders {
     /// Until this node's founding is decided, asks the others how far they are. Called regularly.
-    pub(crate) fn look_after_founding(&mut self, now: Nanos, effects: &mut Effects) {
-        let me = self.config.me;
+    pub(super) fn look_after_founding(&mut self, cx: &mut Context) {
+        let me = cx.config.me;
         if me.core != 0 {
             return;
         }
-        self.tell_operator(now);
-        if self.founders.is_decided() {
+        self.tell_operator(cx);
+        if self.is_decided() {
             return;
         }
-        self.founders.maybe_save(&mut effects.disk);
-        for node in Vec::from_iter(self.founders.others()) {
-            self.poll_peer(CoreAddr { node, core: 0 }, ControlRequest::Founding);
+        self.maybe_save(&mut cx.effects.disk);
+        for node in Vec::from_iter(self.others()) {
+            cx.outbox.poll(CoreAddr { node, core: 0 }, ControlRequest::Founding);
         }
     }
 
-    /// A call that concerns the boot record has come back.
-    pub(crate) fn on_boot_disk(
+    pub(super) fn is_saving(&self) -> bool {
+        self.saving.is_some()
+    }
+
+    /// A call that saves the boot record has come back. Returns the record once it is durable.
+    pub(super) fn on_disk(
         &mut self,
-        now: Nanos,
-        number: u64,
         result: DiskResult,
-        effects: &mut Effects,
-    ) -> Result<(), Failure> {
-        let Some(boot) = &mut self.founders.saving else {
-            return self.settling.on_disk(number, result, &mut effects.disk);
-        };
-        if result.as_ref().is_err_and(|error| error.kind == DiskErrorKind::Full) {
-            // Nobody was told of the new stage, so it can be saved later.
-            self.founders.saving = None;
-            return Ok(());
-        }
-        if let Some(record) = boot.on_disk(result, &mut effects.disk).map_err(Failure::Boot)? {
-            self.founders.saving = None;
-            self.on_stage(now, &Arc::new(record), effects);
-        }
-        Ok(())
+        calls: &mut DiskCalls,
+    ) -> Result<Option<BootRecord>, Failure> {
+        // Nobody was told of the new stage, so it can be saved later.
+        let is_full = result.as_ref().is_err_and(|error| error.kind == DiskErrorKind::Full);
+        let Some(mut boot) = self.saving.take().filter(|_| !is_full) else { return Ok(None) };
+        let record = boot.on_disk(result, calls).map_err(Failure::Boot)?;
+        self.saving = record.is_none().then_some(boot);
+        Ok(record)
     }
 
     /// The boot record says something new about the founding.
-    pub(crate) fn on_stage(&mut self, now: Nanos, record: &Arc<BootRecord>, effects: &mut Effects) {
-        self.founders.record = record.clone();
-        if !self.founders.is_decided() {
+    pub(super) fn on_stage(&mut self, record: &Arc<BootRecord>, settling: &mut Settling, cx: &mut Context) {
+        self.record = record.clone();
+        if !self.is_decided() {
             return;
         }
-        if self.config.me.core == 0 {
-            self.settling = Settling::new(record.clone());
-            for core in 1..self.config.cores {
-                effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
-            }
+        if cx.config.me.core == 0 {
+            *settling = Settling::new(record.clone());
+            cx.effects
+                .to_cores
+                .extend((1..cx.config.cores).map(|core| (core, CoreMessage::Boot(record.clone()))));
         }
-        found(now, &self.config, record, &mut self.multi, |_| false);
+        found(cx.now, cx.config, record, cx.multi, |_| false);
     }
 
-    fn tell_operator(&mut self, now: Nanos) {
-        let notice = self.founders.notice(now);
-        let mut told = self.config.metrics.notice.lock();
+    fn tell_operator(&mut self, cx: &mut Context) {
+        let notice = self.notice(cx.now);
+        let mut told = cx.config.metrics.notice.lock();
         if *told != notice {
-            if let Some(notice) = notice.as_ref().filter(|_| !self.founders.had_joined) {
+            if let Some(notice) = notice.as_ref().filter(|_| !self.had_joined) {
                 tracing::warn!("{}", notice.text);
             }
             *told = notice;

@@ -4,7 +4,7 @@
 //! messages of elections wait as they are: they get a frame of their own, which overtakes the others.
 
 use crate::protocol::codec::{Encoder, OutFrame};
-use crate::protocol::control::ControlMessage;
+use crate::protocol::control::{ControlMessage, ControlRequest};
 use crate::protocol::ops::Message;
 use crate::protocol::transaction::TransactionMessage;
 use crate::protocol::{codec, v5};
@@ -101,6 +101,11 @@ impl Outbox {
 
     pub(crate) fn send_control(&mut self, peer: CoreAddr, message: ControlMessage) {
         self.of(peer).controls.push(message);
+    }
+
+    /// Sends a request that its sender repeats by itself, and whose reply is known by its kind.
+    pub(crate) fn poll(&mut self, peer: CoreAddr, request: ControlRequest) {
+        self.send_control(peer, ControlMessage::Request { id: 0, remaining_ns: 0, request });
     }
 
     /// Sends an op or a reply.

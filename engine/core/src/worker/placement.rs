@@ -7,16 +7,14 @@
 //! A report is answered without such a read, so that the meta shard can stay quiet. A deposed placement driver can only
 //! tell a node what was committed once, and nothing that it proposes is committed.
 
+use super::context::Context;
+use super::requests::NOBODY;
 use crate::key_text::escape;
-use crate::op::Op;
 use crate::placement::{
     Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply, MetaRequest,
     PlacementDriver, Registry,
 };
-use crate::protocol::control::ControlError;
-use crate::seam::{Chore, Effects};
-use crate::worker::core::Core;
-use crate::worker::requests::NOBODY;
+use crate::seam::Chore;
 use floe_raft::Nanos;
 use floe_shard::request::{Consistency, Query, Refusal, RequestId, Row};
 use floe_shard::{Answer, Descriptor, KeyRange, MultiRaft, Route, ShardId, StateView, WriteBatch};
@@ -25,77 +23,68 @@ const REGISTRY_KEY: &[u8] = b"registry";
 /// The meta shard never splits.
 const RANGE_EPOCH: u64 = 1;
 
-impl Core {
-    /// Hands a meta request to the placement driver, or has the meta shard's replica say where that is.
-    pub(crate) fn try_meta(
-        &mut self,
-        now: Nanos,
-        id: RequestId,
-        request: &MetaRequest,
-        effects: &mut Effects,
-    ) {
-        let leads = self.multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader());
-        if leads && matches!(request, MetaRequest::Report(_)) {
-            return self.ask_placement_driver(now, id, effects);
-        }
-        let (query, consistency) = (Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable);
-        let route = Route { shard: ShardId::META, range_epoch: RANGE_EPOCH };
-        if let Err(answer) = self.multi.submit_read(now, id, route, query, consistency) {
-            self.on_answer(now, id, answer.into(), None, effects);
-        }
+/// A report may go to a leader whose leadership no read has confirmed.
+pub(super) fn needs_no_read(request: &MetaRequest, multi: &MultiRaft) -> bool {
+    leads(multi) && matches!(request, MetaRequest::Report(_))
+}
+
+/// The read's answer shows that the placement driver is here, or says where it is.
+pub(super) fn read_registry(now: Nanos, id: RequestId, multi: &mut MultiRaft) -> Result<(), Answer> {
+    let route = Route { shard: ShardId::META, range_epoch: RANGE_EPOCH };
+    multi.submit_read(now, id, route, Query::Get { key: REGISTRY_KEY.into() }, Consistency::Linearizable)
+}
+
+fn leads(multi: &MultiRaft) -> bool {
+    multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
+}
+
+/// Holds the placement driver while this core leads the meta shard.
+#[derive(Default)]
+pub(super) struct DriverSeat(Option<PlacementDriver>);
+
+impl DriverSeat {
+    pub(super) fn maybe_vacate(&mut self, multi: &MultiRaft) {
+        self.0.take_if(|_| !leads(multi));
     }
 
-    /// Has the placement driver on this core answer a meta request, or parks the request.
-    pub(crate) fn ask_placement_driver(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
-        let Some(Op::Meta(request)) = self.requests.get_mut(id).map(|it| it.op.clone()) else { return };
-        match self.placement_reply(now, &request) {
-            Some(reply) => self.finish(now, id, reply.map_err(ControlError::Refused).into(), effects),
-            None => self.park(id),
-        }
-        effects
-            .chores
-            .extend(self.placement_driver.iter_mut().flat_map(|it| it.take_merges()).map(Chore::Merge));
+    pub(super) fn take_merges(&mut self) -> impl Iterator<Item = Chore> {
+        self.0.iter_mut().flat_map(|it| it.take_merges()).map(Chore::Merge)
     }
 
     /// `None` = ask again in a moment.
-    fn placement_reply(
+    pub(super) fn reply(
         &mut self,
-        now: Nanos,
         meta_request: &MetaRequest,
+        cx: &mut Context,
     ) -> Option<Result<MetaReply, String>> {
-        let (cluster_state, multi) = (self.config.cluster_state.as_ref()?, &mut self.multi);
+        let (cluster_state, multi) = (cx.config.cluster_state.as_ref()?, &mut *cx.multi);
         let status = multi.status(ShardId::META).filter(|it| it.is_leader && it.applied.term == it.term)?;
         let state = multi.view(ShardId::META)?;
         // While another write is under way, a draft's condition would probably fail.
         let may_write = status.applied == status.last;
         let (registry, version) =
-            match committed_registry(now, &state, cluster_state, may_write.then_some(&mut *multi)) {
+            match committed_registry(cx.now, &state, cluster_state, may_write.then_some(&mut *multi)) {
                 Ok(found) => found?,
                 Err(why) => return Some(Err(why)),
             };
         cluster_state.offer(registry.clone());
-        self.placement_driver.take_if(|placement_driver| placement_driver.term != status.term);
-        let (me, interval_ns) = (self.config.me.node.0, cluster_state.setup.interval_ns);
-        if self.placement_driver.is_none() {
+        self.0.take_if(|placement_driver| placement_driver.term != status.term);
+        let (me, interval_ns) = (cx.config.me.node.0, cluster_state.setup.interval_ns);
+        if self.0.is_none() {
             let kept = rows(&state, KeyRange::prefix(KEPT_PREFIX.into()));
             let (stored, kept) = match directory(&state).and_then(|stored| Ok((stored, kept?))) {
                 Ok(stored) => stored,
                 Err(why) => return Some(Err(format!("the meta shard's directory can't be read: {why}"))),
             };
             // Nobody else knows the ranges of shards whose nodes are all down.
-            self.config.cells.routing_table.learn(&stored);
-            let new = self.placement_driver.insert(PlacementDriver::new(
-                now,
-                me,
-                status.term,
-                interval_ns,
-                stored.into_iter(),
-            ));
+            cx.config.cells.routing_table.learn(&stored);
+            let new =
+                self.0.insert(PlacementDriver::new(cx.now, me, status.term, interval_ns, stored.into_iter()));
             kept.iter().for_each(|row| new.load_kept(&row.key));
             new.has_files = cluster_state.setup.has_files;
             new.finishes_alone = cluster_state.setup.finishes_alone;
         }
-        let placement_driver = self.placement_driver.as_mut()?;
+        let placement_driver = self.0.as_mut()?;
         placement_driver.releases = cluster_state.releases();
         let needs_reports = matches!(
             meta_request,
@@ -111,18 +100,18 @@ impl Core {
                 | MetaRequest::ChangeAt(_, Change::FinishUpgrade)
         );
         let awaits_commit = matches!(meta_request, MetaRequest::MakeAutomatic(_)) && !may_write;
-        if needs_reports && !placement_driver.is_informed(now, &registry) || awaits_commit {
+        if needs_reports && !placement_driver.is_informed(cx.now, &registry) || awaits_commit {
             return None;
         }
         let mut draft = registry.clone();
-        let reply = placement_driver.answer(now, meta_request, &mut draft);
+        let reply = placement_driver.answer(cx.now, meta_request, &mut draft);
         let has_changed = reply.is_ok() && draft != registry;
         if has_changed && may_write {
-            write_registry(now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, version))
+            write_registry(cx.now, multi, draft, WriteBatch::new().if_version(REGISTRY_KEY, version))
                 .unwrap_or_else(|why| placement_driver.on_write_error(why));
         }
         if may_write {
-            placement_driver.store_directory(|rows| write(now, multi, rows));
+            placement_driver.store_directory(|rows| write(cx.now, multi, rows));
         }
         (!has_changed || matches!(meta_request, MetaRequest::Report(_)))
             .then_some(reply)

@@ -5,7 +5,7 @@
 //! bound of all deadlines is kept, so that looking for expired ones costs nothing until one can be.
 
 use crate::op::Op;
-use floe_raft::{Nanos, Planted, if_planted, is_planted, prefetch};
+use floe_raft::{Nanos, if_planted, prefetch};
 use floe_shard::CoreAddr;
 use floe_shard::request::RequestId;
 
@@ -115,6 +115,15 @@ impl Requests {
     }
 
     /// The request with this id, if it is still under way.
+    pub fn get(&self, request: RequestId) -> Option<&Pending> {
+        let (at, usage) = parts(request);
+        match self.slots.get(at as usize) {
+            Some((current, Entry::Used(pending))) if *current == usage => Some(pending),
+            _ => None,
+        }
+    }
+
+    /// [`Requests::get`] for a change.
     pub fn get_mut(&mut self, request: RequestId) -> Option<&mut Pending> {
         let (at, usage) = parts(request);
         match self.slots.get_mut(at as usize) {

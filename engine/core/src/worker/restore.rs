@@ -5,100 +5,64 @@ use crate::metrics::set;
 use crate::seam::{Effects, Event, Failure, StartReport};
 use crate::tuning::{CoreTuning, FRAMES_IN_FLIGHT_MAX};
 use crate::worker::WorkerConfig;
-use crate::worker::backpressure::Backpressure;
-use crate::worker::connections::Connections;
-use crate::worker::core::{Core, HOUSEKEEPING_NS, patience};
-use crate::worker::disk_watch::DiskWatch;
-use crate::worker::founding::{self, Founders};
+use crate::worker::founding::{self};
 use crate::worker::promise::{DurablePromise, wanted_promise_ns};
-use crate::worker::requests::Requests;
-use crate::worker::settle::Settling;
-use crate::worker::snapshots::{Snapshots, snapshot_path};
+use crate::worker::snapshots::snapshot_path;
 use crate::worker::start::{FoundAtStart, FoundShard};
 use bytes::Bytes;
 use floe_os::open_files;
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
-use floe_shard::output::{Output, ShardState};
+use floe_shard::output::ShardState;
 use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_with};
 use floe_wal::{Record, Wal, WalConfig, WalSettings};
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-impl Core {
-    /// Opens the log after its recovered end, and restores the replicas.
-    ///
-    /// # Errors
-    /// The log is damaged, or the directory is of another kind of machine.
-    pub fn new(
-        now: Nanos,
-        config: &WorkerConfig,
-        seed: u64,
-        record: &Arc<BootRecord>,
-        found: FoundAtStart,
-        effects: &mut Effects,
-    ) -> Result<Self, Failure> {
-        let stream = record.current().first + u32::from(config.me.core);
-        let wal_config = wal_config(&config.wal, record, stream);
-        let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
-        // What `config` lacks comes with the first `Input::Tune`.
-        wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
-        let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
-        // One stuck key must not stop the core's other shards.
-        multi.limit_blocked(config.requests_max / 2);
-        let promise =
-            DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
-        let report = report(record, &found);
-        for (&shard, &lowest_replica) in &found.tombstones {
-            let own = found.own.as_ref().and_then(|own| own.tombstones.get(&shard));
-            if own.is_none_or(|&own| own < lowest_replica) {
-                wal.append(Record::ShardTombstone { shard, lowest_replica });
-            }
-            multi.forbid(shard, lowest_replica);
+/// Opens the log after its recovered end, and restores the replicas.
+pub(super) fn open(
+    now: Nanos,
+    config: &WorkerConfig,
+    seed: u64,
+    record: &Arc<BootRecord>,
+    found: FoundAtStart,
+    effects: &mut Effects,
+) -> Result<(Wal, MultiRaft, DurablePromise), Failure> {
+    let stream = record.current().first + u32::from(config.me.core);
+    let wal_config = wal_config(&config.wal, record, stream);
+    let mut wal = Wal::new(wal_config, found.own.as_ref(), now, &mut effects.disk);
+    // What `config` lacks comes with the first `Input::Tune`.
+    wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
+    let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
+    // One stuck key must not stop the core's other shards.
+    multi.limit_blocked(config.requests_max / 2);
+    let promise =
+        DurablePromise::start(now, wanted_promise_ns(&config.shard.raft), &found, &mut wal, &mut multi);
+    let report = report(record, &found);
+    for (&shard, &lowest_replica) in &found.tombstones {
+        let own = found.own.as_ref().and_then(|own| own.tombstones.get(&shard));
+        if own.is_none_or(|&own| own < lowest_replica) {
+            wal.append(Record::ShardTombstone { shard, lowest_replica });
         }
-        let known: std::collections::BTreeSet<ShardId> =
-            found.shards.iter().map(|found| found.state.shard).collect();
-        for shard in found.shards {
-            restore(now, config, shard, &mut multi)?;
-        }
-        set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
-        let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
-        founding::found(now, config, record, &mut multi, is_known);
-        tracing::info!(
-            core = %config.me, shards = report.shards, frames = report.frames, bytes = report.bytes,
-            torn_bytes = report.torn_bytes, rehomed = report.rehomed, boot_epoch = report.boot_epoch,
-            "recovered"
-        );
-        config
-            .metrics
-            .change_leaders()
-            .extend(multi.shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
-        effects.events.push(Event::Started(report));
-        Ok(Self {
-            config: config.clone(),
-            wal,
-            multi,
-            snapshots: Snapshots::default(),
-            requests: Requests::new(),
-            parked: Vec::new(),
-            members_found: BTreeMap::new(),
-            connections: Connections::new(config.shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS),
-            held: VecDeque::new(),
-            founders: Founders::new(now, record.clone()),
-            agent: Default::default(),
-            placement_driver: None,
-            settled_at: None,
-            settling: Settling::new(record.clone()),
-            disk_watch: DiskWatch::new(patience(config)),
-            promise,
-            housekeeping_at: now,
-            backpressure: Backpressure::new(now, config.wal.bytes_max),
-            stopping: None,
-            output: Output::default(),
-            outbox: Default::default(),
-            expired: Vec::new(),
-            latencies: Vec::new(),
-        })
+        multi.forbid(shard, lowest_replica);
     }
+    let known: std::collections::BTreeSet<ShardId> =
+        found.shards.iter().map(|found| found.state.shard).collect();
+    for shard in found.shards {
+        restore(now, config, shard, &mut multi)?;
+    }
+    set(&config.metrics.replicas_damaged, multi.damaged_replicas() as u64);
+    let is_known = |shard| known.contains(&shard) || found.tombstones.contains_key(&shard);
+    founding::found(now, config, record, &mut multi, is_known);
+    tracing::info!(
+        core = %config.me, shards = report.shards, frames = report.frames, bytes = report.bytes,
+        torn_bytes = report.torn_bytes, rehomed = report.rehomed, boot_epoch = report.boot_epoch,
+        "recovered"
+    );
+    config
+        .metrics
+        .change_leaders()
+        .extend(multi.shards().filter(|&shard| shard != ShardId::META).map(|shard| (shard, None)));
+    effects.events.push(Event::Started(report));
+    Ok((wal, multi, promise))
 }
 
 fn wal_config(settings: &WalSettings, record: &BootRecord, stream: u32) -> WalConfig {

@@ -6,62 +6,108 @@
 //! A node without a replica of a shard asks its peers in turn, and remembers where it found one. A meta request is
 //! routed as a read of the meta shard is, and may be repeated as a read may.
 
-use crate::metrics::add;
+use super::context::Context;
+use super::placement::{self, DriverSeat};
+use super::requests::{Origin, Pending, Place, Requests};
+use super::splits::CommandGate;
+use super::{WorkerConfig, ownership, repairs};
+use crate::metrics::{CoreMetrics, add, set};
 use crate::op::{Lane, Op, Reply};
 use crate::protocol::control::{ControlError, MetaResult};
 use crate::protocol::ops::{Message, check_protocol};
-use crate::seam::{Effects, Misrouted, SHARED_COMMAND_BYTES_MAX};
-use crate::worker::WorkerConfig;
-use crate::worker::connections::Connections;
-use crate::worker::core::Core;
-use crate::worker::requests::{Origin, Pending, Place};
+use crate::seam::{Misrouted, SHARED_COMMAND_BYTES_MAX};
 use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
 use floe_shard::request::{BusyReason, Refusal, RequestId, UnknownReason};
-use floe_shard::{Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
+use floe_shard::{Answer, Consistency, CoreAddr, NodeId, Route, ShardId, ViewId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Meta requests that are taken beyond `requests_max`, so that a busy node doesn't count as silent.
 const META_BEYOND: usize = 256;
+/// A request is prefetched this many answers before its own.
+const ANSWERS_AHEAD: usize = 4;
 /// A request up to this size is forwarded without a reservation.
 const SHORT_BYTES_MAX: usize = 512;
 
-impl Core {
+/// The requests under way at one core.
+#[derive(Default)]
+pub(super) struct Router {
+    requests: Requests,
+    parked: Vec<RequestId>,
+    /// For shards without a replica on this node: a node where a replica was found.
+    members_found: BTreeMap<ShardId, NodeId>,
+    seat: DriverSeat,
+    /// What came of the agent's report.
+    report_reply: Option<MetaResult>,
+    /// The core stops, and takes no new requests.
+    is_closed: bool,
+    /// The registry says that shards may have merged.
+    has_merges: bool,
+    gate: CommandGate,
+    latencies: Vec<u64>,
+}
+
+impl Router {
+    pub(super) fn requests(&self) -> &Requests {
+        &self.requests
+    }
+
+    pub(super) fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    pub(super) fn expect_merges(&mut self, has_merges: bool) {
+        self.has_merges = has_merges;
+    }
+
+    pub(super) fn take_report_reply(&mut self) -> Option<MetaResult> {
+        self.report_reply.take()
+    }
+
+    /// Drops the placement driver, unless this core leads the meta shard.
+    pub(super) fn maybe_vacate_seat(&mut self, cx: &Context) {
+        self.seat.maybe_vacate(cx.multi);
+    }
+
+    pub(super) fn count(&mut self, metrics: &CoreMetrics) {
+        if !self.latencies.is_empty() {
+            metrics.request_latency.record_all(self.latencies.drain(..));
+        }
+        set(&metrics.requests_pending, self.requests.len() as u64);
+    }
+
+    /// The peer has refused all requests that it hasn't answered.
+    pub(super) fn peer_stops(&mut self, peer: CoreAddr) {
+        self.forwarded_to(peer).into_iter().for_each(|id| self.park(id));
+    }
+
     /// A connection is gone. Writes that were forwarded to the peer have an unknown outcome; reads are tried again.
-    pub(crate) fn peer_down(&mut self, now: Nanos, peer: CoreAddr, effects: &mut Effects) {
-        self.connections.down(peer);
-        self.founders.peer_down(peer);
-        self.agent.ranges_heard.remove(&peer.node);
-        // Messages for the peer must not reach its next process, which numbers its requests anew.
-        self.outbox.forget(peer);
-        self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));
-        self.multi.peer_down(now, peer);
+    pub(super) fn peer_down(&mut self, peer: CoreAddr, cx: &mut Context) {
         for id in self.forwarded_to(peer) {
-            self.retry_or(id, Reply::Unknown(UnknownReason::Disconnected), effects, now);
+            self.retry_or(id, Reply::Unknown(UnknownReason::Disconnected), cx);
         }
         // Nobody takes the answers to the requests that the peer forwarded here.
         let from_there = |pending: &Pending| matches!(pending.origin, Origin::Peer(from, _) if from == peer);
         let orphans: Vec<_> =
             self.requests.iter().filter(|(_, pending)| from_there(pending)).map(|(id, _)| id).collect();
         for id in orphans {
-            self.multi.abandon(id);
+            cx.multi.abandon(id);
             self.requests.remove(id);
         }
     }
 
-    pub(crate) fn forwarded_to(&self, peer: CoreAddr) -> Vec<RequestId> {
+    fn forwarded_to(&self, peer: CoreAddr) -> Vec<RequestId> {
         let there = self.requests.iter().filter(|(_, pending)| pending.place == Place::Forwarded(peer));
         there.map(|(id, _)| id).collect()
     }
 
-    pub(crate) fn admit(
+    pub(super) fn admit(
         &mut self,
-        now: Nanos,
         origin: Origin,
         deadline: Nanos,
         park_until: Nanos,
         op: Op,
-        effects: &mut Effects,
+        cx: &mut Context,
     ) {
         let beyond = match &op {
             Op::Meta(_) => META_BEYOND,
@@ -69,7 +115,7 @@ impl Core {
             op if op.frees() => usize::MAX,
             _ => 0,
         };
-        let refusal = if self.stopping.as_ref().is_some_and(|stopping| !stopping.serves()) {
+        let refusal = if self.is_closed {
             Some(match origin {
                 Origin::Local(_) | Origin::Agent => {
                     Refusal::Unavailable { reason: "the node is shutting down".into() }
@@ -80,110 +126,127 @@ impl Core {
             Some(Refusal::BadCommand {
                 reason: "shard 0 is the meta shard, which serves only meta requests".into(),
             })
-        } else if deadline <= now {
+        } else if deadline <= cx.now {
             Some(Refusal::DeadlinePassed)
-        } else if self.requests.len().saturating_sub(beyond) >= self.config.requests_max {
+        } else if self.requests.len().saturating_sub(beyond) >= cx.config.requests_max {
             Some(Refusal::Busy(BusyReason::Requests))
-        } else if self.wal.queued_bytes() > self.config.wal.queued_bytes_max && matches!(op, Op::Write { .. })
-        {
+        } else if cx.wal.queued_bytes() > cx.config.wal.queued_bytes_max && matches!(op, Op::Write { .. }) {
             Some(Refusal::Busy(BusyReason::UncommittedBytes))
         } else {
             None
         };
         if let Some(refusal) = refusal {
-            return self.deliver(origin, &op, Reply::Refused(refusal), effects);
+            return self.deliver(origin, &op, Reply::Refused(refusal), cx);
         }
         let place = Place::Parked;
-        let pending = Pending { origin, deadline, park_until, since: now, place, asked: 0, op };
+        let pending = Pending { origin, deadline, park_until, since: cx.now, place, asked: 0, op };
         let id = self.requests.insert(pending);
-        self.try_once(now, id, effects);
+        self.try_once(id, cx);
     }
 
     /// Hands a request to the replicas here, or else to the node that leads, or else parks it.
-    pub(crate) fn try_once(&mut self, now: Nanos, id: RequestId, effects: &mut Effects) {
+    fn try_once(&mut self, id: RequestId, cx: &mut Context) {
         let Some(pending) = self.requests.get_mut(id) else { return };
         if let Some(view) = pending.op.view() {
-            return self.go_on_in(now, id, view, effects);
+            return self.go_on_in(id, view, cx);
         }
         pending.place = Place::Submitted;
         let (op, is_local) = (pending.op.clone(), pending.origin.is_local());
-        if let Err(reply) = self.check_version(&op) {
-            return self.on_answer(now, id, reply, None, effects);
+        if let Err(reply) = self.gate.check(&op, cx) {
+            return self.on_answer(id, reply, None, cx);
         }
-        let (multi, views) = (&mut self.multi, &self.config.cells.views);
+        let (multi, views) = (&mut *cx.multi, &cx.config.cells.views);
         let submitted = match op {
-            Op::Write { shard, command } => multi.submit_write(now, id, shard, command),
+            Op::Write { shard, command } => multi.submit_write(cx.now, id, shard, command),
             Op::Read { shard, range_epoch, query, consistency, .. } => {
-                multi.submit_read(now, id, Route { shard, range_epoch }, query, consistency)
+                multi.submit_read(cx.now, id, Route { shard, range_epoch }, query, consistency)
             }
             Op::Query { route, key, payload, consistency } => {
-                multi.submit_query(now, id, route, key, payload, consistency)
+                multi.submit_query(cx.now, id, route, key, payload, consistency)
             }
-            Op::TransferLeadership { shard, to } => multi.submit_transfer(now, id, shard, to),
+            Op::TransferLeadership { shard, to } => multi.submit_transfer(cx.now, id, shard, to),
             Op::ChangeMembers { shard, changes, force } => {
-                multi.submit_member_change(now, id, shard, changes, force)
+                multi.submit_member_change(cx.now, id, shard, changes, force)
             }
             Op::Leader(route, request) if route.shard != ShardId::META => {
-                multi.submit_to_leader(now, id, route, (*request).clone())
+                multi.submit_to_leader(cx.now, id, route, (*request).clone())
             }
             Op::Holder(node, request) if node == views.node() => {
-                return self.finish(now, id, views.serve(now, request), effects);
+                return self.finish(id, views.serve(cx.now, request), cx);
             }
-            Op::Holder(node, _) if is_local => return self.forward(now, id, Some(node), effects),
-            Op::Meta(request) => return self.try_meta(now, id, &request, effects),
+            Op::Holder(node, _) if is_local => return self.forward(id, Some(node), cx),
+            Op::Meta(request) if placement::needs_no_read(&request, multi) => {
+                return self.ask_placement_driver(id, cx);
+            }
+            Op::Meta(_) => placement::read_registry(cx.now, id, multi),
             Op::Leader(..) | Op::Holder(..) | Op::Transact(_) | Op::Snapshot { .. } => {
-                return self.finish(
-                    now,
-                    id,
-                    Reply::bad("the request isn't one for this core".into()),
-                    effects,
-                );
+                return self.finish(id, Reply::bad("the request isn't one for this core".into()), cx);
             }
         };
         if let Err(answer) = submitted {
-            self.on_answer(now, id, answer.into(), None, effects);
+            self.on_answer(id, answer.into(), None, cx);
         }
+    }
+
+    /// Has the placement driver on this core answer a meta request, or parks the request.
+    fn ask_placement_driver(&mut self, id: RequestId, cx: &mut Context) {
+        let Some(Op::Meta(request)) = self.requests.get_mut(id).map(|it| it.op.clone()) else { return };
+        match self.seat.reply(&request, cx) {
+            Some(reply) => self.finish(id, reply.map_err(ControlError::Refused).into(), cx),
+            None => self.park(id),
+        }
+        cx.effects.chores.extend(self.seat.take_merges());
     }
 
     /// Reads the next page of a scan from the view that the request names, here or on the node that holds the view.
-    fn go_on_in(&mut self, now: Nanos, id: RequestId, view: ViewId, effects: &mut Effects) {
+    fn go_on_in(&mut self, id: RequestId, view: ViewId, cx: &mut Context) {
         let Some(pending) = self.requests.get_mut(id) else { return };
-        if let Some(state) = self.config.cells.views.get(now, view)
+        if let Some(state) = cx.config.cells.views.get(cx.now, view)
             && let Op::Read { query, .. } = &pending.op
         {
             pending.place = Place::Submitted;
-            return self.multi.read_in(id, query.clone(), state);
+            return cx.multi.read_in(id, query.clone(), state);
         }
         let is_local = pending.origin.is_local();
-        if is_local && view.node != self.config.me.node && self.connections.reaches(view.node) {
-            return self.forward(now, id, Some(view.node), effects);
+        if is_local && view.node != cx.config.me.node && cx.connections.reaches(view.node) {
+            return self.forward(id, Some(view.node), cx);
         }
-        self.finish(now, id, Reply::Refused(Refusal::ViewGone), effects);
+        self.finish(id, Reply::Refused(Refusal::ViewGone), cx);
+    }
+
+    pub(super) fn pass_answers_on(&mut self, answers: &mut Vec<(RequestId, Answer)>, cx: &mut Context) {
+        let mut answers = answers.drain(..);
+        while let Some((id, answer)) = answers.next() {
+            if let Some((ahead, _)) = answers.as_slice().get(ANSWERS_AHEAD) {
+                self.requests.prefetch(*ahead);
+            }
+            self.on_answer(id, answer.into(), None, cx);
+        }
     }
 
     /// Takes an answer of the replicas here, or of the core `from`, to which the request was forwarded.
-    pub(crate) fn on_answer(
+    pub(super) fn on_answer(
         &mut self,
-        now: Nanos,
         id: RequestId,
         answer: Reply,
         from: Option<CoreAddr>,
-        effects: &mut Effects,
+        cx: &mut Context,
     ) {
-        let answer = self.detour(now, id, &answer, from).unwrap_or(answer);
         let Some(pending) = self.requests.get_mut(id) else { return };
+        let answer =
+            from.is_none().then(|| repairs::detour(&pending.op, &answer, cx)).flatten().unwrap_or(answer);
         if from.is_some_and(|from| pending.place != Place::Forwarded(from)) {
             return; // the answer to an earlier try
         }
         if let Some(peer) = from
             && !pending.op.accepts(&answer)
         {
-            let in_its_place = bad_answer(&self.config, peer, &pending.op, &answer);
-            return self.finish(now, id, in_its_place, effects);
+            let in_its_place = bad_answer(cx.config, peer, &pending.op, &answer);
+            return self.finish(id, in_its_place, cx);
         }
         let answer = match from {
             Some(_) => answer,
-            None => settle(&self.config, &mut self.connections, now, pending, answer),
+            None => settle(pending, answer, cx),
         };
         let is_local = pending.origin.is_local();
         let stays_here = pending.op.consistency() == Some(Consistency::LinearizableLocal);
@@ -196,50 +259,45 @@ impl Core {
         let (is_meta, is_read) = (pending.op.lane() == Lane::Meta, pending.op.is_read());
         let shard = pending.op.shard();
         if let Reply::Refused(refusal) = &answer
-            && let Some(better) = self.successor_of(shard, refusal)
+            && let Some(better) = ownership::successor_of(shard, refusal, self.has_merges, cx)
         {
-            return self.finish(now, id, better, effects);
+            return self.finish(id, better, cx);
         }
         match answer {
-            Reply::Value(_) if is_meta => self.ask_placement_driver(now, id, effects),
+            Reply::Value(_) if is_meta => self.ask_placement_driver(id, cx),
             // That replica may have been removed long ago, and only the placement driver can tell it.
             Reply::Refused(Refusal::NotLeader { leader: None }) if is_local && is_meta => {
-                self.seek(now, id, ShardId::META, from, effects);
+                self.seek(id, ShardId::META, from, cx);
             }
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
             Reply::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => self.park(id),
-            Reply::Refused(Refusal::NotLeader { leader }) if is_local => {
-                self.forward(now, id, leader, effects)
-            }
-            Reply::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard) => {
-                self.seek(now, id, shard, from, effects);
+            Reply::Refused(Refusal::NotLeader { leader }) if is_local => self.forward(id, leader, cx),
+            Reply::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard, cx) => {
+                self.seek(id, shard, from, cx);
             }
             // Only the leader lets a read wait for a lock.
-            Reply::Refused(Refusal::Locked { leader }) if is_local && is_read => {
-                self.forward(now, id, leader, effects)
-            }
+            Reply::Refused(Refusal::Locked { leader }) if is_local && is_read => self.forward(id, leader, cx),
             Reply::Refused(Refusal::Overwritten) if is_local => self.park(id),
             // The next leader can take the request in a moment.
             Reply::Refused(Refusal::Busy(BusyReason::Transfer)) if !is_transfer => match is_local {
                 true => self.park(id),
                 false => {
-                    self.finish(now, id, Reply::Refused(Refusal::NotLeader { leader: None }), effects);
+                    self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx);
                 }
             },
-            Reply::Unknown(reason) => self.retry_or(id, Reply::Unknown(reason), effects, now),
-            answer => self.finish(now, id, answer, effects),
+            Reply::Unknown(reason) => self.retry_or(id, Reply::Unknown(reason), cx),
+            answer => self.finish(id, answer, cx),
         }
     }
 
     /// Takes a reply in a control frame. Its id may be that of another lane's op.
-    pub(crate) fn on_reply(
+    pub(super) fn on_reply(
         &mut self,
-        now: Nanos,
         id: RequestId,
         from: CoreAddr,
         lane: Lane,
         reply: Reply,
-        effects: &mut Effects,
+        cx: &mut Context,
     ) {
         if self
             .requests
@@ -248,74 +306,61 @@ impl Core {
         {
             match reply {
                 Reply::Unknown(_) => self.park(id),
-                reply => self.on_answer(now, id, reply, Some(from), effects),
+                reply => self.on_answer(id, reply, Some(from), cx),
             }
         }
     }
 
-    pub(crate) fn forward(
-        &mut self,
-        now: Nanos,
-        id: RequestId,
-        leader: Option<NodeId>,
-        effects: &mut Effects,
-    ) {
-        let me = self.config.me;
+    fn forward(&mut self, id: RequestId, leader: Option<NodeId>, cx: &mut Context) {
+        let me = cx.config.me;
         let Some(pending) = self.requests.get_mut(id) else { return };
         let target = leader.filter(|&node| node != me.node).and_then(|node| {
-            let cores = self.connections.cores_of(node)?;
+            let cores = cx.connections.cores_of(node)?;
             let peer = CoreAddr { node, core: pending.op.shard().core(cores) };
-            self.connections.takes_requests(peer).then_some(peer)
+            cx.connections.takes_requests(peer).then_some(peer)
         });
         // The node that has just refused the request is still named as the leader: wait a little.
         let Some(peer) = target.filter(|&peer| pending.place != Place::Forwarded(peer)) else {
             return self.park(id);
         };
-        let (op, bytes_max) = (&pending.op, self.config.send_queue_bytes_max);
-        let refused = match (op.lane(), check_protocol(op, peer.node, self.connections.version(peer))) {
+        let (op, bytes_max) = (&pending.op, cx.config.send_queue_bytes_max);
+        let refused = match (op.lane(), check_protocol(op, peer.node, cx.connections.version(peer))) {
             (Lane::Meta, Err(why)) => Some(MetaResult::Err(ControlError::Refused(why)).into()),
             (Lane::Shard, Err(reason)) => Some(Reply::Refused(Refusal::Unavailable { reason })),
             (Lane::Shard, _) if op.size() > SHORT_BYTES_MAX => {
-                self.connections.reserve(peer, op.size(), bytes_max).err().map(Reply::Refused)
+                cx.connections.reserve(peer, op.size(), bytes_max).err().map(Reply::Refused)
             }
             _ => None,
         };
         if let Some(reply) = refused {
-            return self.finish(now, id, reply, effects);
+            return self.finish(id, reply, cx);
         }
         pending.place = Place::Forwarded(peer);
-        add(&self.config.metrics.forwarded, u64::from(op.lane() == Lane::Shard));
-        self.outbox.send_any(peer, Message::of_op(id.0, me.node, pending.deadline.saturating_sub(now), op));
+        add(&cx.config.metrics.forwarded, u64::from(op.lane() == Lane::Shard));
+        cx.outbox.send_any(peer, Message::of_op(id.0, me.node, pending.deadline.saturating_sub(cx.now), op));
     }
 
     /// Whether the cluster has such a shard.
-    fn exists(&self, shard: ShardId) -> bool {
+    fn exists(&self, shard: ShardId, cx: &Context) -> bool {
         shard == ShardId::META
             || self.members_found.contains_key(&shard)
-            || self.config.cells.routing_table.map().get(shard).is_some()
+            || cx.config.cells.routing_table.map().get(shard).is_some()
     }
 
     /// Forwards a request for a shard that has no replica here: to the node where a replica was found last, else to all
     /// other nodes in turn. Members change, and nodes without a replica aren't told.
-    fn seek(
-        &mut self,
-        now: Nanos,
-        id: RequestId,
-        shard: ShardId,
-        from: Option<CoreAddr>,
-        effects: &mut Effects,
-    ) {
-        let cluster_state = self.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
+    fn seek(&mut self, id: RequestId, shard: ShardId, from: Option<CoreAddr>, cx: &mut Context) {
+        let cluster_state = cx.config.cluster_state.as_ref().filter(|_| shard == ShardId::META);
         let is_too_old =
             |node: &NodeId| cluster_state.is_some_and(|cluster_state| cluster_state.pins().is_older(*node));
         // A node that refuses this one is connected for a moment, too. A request that was sent there would have an
         // unknown outcome.
-        let in_reach = |node: &NodeId| self.connections.hears_of(*node, shard) && !is_too_old(node);
+        let in_reach = |node: &NodeId| cx.connections.hears_of(*node, shard) && !is_too_old(node);
         let Some(pending) = self.requests.get_mut(id) else { return };
         let next = match self.members_found.get(&shard).copied().filter(in_reach) {
             Some(node) => Some(node),
             None => {
-                let all: Vec<_> = self.connections.nodes().filter(in_reach).collect();
+                let all: Vec<_> = cx.connections.nodes().filter(in_reach).collect();
                 let turn = pending.asked % all.len().max(1);
                 // After all nodes were asked in vain the request waits a little: a replica may just be moving from node
                 // to node.
@@ -323,10 +368,10 @@ impl Core {
             }
         };
         pending.asked += usize::from(next.is_some());
-        self.forward(now, id, next, effects);
+        self.forward(id, next, cx);
     }
 
-    pub(crate) fn park(&mut self, id: RequestId) {
+    fn park(&mut self, id: RequestId) {
         if let Some(pending) = self.requests.get_mut(id) {
             pending.place = Place::Parked;
             self.parked.push(id);
@@ -340,15 +385,23 @@ impl Core {
         }
     }
 
+    /// Tries all parked requests again. Called regularly.
+    pub(super) fn unpark_all(&mut self, cx: &mut Context) {
+        for id in std::mem::take(&mut self.parked) {
+            match self.requests.get(id).filter(|pending| pending.place == Place::Parked) {
+                Some(pending) if pending.park_until <= cx.now && cx.now < pending.deadline => {
+                    self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx)
+                }
+                Some(_) => self.try_once(id, cx),
+                None => {}
+            }
+        }
+    }
+
     /// Tries at once what is parked for shards that have split and just got a leader, since their callers' pause is
     /// short.
-    pub(crate) fn unpark_split(
-        &mut self,
-        now: Nanos,
-        leaders: &[(ShardId, Option<NodeId>)],
-        effects: &mut Effects,
-    ) {
-        let has_split = |shard: &ShardId| self.multi.descriptor(*shard).is_some_and(|it| it.epoch.range > 1);
+    pub(super) fn unpark_split(&mut self, leaders: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
+        let has_split = |shard: &ShardId| cx.multi.descriptor(*shard).is_some_and(|it| it.epoch.range > 1);
         let led = Vec::from_iter(
             leaders.iter().filter_map(|(shard, leader)| leader.map(|_| *shard)).filter(has_split),
         );
@@ -360,11 +413,11 @@ impl Core {
         let due = BTreeSet::from_iter(
             self.parked.extract_if(.., |id| self.requests.get_mut(*id).is_some_and(is_due)),
         );
-        due.into_iter().for_each(|id| self.try_once(now, id, effects));
+        due.into_iter().for_each(|id| self.try_once(id, cx));
     }
 
     /// A read can be tried again whatever happened to it; a write can't.
-    fn retry_or(&mut self, id: RequestId, answer: Reply, effects: &mut Effects, now: Nanos) {
+    fn retry_or(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
         match self.requests.get_mut(id) {
             Some(pending)
                 if (!pending.op.changes_something() || is_planted(Planted::DoubleForward))
@@ -372,15 +425,15 @@ impl Core {
             {
                 self.park(id);
             }
-            Some(_) => self.finish(now, id, answer, effects),
+            Some(_) => self.finish(id, answer, cx),
             None => {}
         }
     }
 
-    pub(crate) fn finish(&mut self, now: Nanos, id: RequestId, answer: Reply, effects: &mut Effects) {
+    pub(super) fn finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
         let Some(Pending { origin, deadline, since, op, .. }) = self.requests.remove(id) else { return };
         if op.lane() == Lane::Shard {
-            self.latencies.push(now.saturating_sub(since));
+            self.latencies.push(cx.now.saturating_sub(since));
         }
         match (origin, op, answer) {
             (
@@ -388,29 +441,29 @@ impl Core {
                 request,
                 Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
             ) if request.lane() == Lane::Shard => {
-                effects.misrouted.push((id, Misrouted { request, deadline, refusal }))
+                cx.effects.misrouted.push((id, Misrouted { request, deadline, refusal }))
             }
-            (origin, op, answer) => self.deliver(origin, &op, answer, effects),
+            (origin, op, answer) => self.deliver(origin, &op, answer, cx),
         }
     }
 
-    fn deliver(&mut self, origin: Origin, op: &Op, answer: Reply, effects: &mut Effects) {
+    fn deliver(&mut self, origin: Origin, op: &Op, answer: Reply, cx: &mut Context) {
         if matches!(answer, Reply::Refused(Refusal::Busy(_))) {
-            add(&self.config.metrics.busy, 1);
+            add(&cx.config.metrics.busy, 1);
         }
         match origin {
-            Origin::Local(id) => effects.answers.push((id, answer)),
-            Origin::Peer(peer, id) => self.outbox.send_any(peer, Message::of_reply(id, op.lane(), answer)),
-            Origin::Agent => self.agent.reply = Some(answer.into_meta()),
+            Origin::Local(id) => cx.effects.answers.push((id, answer)),
+            Origin::Peer(peer, id) => cx.outbox.send_any(peer, Message::of_reply(id, op.lane(), answer)),
+            Origin::Agent => self.report_reply = Some(answer.into_meta()),
         }
     }
 
-    pub(crate) fn expire(&mut self, now: Nanos, effects: &mut Effects) {
-        let mut expired = std::mem::take(&mut self.expired);
-        self.requests.expired(now, &mut expired);
-        for id in expired.drain(..) {
+    pub(super) fn expire(&mut self, cx: &mut Context) {
+        let mut expired = Vec::new();
+        self.requests.expired(cx.now, &mut expired);
+        for id in expired {
             let Some(pending) = self.requests.get_mut(id) else { continue };
-            let was_blocked = self.multi.withdraw(pending.op.shard(), id);
+            let was_blocked = cx.multi.withdraw(pending.op.shard(), id);
             let executing = !was_blocked && pending.place != Place::Parked && pending.op.changes_something();
             let answer = if executing {
                 Reply::Unknown(UnknownReason::DeadlinePassed)
@@ -418,14 +471,13 @@ impl Core {
                 Reply::Refused(Refusal::DeadlinePassed)
             };
             if !was_blocked {
-                self.multi.abandon(id);
+                cx.multi.abandon(id);
             }
-            self.finish(now, id, answer, effects);
+            self.finish(id, answer, cx);
         }
-        self.expired = expired;
     }
 
-    pub(crate) fn answer_all(&mut self, effects: &mut Effects) {
+    pub(super) fn answer_all(&mut self, cx: &mut Context) {
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
@@ -434,7 +486,7 @@ impl Core {
             } else {
                 Reply::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })
             };
-            self.deliver(pending.origin, &pending.op, answer, effects);
+            self.deliver(pending.origin, &pending.op, answer, cx);
         }
     }
 }
@@ -442,13 +494,7 @@ impl Core {
 /// Makes an answer of the replicas here ready to leave. Rows for a peer get their room first, so that a page which is
 /// refused neither holds a view nor releases one.
 #[inline]
-fn settle(
-    config: &WorkerConfig,
-    connections: &mut Connections,
-    now: Nanos,
-    pending: &Pending,
-    mut answer: Reply,
-) -> Reply {
+fn settle(pending: &Pending, mut answer: Reply, cx: &mut Context) -> Reply {
     let op = &pending.op;
     if !op.is_read() && (op.lane() != Lane::Coordination || answer.row_bytes() == 0) {
         return answer;
@@ -457,11 +503,12 @@ fn settle(
         if let Op::Read { is_keys_only: true, .. } = op {
             answer.drop_values();
         }
-        if let Err(refusal) = connections.reserve(peer, answer.row_bytes(), config.send_queue_bytes_max) {
+        if let Err(refusal) = cx.connections.reserve(peer, answer.row_bytes(), cx.config.send_queue_bytes_max)
+        {
             return Reply::Refused(refusal);
         }
     }
-    config.cells.views.hold_rest(now, op.view(), answer)
+    cx.config.cells.views.hold_rest(cx.now, op.view(), answer)
 }
 
 /// Learns from a peer's answer which node has a replica of the shard.

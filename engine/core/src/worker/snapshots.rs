@@ -5,7 +5,7 @@
 //! record name it. A file that no record names is a stray and is removed at start.
 
 use bytes::Bytes;
-use floe_raft::{Planted, ReplicaId, if_planted, is_planted};
+use floe_raft::{ReplicaId, if_planted};
 use floe_shard::output::{DumpRead, DumpRemove, DumpSave};
 use floe_shard::state_machine::Job;
 use floe_shard::{MultiRaft, ShardId};

@@ -5,150 +5,169 @@
 //! than the placement driver counts, asks its peers what they have learned since it last asked. A merge and a
 //! split leave that count as it was, so where shards merge a node also asks at intervals.
 
-use super::core::Core;
+use super::context::Context;
+use super::founding::Founders;
 use crate::op::{Op, Reply};
 use crate::placement::{ClusterState, Missed, ShardReport};
 use crate::protocol::control::ControlRequest;
-use crate::seam::{CoreMessage, Effects, SplitChildMessage};
+use crate::seam::{CoreMessage, SplitChildMessage};
 use floe_raft::{Bug, Nanos};
 use floe_shard::ownership::Service;
 use floe_shard::{CommandHead, CoreAddr, Descriptor, KeyRange, NodeId, Refusal, ShardId, SplitEvent};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Intervals between reports after which a node asks for ranges unprompted, if shards may have merged.
 const ASK_AFTER: Nanos = 10;
 
-impl Core {
-    /// Called in each turn, once the views are published.
-    pub(crate) fn pass_splits_on(&mut self, now: Nanos, effects: &mut Effects) {
-        let (mut ranges, cores) = (Vec::new(), self.config.cores);
-        for event in self.multi.take_split_events() {
-            match event {
-                SplitEvent::Range(descriptor) => ranges.push(descriptor),
-                SplitEvent::Half(half) => {
-                    effects.to_cores.push((
-                        half.shard().core(cores),
-                        CoreMessage::Half(SplitChildMessage(Arc::new(Some(half).into()))),
-                    ));
-                }
-                SplitEvent::Finished { parent, child } => {
-                    effects.to_cores.push((parent.core(cores), CoreMessage::SplitFinished { parent, child }));
-                }
-                SplitEvent::Missed { descriptor, is_ordered } => self.on_missed(now, descriptor, is_ordered),
+/// Called in each turn, once the views are published.
+pub(super) fn pass_splits_on(founders: &Founders, cx: &mut Context) {
+    let (mut ranges, cores) = (Vec::new(), cx.config.cores);
+    for event in cx.multi.take_split_events() {
+        match event {
+            SplitEvent::Range(descriptor) => ranges.push(descriptor),
+            SplitEvent::Half(half) => {
+                cx.effects.to_cores.push((
+                    half.shard().core(cores),
+                    CoreMessage::Half(SplitChildMessage(Arc::new(Some(half).into()))),
+                ));
             }
-        }
-        self.config.cells.routing_table.learn(&ranges);
-    }
-
-    /// Takes the split child that a parent's core has sent.
-    pub(crate) fn adopt(&mut self, now: Nanos, message: &SplitChildMessage) {
-        let Some(half) = message.0.lock().take() else { return };
-        let shard = half.shard();
-        self.multi.adopt(now, *half);
-        if self.multi.raft(shard).is_some() {
-            tracing::info!(core = %self.config.me, %shard, "a shard was split off");
-            self.config.metrics.change_leaders().entry(shard).or_default();
+            SplitEvent::Finished { parent, child } => {
+                cx.effects.to_cores.push((parent.core(cores), CoreMessage::SplitFinished { parent, child }));
+            }
+            SplitEvent::Missed { descriptor, is_ordered } => on_missed(descriptor, is_ordered, founders, cx),
         }
     }
+    cx.config.cells.routing_table.learn(&ranges);
+}
 
-    /// Creates a voter that another replica counts on, once it is clear that no replica here is going to split it off.
-    fn on_missed(&mut self, now: Nanos, descriptor: Descriptor, is_ordered: bool) {
-        let Some(cluster_state) = self.config.cluster_state.as_ref().filter(|_| self.founders.is_decided())
-        else {
-            return;
+/// Takes the split child that a parent's core has sent.
+pub(super) fn adopt(message: &SplitChildMessage, cx: &mut Context) {
+    let Some(half) = message.0.lock().take() else { return };
+    let shard = half.shard();
+    cx.multi.adopt(cx.now, *half);
+    if cx.multi.raft(shard).is_some() {
+        tracing::info!(core = %cx.config.me, %shard, "a shard was split off");
+        cx.config.metrics.change_leaders().entry(shard).or_default();
+    }
+}
+
+/// Creates a voter that another replica counts on, once it is clear that no replica here is going to split it off.
+fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: &mut Context) {
+    let Some(cluster_state) = cx.config.cluster_state.as_ref().filter(|_| founders.is_decided()) else {
+        return;
+    };
+    let mut pins = cluster_state.pins();
+    let first_seen = Missed { start: descriptor.range.start.clone(), since: cx.now, listed: None };
+    let Missed { since, listed, .. } = *pins.missed.entry(descriptor.shard).or_insert(first_seen);
+    // The placement driver hears a node's second store only once the first one is in no shard. From then on no
+    // leader counts on a voter of the first one, and the directory lists none.
+    let is_listed = listed.is_some_and(|replica| descriptor.node_of(replica) == Some(cx.config.me.node));
+    let is_safe = !founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
+    if !is_safe && !Bug::LostVoterCreated.is_planted() {
+        // The reply has the directory's descriptor, if that is newer.
+        let encoded = descriptor.encode().to_vec();
+        let report = ShardReport {
+            descriptor: encoded,
+            term: None,
+            bytes: 0,
+            percent: 0,
+            is_busy: false,
+            split_at: None,
         };
-        let mut pins = cluster_state.pins();
-        let first_seen = Missed { start: descriptor.range.start.clone(), since: now, listed: None };
-        let Missed { since, listed, .. } = *pins.missed.entry(descriptor.shard).or_insert(first_seen);
-        // The placement driver hears a node's second store only once the first one is in no shard. From then on no
-        // leader counts on a voter of the first one, and the directory lists none.
-        let is_listed =
-            listed.is_some_and(|replica| descriptor.node_of(replica) == Some(self.config.me.node));
-        let is_safe = !self.founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
-        if !is_safe && !Bug::LostVoterCreated.is_planted() {
-            // The reply has the directory's descriptor, if that is newer.
-            let encoded = descriptor.encode().to_vec();
-            let report = ShardReport {
-                descriptor: encoded,
-                term: None,
-                bytes: 0,
-                percent: 0,
-                is_busy: false,
-                split_at: None,
-            };
-            pins.untold.entry(descriptor.shard).or_insert(report);
-        } else if now >= since + 2 * cluster_state.setup.interval_ns {
-            drop(pins);
-            let machine = self.config.machine(descriptor.shard);
-            self.multi.create_missed(now, descriptor, machine);
-        }
-    }
-
-    /// Tells the other cores which missed voters may still come from replicas here. O(shards of this core × log missed)
-    /// while a voter is missed.
-    pub(crate) fn look_at_missed(&self, now: Nanos, cluster_state: &ClusterState) {
-        let mut pins = cluster_state.pins();
-        pins.missed.retain(|&shard, _| {
-            self.multi.raft(shard).is_none()
-                && self.config.cells.routing_table.map().successor(shard).is_none()
-        });
-        let starts = Vec::from_iter(pins.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
+        pins.untold.entry(descriptor.shard).or_insert(report);
+    } else if cx.now >= since + 2 * cluster_state.setup.interval_ns {
         drop(pins);
-        if starts.is_empty() {
-            return;
-        }
-        let shards = self
-            .multi
-            .shards()
-            .filter(|&shard| shard != ShardId::META && self.multi.service(shard) != Some(Service::Held));
-        let ranges = shards.filter_map(|shard| Some(&self.multi.descriptor(shard)?.range));
-        let (covered, mut pins) = (within(starts, ranges), cluster_state.pins());
-        for shard in covered {
-            pins.missed.entry(shard).and_modify(|missed| missed.since = now);
-        }
+        let machine = cx.config.machine(descriptor.shard);
+        cx.multi.create_missed(cx.now, descriptor, machine);
+    }
+}
+
+/// Tells the other cores which missed voters may still come from replicas here. O(shards of this core × log missed)
+/// while a voter is missed.
+pub(super) fn look_at_missed(cluster_state: &ClusterState, cx: &mut Context) {
+    let mut pins = cluster_state.pins();
+    pins.missed.retain(|&shard, _| {
+        cx.multi.raft(shard).is_none() && cx.config.cells.routing_table.map().successor(shard).is_none()
+    });
+    let starts = Vec::from_iter(pins.missed.iter().map(|(&shard, missed)| (missed.start.clone(), shard)));
+    drop(pins);
+    if starts.is_empty() {
+        return;
+    }
+    let shards = cx
+        .multi
+        .shards()
+        .filter(|&shard| shard != ShardId::META && cx.multi.service(shard) != Some(Service::Held));
+    let ranges = shards.filter_map(|shard| Some(&cx.multi.descriptor(shard)?.range));
+    let (covered, mut pins) = (within(starts, ranges), cluster_state.pins());
+    for shard in covered {
+        pins.missed.entry(shard).and_modify(|missed| missed.since = cx.now);
+    }
+}
+
+/// Asks peers what their routing tables have learned.
+#[derive(Default)]
+pub(super) struct RangePoller {
+    /// How many descriptors each peer has told since it was connected.
+    heard: BTreeMap<NodeId, u64>,
+    /// When they are asked again at the latest, if shards may have merged.
+    ask_at: Nanos,
+}
+
+impl RangePoller {
+    pub(super) fn note_heard(&mut self, node: NodeId, descriptors: u64) {
+        self.heard.insert(node, descriptors);
     }
 
     /// Asks all peers for ranges, if the routing table may lack some.
-    pub(crate) fn maybe_ask_for_ranges(&mut self, now: Nanos, cluster_state: &ClusterState) {
+    pub(super) fn maybe_ask(&mut self, cluster_state: &ClusterState, has_merges: bool, cx: &mut Context) {
         let (routing_table, shards) = (
-            &self.config.cells.routing_table,
+            &cx.config.cells.routing_table,
             cluster_state.pins().status.as_ref().map_or(0, |(_, status)| status.shards),
         );
         let known = routing_table.map().len() as u64;
-        let may_miss_a_merge =
-            self.agent.has_merges && (known > shards || now >= self.agent.ask_for_ranges_at);
+        let may_miss_a_merge = has_merges && (known > shards || cx.now >= self.ask_at);
         if !routing_table.take_doubt() && !routing_table.has_gaps() && known >= shards && !may_miss_a_merge {
             return;
         }
-        self.agent.ask_for_ranges_at = now + ASK_AFTER * cluster_state.setup.interval_ns;
+        self.ask_at = cx.now + ASK_AFTER * cluster_state.setup.interval_ns;
         for node in
-            Vec::from_iter(self.connections.nodes().filter(|node| !cluster_state.pins().is_older(*node)))
+            Vec::from_iter(cx.connections.nodes().filter(|node| !cluster_state.pins().is_older(*node)))
         {
-            let Some(core) = self.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
+            let Some(core) = cx.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;
             };
-            let after = self.agent.ranges_heard.get(&node).copied().unwrap_or(0);
-            self.poll_peer(CoreAddr { node, core }, ControlRequest::Ranges(after));
+            let after = self.heard.get(&node).copied().unwrap_or(0);
+            cx.outbox.poll(CoreAddr { node, core }, ControlRequest::Ranges(after));
         }
     }
+}
 
+/// Keeps commands from nodes that don't know their version.
+#[derive(Default)]
+pub(super) struct CommandGate {
+    all_are_current: bool,
+}
+
+impl CommandGate {
     /// Refuses a command of version 2 while some node may run a release that would take it for another one.
-    pub(crate) fn check_version(&mut self, request: &Op) -> Result<(), Reply> {
+    pub(super) fn check(&mut self, request: &Op, cx: &Context) -> Result<(), Reply> {
         let Op::Write { shard, command } = request else { return Ok(()) };
-        if self.agent.all_are_current || CommandHead::version_of(command) != 2 {
+        if self.all_are_current || CommandHead::version_of(command) != 2 {
             return Ok(());
         }
-        let stragglers = self
+        let stragglers = cx
             .config
             .cluster_state
             .as_ref()
             .map(|cluster_state| cluster_state.stragglers())
             .unwrap_or_default();
-        self.agent.all_are_current = stragglers.is_empty();
-        let led = self
+        self.all_are_current = stragglers.is_empty();
+        let led = cx
             .multi
             .descriptor(*shard)
-            .filter(|_| self.multi.raft(*shard).is_some_and(|raft| raft.is_leader()));
+            .filter(|_| cx.multi.raft(*shard).is_some_and(|raft| raft.is_leader()));
         let matters =
             |&(node, is_older): &_| is_older || led.is_some_and(|led| led.replica_on(node).is_some());
         let Some((NodeId(node), _)) = stragglers.into_iter().find(matters) else { return Ok(()) };

@@ -5,16 +5,16 @@
 //!    the rest: the other nodes may stop as well.
 //! 2. The core takes no new requests, and waits for those under way, for [`DRAIN_NS`] at most. Its refusals make
 //!    callers and peers ask another node.
-//! 3. After its last answers the core sends each peer a farewell : all other requests of that peer were
+//! 3. After its last answers the core sends each peer a farewell: all other requests of that peer were
 //!    refused. So even a request that is on its way into a closing connection has an outcome. A peer for which a frame
 //!    was dropped may lack an answer. It gets no farewell, and the outcome of its requests stays unknown. Peers return
 //!    the farewell, since frames that a connection still holds when it is closed may get lost. Then the core seals its
 //!    log.
 
+use super::context::Context;
+use super::core::Progress;
+use super::routing::Router;
 use crate::protocol::control::ControlMessage;
-use crate::seam::Effects;
-use crate::worker::backpressure::lacks_segments;
-use crate::worker::core::{Core, Progress};
 use floe_raft::Nanos;
 use floe_shard::CoreAddr;
 
@@ -37,11 +37,6 @@ pub(crate) struct Stopping {
 }
 
 impl Stopping {
-    /// Whether requests are still taken.
-    pub(crate) fn serves(&self) -> bool {
-        self.requests_until.is_none()
-    }
-
     /// When a turn is wanted without input.
     pub(crate) fn deadline(&self) -> Nanos {
         match (self.requests_until, self.seal_at) {
@@ -50,83 +45,68 @@ impl Stopping {
             (Some(until), seal_at) => seal_at.unwrap_or(until),
         }
     }
+
+    /// Begins to hand the leaderships over.
+    pub(super) fn begin(cx: &mut Context) -> Self {
+        cx.multi.retire(cx.now);
+        Self {
+            leads: cx.multi.leaders(),
+            next_until: next_until(cx),
+            requests_until: None,
+            seal_at: None,
+            sealed: false,
+        }
+    }
+
+    /// Goes on, at the end of a turn.
+    pub(super) fn go_on(
+        &mut self,
+        router: &mut Router,
+        are_snapshots_idle: bool,
+        cx: &mut Context,
+    ) -> Progress {
+        let now = cx.now;
+        if cx.multi.leaders() < self.leads {
+            (self.leads, self.next_until) = (cx.multi.leaders(), next_until(cx));
+        }
+        if self.requests_until.is_none() && !cx.multi.has_retired() && now < self.next_until {
+            return Progress::Running;
+        }
+        router.close();
+        let until = *self.requests_until.get_or_insert(now + DRAIN_NS);
+        if now >= until {
+            router.answer_all(cx);
+        }
+        if !router.requests().is_empty() {
+            return Progress::Running;
+        }
+        if self.seal_at.is_none() {
+            self.seal_at = Some(now + FAREWELL_NS);
+            cx.connections.complete().for_each(|peer| cx.outbox.send_control(peer, ControlMessage::Farewell));
+        }
+        let is_awaited = |peer| cx.connections.takes_requests(peer);
+        if self.seal_at.is_some_and(|at| now < at) && cx.connections.complete().any(is_awaited) {
+            return Progress::Running;
+        }
+        if !std::mem::replace(&mut self.sealed, true) {
+            cx.wal.seal(now, &mut cx.effects.disk);
+        }
+        let is_quiet = cx.wal.is_sealed() && are_snapshots_idle;
+        if is_quiet || now >= until + DRAIN_NS { Progress::Stopped } else { Progress::Running }
+    }
 }
 
-impl Core {
-    /// Begins to stop the core.
-    pub(crate) fn stop(&mut self, now: Nanos) {
-        if self.stopping.is_none() {
-            if lacks_segments(&self.config, &self.wal) {
-                // The next start needs a segment of its own, however short this run was.
-                self.backpressure.free_space(now, &self.config, &mut self.wal, &mut self.multi);
-            }
-            self.multi.retire(now);
-            let (leads, next_until) = (self.multi.leaders(), now + self.patience_ns());
-            let (requests_until, seal_at, sealed) = (None, None, false);
-            self.stopping = Some(Stopping { leads, next_until, requests_until, seal_at, sealed });
-        }
-    }
+/// The next handover gets two attempts, each of an election timeout.
+fn next_until(cx: &Context) -> Nanos {
+    cx.now + 2 * cx.config.shard.raft.election_timeout_max_ns
+}
 
-    /// How long to wait for the next handover: two attempts, each of an election timeout.
-    fn patience_ns(&self) -> Nanos {
-        2 * self.config.shard.raft.election_timeout_max_ns
+/// Takes a peer's farewell: the peer has answered the requests that it took, and has refused all others. Or the peer
+/// returns the farewell of this core.
+pub(super) fn on_farewell(peer: CoreAddr, own: Option<&Stopping>, router: &mut Router, cx: &mut Context) {
+    cx.connections.stops(peer);
+    if own.is_none_or(|stopping| stopping.seal_at.is_none()) {
+        cx.outbox.send_control(peer, ControlMessage::Farewell);
     }
-
-    /// Goes on stopping, at the end of a turn.
-    pub(crate) fn go_on_stopping(&mut self, now: Nanos, effects: &mut Effects) -> Progress {
-        let patience = self.patience_ns();
-        let Some(stopping) = &mut self.stopping else { return Progress::Running };
-        if self.multi.leaders() < stopping.leads {
-            (stopping.leads, stopping.next_until) = (self.multi.leaders(), now + patience);
-        }
-        if stopping.serves() && !self.multi.has_retired() && now < stopping.next_until {
-            return Progress::Running;
-        }
-        let until = *stopping.requests_until.get_or_insert(now + DRAIN_NS);
-        if !self.requests.is_empty() && now >= until {
-            self.answer_all(effects);
-        }
-        if !self.requests.is_empty() {
-            return Progress::Running;
-        }
-        self.seal(now, until, effects)
-    }
-
-    fn seal(&mut self, now: Nanos, until: Nanos, effects: &mut Effects) -> Progress {
-        let Some(stopping) = &mut self.stopping else { return Progress::Running };
-        if stopping.seal_at.is_none() {
-            stopping.seal_at = Some(now + FAREWELL_NS);
-            self.connections
-                .complete()
-                .for_each(|peer| self.outbox.send_control(peer, ControlMessage::Farewell));
-        }
-        let is_awaited = |peer| self.connections.takes_requests(peer);
-        if stopping.seal_at.is_some_and(|at| now < at) && self.connections.complete().any(is_awaited) {
-            return Progress::Running;
-        }
-        if !std::mem::replace(&mut stopping.sealed, true) {
-            self.wal.seal(now, &mut effects.disk);
-        }
-        let quiet = self.wal.is_sealed() && self.snapshots.is_idle();
-        if quiet || now >= until + DRAIN_NS { Progress::Stopped } else { Progress::Running }
-    }
-
-    /// A frame for a peer was dropped, and with it perhaps answers. So a farewell that hasn't left yet is taken back:
-    /// it would say that those requests were refused.
-    pub(crate) fn frame_dropped(&mut self, peer: CoreAddr) {
-        self.connections.lacks(peer);
-        self.outbox.withdraw_farewell(peer);
-    }
-
-    /// Takes a peer's farewell: the peer has answered the requests that it took, and has refused all others. Or the
-    /// peer returns the farewell of this core.
-    pub(crate) fn peer_stops(&mut self, peer: CoreAddr) {
-        self.connections.stops(peer);
-        if self.stopping.as_ref().is_none_or(|stopping| stopping.seal_at.is_none()) {
-            self.outbox.send_control(peer, ControlMessage::Farewell);
-        }
-        for id in self.forwarded_to(peer) {
-            self.park(id);
-        }
-    }
+    router.peer_stops(peer);
 }

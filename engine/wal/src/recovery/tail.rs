@@ -5,7 +5,7 @@ use crate::RecoveryError;
 use crate::disk::{BLOCK, DiskCall};
 use crate::frame::{FRAME_HEAD, FrameHeader, parse_frame, parse_frame_header};
 use crate::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, segment_path};
-use floe_raft::{Planted, if_planted, is_planted};
+use floe_raft::if_planted;
 use std::collections::VecDeque;
 
 impl Recovery {

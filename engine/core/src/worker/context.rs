@@ -1,0 +1,36 @@
+//! [`Context`]: what the owners within a core share, and get as an argument.
+
+use super::WorkerConfig;
+use super::connections::Connections;
+use super::outbox::Outbox;
+use crate::seam::Effects;
+use floe_raft::Nanos;
+use floe_shard::MultiRaft;
+use floe_wal::Wal;
+
+/// A core's replicas, its log, and its way to its peers.
+pub(super) struct Shared {
+    pub config: WorkerConfig,
+    pub multi: MultiRaft,
+    pub wal: Wal,
+    pub connections: Connections,
+    pub outbox: Outbox,
+}
+
+/// [`Shared`] during a step, with that step's time and effects.
+pub(super) struct Context<'a> {
+    pub now: Nanos,
+    pub config: &'a WorkerConfig,
+    pub multi: &'a mut MultiRaft,
+    pub wal: &'a mut Wal,
+    pub connections: &'a mut Connections,
+    pub outbox: &'a mut Outbox,
+    pub effects: &'a mut Effects,
+}
+
+impl Shared {
+    pub(super) fn at<'a>(&'a mut self, now: Nanos, effects: &'a mut Effects) -> Context<'a> {
+        let Self { config, multi, wal, connections, outbox } = self;
+        Context { now, config, multi, wal, connections, outbox, effects }
+    }
+}

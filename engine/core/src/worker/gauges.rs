@@ -1,0 +1,65 @@
+//! Copies what a core's parts have counted into its metrics.
+
+use super::context::Context;
+use crate::metrics::set;
+use crate::seam::Event;
+use floe_shard::{NodeId, ShardId};
+use std::sync::atomic::Ordering;
+
+pub(super) fn count(cx: &mut Context) {
+    let metrics = &cx.config.metrics;
+    let wal = cx.wal.stats();
+    if !wal.write_latencies_ns.is_empty() {
+        metrics.wal_write_latency.record_all(wal.write_latencies_ns);
+    }
+    set(&metrics.wal_writes, wal.frames);
+    set(&metrics.wal_bytes, wal.bytes);
+    set(&metrics.wal_entries, wal.entries);
+    set(&metrics.wal_queued_bytes, cx.wal.queued_bytes() as u64);
+    set(&metrics.wal_disk_bytes, cx.wal.bytes_used());
+    if cx.config.me.core == 0 {
+        set(&metrics.disk_free_bytes, cx.config.disk.free_bytes());
+        set(&metrics.disk_full, cx.config.disk.fill() as u64);
+    }
+    set(&metrics.log_memory_bytes, cx.multi.log_bytes() as u64);
+    set(&metrics.session_bytes, cx.multi.session_bytes() as u64);
+    let shard = cx.multi.stats();
+    set(&metrics.proposals, shard.proposals);
+    set(&metrics.commits, shard.commits);
+    set(&metrics.applied, shard.applied);
+    set(&metrics.elections, shard.elections);
+    set(&metrics.hand_overs, shard.hand_overs);
+    set(&metrics.dumps_installed, shard.installs);
+    set(&metrics.flushes_postponed, shard.flushes_postponed);
+    set(&metrics.reads, shard.reads);
+    set(&metrics.read_rounds, shard.read_rounds);
+    set(&metrics.messages_refused, shard.messages_refused);
+    let liveness = cx.multi.liveness();
+    set(&metrics.support_lapses, liveness.lapses);
+    set(&metrics.support_epochs, liveness.epochs);
+    set(&metrics.groups_retrying, liveness.retrying as u64);
+    set(&metrics.groups_settling, liveness.settling as u64);
+}
+
+pub(super) fn count_stalled(cx: &mut Context) {
+    let (metric, stalled) = (&cx.config.metrics.replicas_standing, cx.multi.standing_still() as u64);
+    if stalled > metric.load(Ordering::Relaxed) {
+        tracing::error!(core = %cx.config.me, stalled, "replicas apply nothing; `floe status` names them");
+    }
+    set(metric, stalled);
+}
+
+/// Notes new leaders. The lock is taken once for all of them, since there are many after a node's death.
+pub(super) fn note_leaders(changed: &[(ShardId, Option<NodeId>)], cx: &mut Context) {
+    if changed.is_empty() {
+        return;
+    }
+    cx.config
+        .metrics
+        .change_leaders()
+        .extend(changed.iter().copied().filter(|(shard, _)| *shard != ShardId::META));
+    for &(shard, leader) in changed {
+        tracing::debug!(core = %cx.config.me, %shard, ?leader, "leader");
+        cx.effects.events.push(Event::Leader { shard, leader });
+    }
+}

@@ -1,0 +1,133 @@
+//! Hands each message of a peer's core to its owner.
+
+use super::agent::Agent;
+use super::context::Context;
+use super::founding::Founders;
+use super::requests::Origin;
+use super::routing::Router;
+use super::stopping::{Stopping, on_farewell};
+use super::transactions::on_transaction_message;
+use crate::metrics::add;
+use crate::op::{Lane, MetaResult, Op};
+use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use crate::protocol::transaction::refuse_step;
+use crate::protocol::{codec, v5};
+use floe_shard::{Answer, CoreAddr, PeerBatch, PeerMessage, Request, RequestId};
+use std::sync::Arc;
+
+/// The owners that a peer's messages are for.
+pub(super) struct Inbox<'a> {
+    pub router: &'a mut Router,
+    pub founders: &'a mut Founders,
+    pub agent: &'a mut Agent,
+    pub stopping: Option<&'a Stopping>,
+}
+
+impl Inbox<'_> {
+    pub(super) fn on_batch(&mut self, from: CoreAddr, mut batch: PeerBatch, cx: &mut Context) {
+        let is_older = !cx.connections.has_control_frames(from);
+        let is_for_worker =
+            |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
+        for message in batch.messages.extract_if(.., is_for_worker) {
+            let is_meta =
+                |id| self.router.requests().get(RequestId(id)).is_some_and(|it| it.op.lane() == Lane::Meta);
+            if is_older && let Some(control) = v5::decode(&message, is_meta) {
+                self.on_control(from, control, cx);
+                continue;
+            }
+            match message {
+                // An older node passes on whatever its clients send.
+                PeerMessage::Request { id, request: Request::Write { command, .. }, .. }
+                    if is_older && let Err(refusal) = refuse_step(&command) =>
+                {
+                    cx.outbox.send(from, PeerMessage::Answer { id, answer: Answer::Refused(refusal) });
+                }
+                PeerMessage::Request { id, remaining_ns, request, .. } => {
+                    let deadline = cx.now.saturating_add(remaining_ns);
+                    self.router.admit(Origin::Peer(from, id), deadline, deadline, request.into(), cx);
+                }
+                PeerMessage::Answer { id, answer } => {
+                    self.router.on_answer(RequestId(id), answer.into(), Some(from), cx);
+                }
+                _ => unreachable!("only requests and answers are taken out"),
+            }
+        }
+        if !batch.is_empty() {
+            cx.multi.receive(cx.now, from, batch);
+        }
+    }
+
+    /// Takes a control message of a peer's core.
+    pub(super) fn on_control(&mut self, from: CoreAddr, message: ControlMessage, cx: &mut Context) {
+        match message {
+            ControlMessage::Request { id, remaining_ns, request } => {
+                let reply = match request {
+                    ControlRequest::Meta(request) => {
+                        let (op, deadline) =
+                            (Op::Meta(Arc::new(request)), cx.now.saturating_add(remaining_ns));
+                        return self.router.admit(Origin::Peer(from, id), deadline, deadline, op, cx);
+                    }
+                    ControlRequest::Founding => Ok(self.founders.reply()),
+                    ControlRequest::Ranges(after) => match cx.config.cells.routing_table.since(after) {
+                        news if news.is_empty() => return,
+                        news => Ok(ControlReply::Ranges(after + news.len() as u64, news)),
+                    },
+                    // Clients ask these, at the gateway.
+                    ControlRequest::Notice
+                    | ControlRequest::Tls
+                    | ControlRequest::Driver
+                    | ControlRequest::Checkpoints
+                    | ControlRequest::LockedKeys
+                    | ControlRequest::Absent
+                    | ControlRequest::Check(..)
+                    | ControlRequest::Recover(_)
+                    | ControlRequest::Losses(_)
+                    | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
+                };
+                cx.outbox.send_control(from, ControlMessage::Reply(id, reply));
+            }
+            ControlMessage::Reply(id, reply) => match reply {
+                Ok(ControlReply::Meta(reply)) => {
+                    self.router.on_reply(RequestId(id), from, Lane::Meta, MetaResult::Ok(reply).into(), cx)
+                }
+                Err(error) => {
+                    self.router.on_reply(RequestId(id), from, Lane::Meta, MetaResult::Err(error).into(), cx)
+                }
+                Ok(ControlReply::Founding(stage, digest)) => self.founders.hear(from.node, stage, digest),
+                Ok(ControlReply::Ranges(told, descriptors)) => {
+                    self.agent.note_ranges_heard(from.node, told);
+                    cx.config.cells.routing_table.learn_encoded(&descriptors);
+                }
+                Ok(
+                    ControlReply::Notice(_)
+                    | ControlReply::Tls(_)
+                    | ControlReply::Driver(_)
+                    | ControlReply::Checkpoints(_)
+                    | ControlReply::LockedKeys(_)
+                    | ControlReply::Absent(_)
+                    | ControlReply::Check(_)
+                    | ControlReply::Recover(_)
+                    | ControlReply::Losses(_)
+                    | ControlReply::Tune(_),
+                ) => {}
+            },
+            ControlMessage::Transactions(messages) => {
+                messages.into_iter().for_each(|it| on_transaction_message(from, it, self.router, cx))
+            }
+            ControlMessage::Repair(message) => cx.multi.receive_repair(cx.now, from, message),
+            ControlMessage::Farewell => on_farewell(from, self.stopping, self.router, cx),
+            ControlMessage::Lookup(_) | ControlMessage::Listing(_) => {}
+        }
+    }
+}
+
+/// Counts a frame in. One that can't be decoded ends its connection.
+pub(super) fn receive<T>(
+    from: CoreAddr,
+    decoded: Result<T, codec::CodecError>,
+    cx: &mut Context,
+) -> Option<T> {
+    add(&cx.config.metrics.frames_received, 1);
+    cx.connections.heard(from);
+    decoded.map_err(|error| cx.effects.disconnects.push((from, error.into()))).ok()
+}

@@ -1,0 +1,49 @@
+//! Where the replicas' records and messages go.
+
+use super::outbox::Outbox;
+use floe_raft::{Entries, LentAppend, ReplicaId};
+use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, Sink};
+use floe_wal::{Record, Wal};
+
+/// Encodes a turn's records and messages as the replicas hand them out.
+pub(super) struct Encoding<'a> {
+    pub wal: &'a mut Wal,
+    pub outbox: &'a mut Outbox,
+}
+
+impl Sink for Encoding<'_> {
+    fn write(&mut self, write: LogWrite) {
+        self.wal.append(record(write));
+    }
+
+    fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+        self.wal.append_entries(shard, replica, entries);
+    }
+
+    fn prefetch(&self, shard: ShardId) {
+        self.wal.prefetch(shard);
+    }
+
+    fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
+        self.outbox.send(peer, message);
+    }
+
+    fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
+        self.outbox.send_append(peer, shard, epoch, append);
+    }
+}
+
+fn record(write: LogWrite) -> Record {
+    match write {
+        LogWrite::Entries { shard, replica, entries } => Record::Entries { shard, replica, entries },
+        LogWrite::HardState { shard, replica, state } => Record::HardState { shard, replica, state },
+        LogWrite::TruncatePrefix { shard, replica, flushed, generation } => {
+            Record::TruncatePrefix { shard, replica, flushed, generation }
+        }
+        LogWrite::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix } => {
+            Record::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix }
+        }
+        LogWrite::Tombstone { shard, lowest_replica } => Record::ShardTombstone { shard, lowest_replica },
+        LogWrite::Reset(state) => Record::ShardReset(state),
+    }
+}
