@@ -70,3 +70,7 @@ pub mod trial;
 mod tuning;
 mod watch;
 pub mod wipe;
+
+/// The released way to plant a bug. The program that pins the API is built without the feature.
+#[cfg(feature = "planted")]
+const _: fn(Option<floe_raft::Planted>) = floe_raft::plant;

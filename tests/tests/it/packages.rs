@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 const CRATES: [&str; 3] = ["floe-raft", "floe-shard", "floe"];
+const INNER: [&str; 4] = ["floe-os", "floe-wal", "floe-store", "floe-core"];
 const BENCHMARK: &str = "floe-bench";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -23,7 +24,7 @@ fn run(command: &mut Command) -> String {
 fn pack_into(dir: &Path) {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["package", "--no-verify", "--offline", "--allow-dirty", "--target-dir"]).arg(dir);
-    let all = || CRATES.into_iter().chain([BENCHMARK]);
+    let all = || CRATES.into_iter().chain(INNER).chain([BENCHMARK]);
     run(cargo.current_dir(workspace()).args(all().flat_map(|name| ["--package", name])));
     for name in all() {
         let file = dir.join(format!("package/{name}-{VERSION}.crate"));
@@ -42,7 +43,7 @@ fn write_program(dir: &Path) {
          [[bin]]\nname = \"packed-embed\"\npath = \"floe-{VERSION}/examples/embed.rs\"\n\
          [dependencies]\nfloe = \"{VERSION}\"\n{profiles}"
     );
-    for name in CRATES {
+    for name in CRATES.into_iter().chain(INNER) {
         // Compiled for every run of this test, and hardly run.
         text += &format!("[profile.dev.package.{name}]\nopt-level = 0\n");
         text += &format!("[patch.crates-io.{name}]\npath = \"{name}-{VERSION}\"\n");
