@@ -34,7 +34,7 @@ pub(super) fn raise(
     loop {
         next = reporter.retry(|| {
             let raised = block_on(raise_at(client, &next, floor), client.deadline());
-            raised.map_or(Err(ReadError::TimedOut), |it| it.map_err(|it| read_failure(it)))
+            raised.map_or(Err(ReadError::TimedOut), |it| it.map_err(read_failure))
         })?;
         if next.is_empty() || !range.contains(&next) {
             return Ok(());
