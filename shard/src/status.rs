@@ -154,20 +154,17 @@ impl Replica {
         let is_long_ago = |at| now.saturating_sub(at) > LATE_MAX * config.election_timeout_max_ns;
         let is_forsaken =
             !raft.is_quiet() && !raft.is_supporting() && raft.leader_heard_at().is_some_and(is_long_ago);
+        let newcomer = self.work.moving.and_then(|order| self.descriptor.replica_on(order.to?));
+        let percent =
+            |id| if raft.matched(id) > 0 { Some(100) } else { self.work.outgoing.percent_sent_to(id) };
         Glance {
             descriptor: &self.descriptor,
             leads_in: self.is_leading().then(|| raft.term()),
             knows_leader: raft.leader().is_some() && !is_forsaken,
             bytes: if self.is_leading() { self.machine.size_bytes() } else { 0 },
-            percent: self.percent_moved().unwrap_or(0),
+            percent: newcomer.and_then(|place| percent(place.replica)).unwrap_or(0),
             split_at,
         }
-    }
-
-    fn percent_moved(&self) -> Option<u8> {
-        let newcomer = self.descriptor.replica_on(self.work.moving?.to?)?.replica;
-        let sent = || self.work.outgoing.percent_sent_to(newcomer);
-        if self.raft.matched(newcomer) > 0 { Some(100) } else { sent() }
     }
 
     pub(crate) fn readable(&self) -> Option<Readable> {

@@ -23,7 +23,7 @@ use crate::descriptor::Descriptor;
 use crate::group::{Interner, Lifecycle, Replica};
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::Peers;
-use crate::machine::StateMachine;
+use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use floe_raft::{Nanos, Raft, ReplicaId, Restored};
 use slots::Slots;
@@ -281,7 +281,8 @@ impl Table {
     /// Destroys the replica's state, and frees its slot.
     pub(crate) fn remove(&mut self, slot: usize) {
         self.slots.remove(self[slot].shard);
-        self[slot].destroy_state();
+        self[slot].machine.destroy();
+        (self[slot].machine, self[slot].system) = (Box::new(MemoryStore::new()), Default::default());
         self.throttled.remove(&slot);
         self.free.push(slot);
     }

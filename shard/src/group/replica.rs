@@ -15,7 +15,7 @@ use crate::command::{COMMAND_VERSION, CommandHead};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{NodeId, ShardId};
 use crate::leadership::Peers;
-use crate::machine::{CommandResult, Job, MemoryStore, StateMachine};
+use crate::machine::{CommandResult, Job, StateMachine};
 use crate::outbox::Outbox;
 use crate::output::{LogWrite, Output, PersistToken, ShardState};
 use crate::ownership::OWNERSHIP_VERSION;
@@ -237,11 +237,6 @@ impl Replica {
         self.work.own_records.clear();
         let record = LogWrite::Tombstone { shard: self.shard, lowest_replica: self.id.get() + 1 };
         self.write_own(record, Some(OnDurable::Leave));
-    }
-
-    pub(crate) fn destroy_state(&mut self) {
-        self.machine.destroy();
-        (self.machine, self.system) = (Box::new(MemoryStore::new()), Lazy::default());
     }
 
     pub(crate) fn takes_part(&self) -> bool {

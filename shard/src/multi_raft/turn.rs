@@ -145,10 +145,8 @@ impl MultiRaft {
         self.table[slot].answer_reads(now, ready, &mut self.outbox, out);
         for &follower in &ready.snapshots_needed {
             // Manifests came with the same protocol as support.
-            let takes_files = self.table[slot]
-                .routes
-                .to(follower)
-                .is_some_and(|it| self.leadership.supports().given(it).is_some());
+            let core = self.table[slot].routes.to(follower);
+            let takes_files = core.is_some_and(|it| self.leadership.supports().given(it).is_some());
             self.snapshots.begin_transfer(slot, follower, takes_files, &mut self.table, &mut self.outbox);
         }
         self.end_step(slot);

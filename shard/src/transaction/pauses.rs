@@ -61,9 +61,8 @@ impl Pauses {
 
     /// The requests that wait for their views.
     pub(super) fn unanswered(&self) -> impl Iterator<Item = RequestId> {
-        self.all
-            .values()
-            .filter_map(|it| if let Stage::Settling { id, .. } = it.stage { Some(id) } else { None })
+        let asker = |it: &Pause| if let Stage::Settling { id, .. } = it.stage { Some(id) } else { None };
+        self.all.values().filter_map(asker)
     }
 
     /// Begins a pause, unless writers wait for another one: a chain of pauses would starve them.

@@ -333,3 +333,20 @@ fn an_optimistic_lock_whose_release_is_lost_expires() {
     leader.pass(2 * SECOND);
     assert_eq!(leader.multi.lock_stats(), LockStats::default());
 }
+
+#[test]
+fn ownership_and_locks_are_encoded_before_the_sessions() {
+    let mut results = Results::default();
+    results.0.locks.bar(id(1, 2));
+    results.0.ownership.raise_versions(1, 8);
+    let (bytes, locks) = (results.encode(), results.0.locks.encode());
+    let words = |first, last, tag: u32| [first, 0, 0, 0, 0, 0, 0, last, tag].map(u32::to_le_bytes).concat();
+    let heads = [words(7, 0, 0xFFFF_FFFD), words(0, locks.len() as u32, 0xFFFF_FFFE)].concat();
+    assert_eq!(bytes, [&heads, &locks[..], &[0; 8]].concat());
+    assert_eq!(Results::decode(&bytes), Some(results));
+    for at in (24..32).chain(36..64) {
+        let mut damaged = bytes.to_vec();
+        damaged[at] = 1;
+        assert_eq!(Results::decode(&damaged), None, "byte {at}");
+    }
+}

@@ -173,10 +173,9 @@ impl Watch {
         }
         let led = self.by_slot.iter().filter(|(slot, it)| it.table_bytes > 0 && table[**slot].is_leading());
         for (&slot, watched) in led {
-            let locks = &table[slot].system.locks;
-            stats.parts += locks.parts().len();
-            let aged =
-                locks.parts().iter().filter_map(|(id, part)| Some((watched.ages.get(id)?.since, part)));
+            let parts = table[slot].system.locks.parts();
+            stats.parts += parts.len();
+            let aged = parts.iter().filter_map(|(id, part)| Some((watched.ages.get(id)?.since, part)));
             let Some((since, part)) = aged.min_by_key(|(since, _)| *since) else { continue };
             let (shard, age_ns) = (table[slot].shard, table.now() - since);
             stats.oldest_ns = stats.oldest_ns.max(age_ns);
