@@ -19,7 +19,7 @@ use crate::session::client_poller::PollerLoan;
 use crate::tls::Cipher;
 use crossbeam_queue::SegQueue;
 use floe_core::op::{Lane, Op, Reply};
-use floe_core::seam::{Chore, CoreMessage, Misrouted};
+use floe_core::seam::{BackgroundTask, CoreMessage, Misrouted};
 use floe_core::tuning::CoreTuning;
 use floe_raft::Nanos;
 use floe_shard::{BusyReason, CoreAddr, Refusal, ShardId, ShardStatus};
@@ -100,8 +100,8 @@ impl Posting {
     }
 }
 
-/// Begins a [`Chore`]. It is called on a core's thread, so it must be quick.
-pub type ChoreRunner = Arc<dyn Fn(Chore) + Send + Sync>;
+/// Begins a [`BackgroundTask`]. It is called on a core's thread, so it must be quick.
+pub type TaskRunner = Arc<dyn Fn(BackgroundTask) + Send + Sync>;
 
 /// A connection with a core of another node, both hellos exchanged.
 #[derive(Debug)]
@@ -123,8 +123,8 @@ pub struct PeerSocket {
 pub enum Control {
     /// A caller's op that isn't of [`Lane::Shard`].
     Post(Post),
-    /// The node has booted, and does the core's chores from now on.
-    Chores(ChoreRunner),
+    /// The node has booted, and does the core's background tasks from now on.
+    RunTasks(TaskRunner),
     /// Another core of this node.
     Core {
         /// The other core's number.

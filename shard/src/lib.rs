@@ -26,6 +26,7 @@
 //! There it has an owner with private fields: `Participant` for locks, `Outgoing` and `Incoming` for snapshots, and
 //! `Merge`. `ownership` has merges and recoveries.
 //!
+//! `released` has `Request`, which earlier programs and the wire use in place of the methods for each kind of request.
 //! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
 //! callers: requests, commands, state machines, descriptors, messages, output and settings. They know nothing of the
 //! owners.

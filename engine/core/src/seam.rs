@@ -182,7 +182,7 @@ pub struct Effects {
     /// Their requests that took an outdated route.
     pub misrouted: Vec<(RequestId, Misrouted)>,
     /// What the node is to do for the core.
-    pub chores: Vec<Chore>,
+    pub tasks: Vec<BackgroundTask>,
     /// Messages for other cores of this node.
     pub to_cores: Vec<(u16, CoreMessage)>,
     /// Connections to close.
@@ -192,7 +192,7 @@ pub struct Effects {
 }
 
 /// Work for transactions, merges and backups that reaches beyond one core. The core waits for none of it.
-pub enum Chore {
+pub enum BackgroundTask {
     /// For the node's coordinator.
     Recover(Recovery),
     /// For the coordinator: a merge is to begin.

@@ -5,6 +5,10 @@
 //! pass: one WAL frame for all replicas (group commit) and one frame per peer with everything for it. So batches form
 //! by themselves, without a timer.
 //!
+//! `Core` runs the turns. Its owners keep their state private, and share only a `Context`: the `Router` has the
+//! requests under way, the `Agent` reports to the placement driver, `Founders` decides on the first shards, and
+//! `Stopping` ends the core.
+//!
 //! A node keeps these rules across its cores. A request is forwarded once, and only the node where it came in retries
 //! it, so at most one copy of a write is under way. An answer counts only if it comes from where its request was sent
 //! last.

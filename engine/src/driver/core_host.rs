@@ -11,7 +11,7 @@ use super::pacer::Pacer;
 use super::requests::{Group, Requests};
 use super::{CoreSetup, Hosted};
 use crate::mailbox::load_shedder::{AdmissionController, Arrival};
-use crate::mailbox::{ChoreRunner, Control, Mailbox, PeerSocket, Post, Posting};
+use crate::mailbox::{Control, Mailbox, PeerSocket, Post, Posting, TaskRunner};
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
@@ -48,8 +48,8 @@ pub(super) struct Collected {
 pub(super) struct CoreHost {
     // The first field is dropped first: callers that wait are answered.
     requests: Requests,
-    /// Until it is there, chores wait among the effects.
-    chore_runner: Option<ChoreRunner>,
+    /// Until it is there, background tasks wait among the effects.
+    task_runner: Option<TaskRunner>,
     admission: AdmissionController,
     backlog: Backlog,
     pacer: Pacer,
@@ -87,7 +87,7 @@ impl CoreHost {
         let worker = (setup.worker)(&mut effects, clock::now());
         Self {
             requests: Requests::new(setup.requests_max),
-            chore_runner: None,
+            task_runner: None,
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
             pacer: Pacer::new(CoreTuning::default().write_wait_ns_max),
@@ -123,7 +123,7 @@ impl CoreHost {
         while let Some(control) = self.mailbox.take_control() {
             match control {
                 Control::Post(post) => self.admit_one(post, None),
-                Control::Chores(runner) => self.chore_runner = Some(runner),
+                Control::RunTasks(runner) => self.task_runner = Some(runner),
                 Control::Core { from, message } => self.inputs.push(Input::Core { from, message }),
                 // This connection may have been agreed on before the node learned that it must stay away from its
                 // peers.
@@ -361,8 +361,8 @@ impl CoreHost {
             self.requests.reroute(id, misrouted);
         }
         self.pace(now);
-        if let Some(run) = &self.chore_runner {
-            self.effects.chores.drain(..).for_each(&**run);
+        if let Some(run) = &self.task_runner {
+            self.effects.tasks.drain(..).for_each(&**run);
         }
         let from = self.me.core;
         for (core, message) in self.effects.to_cores.drain(..) {

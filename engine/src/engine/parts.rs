@@ -6,12 +6,12 @@ use super::random;
 use crate::config::{Config, DriverKind, Settings};
 use crate::dispatch::SinkPort;
 use crate::driver::CoreSetup;
-use crate::mailbox::{ChoreRunner, Control, Mailbox};
+use crate::mailbox::{Control, Mailbox, TaskRunner};
 use crate::node_handle::readers::Readers;
 use crate::node_handle::{Cores, NodeHandle};
 use crate::transport::{HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
-use floe_core::seam::{Chore, Event, StartReport};
+use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
@@ -72,7 +72,7 @@ impl Parts {
         })
     }
 
-    /// The node has booted: it takes transactions, and does its cores' chores.
+    /// The node has booted: it takes transactions, and does its cores' background tasks.
     pub fn start_transactions(&self, node: &NodeHandle, start: &StartReport) {
         let cores = Arc::new(SinkPort(Arc::new(Cores {
             mailboxes: node.mailboxes.clone(),
@@ -83,14 +83,16 @@ impl Parts {
         };
         let (coordinator, files) =
             (node.transactions.get_or_init(new).coordinator.clone(), self.checkpoints.clone());
-        let runner: ChoreRunner = Arc::new(move |chore| match chore {
-            Chore::Recover(recovery) => coordinator.recover(recovery),
-            Chore::Merge(order) => coordinator.merge(order),
-            Chore::Absorb(frozen) => coordinator.absorb(frozen),
-            Chore::SaveCheckpoint(backup, number, checkpoint) => files.save(backup, number, checkpoint),
-            Chore::RemoveCheckpoint(number) => files.remove(number),
+        let runner: TaskRunner = Arc::new(move |task| match task {
+            BackgroundTask::Recover(recovery) => coordinator.recover(recovery),
+            BackgroundTask::Merge(order) => coordinator.merge(order),
+            BackgroundTask::Absorb(frozen) => coordinator.absorb(frozen),
+            BackgroundTask::SaveCheckpoint(backup, number, checkpoint) => {
+                files.save(backup, number, checkpoint)
+            }
+            BackgroundTask::RemoveCheckpoint(number) => files.remove(number),
         });
-        self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::Chores(runner.clone())));
+        self.mailboxes.iter().for_each(|mailbox| mailbox.control(Control::RunTasks(runner.clone())));
     }
 
     /// Has the files removed that no replica needs. One that has lost its snapshot can't say which tree is its own, so

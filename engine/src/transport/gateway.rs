@@ -1,6 +1,6 @@
 //! A node's side of its remote clients: who may come, and where each is served. No client has a thread of its own.
 //!
-//! Clients that come for rows are spread over the cores' client pollers (`access/client_poller.rs`). All others are
+//! Clients that come for rows are spread over the cores' client pollers (`session/client_poller.rs`). All others are
 //! served by the front poller, which has a thread, so that `floe status` is answered while a core hangs. A client may
 //! ask any node for anything: its requests go the way of a local caller's (`gateway/requests.rs`). Anything but
 //! requests and questions ends its session, and is named in the log. Over TLS, the client's certificate says what it

@@ -429,9 +429,9 @@ impl Cluster {
         let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, lane)| *lane));
         let events: Vec<_> = effects.events.drain(..).collect();
-        let chores = std::mem::take(&mut effects.chores);
+        let tasks = std::mem::take(&mut effects.tasks);
         state.effects = effects;
-        self.follow_transactions(node, chores);
+        self.follow_transactions(node, tasks);
         self.pump_network();
         answers.into_iter().for_each(|(id, answer)| self.on_answer(node, core, id, answer));
         events.into_iter().for_each(|event| self.on_event(node, core, event));

@@ -21,7 +21,7 @@ pub struct Load {
     pub stale_percent: u64,
     /// How many of the writes have several effects, and several conditions if they have any, in percent.
     pub several_percent: u64,
-    /// Whether all writes are additions to counters (`sim/counter.rs`).
+    /// Whether all writes are additions to counters (`counter.rs`).
     pub counts: bool,
     /// Further clients make transactions. The others leave ranges and exactly-once writes to them.
     pub transacts: bool,

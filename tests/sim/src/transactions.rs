@@ -16,7 +16,7 @@ use floe_core::op::Reply;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
-use floe_core::seam::{Chore, StartReport};
+use floe_core::seam::{BackgroundTask, StartReport};
 use floe_core::transaction::Coordinator;
 use floe_shard::{Descriptor, UnknownReason};
 use std::collections::BTreeMap;
@@ -90,8 +90,8 @@ impl Cluster {
             .then(|| coordinator.clone())
     }
 
-    /// Tells the checker what a core's step has applied, and does the core's chores.
-    pub(crate) fn follow_transactions(&mut self, node: usize, chores: Vec<Chore>) {
+    /// Tells the checker what a core's step has applied, and does the core's background tasks.
+    pub(crate) fn follow_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
         let applied = self.nodes[node].disk.machine_files.take_applied();
         self.with_world(|cluster, world| {
             for (shard, index, puts) in applied {
@@ -99,25 +99,27 @@ impl Cluster {
                 puts.into_iter()
                     .for_each(|(writer, key)| world.lock().checker.on_applied(writer, key, index));
             }
-            chores.into_iter().for_each(|chore| cluster.do_chore(node, chore, world));
+            tasks.into_iter().for_each(|task| cluster.do_task(node, task, world));
         });
     }
 
-    fn do_chore(&mut self, node: usize, chore: Chore, world: &World) {
+    fn do_task(&mut self, node: usize, task: BackgroundTask, world: &World) {
         let Some(coordinator) = self.coordinator(node) else { return };
-        match chore {
-            Chore::Recover(recovery) => {
+        match task {
+            BackgroundTask::Recover(recovery) => {
                 self.found.overdue_parts += u64::from(!recovery.has_record);
                 coordinator.recover(recovery);
             }
-            Chore::Merge(order) => coordinator.merge(order),
-            Chore::Absorb(frozen) => {
+            BackgroundTask::Merge(order) => coordinator.merge(order),
+            BackgroundTask::Absorb(frozen) => {
                 // As from a leader that was cut off for long.
                 let (late, again) = (frozen.clone(), coordinator.clone());
                 world.after(self.random.below(3 * SEC), move |_| again.absorb(late));
                 coordinator.absorb(frozen);
             }
-            Chore::SaveCheckpoint(..) | Chore::RemoveCheckpoint(_) => unreachable!("no backup is simulated"),
+            BackgroundTask::SaveCheckpoint(..) | BackgroundTask::RemoveCheckpoint(_) => {
+                unreachable!("no backup is simulated")
+            }
         }
     }
 

@@ -11,8 +11,8 @@
 //!
 //! - `node`: what a survivor keeps and answers;
 //! - `losses`: how lost nodes that come back learn that they are out;
-//! - `census`: what all surveys together say of each shard, and whose each key is;
-//! - `remnant`: rows of a lost child that are left only in a replica of its parent;
+//! - `report`: what all surveys together say of each shard, and whose each key is;
+//! - `stale copy`: rows of a lost child that are left only in a replica of its parent;
 //! - `recoverer`: which step comes next;
 //! - `assessment`: what the operator is shown.
 //!
@@ -22,11 +22,11 @@
 //! - Nodes are surveyed one after another, so an order needs two surveys in a row that agree on it.
 
 mod assessment;
-mod census;
 mod losses;
 mod node;
 mod recoverer;
-mod remnant;
+mod report;
+mod stale_copy;
 #[cfg(test)]
 mod tests;
 

@@ -21,7 +21,7 @@ use crate::boot_record::BootRecord;
 use crate::metrics::add;
 use crate::protocol::codec;
 use crate::protocol::control::ControlMessage;
-use crate::seam::{Chore, CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
+use crate::seam::{BackgroundTask, CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
 use crate::tuning::CoreTuning;
 use floe_raft::Nanos;
 use floe_shard::output::{Output, PersistToken, RefusedMessage};
@@ -353,7 +353,7 @@ impl Core {
         }
         self.router.pass_answers_on(&mut output.answers, cx);
         transactions::pass_transactions_on(&mut self.router, cx);
-        cx.effects.chores.extend(cx.multi.take_frozen().into_iter().map(Chore::Absorb));
+        cx.effects.tasks.extend(cx.multi.take_frozen().into_iter().map(BackgroundTask::Absorb));
         gauges::note_leaders(&output.leaders, cx);
         self.router.unpark_split(&output.leaders, cx);
         output.leaders.clear();

@@ -14,7 +14,7 @@ use crate::placement::{
     Change, ClusterState, DIRECTORY_END, DIRECTORY_START, KEPT_PREFIX, MetaReply, MetaRequest,
     PlacementDriver, Registry,
 };
-use crate::seam::Chore;
+use crate::seam::BackgroundTask;
 use floe_raft::Nanos;
 use floe_shard::request::{Consistency, Query, Refusal, RequestId, Row};
 use floe_shard::{Answer, Descriptor, KeyRange, MultiRaft, Route, ShardId, StateView, WriteBatch};
@@ -47,8 +47,8 @@ impl DriverSeat {
         self.0.take_if(|_| !leads(multi));
     }
 
-    pub(super) fn take_merges(&mut self) -> impl Iterator<Item = Chore> {
-        self.0.iter_mut().flat_map(|it| it.take_merges()).map(Chore::Merge)
+    pub(super) fn take_merges(&mut self) -> impl Iterator<Item = BackgroundTask> {
+        self.0.iter_mut().flat_map(|it| it.take_merges()).map(BackgroundTask::Merge)
     }
 
     /// `None` = ask again in a moment.

@@ -195,7 +195,7 @@ impl Router {
             Some(reply) => self.finish(id, reply.map_err(ControlError::Refused).into(), cx),
             None => self.park(id),
         }
-        cx.effects.chores.extend(self.seat.take_merges());
+        cx.effects.tasks.extend(self.seat.take_merges());
     }
 
     /// Reads the next page of a scan from the view that the request names, here or on the node that holds the view.

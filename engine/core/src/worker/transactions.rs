@@ -7,7 +7,7 @@ use super::routing::Router;
 use crate::metrics::set;
 use crate::op::{HeldView, Lane, Outcome, Reply};
 use crate::protocol::transaction::{LockedKey, TransactionMessage};
-use crate::seam::Chore;
+use crate::seam::BackgroundTask;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Event, Resumed};
@@ -46,7 +46,7 @@ pub(super) fn pass_transactions_on(router: &mut Router, cx: &mut Context) {
                 let result = hold_view(shard, *resumed, cx);
                 router.finish(id, result.into(), cx);
             }
-            Event::Recover(recovery) => cx.effects.chores.push(Chore::Recover(recovery)),
+            Event::Recover(recovery) => cx.effects.tasks.push(BackgroundTask::Recover(recovery)),
         }
     }
 }
@@ -62,7 +62,7 @@ fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
         Some(checkpoint) => {
             let number = views.new_number();
             views.checkpoints.begin(cx.now, snapshot, number).map_err(Reply::bad)?;
-            cx.effects.chores.push(Chore::SaveCheckpoint(snapshot, number, Box::new(checkpoint)));
+            cx.effects.tasks.push(BackgroundTask::SaveCheckpoint(snapshot, number, Box::new(checkpoint)));
             number
         }
     };
@@ -80,7 +80,7 @@ pub(super) fn look_after_transactions(router: &Router, cx: &mut Context) {
         config.cells.views.checkpoints.take_dropped(cx.now, config.disk.fill() > Fill::Roomy)
     {
         multi.free(Vec::from_iter(state));
-        cx.effects.chores.push(Chore::RemoveCheckpoint(number));
+        cx.effects.tasks.push(BackgroundTask::RemoveCheckpoint(number));
     }
     let (metrics, stats, map) = (&config.metrics, multi.lock_stats(), config.cells.routing_table.map());
     metrics.transaction_conflicts.fetch_add(multi.take_conflicts(), Relaxed);

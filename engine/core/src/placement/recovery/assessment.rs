@@ -6,7 +6,7 @@ use bytes::Bytes;
 use floe_shard::KeyRange;
 
 use super::Survey;
-use super::census::{Census, Shard};
+use super::report::{RecoveryReport, Shard};
 
 /// What a recovery does, and what may be lost by it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,17 +43,17 @@ pub struct LostShard {
 }
 
 impl RecoveryPlan {
-    pub(super) fn of(census: &Census, surveys: &[Survey], is_begun: bool) -> Self {
-        let is_lost = |shard: &Shard| !shard.has_majority || census.needs_release(shard);
-        let lost = census.shards.iter().filter(|(_, it)| is_lost(it));
+    pub(super) fn of(report: &RecoveryReport, surveys: &[Survey], is_begun: bool) -> Self {
+        let is_lost = |shard: &Shard| !shard.has_majority || report.needs_release(shard);
+        let lost = report.shards.iter().filter(|(_, it)| is_lost(it));
         let in_doubt =
-            census.shards.values().flat_map(|shard| {
+            report.shards.values().flat_map(|shard| {
                 shard.best.parts.iter().filter(move |(_, primary)| {
-                    is_lost(shard) || census.owner_of(primary).is_none_or(is_lost)
+                    is_lost(shard) || report.owner_of(primary).is_none_or(is_lost)
                 })
             });
-        let salvaged = census
-            .remnants
+        let salvaged = report
+            .stale_copies
             .iter()
             .flat_map(|it| it.report.parts.iter().filter(|(key, _)| it.range.contains(key)));
         Self {
@@ -65,15 +65,15 @@ impl RecoveryPlan {
                     node: it.node,
                     uncommitted: it.best.uncommitted,
                 })
-                .chain(census.remnants.iter().map(|it| LostShard {
+                .chain(report.stale_copies.iter().map(|it| LostShard {
                     shard: it.shard,
                     ranges: vec![it.range.clone()],
                     node: it.node,
                     uncommitted: it.report.uncommitted,
                 }))
                 .collect(),
-            founds_meta: !census.shards.contains_key(&0),
-            missing: census.missing(),
+            founds_meta: !report.shards.contains_key(&0),
+            missing: report.missing(),
             parts_in_doubt: Vec::from_iter(BTreeSet::from_iter(in_doubt.chain(salvaged).cloned())),
             is_begun,
         }

@@ -8,8 +8,8 @@ use floe_shard::ownership::{Piece, RecoveryOrder, Release, Salvage, Seizure, Ser
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
 
 use super::assessment::RecoveryPlan;
-use super::census::{Census, Shard};
-use super::remnant::Remnant;
+use super::report::{RecoveryReport, Shard};
+use super::stale_copy::StaleCopy;
 use super::{Plan, Survey};
 use crate::placement::registry::{MemberState, Registry};
 
@@ -95,7 +95,8 @@ impl Recoverer {
     /// # Errors
     /// The options don't fit the cluster.
     pub fn assess(&self, surveys: &[Survey]) -> Result<RecoveryPlan, String> {
-        let (census, registry, lost) = (Census::new(surveys)?, newest_registry(surveys)?, self.lost(surveys));
+        let (report, registry, lost) =
+            (RecoveryReport::new(surveys)?, newest_registry(surveys)?, self.lost(surveys));
         let voters = surveys.iter().flat_map(|it| &it.replicas).flat_map(|it| it.voters.iter().flatten());
         let hosts = BTreeSet::from_iter(voters.map(|(_, node)| *node));
         let is_barred = |node: &u64| surveys.iter().any(|it| it.plan.lost.contains(node));
@@ -109,7 +110,7 @@ impl Recoverer {
             Some(node) => Err(format!(
                 "node {node} has replicas, and no survivor knows its address: name it as an endpoint, or as lost"
             )),
-            None => Ok(RecoveryPlan::of(&census, surveys, lost.iter().all(is_barred))),
+            None => Ok(RecoveryPlan::of(&report, surveys, lost.iter().all(is_barred))),
         }
     }
 
@@ -142,9 +143,9 @@ impl Recoverer {
             self.carried_out = stored.number;
             return Ok(Step::CarryOut(stored.number));
         }
-        let census = Census::new(surveys)?;
+        let report = RecoveryReport::new(surveys)?;
         let emptiest = surveys.iter().min_by_key(|it| (it.replicas.len(), it.node)).map_or(0, |it| it.node);
-        let hindrance = Orders::new(&census, registry, &mut plan).make(&self.options, emptiest);
+        let hindrance = Orders::new(&report, registry, &mut plan).make(&self.options, emptiest);
         let uninformed =
             surveys.iter().find(|it| it.registry.as_ref().is_none_or(|it| stored.amended(it).is_some()));
         Ok(
@@ -165,7 +166,7 @@ impl Recoverer {
 
 /// Fills a plan.
 struct Orders<'a> {
-    census: &'a Census<'a>,
+    report: &'a RecoveryReport<'a>,
     registry: &'a Registry,
     plan: &'a mut Plan,
     bytes: usize,
@@ -175,19 +176,19 @@ struct Orders<'a> {
 }
 
 impl<'a> Orders<'a> {
-    fn new(census: &'a Census, registry: &'a Registry, plan: &'a mut Plan) -> Self {
-        let mut highest = census.highest;
+    fn new(report: &'a RecoveryReport, registry: &'a Registry, plan: &'a mut Plan) -> Self {
+        let mut highest = report.highest;
         highest[0] = highest[0].max(registry.next_shard).max(plan.next_shard);
         // Round numbers stay the same while healthy shards go on.
         let [next_shard, version, floor] =
             [0, 1, 2].map(|at| (highest[at] + AHEAD[at]).next_multiple_of(AHEAD[at]));
         let version = if Bug::VersionsReused.is_planted() { 0 } else { version };
-        Self { census, registry, plan, bytes: 0, next_shard, version, floor }
+        Self { report, registry, plan, bytes: 0, next_shard, version, floor }
     }
 
     /// Adds the orders that are due. Returns what the others wait for.
     fn make(mut self, options: &RecoveryOptions, emptiest: u64) -> Option<String> {
-        let (census, meta) = (self.census, self.census.shards.get(&0));
+        let (report, meta) = (self.report, self.report.shards.get(&0));
         if meta.is_none_or(|meta| !meta.has_majority) {
             let version = self.plan.registry.as_ref().map_or(0, |(_, it)| *it).max(self.registry.version)
                 + VERSIONS_AHEAD;
@@ -196,16 +197,16 @@ impl<'a> Orders<'a> {
         }
         // A seizure may destroy the replica that a salvage copies from.
         self.salvage();
-        if !census.remnants.is_empty() || census.shards.values().any(Shard::is_new) {
+        if !report.stale_copies.is_empty() || report.shards.values().any(Shard::is_new) {
             return Some("new shards are being saved".into());
         }
         if meta.is_none() {
             self.found(emptiest, 0, KeyRange::all(), 1);
         }
         // A lease without a majority ends by itself.
-        for shard in census.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
+        for shard in report.shards.values().filter(|it| !it.has_majority && !it.has_lease) {
             let (replica, last, through) =
-                (shard.best.replica, shard.best.last, census.trusted_through(shard.best, &shard.descriptor));
+                (shard.best.replica, shard.best.last, report.trusted_through(shard.best, &shard.descriptor));
             self.add(
                 shard.node,
                 shard.descriptor.shard,
@@ -213,12 +214,12 @@ impl<'a> Orders<'a> {
                 RecoveryOrder::Seize(Seizure { replica, last, through, floor: self.floor }),
             );
         }
-        let unsettled = census.shards.iter().find(|(_, it)| !it.is_settled()).map(|(id, _)| *id);
+        let unsettled = report.shards.iter().find(|(_, it)| !it.is_settled()).map(|(id, _)| *id);
         if let Some(shard) = unsettled.or(meta.is_none().then_some(0)) {
             return Some(format!("shard {shard} has no leader yet, or is changing"));
         }
-        census.shards.values().filter(|it| census.needs_release(it)).for_each(|shard| self.release(shard));
-        for range in census.unowned(&KeyRange::all()) {
+        report.shards.values().filter(|it| report.needs_release(it)).for_each(|shard| self.release(shard));
+        for range in report.unowned(&KeyRange::all()) {
             if options.found_empty.iter().any(|start| *start == range.start) {
                 let shard = self.new_shard();
                 self.found(emptiest, shard, range, self.floor);
@@ -242,10 +243,10 @@ impl<'a> Orders<'a> {
 
     /// Orders a copy of the ranges that each replica would lose first when it replays its log.
     fn salvage(&mut self) {
-        let (mut remnants, mut first) = (Vec::from_iter(&self.census.remnants), BTreeMap::new());
-        remnants.retain(|it| !it.ends_one_of(&self.census.remnants));
-        remnants.sort_by_key(|it| it.through);
-        for &Remnant { node, shard, report, ref range, through, .. } in remnants {
+        let (mut stale_copies, mut first) = (Vec::from_iter(&self.report.stale_copies), BTreeMap::new());
+        stale_copies.retain(|it| !it.ends_one_of(&self.report.stale_copies));
+        stale_copies.sort_by_key(|it| it.through);
+        for &StaleCopy { node, shard, report, ref range, through, .. } in stale_copies {
             if *first.entry((node, shard)).or_insert(through) == through {
                 let id = self.new_shard();
                 let new = self.sole(node, id, range.clone(), self.floor);
@@ -276,7 +277,7 @@ impl<'a> Orders<'a> {
     fn release(&mut self, shard: &Shard) {
         let Descriptor { shard: own, range: whole, epoch, .. } = &shard.descriptor;
         let pieces = Vec::from_iter(shard.pieces.iter().cloned().map(|KeyRange { start, end }| {
-            let right = self.census.owner_of(&end).filter(|it| !self.census.needs_release(it));
+            let right = self.report.owner_of(&end).filter(|it| !self.report.needs_release(it));
             let end_epoch = right.map_or(self.floor, |it| {
                 it.descriptor.epoch.range - u64::from(it.best.ownership.service == Service::Frozen)
             });

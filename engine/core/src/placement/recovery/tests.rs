@@ -112,7 +112,7 @@ fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
     let parts = Vec::from(["b", "h", "x"].map(|primary| ("a".into(), primary.into())));
     let healthy = ReplicaReport { parts: parts.clone(), ..led(1, ["", "g"], 1, Service::Serving) };
     let surveys = [survey(vec![healthy, outvoted(led(2, ["g", "m"], 1, Service::Serving))])];
-    let plan = RecoveryPlan::of(&census::Census::new(&surveys).unwrap(), &surveys, false);
+    let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
     assert_eq!(plan.missing, [KeyRange { start: "m".into(), end: "".into() }]);
     assert_eq!(plan.parts_in_doubt, parts[1..]);
 }
@@ -128,7 +128,7 @@ fn the_plan_names_the_parts_among_salvaged_rows() {
     };
     let parent = outvoted(led(1, ["", "g"], 2, Service::Serving));
     let surveys = [survey(vec![parent]), Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) }];
-    let plan = RecoveryPlan::of(&census::Census::new(&surveys).unwrap(), &surveys, false);
+    let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
     assert_eq!(plan.parts_in_doubt, parts[1..]);
 }
 
@@ -176,7 +176,7 @@ fn a_laggard_salvages_what_no_newer_shard_has_before_anything_is_seized() {
     assert_eq!(salvaged(&surveys), "g..m at 5");
     assert_eq!(orders_for(&surveys).len(), 1);
     assert_eq!(
-        census::Census::new(&surveys).unwrap().missing(),
+        report::RecoveryReport::new(&surveys).unwrap().missing(),
         [KeyRange { start: "x".into(), end: "".into() }]
     );
     surveys[1].replicas.push(ReplicaReport {

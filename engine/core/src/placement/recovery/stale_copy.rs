@@ -1,4 +1,4 @@
-//! [`Remnant`]: rows of a split's child that a replica of the parent still has, and that a seizure would drop.
+//! [`StaleCopy`]: rows of a split's child that a replica of the parent still has, and that a seizure would drop.
 //!
 //! A seizure removes all replicas but the best one. That one applies the splits in its log, but a child may not come
 //! of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it in.
@@ -11,7 +11,7 @@ use floe_shard::ownership::{PendingAbsorb, ReplicaReport};
 use floe_shard::{Descriptor, KeyRange};
 
 #[derive(Clone)]
-pub(super) struct Remnant<'a> {
+pub(super) struct StaleCopy<'a> {
     pub node: u64,
     pub shard: u64,
     shard_start: Bytes,
@@ -24,7 +24,7 @@ pub(super) struct Remnant<'a> {
     pub is_split_off: bool,
 }
 
-impl<'a> Remnant<'a> {
+impl<'a> StaleCopy<'a> {
     /// What each split in a replica's log gives away, and what is left at `through`. O(splits + merges).
     pub fn all_of(node: u64, report: &'a ReplicaReport, applied: &Descriptor, through: Index) -> Vec<Self> {
         let (shard, range, range_epoch) = (applied.shard.0, applied.range.clone(), applied.epoch.range);
@@ -84,7 +84,7 @@ impl<'a> Remnant<'a> {
         all.find(|it| it.epochs.1 > self.range_epoch && takes_in(it, key))
     }
 
-    /// Whether its salvage applies a merge that ends the shard of another remnant.
+    /// Whether its salvage applies a merge that ends the shard of another stale copy.
     pub fn ends_one_of(&self, others: &[Self]) -> bool {
         let mut applied = self.report.absorbs.iter().filter(|it| it.index <= self.through);
         applied.any(|absorb| others.iter().any(|it| takes_in(absorb, &it.shard_start)))

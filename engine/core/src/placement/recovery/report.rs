@@ -1,4 +1,4 @@
-//! [`Census`]: what the surveys of all survivors say of each shard, and whose each key is.
+//! [`RecoveryReport`]: what the surveys of all survivors say of each shard, and whose each key is.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use floe_shard::ownership::{PendingAbsorb, ReplicaReport, Service};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 
 use super::Survey;
-use super::remnant::Remnant;
+use super::stale_copy::StaleCopy;
 
 /// One shard of which some survivor has a state.
 pub(super) struct Shard<'a> {
@@ -26,11 +26,11 @@ pub(super) struct Shard<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Census<'a> {
+pub(super) struct RecoveryReport<'a> {
     /// Without those that are superseded.
     pub shards: BTreeMap<u64, Shard<'a>>,
     /// Those that are newer than all other rows of their keys. They don't overlap.
-    pub remnants: Vec<Remnant<'a>>,
+    pub stale_copies: Vec<StaleCopy<'a>>,
     /// The end and the shard of each piece, by its start.
     owners: BTreeMap<Bytes, (Bytes, u64)>,
     /// The highest shard id, the highest version, and the highest term, epoch or replica id.
@@ -39,7 +39,7 @@ pub(super) struct Census<'a> {
 
 type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
 
-impl<'a> Census<'a> {
+impl<'a> RecoveryReport<'a> {
     /// O(replicas × log shards).
     pub fn new(surveys: &'a [Survey]) -> Result<Self, String> {
         let (mut groups, mut tombstones, mut highest) =
@@ -59,13 +59,13 @@ impl<'a> Census<'a> {
         let mut shards =
             Vec::from_iter(groups.values().filter_map(|replicas| Shard::of(replicas, &tombstones)));
         shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
-        let mut census = Self { highest, ..Self::default() };
-        shards.into_iter().for_each(|shard| census.add(shard));
-        let absorbs = Vec::from_iter(census.shards.values().flat_map(|it| &it.best.absorbs));
-        let lost = census.shards.iter().filter(|(_, shard)| !shard.has_majority);
-        let dropped = lost.flat_map(|(id, shard)| census.dropped_by_seizure(shard, &groups[id], &absorbs));
-        census.keep_newest(dropped.collect(), &absorbs);
-        Ok(census)
+        let mut report = Self { highest, ..Self::default() };
+        shards.into_iter().for_each(|shard| report.add(shard));
+        let absorbs = Vec::from_iter(report.shards.values().flat_map(|it| &it.best.absorbs));
+        let lost = report.shards.iter().filter(|(_, shard)| !shard.has_majority);
+        let dropped = lost.flat_map(|(id, shard)| report.dropped_by_seizure(shard, &groups[id], &absorbs));
+        report.keep_newest(dropped.collect(), &absorbs);
+        Ok(report)
     }
 
     fn dropped_by_seizure(
@@ -73,7 +73,7 @@ impl<'a> Census<'a> {
         shard: &Shard,
         replicas: &Replicas<'a>,
         absorbs: &[&'a PendingAbsorb],
-    ) -> Vec<Remnant<'a>> {
+    ) -> Vec<StaleCopy<'a>> {
         let (.., best) = replicas.iter().find(|it| it.0 == shard.node).expect("the best is one of them");
         let all =
             replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
@@ -85,9 +85,9 @@ impl<'a> Census<'a> {
                 let through = removal
                     .map(|(index, _)| index - 1)
                     .fold(self.trusted_through(report, applied), Index::min);
-                Remnant::all_of(*node, report, applied, through)
+                StaleCopy::all_of(*node, report, applied, through)
             });
-        let is_dropped = |it: &Remnant| match it.node == shard.node {
+        let is_dropped = |it: &StaleCopy| match it.node == shard.node {
             true => it.is_split_off || it.taker_of(&it.range.start, absorbs).is_some(),
             false => it.range_epoch < best.epoch.range,
         };
@@ -95,14 +95,14 @@ impl<'a> Census<'a> {
     }
 
     /// Keeps the newest copy of each range. An older copy that overlaps it is left for the next round.
-    fn keep_newest(&mut self, mut remnants: Vec<Remnant<'a>>, absorbs: &[&'a PendingAbsorb]) {
-        remnants.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
-        for remnant in remnants {
-            let is_newer = |it: &Shard| it.is_serving() || it.descriptor.epoch.range > remnant.range_epoch;
-            let ranges = self.gaps(&remnant.range, |shard| is_newer(&self.shards[&shard]));
-            for part in ranges.into_iter().filter_map(|range| remnant.within(range, absorbs)) {
-                if !self.remnants.iter().any(|it| it.overlaps(&part)) {
-                    self.remnants.push(part);
+    fn keep_newest(&mut self, mut stale_copies: Vec<StaleCopy<'a>>, absorbs: &[&'a PendingAbsorb]) {
+        stale_copies.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
+        for stale_copy in stale_copies {
+            let is_newer = |it: &Shard| it.is_serving() || it.descriptor.epoch.range > stale_copy.range_epoch;
+            let ranges = self.gaps(&stale_copy.range, |shard| is_newer(&self.shards[&shard]));
+            for part in ranges.into_iter().filter_map(|range| stale_copy.within(range, absorbs)) {
+                if !self.stale_copies.iter().any(|it| it.overlaps(&part)) {
+                    self.stale_copies.push(part);
                 }
             }
         }
@@ -111,7 +111,7 @@ impl<'a> Census<'a> {
     /// The ranges of which no survivor has a state.
     pub fn missing(&self) -> Vec<KeyRange> {
         let mut owners = self.owners.clone();
-        for Remnant { shard, range, .. } in &self.remnants {
+        for StaleCopy { shard, range, .. } in &self.stale_copies {
             owners.extend(self.unowned(range).into_iter().map(|it| (it.start, (it.end, *shard))));
         }
         Self { owners, ..Self::default() }.unowned(&KeyRange::all())
