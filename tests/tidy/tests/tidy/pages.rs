@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 /// All pages: of the guide, and beside it.
 pub fn pages() -> Vec<PathBuf> {
     let root = workspace();
-    let mut pages: Vec<_> = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "bench/results/README.md"]
-        .map(|page| root.join(page))
-        .into();
+    let mut pages: Vec<_> =
+        ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/results/README.md"]
+            .map(|page| root.join(page))
+            .into();
     let guide = std::fs::read_dir(root.join("docs/src")).unwrap();
     pages.extend(guide.map(|entry| entry.unwrap().path()).filter(|path| path.extension().unwrap() == "md"));
     assert!(pages.len() > 8, "{pages:?}");
