@@ -104,3 +104,17 @@ impl Tuner {
         Settings::list().iter().map(status).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_reaches_the_stores() {
+        let dir = tempfile::tempdir().unwrap();
+        let (stores, janitor) = Stores::open(dir.path(), &Default::default()).unwrap();
+        let tuner = Tuner::new(&Settings::default(), Vec::new(), Some(janitor.stores()));
+        tuner.tune(&[("store.compact_after_tables", "6")]).unwrap();
+        assert_eq!(stores.compact_after_tables(), 6);
+    }
+}

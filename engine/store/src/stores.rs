@@ -167,6 +167,11 @@ impl Stores {
         self.shared.limiter.tune(settings.background_bytes_per_second, compaction);
     }
 
+    /// How many new tables make a compaction due.
+    pub fn compact_after_tables(&self) -> u8 {
+        self.shared.limiter.compact_after_tables()
+    }
+
     /// Changes the time in which the scrub reads all tables.
     pub fn scrub_every(&self, period: Duration) {
         self.scrub.tune(period);
