@@ -1,7 +1,7 @@
 //! How callers' threads hand requests to a core.
 //!
 //! A [`Mailbox`] is one bounded queue, so the core takes requests in the order in which they came. A short put is
-//! encoded straight into the [`Writes`] at the queue's end, under the queue's lock. Any other request is a [`Post`].
+//! encoded straight into the `Writes` at the queue's end, under the queue's lock. Any other request is a [`Post`].
 //!
 //! A core that is about to sleep says so. Whoever then posts the first request that is due wakes it. Writes
 //! aren't due while the core lets them gather (`driver/pacer.rs`).

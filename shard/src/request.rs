@@ -183,7 +183,7 @@ pub enum Answer {
         condition: u32,
     },
     /// A get's value, or a state machine's answer to a query of its own. Also the version and the reply of a command
-    /// that was written and [wants a reply](CommandHead); if that reply is too long, the answer is `Written`.
+    /// that was written and [wants a reply](crate::CommandHead); if that reply is too long, the answer is `Written`.
     Value(Option<Versioned>),
     /// A scan's rows.
     Rows {

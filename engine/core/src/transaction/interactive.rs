@@ -199,7 +199,8 @@ impl Transaction {
         self.write(Change::DeleteRange(start.into_bytes().into(), end.into_bytes().into()));
     }
 
-    /// Adds to a [counter](floe::WriteBatch::add). That reads nothing, so additions don't conflict with each other.
+    /// Adds to a [counter](floe_shard::WriteBatch::add). That reads nothing, so additions don't conflict with each
+    /// other.
     pub fn add<K>(&self, key: impl Data<K>, amount: i64) {
         self.write(Change::Add(key.into_bytes().into(), amount));
     }
