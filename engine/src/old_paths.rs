@@ -2,17 +2,29 @@
 //! use them still compile. `tests/tests/api` checks that none is missing.
 
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub use crate::cli::rows;
+#[doc(hidden)]
 pub use crate::client::scan;
+#[doc(hidden)]
 pub use crate::driver::probe;
+#[doc(hidden)]
 pub use crate::transport::gateway;
+#[doc(hidden)]
 pub use floe_core::protocol::codec;
+#[doc(hidden)]
 pub use floe_core::views::{held_views, read_cell};
+#[doc(hidden)]
 pub use floe_core::worker::{requests, routing, settle};
+#[doc(hidden)]
 pub use floe_core::{seam, worker};
+#[doc(hidden)]
 pub use floe_os::clock;
+#[doc(hidden)]
 pub use floe_store as store;
+#[doc(hidden)]
 pub use floe_wal as wal;
+#[doc(hidden)]
 pub use floe_wal::disk;
 
 #[doc(hidden)]
