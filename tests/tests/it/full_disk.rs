@@ -49,6 +49,13 @@ fn run(program: &str, arguments: &[&str]) -> bool {
     Command::new(program).args(arguments).status().is_ok_and(|status| status.success())
 }
 
+/// Frees a filler's space at once. To remove it isn't enough: a child process that another test is starting may still
+/// have a copy of its descriptor.
+fn free(filler: &Path) {
+    fs::write(filler, "").unwrap();
+    fs::remove_file(filler).unwrap();
+}
+
 #[test]
 fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
     let Some(mount) = Mount::new(6 << 20) else { return };
@@ -70,7 +77,7 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
     }
     assert!(is_refused, "16 MiB don't fit");
     assert_eq!(client.get_blocking("first").unwrap().as_deref(), Some(&b"value"[..]));
-    fs::remove_file(&filler).unwrap();
+    free(&filler);
     let again = (0..100).find_map(|_| match client.put_blocking("again", "value") {
         Err(WriteError::Busy(_) | WriteError::OutcomeUnknown(_)) => {
             thread::sleep(Duration::from_millis(100));
@@ -127,7 +134,7 @@ fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
     let filler = mount.fill();
     let error = Engine::open(config()).expect_err("not even a boot record has room").to_string();
     assert!(error.contains("space"), "{error}");
-    fs::remove_file(&filler).unwrap();
+    free(&filler);
     let engine = Engine::open(config()).unwrap();
     engine.client().put_blocking("k", "v").unwrap();
     engine.shutdown();
@@ -140,7 +147,7 @@ fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
             assert_eq!(client.get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
             engine.shutdown();
         }
-        fs::remove_file(&filler).unwrap();
+        free(&filler);
         let engine = Engine::open(config()).unwrap();
         assert_eq!(engine.client().get_blocking("k").unwrap().as_deref(), Some(&b"v"[..]));
         engine.client().put_blocking("k", "v").unwrap();
