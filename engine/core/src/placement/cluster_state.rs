@@ -365,9 +365,9 @@ impl ClusterState {
         let members = self.members();
         let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
         let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
-        if let Some(seeds) = seeds.filter(|_| !addresses.is_empty() || self.registry().is_none()) {
+        if !addresses.is_empty() || seeds.is_some() && self.registry().is_none() {
             // Others may know where those are now.
-            addresses.extend(seeds());
+            addresses.extend(seeds.into_iter().flat_map(|seeds| seeds()));
             addresses.extend(members.values().nth(round % members.len().max(1)).cloned());
         }
         addresses
