@@ -73,6 +73,7 @@ pub(crate) struct Splits {
     events: Vec<SplitEvent>,
     /// For each child here whose split isn't finished: its parent, and the index of the `Split`.
     awaited: BTreeMap<ShardId, (ShardId, Index)>,
+    spares: BTreeMap<ShardId, child::Spare>,
     /// The replica that has its turn has applied a `Preflush`.
     is_to_flush: bool,
     pub(crate) finder: finder::Finder,
@@ -108,6 +109,7 @@ impl Splits {
     pub(crate) fn on_progress(&mut self, child: ShardId, applied: Index) {
         if let Some(&(parent, _)) = self.awaited.get(&child).filter(|(_, split)| applied > *split) {
             self.awaited.remove(&child);
+            self.spares.remove(&child);
             self.events.push(SplitEvent::Finished { parent, child });
         }
     }

@@ -498,7 +498,8 @@ impl StateMachine for LsmStore {
 
     /// The memtables are shared, and parent and child each note which ones they have flushed.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
-        let (sealed, origin, range) = (self.share_unflushed(), Some(self.home.clone()), range.clone());
+        let origin = Some(self.origin.as_ref().unwrap_or(&self.home).clone());
+        let (sealed, range) = (self.share_unflushed(), range.clone());
         Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
     }
 

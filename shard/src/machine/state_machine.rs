@@ -149,7 +149,8 @@ pub trait StateMachine: Send {
     /// change the other. `None` = shards of this kind of machine never split; an empty machine is asked at each start.
     ///
     /// A machine with files may let the new one read them until its first flush, which must give it files of its own.
-    /// Nothing that is applied here afterwards is flushed before that. The new machine may be dropped without a flush.
+    /// Nothing that is applied here afterwards is flushed before that. The new machine may be dropped without a flush,
+    /// or be split in turn by a recovery.
     fn split(&self, _shard: ShardId, _range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         None
     }

@@ -339,6 +339,7 @@ impl MultiRaft {
 
     /// A split is finished on this node.
     pub fn finish_split(&mut self, parent: ShardId, child: ShardId) {
+        self.splits.on_finished(parent, child);
         let Some(slot) = self.table.running(parent) else { return };
         let finished = self.table[slot].work.splitting.take_if(|splitting| splitting.finish(child));
         if finished.is_some() && self.table[slot].machine.has_files() {

@@ -31,6 +31,7 @@ impl MultiRaft {
         if let Some(slot) = self.table.running(shard)
             && owner.supersedes(&self.table[slot].descriptor)
             && !self.table[slot].incoming.is_installing()
+            && !self.splits.awaits_copies(shard)
         {
             self.leave(slot);
         }
@@ -44,7 +45,9 @@ impl MultiRaft {
             match replica.lifecycle {
                 _ if replica.is_lost() => tombstones.push((replica.shard.0, u64::MAX)),
                 Lifecycle::Booting | Lifecycle::Running => {
-                    reports.push(ReplicaReport::of(replica, self.table.now()))
+                    let mut report = ReplicaReport::of(replica, self.table.now());
+                    self.splits.spare_of(replica).into_iter().for_each(|spare| report.add_spare(spare));
+                    reports.push(report);
                 }
                 Lifecycle::Leaving | Lifecycle::Broken => tombstones.push((replica.shard.0, u64::MAX)),
             }

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
+use super::{OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::group::{Replica, encode_newcomers};
 use crate::ids::NodeId;
 use crate::snapshot::open_dump;
-use crate::split::{Split, Splits};
+use crate::split::{SavedState, Split, Splits};
 
 /// Prepared parts that one report names.
 const PARTS_MAX: usize = 64;
@@ -48,7 +48,7 @@ pub struct ReplicaReport {
     pub is_settled: bool,
     /// The merges among its uncommitted entries.
     pub absorbs: Vec<PendingAbsorb>,
-    /// The splits among them.
+    /// The splits among them. A replica without a state names the split that has left it a spare half.
     pub splits: Vec<PendingSplit>,
     /// The index of its newest membership and the replicas that this removes, if it is uncommitted.
     pub removal: Option<(Index, Vec<u64>)>,
@@ -168,6 +168,14 @@ impl ReplicaReport {
             parts: replica.system.locks.keys_of_parts().take(PARTS_MAX).collect(),
         }
     }
+
+    /// Makes the report of a replica without a state tell of its spare half.
+    pub(crate) fn add_spare(&mut self, SavedState { mark, descriptor, system, .. }: &SavedState) {
+        let (range_epoch, key) = (descriptor.epoch.range - 1, descriptor.range.start.clone());
+        self.splits = vec![PendingSplit { index: mark.index, range_epoch, key }];
+        (self.descriptor, self.ownership) = (descriptor.encode(), system.ownership);
+        self.parts = system.locks.keys_of_parts().take(PARTS_MAX).collect();
+    }
 }
 
 impl RecoveryOrder {
@@ -188,9 +196,8 @@ impl RecoveryOrder {
                 if let Ok(descriptor) = Descriptor::decode(&order.descriptor)
                     && replica.applied.index >= order.through
                     && descriptor.replica_on(me).is_some()
-                    && replica.descriptor.range.covers(&descriptor.range)
                 {
-                    splits.copy_off(replica, descriptor, Ownership { service: Service::Held, ..ownership });
+                    splits.copy_off(replica, descriptor);
                 }
             }
             _ => {}

@@ -34,11 +34,22 @@ pub(crate) struct Splitting {
 
 impl SavedState {
     /// The part of a replica's state that the descriptor names; `None` if its machine can't split.
-    fn of(replica: &Replica, mark: Mark, (descriptor, ownership): (Descriptor, Ownership)) -> Option<Self> {
-        let machine = Mutex::new(replica.machine.split(descriptor.shard, &descriptor.range)?);
-        let mut system = SystemState::clone(&replica.system);
+    pub(super) fn of(replica: &Replica, mark: Mark, part: (Descriptor, Ownership)) -> Option<Self> {
+        let mut state = Self::cut(&*replica.machine, &replica.system, mark, part)?;
+        let is_child = state.descriptor.shard != replica.shard;
+        if_planted!(Bug::LocksNotInherited if is_child => state.system.locks = <_>::default());
+        Some(state)
+    }
+
+    pub(super) fn cut(
+        machine: &dyn StateMachine,
+        system: &SystemState,
+        mark: Mark,
+        (descriptor, ownership): (Descriptor, Ownership),
+    ) -> Option<Self> {
+        let machine = Mutex::new(machine.split(descriptor.shard, &descriptor.range)?);
+        let mut system = system.clone();
         system.narrow(&descriptor.range, ownership);
-        if_planted!(Bug::LocksNotInherited if descriptor.shard != replica.shard => system.locks = <_>::default());
         Some(Self { mark, descriptor, machine, system })
     }
 }
@@ -90,14 +101,6 @@ impl Splits {
         replica.machine.shrink(&parent.range);
         replica.system.narrow(&parent.range, ownership);
         replica.change_descriptor(parent);
-    }
-
-    /// Makes a shard of a part of the replica's state, on this node alone. The replica stays as it is.
-    pub(crate) fn copy_off(&mut self, replica: &Replica, descriptor: Descriptor, ownership: Ownership) {
-        if let Some(state) = SavedState::of(replica, replica.applied, (descriptor, ownership)) {
-            let copy = Half { parent: replica.shard, state, is_heir: true };
-            self.events.push(SplitEvent::Half(Box::new(copy)));
-        }
     }
 
     fn split_off(&mut self, replica: &mut Replica, at: Mark, child: (Descriptor, Ownership)) -> Option<()> {

@@ -37,6 +37,8 @@ pub(crate) struct Disaster {
     /// Its rows lie among those of the other clients, whose checkers are done.
     pub(crate) has_begun: bool,
     pub(crate) has_struck: bool,
+    /// No survivor had some range.
+    pub(crate) has_founded_empty: bool,
     /// Key, shard and version of each acknowledged put.
     pub(crate) acknowledged: Vec<(Key, ShardId, u64)>,
     survivors: Vec<usize>,
@@ -219,6 +221,7 @@ impl Cluster {
                     if missing.is_empty() {
                         return Ok(());
                     }
+                    self.disaster.has_founded_empty = true;
                     options.found_empty = missing.iter().map(|range| range.start.to_vec()).collect();
                     recoverer = Recoverer::new(options.clone());
                 }

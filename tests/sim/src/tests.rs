@@ -9,7 +9,7 @@ use crate::machine::Machine;
 use crate::plan::{Meta, Plan};
 use floe_core::placement::{Balance, Change, MetaRequest};
 use floe_raft::FeedState;
-use floe_shard::{MemberChange, NodeId, Seat, ShardId};
+use floe_shard::{MemberChange, MemoryStore, NodeId, Seat, ShardId};
 
 const S1: ShardId = ShardId(1);
 
@@ -115,6 +115,46 @@ fn a_node_that_joins_after_a_loss_is_surveyed_or_gives_up() -> Result<(), Violat
         assert_eq!(cluster.nodes.len(), nodes_after);
         assert!(cluster.nodes[lost.len()..].iter().all(|it| it.papers.recovery.is_some()));
     }
+    Ok(())
+}
+
+#[test]
+fn a_recovery_salvages_the_half_of_a_child_whose_voter_was_created_empty() -> Result<(), Violation> {
+    let mut plan = Plan { shards: 1, meta: Meta::Elastic, splits: true, merges: true, ..Plan::quiet(1, 3) };
+    (plan.load.transacts, plan.machine, plan.cores) = (true, Machine::Shelf, vec![1; 3]);
+    let (mut cluster, key) = (Cluster::new(plan), [243, b'r']);
+    cluster.demand_rest()?;
+    cluster.disaster.has_begun = true;
+    cluster.put_last_row(key);
+    cluster.run_for(SEC)?;
+    let survivor = (cluster.leader(S1).unwrap() + 1) % 3;
+    cluster.put_off_turn(survivor, S1, 3 * SEC);
+    cluster.ask_placement_driver(OPERATOR, MetaRequest::Split(vec!["g".into()]));
+    cluster.run_for(2 * SEC)?;
+    let (child, lost) = (cluster.shards[1].clone(), [(survivor + 1) % 3, (survivor + 2) % 3]);
+    for node in lost {
+        cluster.condemn(node, "it is lost".into());
+        cluster.end_node(node, Crash::Power);
+    }
+    cluster.meddle(survivor, |multi| multi.create_missed(0, child.clone(), Box::new(MemoryStore::new())));
+    cluster.run_for(5 * SEC)?;
+    cluster.recover_and_check(&lost)?;
+    assert!(!cluster.disaster.has_founded_empty);
+    Ok(())
+}
+
+/// Such a peer shows its address to nobody once one of its cores is connected, which may not be the one for reports.
+#[test]
+fn a_founder_asks_the_other_members_for_a_peer_that_it_cannot_reach() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 1, meta: Meta::Elastic, ..Plan::quiet(1, 3) });
+    cluster.demand_rest()?;
+    cluster.join();
+    cluster.demand_rest()?;
+    cluster.end_node(3, Crash::Process);
+    cluster.run_for(SEC)?;
+    let state = cluster.nodes[0].cluster_state().unwrap();
+    let mut asked = (0..4).flat_map(|round| state.whom_to_ask(round, None::<fn() -> Vec<String>>));
+    assert!(asked.any(|address| address == cluster.nodes[1].address));
     Ok(())
 }
 

@@ -35,6 +35,20 @@ fn count(store: &dyn StateMachine, range: &KeyRange) -> usize {
     rows(store.view().unwrap().read(&all, range).unwrap()).len()
 }
 
+/// A recovery salvages a spare half in this way.
+#[test]
+fn a_half_that_was_never_flushed_passes_its_parents_rows_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let mut parent = LsmStore::new(shard(), &stores);
+    fill(&mut parent, 1, 0..20);
+    saved(parent.flush(&head(1)).unwrap());
+    let (half, [_, head]) = split(&mut parent, 5);
+    let mut copy = half.split(head.shard, &head.descriptor.range).unwrap();
+    saved(copy.flush(&head).unwrap());
+    assert_eq!(count(&*copy, &head.descriptor.range), 15);
+}
+
 #[test]
 fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_its_rows() {
     for has_tree in [false, true] {

@@ -64,7 +64,9 @@ impl<'a> RecoveryReport<'a> {
         let absorbs = Vec::from_iter(report.shards.values().flat_map(|it| &it.best.absorbs));
         let lost = report.shards.iter().filter(|(_, shard)| !shard.has_majority);
         let dropped = lost.flat_map(|(id, shard)| report.dropped_by_seizure(shard, &groups[id], &absorbs));
-        report.keep_newest(dropped.collect(), &absorbs);
+        let unfed = groups.values().filter(|replicas| replicas.iter().all(|(_, it, _)| it.last.1 == 0));
+        let spares = unfed.flatten().filter_map(|(node, it, half)| StaleCopy::spare_of(*node, it, half));
+        report.keep_newest(dropped.chain(spares).collect(), &absorbs);
         Ok(report)
     }
 

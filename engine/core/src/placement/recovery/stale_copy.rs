@@ -4,6 +4,7 @@
 //! of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it in.
 //! The best one goes, too, if the seizure of its left neighbour applies a merge that it has missed.
 //! A replica that has restarted knows none of its log to be committed, so the whole log is looked at.
+//! A voter of the child that has no state may keep such rows, too, as a spare half.
 
 use bytes::Bytes;
 use floe_raft::Index;
@@ -62,6 +63,11 @@ impl<'a> StaleCopy<'a> {
         absorbs.for_each(|absorb| rest.widen(absorb));
         all.push(rest);
         all
+    }
+
+    /// The spare half of a replica without a state.
+    pub fn spare_of(node: u64, report: &'a ReplicaReport, half: &Descriptor) -> Option<Self> {
+        report.splits.first().filter(|_| report.last.1 == 0).and(Self::all_of(node, report, half, 0).pop())
     }
 
     fn widen(&mut self, absorb: &PendingAbsorb) {
