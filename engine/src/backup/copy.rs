@@ -4,7 +4,7 @@
 //! the backup begins anew. It keeps its id then, so that the nodes don't take it for a second one.
 
 use super::holders::{Holders, waits_for};
-use super::manifest::{DRAFT, MANIFEST, Manifest};
+use super::manifest::{Contents, DRAFT, MANIFEST, Manifest};
 use super::rows_file::Writer;
 use super::take::take_checkpoints;
 use super::{BackupError, Options, Progress, Reporter, files};
@@ -17,6 +17,8 @@ use std::path::Path;
 
 /// Snapshots whose checkpoints may get lost before a call gives up.
 const ATTEMPTS_MAX: usize = 5;
+/// A backup notes its progress at most so often, since each note takes two syncs.
+const NOTES_MAX: usize = 1000;
 
 /// Writes one state of a running cluster into `dir`, which must be new or empty. The backup has every write that was
 /// acknowledged before [`Progress::taken_at`], and all or nothing of each transaction. Shards may split and move
@@ -109,21 +111,33 @@ fn attempt(
     holders.begin(&manifest.shards[manifest.files.len()..]);
     reporter.begin("copying", manifest.shards.len());
     reporter.add(manifest.files.len(), manifest.files.iter().map(|file| file.rows).sum());
-    while let Some(shard) = manifest.shards.get(manifest.files.len()).cloned() {
-        let (mut pages, mut file) = (client.pages_of(shard.clone()), Writer::create(manifest)?);
-        let mut reached = shard.span.to_range().start;
-        while let Some(mut rows) = next_page(&mut pages, &shard, &reached, holders, reporter)? {
-            file.write(&rows)?;
-            reporter.add(0, rows.len() as u64);
-            holders.on_progress();
-            reached = rows.pop().map_or(reached, |row| row.key);
-        }
-        manifest.add_file(file.finish()?)?;
-        holders.drop_one(&shard);
-        reporter.add(1, 0);
-        holders.on_progress();
+    let left = manifest.shards[manifest.files.len()..].to_vec();
+    for shards in left.chunks(1 + manifest.shards.len() / NOTES_MAX) {
+        let files = (manifest.files.len()..).zip(shards).map(|(file, shard)| {
+            copy(client.pages_of(shard.clone()), shard, Writer::create(manifest, file)?, holders, reporter)
+        });
+        manifest.add_files(files.collect::<Result<_, _>>()?)?;
+        shards.iter().for_each(|shard| holders.drop_one(shard));
+        reporter.add(shards.len(), 0);
     }
     manifest.finish()
+}
+
+fn copy(
+    mut pages: Pages,
+    checkpoint: &HeldView,
+    mut file: Writer,
+    holders: &mut Holders,
+    reporter: &mut Reporter<'_>,
+) -> Result<Contents, BackupError> {
+    let mut reached = checkpoint.span.to_range().start;
+    while let Some(mut rows) = next_page(&mut pages, checkpoint, &reached, holders, reporter)? {
+        file.write(&rows)?;
+        reporter.add(0, rows.len() as u64);
+        holders.on_progress();
+        reached = rows.pop().map_or(reached, |row| row.key);
+    }
+    file.finish().inspect(|_| holders.on_progress())
 }
 
 /// The rows of a checkpoint that follow the key `reached`.

@@ -301,15 +301,15 @@ impl Manifest {
         Ok(())
     }
 
-    /// Notes that the next file is durable.
-    pub(super) fn add_file(&mut self, contents: Contents) -> Result<(), BackupError> {
+    /// Notes that the next files are durable.
+    pub(super) fn add_files(&mut self, contents: Vec<Contents>) -> Result<(), BackupError> {
         let path = self.dir.join(UNFINISHED);
         let appended = files::sync_dir(&self.dir).and_then(|()| {
             let mut file = OpenOptions::new().append(true).open(&path)?;
-            file.write_all(self.file_line(&contents).as_bytes())?;
+            file.write_all(String::from_iter(contents.iter().map(|it| self.file_line(it))).as_bytes())?;
             file.sync_all()
         });
-        appended.map(|()| self.files.push(contents)).map_err(BackupError::file(&path))
+        appended.map(|()| self.files.extend(contents)).map_err(BackupError::file(&path))
     }
 
     pub(super) fn finish(&self) -> Result<(), BackupError> {

@@ -66,9 +66,9 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Begins the manifest's next file.
-    pub(super) fn create(manifest: &Manifest) -> Result<Self, BackupError> {
-        let path = manifest.path_of(manifest.files.len());
+    /// Begins one of the manifest's files.
+    pub(super) fn create(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
+        let path = manifest.path_of(file);
         let sink = files::create(&path).map(Summed::new).and_then(|file| match manifest.format {
             Format::Plain => Ok(Sink::Plain(file)),
             Format::Compressed => zstd::Encoder::new(file, ZSTD_LEVEL).map(Sink::Compressed),

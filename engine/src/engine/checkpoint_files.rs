@@ -1,7 +1,8 @@
 //! Makes a backup's checkpoints durable, opens them at a start, and removes them.
 //!
 //! A checkpoint is saved as a split child is: hard links to the shard's tables and one small table, or the whole state
-//! of a memory store. Its file, `checkpoints/<backup>-<number>`, has the format of a shard's snapshot.
+//! of a memory store. A small shard without tables saves only its rows. The file, `checkpoints/<backup>-<number>`, has
+//! the format of a shard's snapshot.
 //!
 //! Invariant: a file is durably gone before the tree that it names is removed. Otherwise it might name another tree
 //! later.
@@ -18,6 +19,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const DIR: &str = "checkpoints";
 /// A shard can't flush until its checkpoint is saved, so several are saved at a time.
@@ -29,6 +31,7 @@ type Saved = (PathBuf, Box<dyn StateMachine>);
 /// The files of a node's checkpoints.
 pub(super) struct CheckpointFiles {
     dir: PathBuf,
+    is_dir_durable: AtomicBool,
     cells: Arc<ReadCells>,
     saved: Mutex<BTreeMap<u64, Saved>>,
     threads: Arc<Pool>,
@@ -40,6 +43,7 @@ impl CheckpointFiles {
         let threads = Pool::new("floe-checkpoint", THREADS_MAX, Priority::Normal);
         let files = Arc::new(Self {
             dir: node_dir.join(DIR),
+            is_dir_durable: AtomicBool::new(false),
             cells: cells.clone(),
             saved: Mutex::default(),
             threads,
@@ -75,6 +79,9 @@ impl CheckpointFiles {
     pub(super) fn save(self: &Arc<Self>, backup: u128, number: u64, checkpoint: Box<Checkpoint>) {
         let this = Arc::clone(self);
         let started = self.threads.run(move || {
+            if !this.cells.views.checkpoints.has(number) {
+                return;
+            }
             let Checkpoint { head, machine, flush_guard } = *checkpoint;
             let mut machine = machine.into_inner().expect("nobody has locked it");
             let path = this.dir.join(format!("{backup:x}-{number:x}"));
@@ -96,11 +103,15 @@ impl CheckpointFiles {
             (if machine.has_files() { machine.flush(head) } else { Some(machine.dump()) }, Vec::new());
         state.ok_or_else(|| io::Error::other("the state machine doesn't flush"))?.write(&mut body)?;
         machine.flush_ended();
-        fs::create_dir_all(&self.dir)?;
+        if !self.is_dir_durable.load(Ordering::Relaxed) || !self.dir.exists() {
+            fs::create_dir_all(&self.dir)?;
+            File::open(self.dir.join(".."))?.sync_all()?;
+            self.is_dir_durable.store(true, Ordering::Relaxed);
+        }
         let mut file = File::create(path)?;
         file.write_all(&encode_dump(head, &body.into()))?;
         file.sync_all()?;
-        [&self.dir, &self.dir.join("..")].into_iter().try_for_each(|dir| File::open(dir)?.sync_all())
+        File::open(&self.dir)?.sync_all()
     }
 
     fn serve(&self, number: u64, head: DumpHead, saved: Saved) {

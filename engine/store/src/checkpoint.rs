@@ -47,7 +47,7 @@ pub(super) struct Checkpoint {
     pub(super) range: KeyRange,
     /// The number of the shard's tree, and its tables.
     pub(super) tree: Option<(u64, Arc<Tables>)>,
-    /// It has no deleted ranges.
+    /// Above a tree it has no deleted ranges.
     pub(super) memtable: Memtable,
 }
 

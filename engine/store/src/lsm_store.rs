@@ -269,6 +269,14 @@ impl LsmStore {
         Ok(())
     }
 
+    /// A backup's copy of a small shard without tables needs no tree.
+    fn checkpoint_for_backup(&mut self, head: &DumpHead) -> Option<Checkpoint> {
+        let is_small = self.is_frozen && suits_checkpoint(self.size_bytes(), 0);
+        self.origin.take_if(|origin| is_small && origin.tables().is_none())?;
+        let (range, memtable) = (self.range.clone(), Sealed::merged(&self.sealed));
+        Some(Checkpoint { hash: self.hash, index: head.mark.index, range, tree: None, memtable })
+    }
+
     /// Whether flushes fail, or wait for compaction.
     fn is_stuck(&self) -> bool {
         self.has_failed_flush || self.home.tables().is_some_and(|tables| tables.are_piled_up())
@@ -362,7 +370,9 @@ impl StateMachine for LsmStore {
     /// has come by then.
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
+        if let Some(checkpoint) = self.checkpoint_for_backup(head) {
+            return Some(Box::new(checkpoint));
+        } else if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
             self.stores.compact(&self.home);
             return None;
         }

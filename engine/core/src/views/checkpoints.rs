@@ -58,6 +58,11 @@ impl Checkpoints {
         Ok(())
     }
 
+    /// Whether a checkpoint is still wanted.
+    pub fn has(&self, number: u64) -> bool {
+        self.0.lock().states.contains_key(&number)
+    }
+
     /// A checkpoint is durable. Returns false if it was dropped meanwhile.
     pub fn serve(&self, number: u64, state: StateView) -> bool {
         self.0.lock().states.get_mut(&number).map(|place| *place = Some(state)).is_some()

@@ -33,6 +33,25 @@ fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
 }
 
 #[test]
+fn a_backup_makes_no_tree_of_a_small_shard_and_sees_none_of_its_later_flushes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    apply(&mut store, 1, &payload(WriteBatch::new().put("a", "1").put("gone", "1")));
+    let _under_way = store.flush(&head(1));
+    apply(&mut store, 2, &payload(WriteBatch::new().put("gone too", "2").delete_range("g", "h")));
+    let (mut copy, before) = (store.split(shard(), &KeyRange::all()).unwrap(), state(&store));
+    copy.freeze();
+    let snapshot = saved(copy.flush(&head(2)).unwrap());
+    copy.flush_ended();
+    assert_eq!(std::fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
+    put(&mut store, 3, "b", "too late");
+    saved(store.flush(&head(3)).unwrap());
+    assert_eq!((all_rows(&*copy.view().unwrap()), before.0.len()), (before.0.clone(), 1));
+    assert_eq!(state(&restored(&stores, &snapshot)), before);
+}
+
+#[test]
 fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_one() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
