@@ -24,7 +24,8 @@ const FULL_DISK_NS: Nanos = 15_000_000_000;
 /// Shards that are asked at a time whether they serve.
 const TRIALS_MAX: usize = 256;
 
-/// Takes a snapshot, and notes its checkpoints once all are durable.
+/// Takes a snapshot, notes its checkpoints, and waits until all are durable. The nodes go on saving them if this is
+/// cut off, so the next run needn't begin anew.
 pub(super) fn take_checkpoints(
     client: &Client,
     manifest: &mut Manifest,
@@ -61,9 +62,9 @@ pub(super) fn take_checkpoints(
         (manifest.format, manifest.splitting) = (Format::Compressed, Some(Splitting::of(&cluster.policy)));
         manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
     }
-    await_durable(&shards, holders, reporter)?;
     manifest.shards = shards;
-    manifest.save_unfinished()
+    manifest.save_unfinished()?;
+    await_durable(&manifest.shards, holders, reporter)
 }
 
 fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<HeldView>> {
