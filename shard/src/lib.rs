@@ -26,7 +26,7 @@
 //! There it has an owner with private fields: `Participant` for locks, `Outgoing` and `Incoming` for snapshots, and
 //! `Merge`. `ownership` has merges and recoveries.
 //!
-//! `released` has `Request`, which earlier programs and the wire use in place of the methods for each kind of request.
+//! `released` converts requests, refusals, jobs and saved states to the forms that earlier programs and the wire know.
 //! `status` has what a core reports of its replicas. The other modules are the types that the crate shares with its
 //! callers: requests, commands, state machines, descriptors, messages, output and settings. They know nothing of the
 //! owners.
@@ -74,7 +74,6 @@ mod cursor;
 pub mod descriptor;
 mod group;
 pub mod ids;
-mod job;
 #[doc(hidden)]
 pub mod kinds;
 mod leader_request;
@@ -92,7 +91,6 @@ mod query;
 mod released;
 mod repair;
 pub mod request;
-mod results;
 mod session_table;
 mod sessions;
 mod sink;
@@ -127,18 +125,22 @@ pub use machine::{
 #[doc(hidden)]
 pub use machine::{Export, FilePlace};
 pub use multi_raft::MultiRaft;
+#[doc(hidden)]
+pub use outbox::Event;
 pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,
 };
 pub use peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
 pub use placement::Move;
 #[doc(hidden)]
+pub use released::NODE_STOPPED;
+pub use released::results::Results;
+#[doc(hidden)]
 pub use repair::{RepairEvent, RepairMessage};
 pub use request::{
     Answer, BusyReason, Consistency, MEMBER_CHANGES_MAX, MemberChange, Query, Refusal, Request, RequestId,
     Rest, Row, Seat, UnknownReason, Versioned, ViewId,
 };
-pub use results::Results;
 pub use session_table::Expiry;
 #[doc(hidden)]
 pub use sink::Sink;

@@ -12,7 +12,6 @@
 //! - `calls`: calls that are only passed on.
 
 mod calls;
-mod check;
 mod ownership;
 mod planted;
 mod receive;

@@ -12,15 +12,15 @@ use crate::LeaderReply;
 use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
-use crate::job::JobResult;
 use crate::machine::{Job, JobDone, QueryResult, StateView};
 use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
 use crate::ownership::{Awaited, Frozen};
 use crate::peer::PeerMessage;
+use crate::released::job::JobResult;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{Event, PageUnderWay};
+use crate::transaction::{PageUnderWay, Recovery, Resumed};
 use bytes::Bytes;
 use callers::Callers;
 use floe_raft::ReplicaId;
@@ -29,6 +29,20 @@ use std::collections::BTreeMap;
 
 /// Refused messages of one turn that are reported one by one.
 const REFUSED_TOLD_MAX: usize = 4;
+
+/// What a turn has for the core's worker besides its [`Output`], which is released and can't grow.
+pub enum Event {
+    /// A request to the leader has its reply. Refusals, and the results of cleanups, come as answers instead.
+    Reply(RequestId, LeaderReply),
+    /// The state is to be held, and the reply to this `Resume` is to name it.
+    Resumed(RequestId, Box<Resumed>),
+    /// For the node's coordinator.
+    Recover(Recovery),
+    /// A frozen shard is to be sent to its left neighbour.
+    Frozen(Box<Frozen>),
+    /// A replica has applied the entry of a check.
+    Checked(Box<CheckedState>),
+}
 
 /// Who waits for a job.
 pub(crate) enum Waiter {
@@ -61,15 +75,13 @@ pub(crate) struct Outbox {
     last_job: u64,
     last_number: u64,
     /// A request with a reply in here is open until the worker takes that.
-    pub(crate) transaction_events: Vec<Event>,
+    pub(crate) events: Vec<Event>,
     /// Reads and validations that have found their optimistic lock gone.
     pub(crate) conflicts: u64,
     /// What snapshots for followers and from leaders may take of the disk; `None` = any amount.
     pub(crate) disk_room: Option<u64>,
     /// The last shard whose snapshot was too large for that, and its size.
     pub(crate) out_of_room: Option<(ShardId, u64)>,
-    pub(crate) frozen: Vec<Frozen>,
-    pub(crate) checked: Vec<CheckedState>,
     pub(crate) callers: Callers,
     pub(crate) read_budget: ReadBudget,
     pub(crate) stats: Stats,
@@ -101,7 +113,7 @@ impl Outbox {
     }
 
     pub(crate) fn reply(&mut self, id: RequestId, reply: LeaderReply) {
-        self.transaction_events.push(Event::Reply(id, reply));
+        self.events.push(Event::Reply(id, reply));
     }
 
     pub(crate) fn reply_conflict(&mut self, id: RequestId) {
@@ -173,7 +185,7 @@ impl Outbox {
         self.sends.is_empty()
             && !self.read_budget.has_deferred()
             && self.next.answers.is_empty()
-            && self.transaction_events.is_empty()
+            && self.events.is_empty()
             && self.next.dump_saves.is_empty()
             && self.next.dump_reads.is_empty()
             && self.next.dump_removes.is_empty()

@@ -189,7 +189,7 @@ impl Repairs {
         damage.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
-                outbox.answer(read.id, Answer::Refused(Refusal::NoSuchShard { shard: replica.shard }));
+                outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: replica.shard }));
             }
             if now >= damage.ask_at && replica.incoming.is_idle() {
                 damage.ask_at = now.saturating_add(timeout);
@@ -318,7 +318,7 @@ impl Replica {
     /// The refusal of a request that its damage keeps it from serving.
     pub(crate) fn damage_refusal(&self) -> Refusal {
         match self.defers_to_others() {
-            true => Refusal::NoSuchShard { shard: self.shard },
+            true => Refusal::AskAnother { shard: self.shard },
             false => Refusal::Unavailable { reason: self.damage_report().unwrap_or_default() },
         }
     }

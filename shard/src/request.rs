@@ -295,6 +295,9 @@ pub enum Refusal {
     },
     /// The transaction can't commit any more, because a shard has asked for its fate. No plain call gets to see this.
     Aborted,
+    /// The replica here leaves the request to the others: it is damaged, has no state yet, or doesn't catch up.
+    #[doc(hidden)]
+    AskAnother { shard: ShardId },
     /// The shard can't take this step of a merge now.
     #[doc(hidden)]
     Merging,

@@ -7,11 +7,11 @@
 //! There is one way through a turn. [`MultiRaft::collect`](crate::MultiRaft::collect) takes it with a sink that clones.
 
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::output::{LogWrite, Output};
+use crate::output::LogWrite;
 use crate::peer::PeerMessage;
 use floe_raft::{Entries, LentAppend, ReplicaId};
 
-/// Takes what would go into [`Output::writes`] and into the messages of [`Output::sends`], in the same order.
+/// Takes what would go into `Output::writes` and into the messages of `Output::sends`, in the same order.
 pub trait Sink {
     /// Appends a record to the core's log.
     fn write(&mut self, write: LogWrite);
@@ -27,38 +27,4 @@ pub trait Sink {
 
     /// Sends a [`PeerMessage::Raft`] with an append.
     fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>);
-}
-
-/// The sink that keeps everything as plain data.
-#[derive(Default)]
-pub(crate) struct Cloning {
-    writes: Vec<LogWrite>,
-    sends: Vec<(CoreAddr, PeerMessage)>,
-}
-
-impl Cloning {
-    pub(crate) fn move_to(mut self, out: &mut Output) {
-        out.writes.append(&mut self.writes);
-        for (peer, message) in self.sends {
-            out.sends.entry(peer).or_default().messages.push(message);
-        }
-    }
-}
-
-impl Sink for Cloning {
-    fn write(&mut self, write: LogWrite) {
-        self.writes.push(write);
-    }
-
-    fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
-        self.write(LogWrite::Entries { shard, replica, entries: entries.to_vec() });
-    }
-
-    fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
-        self.sends.push((peer, message));
-    }
-
-    fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
-        self.send(peer, PeerMessage::Raft { shard, epoch, message: append.to_message() });
-    }
 }

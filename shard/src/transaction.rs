@@ -52,7 +52,7 @@ pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 pub(crate) use page::PageUnderWay;
 pub use part::{Change, Check, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX};
 pub(crate) use participant::Participant;
-pub use request::{Checkpoint, Event, Page, Recovery, Resumed, Token};
+pub use request::{Checkpoint, Page, Recovery, Resumed, Token};
 pub use small_bytes::SmallBytes;
 pub use span::Span;
 pub(crate) use step::unarchive;

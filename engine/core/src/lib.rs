@@ -5,6 +5,7 @@
 //! | [`worker`] | one core: start, turns, routing of requests, stop |
 //! | [`seam`] | a core's inputs and effects |
 //! | [`transaction`] | transactions, batches across shards and snapshots, for callers and coordinators |
+//! | [`merge`] | carries out the merges that the placement driver orders |
 //! | [`views`] | the states that a core publishes or holds for readers |
 //! | [`routing`] | which shard has a key, when a request is sent again, and where its answer arrives |
 //! | [`protocol`] | what travels between processes, and its encodings |
@@ -19,6 +20,7 @@
 pub mod boot_record;
 pub mod error;
 pub mod key_text;
+pub mod merge;
 pub mod metrics;
 pub mod op;
 pub mod placement;

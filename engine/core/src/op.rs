@@ -6,6 +6,7 @@
 mod meta;
 pub(crate) mod transaction;
 
+pub use floe_shard::NODE_STOPPED;
 pub use meta::{ControlError, MetaResult};
 pub use transaction::{HeldView, HolderRequest, Transact};
 
@@ -18,9 +19,6 @@ use floe_shard::{
 };
 use std::sync::Arc;
 
-/// What a caller is told of [`Refusal::Stopped`]. The released errors have no variant for it.
-pub const NODE_STOPPED: &str =
-    "the node has shut down, or its core has failed: open it again, and use a new client";
 /// What an op counts for in byte budgets, besides its keys and values.
 pub const OP_BYTES: usize = 136;
 

@@ -195,9 +195,9 @@ pub struct Effects {
 pub enum BackgroundTask {
     /// For the node's coordinator.
     Recover(Recovery),
-    /// For the coordinator: a merge is to begin.
+    /// A merge is to begin.
     Merge(Arc<MergeOrder>),
-    /// For the coordinator: a frozen shard is to go to its left neighbour.
+    /// A frozen shard is to go to its left neighbour.
     Absorb(Frozen),
     /// This backup's checkpoint with this number is to be made durable.
     SaveCheckpoint(u128, u64, Box<Checkpoint>),

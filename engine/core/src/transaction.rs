@@ -8,13 +8,11 @@
 //! - `interactive`: a caller's transaction, with its `read_set` and `write_set`; `caller` sends its commit;
 //! - `service`: where a node takes these, once the cluster has enabled transactions;
 //! - `coordinator`: the two-phase commit, and recovery; `plan` cuts a batch into its shards' parts;
-//! - `snapshot`: pauses the writers of some ranges, and has their leaders keep views;
-//! - `merge`: the requests between two shards that merge.
+//! - `snapshot`: pauses the writers of some ranges, and has their leaders keep views.
 
 mod caller;
 mod coordinator;
 mod interactive;
-mod merge;
 mod plan;
 mod read_set;
 mod service;

@@ -105,6 +105,8 @@ pub struct WorkerConfig {
     pub metrics: Arc<CoreMetrics>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
+    /// How often a call of this thread has found no file descriptor. A restore that fails for that shows no damage.
+    pub descriptors_lacked: fn() -> u64,
     /// What the node knows of its cluster; `None` in tests that need no meta shard.
     pub cluster_state: Option<Arc<ClusterState>>,
 }

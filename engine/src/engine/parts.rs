@@ -10,7 +10,9 @@ use crate::mailbox::{Control, Mailbox, TaskRunner};
 use crate::node_handle::readers::Readers;
 use crate::node_handle::{Cores, NodeHandle};
 use crate::transport::{HelloIdentity, PeerStores};
+use floe_core::merge;
 use floe_core::metrics::CoreMetrics;
+use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
 use floe_core::tuning::CoreTuning;
@@ -79,14 +81,15 @@ impl Parts {
             cells: node.cells.clone(),
         })));
         let new = || {
-            Arc::new(Service::new(cores, self.entry.cluster_state.clone(), start, self.metrics[0].clone()))
+            let cluster_state = self.entry.cluster_state.clone();
+            Arc::new(Service::new(cores.clone(), cluster_state, start, self.metrics[0].clone()))
         };
         let (coordinator, files) =
             (node.transactions.get_or_init(new).coordinator.clone(), self.checkpoints.clone());
         let runner: TaskRunner = Arc::new(move |task| match task {
             BackgroundTask::Recover(recovery) => coordinator.recover(recovery),
-            BackgroundTask::Merge(order) => coordinator.merge(order),
-            BackgroundTask::Absorb(frozen) => coordinator.absorb(frozen),
+            BackgroundTask::Merge(order) => spawn(merge::freeze(cores.clone(), order)),
+            BackgroundTask::Absorb(frozen) => spawn(merge::absorb(cores.clone(), frozen)),
             BackgroundTask::SaveCheckpoint(backup, number, checkpoint) => {
                 files.save(backup, number, checkpoint)
             }
@@ -125,6 +128,7 @@ impl Parts {
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),
+            descriptors_lacked: floe_os::open_files::lacked_here,
             cluster_state: Some(self.entry.cluster_state.clone()),
         }
     }

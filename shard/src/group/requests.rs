@@ -300,7 +300,7 @@ impl Replica {
     /// Sends the reads that wait for entries to other replicas, because this one doesn't catch up.
     pub(crate) fn turn_reads_away(&mut self, outbox: &mut Outbox) {
         while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
-            outbox.answer(read.id, Answer::Refused(Refusal::NoSuchShard { shard: self.shard }));
+            outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: self.shard }));
         }
     }
 

@@ -1,5 +1,5 @@
 //! [`SystemState`]: the replicated state that the state machine knows nothing of. It is saved with the rows, at one
-//! mark. `results.rs` encodes it.
+//! mark. `released/results.rs` encodes it.
 
 use crate::descriptor::KeyRange;
 use crate::ownership::Ownership;

@@ -11,7 +11,7 @@ use crate::placement::{self, Move};
 use crate::request::RequestId;
 use crate::split::{self, Split, SplitEvent, SplitLimits, SplitOrder};
 use crate::status::{Glance, LeaseSupports, Readable, ShardStatus, Stats};
-use crate::transaction::{Event, LockStats};
+use crate::transaction::LockStats;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos, Raft, Support};
 use std::ops::Bound;
@@ -442,17 +442,6 @@ impl MultiRaft {
     }
 
     // --- transactions
-
-    /// What has come up since the last call. Call it after [`MultiRaft::collect`], once the turn's views are published.
-    #[doc(hidden)]
-    pub fn take_transaction_events(&mut self) -> Vec<Event> {
-        for event in &self.outbox.transaction_events {
-            if let Event::Reply(id, _) | Event::Resumed(id, _) = event {
-                self.outbox.callers.close(*id);
-            }
-        }
-        std::mem::take(&mut self.outbox.transaction_events)
-    }
 
     /// So many requests may wait for locks and pauses from now on; at first none may.
     #[doc(hidden)]

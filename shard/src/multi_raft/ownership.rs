@@ -7,7 +7,7 @@ use crate::descriptor::Descriptor;
 use crate::group::Lifecycle;
 use crate::ids::ShardId;
 use crate::machine::StateMachine;
-use crate::ownership::{Frozen, RecoveryOrder, ReplicaReport, Service};
+use crate::ownership::{RecoveryOrder, ReplicaReport, Service};
 
 #[doc(hidden)]
 impl MultiRaft {
@@ -19,11 +19,6 @@ impl MultiRaft {
     /// Whether the shard is led here, and has too many requests to merge by itself.
     pub fn is_busy(&self, shard: ShardId) -> bool {
         self.splits.finder.is_busy(shard)
-    }
-
-    /// The shards that are to be sent to their left neighbours now. Call it once the turn's views are published.
-    pub fn take_frozen(&mut self) -> Vec<Frozen> {
-        std::mem::take(&mut self.outbox.frozen)
     }
 
     /// Destroys the shard's replica here if `owner` supersedes it. Some replica must have applied `owner`.

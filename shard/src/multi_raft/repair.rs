@@ -1,6 +1,7 @@
-//! The calls about damaged replicas, and the backpressure on single replicas.
+//! The calls that find and repair damaged replicas, and the backpressure on single replicas.
 
-use floe_raft::{Nanos, ReplicaId};
+use crate::check::{self, CHECK_VERSION};
+use floe_raft::{EntryKind, Nanos, ReplicaId};
 
 use super::MultiRaft;
 use crate::ids::{CoreAddr, ShardId};
@@ -9,6 +10,16 @@ use crate::repair::{RepairEvent, RepairMessage};
 
 #[doc(hidden)]
 impl MultiRaft {
+    /// Proposes a check's entry, if the shard is led here. All nodes must know its version.
+    pub fn maybe_propose_check(&mut self, now: Nanos, shard: ShardId, check: u128) {
+        let (now, entry) = (self.advance_clock(now), check::encode(check));
+        if let Some(slot) = self.table.running(shard)
+            && self.table[slot].raft.propose(now, EntryKind::Admin, CHECK_VERSION, entry).is_ok()
+        {
+            self.table.touch(slot);
+        }
+    }
+
     /// The state of the shard's replica here is wrong. It is served no more, and a leader's snapshot replaces it. An
     /// only voter goes on serving.
     pub fn note_damage(&mut self, shard: ShardId, reason: String) {

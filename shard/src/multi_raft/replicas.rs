@@ -7,7 +7,7 @@ use crate::ids::{CoreAddr, ShardId};
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use crate::ownership::OwnershipEntry;
-use crate::results::Results;
+use crate::released::results::Results;
 use crate::split::{Half, SavedState};
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
 

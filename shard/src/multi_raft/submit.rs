@@ -115,7 +115,7 @@ impl MultiRaft {
         let slot = self.slot_for_request(shard)?;
         let replica = &self.table[slot];
         if matches!(touched, Touched::Read(_)) && (!replica.is_fed() || replica.defers_to_others()) {
-            return Err(Answer::Refused(Refusal::NoSuchShard { shard }));
+            return Err(Answer::Refused(Refusal::AskAnother { shard }));
         }
         self.splits.finder.maybe_sample(replica, touched);
         Ok(slot)
@@ -129,7 +129,7 @@ impl MultiRaft {
     }
 
     /// Takes a request of a transaction, a snapshot or a merge. Its reply follows in
-    /// [`MultiRaft::take_transaction_events`]. A refusal, and the result of a cleanup, follow in
+    /// [`MultiRaft::take_events`]. A refusal, and the result of a cleanup, follow in
     /// [`crate::Output::answers`].
     ///
     /// # Errors

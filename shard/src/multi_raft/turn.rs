@@ -9,11 +9,11 @@ use crate::check::CheckedState;
 use crate::group::{Applied, Fetching};
 use crate::ids::ShardId;
 use crate::leadership::post;
-use crate::outbox::Waiter;
+use crate::outbox::{Event, Waiter};
 use crate::output::{LogWrite, Output, PersistToken};
 use crate::ownership::OwnershipEntry;
 use crate::peer::PeerMessage;
-use crate::sink::{Cloning, Sink};
+use crate::sink::Sink;
 use crate::snapshot::end_transfers;
 use crate::table::PREFETCHED_MAX;
 use floe_raft::{EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
@@ -43,14 +43,6 @@ impl Turn {
 }
 
 impl MultiRaft {
-    /// Steps the replicas that are ready, each once at the most, and adds what they want done to `out`. What the caps
-    /// leave over waits for the next call: see [`MultiRaft::has_work`].
-    pub fn collect(&mut self, now: Nanos, out: &mut Output) {
-        let mut sink = Cloning::default();
-        self.collect_into(now, out, &mut sink);
-        sink.move_to(out);
-    }
-
     /// [`MultiRaft::collect`] without a clone of any entry. Log records and messages go to `sink`. [`Output::writes`]
     /// gets nothing, and [`Output::sends`] only heartbeats and their answers.
     #[doc(hidden)]
@@ -77,6 +69,17 @@ impl MultiRaft {
         self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox, out);
         self.leadership.post_older_heartbeats(out);
         self.outbox.move_to(out, sink);
+    }
+
+    /// What has come up since the last call. Call it after [`MultiRaft::collect`], once the turn's views are published.
+    #[doc(hidden)]
+    pub fn take_events(&mut self) -> Vec<Event> {
+        for event in &self.outbox.events {
+            if let Event::Reply(id, _) | Event::Resumed(id, _) = event {
+                self.outbox.callers.close(*id);
+            }
+        }
+        std::mem::take(&mut self.outbox.events)
     }
 
     /// Whether [`MultiRaft::collect`] would do something.
@@ -352,7 +355,7 @@ impl MultiRaft {
             replica.note_applied(mark, size);
             if let Some(entry) = &other {
                 replica.apply_other(entry);
-                outbox.checked.extend(CheckedState::at(entry, replica));
+                outbox.events.extend(CheckedState::at(entry, replica).map(|it| Event::Checked(it.into())));
             }
             outbox.stats.applied += 1;
             self.turn.applied_bytes += size;

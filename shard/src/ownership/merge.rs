@@ -17,7 +17,8 @@
 //! Invariant: a frozen shard is read in no way, and doesn't go back to work. Nobody there can tell that no `Absorb` is
 //! committed. So its keys wait while the left shard has no leader.
 
-use crate::job::{JobResult, job};
+use crate::outbox::Event;
+use crate::released::job::{JobResult, job};
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -150,8 +151,9 @@ impl Merge {
             // Another replica's snapshot may be a little longer than the one that was measured.
             Stage::Resting(_) | Stage::Due(_) => *stage = Stage::Sending(start_job(BATCH_BYTES_MAX, cx)),
             Stage::Sending(job) => {
-                let frozen = |snapshot| Frozen { descriptor: cx.descriptor.clone(), snapshot };
-                cx.outbox.frozen.extend(job.get()?.iter().cloned().map(frozen));
+                let frozen =
+                    |snapshot| Event::Frozen(Frozen { descriptor: cx.descriptor.clone(), snapshot }.into());
+                cx.outbox.events.extend(job.get()?.iter().cloned().map(frozen));
                 if_planted!(Bug::FrozenShardThaws => cx.system.ownership.service = Service::Serving);
                 *stage = Stage::Due(now + PATIENCE_NS);
             }

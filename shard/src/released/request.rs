@@ -115,7 +115,7 @@ impl MultiRaft {
     /// # Errors
     /// The answer, if there is one at once: a refusal, or what a stale read found.
     pub fn submit(&mut self, now: Nanos, id: RequestId, request: Request) -> Result<(), Answer> {
-        match request {
+        let mut submitted = match request {
             Request::Write { shard, command } => self.submit_write(now, id, shard, command),
             Request::Read { shard, range_epoch, query, consistency } => {
                 let route = Route { shard, range_epoch };
@@ -130,7 +130,9 @@ impl MultiRaft {
             Request::ChangeMembers { shard, changes, force } => {
                 self.submit_member_change(now, id, shard, changes, force)
             }
-        }
+        };
+        submitted.as_mut().err().into_iter().for_each(Answer::make_released);
+        submitted
     }
 }
 

@@ -22,7 +22,7 @@ use crate::descriptor::Descriptor;
 use crate::group::SystemState;
 use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead};
-use crate::results::{ENCODED_BYTES_MAX, Results, is_extended};
+use crate::released::results::{ENCODED_BYTES_MAX, Results, is_extended};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};

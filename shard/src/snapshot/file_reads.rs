@@ -1,7 +1,7 @@
 //! [`FileReads`]: what one follower has asked of an export's files. One chunk is read at a time, in the order of the
 //! pulls, so that the machine can check a file as it goes by.
 
-use crate::job::{JobResult, job};
+use crate::released::job::{JobResult, job};
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::Arc;

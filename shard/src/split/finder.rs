@@ -8,7 +8,7 @@
 //! Either key is then cut to its shortest prefix that parts the shard as well, since every node holds every boundary.
 
 use super::Touched;
-use crate::job::job;
+use crate::released::job::job;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;

@@ -8,14 +8,15 @@ use super::evaluate::{Evaluation, evaluate, evaluate_now};
 use super::lock_table::{Prepared, Record};
 use super::optimistic::OptimisticLocks;
 use super::part::{Change, Part};
-use super::request::{Event, Recovery};
+use super::request::Recovery;
 use super::span::Span;
 use super::step::{Cleanup, Step, TransactionId};
 use super::watch::PATIENCE_MIN_NS;
 use crate::command::COMMAND_HEAD_BYTES;
 use crate::group::{Applied, Context};
-use crate::job::{JobResult, job};
 use crate::machine::CommandResult;
+use crate::outbox::Event;
+use crate::released::job::{JobResult, job};
 use crate::request::{Answer, BusyReason, Refusal};
 use floe_raft::{Bug, Index, Mark, if_planted};
 
@@ -78,7 +79,7 @@ impl Applier<'_, '_> {
         if self.cx.raft.is_leader() {
             let Record { primary, others: spans } = record.clone();
             let recovery = Recovery { id, primary, spans, has_record: true, patience_ns: PATIENCE_MIN_NS };
-            self.cx.outbox.transaction_events.push(Event::Recover(recovery));
+            self.cx.outbox.events.push(Event::Recover(recovery));
         }
         self.cx.system.locks.add_record(id, record);
         Ok(())

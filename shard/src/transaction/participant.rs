@@ -12,13 +12,13 @@ use super::apply::{Applier, Pending};
 use super::optimistic::OptimisticLocks;
 use super::page::PageUnderWay;
 use super::pauses::{Pause, Pauses, Stage};
-use super::request::{Event, Token};
+use super::request::Token;
 use super::span::{Access, Span, span_of, visit_batch};
 use super::step::{STEP_VERSION, Step, TransactionId};
 use super::waiting::{Blocked, Blocker, Waiting};
 use crate::command::{CommandHead, split_head};
 use crate::group::{Applied, Context, PendingRead, Reading};
-use crate::outbox::Outbox;
+use crate::outbox::{Event, Outbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
 use bytes::Bytes;
@@ -159,7 +159,7 @@ impl Participant {
                 pauses.begin(Token(*term, cx.outbox.next_number()), pause, waiting)?;
             }
             LeaderRequest::Resume { pause, keeps_view } => match pauses.end(pause, cx.outbox) {
-                Some(resumed) if keeps_view => cx.outbox.transaction_events.push(Event::Resumed(id, resumed)),
+                Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
                 _ => cx.outbox.reply(id, LeaderReply::Broken),
             },
             other => unreachable!("{other:?} concerns no lock of the leader"),

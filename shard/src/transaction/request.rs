@@ -6,9 +6,7 @@
 use super::small_bytes::SmallBytes;
 use super::span::Span;
 use super::step::TransactionId;
-use crate::LeaderReply;
 use crate::machine::{DumpHead, StateMachine, StateView};
-use crate::request::RequestId;
 use floe_raft::{Index, Nanos, Term};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::{Arc, Mutex};
@@ -68,14 +66,4 @@ pub struct Recovery {
     /// The leader has the commit record, which is forgotten in the end. Else it has a part, and the primary is asked.
     pub has_record: bool,
     pub patience_ns: Nanos,
-}
-
-/// What transactions ask of a core's worker.
-pub enum Event {
-    /// A request to the leader has its reply. Refusals, and the results of cleanups, come as answers instead.
-    Reply(RequestId, LeaderReply),
-    /// The state is to be held, and the reply to this `Resume` is to name it.
-    Resumed(RequestId, Box<Resumed>),
-    /// For the node's coordinator.
-    Recover(Recovery),
 }

@@ -136,10 +136,11 @@ impl Leader {
             self.answers.extend(out.answers);
             self.flushes += out.dump_saves.len();
             out.jobs.into_iter().for_each(|(token, job)| self.multi.job_done(token, job()));
-            for event in self.multi.take_transaction_events() {
+            for event in self.multi.take_events() {
                 match event {
                     Event::Reply(_, reply) => self.replies.push(reply),
                     Event::Resumed(_, resumed) => self.resumed.push(*resumed),
+                    Event::Frozen(_) | Event::Checked(_) => {}
                     Event::Recover(recovery) => self.recoveries.push(recovery),
                 }
             }

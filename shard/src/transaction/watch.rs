@@ -6,13 +6,13 @@
 //! Pauses alone need no looks. A snapshot may pause all shards, and their turns would keep the core from ending it.
 
 use super::Participant;
-use super::request::{Event, Recovery};
+use super::request::Recovery;
 use super::span::Span;
 use super::step::TransactionId;
 use super::waiting::Blocker;
 use crate::group::Context;
 use crate::ids::ShardId;
-use crate::outbox::Outbox;
+use crate::outbox::{Event, Outbox};
 use crate::request::{Refusal, RequestId};
 use crate::table::Table;
 use bytes::Bytes;
@@ -208,7 +208,7 @@ impl Watched {
                 let patience_ns = (now - age.since).clamp(PATIENCE_MIN_NS, PATIENCE_MAX_NS);
                 let (primary, has_record) = (primary.clone(), time_to_live_ms.is_none());
                 let recovery = Recovery { id, primary, spans: spans.to_vec(), has_record, patience_ns };
-                cx.outbox.transaction_events.push(Event::Recover(recovery));
+                cx.outbox.events.push(Event::Recover(recovery));
                 age.due_at = now + patience_ns;
             }
             overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));

@@ -32,6 +32,7 @@ pub struct Node {
     /// Snapshots aren't saved for the time being.
     pub snapshots_stuck: bool,
     pub answers: BTreeMap<RequestId, Answer>,
+    pub frozen: Vec<ownership::Frozen>,
     pub heartbeats_sent: u64,
     /// Messages of groups and rows of heartbeats.
     pub words_sent: u64,
@@ -319,6 +320,7 @@ impl Node {
             resets: Vec::new(),
             snapshots_stuck: false,
             answers: BTreeMap::new(),
+            frozen: Vec::new(),
             heartbeats_sent: 0,
             words_sent: 0,
             messages_per_turn: 0,
@@ -370,6 +372,11 @@ impl Node {
             let written = out.writes.len();
             let applied = self.multi.stats().applied;
             self.multi.collect(now, &mut out);
+            for event in self.multi.take_events() {
+                if let Event::Frozen(frozen) = event {
+                    self.frozen.push(*frozen);
+                }
+            }
             self.applied_per_turn = self.applied_per_turn.max(self.multi.stats().applied - applied);
             let entries = out.writes[written..].iter().map(entries_of).max().unwrap_or(0);
             self.entries_per_turn = self.entries_per_turn.max(entries);

@@ -31,7 +31,7 @@ fn merged() -> (Cluster, Frozen) {
     let leader = cluster.await_leader(S2);
     assert_eq!(value_of(&cluster.ask(leader, addition(S2, 7, 1, 1))), Some(&1i64.to_le_bytes()[..]));
     ask(&mut cluster, S2, MergeRequest::Freeze).expect("it is small");
-    let frozen = cluster.nodes[leader].multi.take_frozen().remove(0);
+    let frozen = cluster.nodes[leader].frozen.remove(0);
     ask(&mut cluster, S1, MergeRequest::Absorb(frozen.snapshot.clone())).expect("they are neighbours");
     assert_eq!(descriptor(&cluster, S1).range, KeyRange::all());
     (cluster, frozen)
@@ -71,7 +71,7 @@ fn a_shard_is_sent_although_its_freeze_ends_a_second_attempt() {
     // No message gives the leader another turn.
     cluster.isolated.extend([leader]);
     cluster.run(20);
-    assert_eq!(cluster.nodes[leader].multi.take_frozen().len(), 1);
+    assert_eq!(cluster.nodes[leader].frozen.len(), 1);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::S1;
 use crate::cluster::{Cluster, MS, addr, get, value_of, write};
 use floe_raft::{Raft, Term};
 use floe_shard::support::{Heartbeat, SupportMessage};
-use floe_shard::*;
+use floe_shard::{Event, *};
 
 /// A cluster in which no replica has anything left to do.
 pub fn idle_cluster(members: usize, shards: u32) -> Cluster {
@@ -394,7 +394,7 @@ fn support_is_that_of_the_core_that_answered() {
 }
 
 fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
-    use floe_shard::transaction::{Event, Span};
+    use floe_shard::transaction::Span;
     use floe_shard::{LeaderReply, LeaderRequest};
     let (mut cluster, [leader, ..]) = one_shard(3);
     let mut ids = (1 << 40..).map(RequestId);
@@ -409,7 +409,7 @@ fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
             )
             .unwrap();
         multi.collect(now, &mut Output::default());
-        multi.take_transaction_events().pop()
+        multi.take_events().pop()
     };
     let (reader, span) = (1, Span::Key("a".into()));
     let read = LeaderRequest::Read { reader, lock: None, span: span.clone(), limit: 1, reverse: false };

@@ -250,6 +250,7 @@ impl Process {
                 cells: cells.clone(),
                 metrics: Arc::new(CoreMetrics::default()),
                 disk: node.disk_space.clone(),
+                descriptors_lacked: || 0,
                 cluster_state: cluster_state.clone(),
             };
             let (shard, wal, sessions) = (config.shard.clone(), plan.wal.clone(), plan.sessions);

@@ -12,6 +12,7 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
 use crate::plan::Plan;
 use bytes::Bytes;
+use floe_core::merge;
 use floe_core::op::Reply;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
@@ -35,7 +36,7 @@ pub(crate) struct Transactions {
     awaited: BTreeMap<ClientId, Arc<Slot>>,
     numbers: ClientId,
     /// Of each node's last process that has started, with its incarnation.
-    coordinators: BTreeMap<usize, (u64, Arc<Coordinator>)>,
+    coordinators: BTreeMap<usize, (u64, Arc<Coordinator>, Arc<SimPort>)>,
     /// Clients' operations without an outcome.
     under_way: u64,
 }
@@ -77,15 +78,13 @@ impl Cluster {
         self.with_world(|cluster, world| {
             let incarnation = cluster.nodes[node].incarnation;
             let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
-            cluster
-                .transactions
-                .coordinators
-                .insert(node, (incarnation, Coordinator::new(port, start.store_uuid, start.boot_epoch)));
+            let coordinator = Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch);
+            cluster.transactions.coordinators.insert(node, (incarnation, coordinator, port));
         });
     }
 
     fn coordinator(&self, node: usize) -> Option<Arc<Coordinator>> {
-        let (incarnation, coordinator) = self.transactions.coordinators.get(&node)?;
+        let (incarnation, coordinator, _) = self.transactions.coordinators.get(&node)?;
         (self.nodes[node].process.is_some() && self.nodes[node].incarnation == *incarnation)
             .then(|| coordinator.clone())
     }
@@ -105,17 +104,18 @@ impl Cluster {
 
     fn do_task(&mut self, node: usize, task: BackgroundTask, world: &World) {
         let Some(coordinator) = self.coordinator(node) else { return };
+        let port = self.transactions.coordinators[&node].2.clone();
         match task {
             BackgroundTask::Recover(recovery) => {
                 self.found.overdue_parts += u64::from(!recovery.has_record);
                 coordinator.recover(recovery);
             }
-            BackgroundTask::Merge(order) => coordinator.merge(order),
+            BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
             BackgroundTask::Absorb(frozen) => {
                 // As from a leader that was cut off for long.
-                let (late, again) = (frozen.clone(), coordinator.clone());
-                world.after(self.random.below(3 * SEC), move |_| again.absorb(late));
-                coordinator.absorb(frozen);
+                let (late, again) = (frozen.clone(), port.clone());
+                world.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(again, late)));
+                spawn(merge::absorb(port, frozen));
             }
             BackgroundTask::SaveCheckpoint(..) | BackgroundTask::RemoveCheckpoint(_) => {
                 unreachable!("no backup is simulated")

@@ -5,9 +5,9 @@
 
 use super::control::{CONTROL_VERSION, ControlMessage, ControlReply, ControlRequest};
 use super::transaction::{TransactionMessage, TransactionRequest, result_of};
-use crate::op::{Lane, NODE_STOPPED, Op, Reply};
+use crate::op::{Lane, Op, Reply};
 use floe_raft::Nanos;
-use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Refusal, Request, Route};
+use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
 
 /// No released client sends this lowest byte for another reason.
 const KEYS_ONLY: u32 = 0xA5;
@@ -55,7 +55,10 @@ impl Message {
     }
 
     /// The reply to the op with this number, in that op's lane.
-    pub fn of_reply(id: u64, lane: Lane, reply: Reply) -> Self {
+    pub fn of_reply(id: u64, lane: Lane, mut reply: Reply) -> Self {
+        if let Reply::Refused(refusal) = &mut reply {
+            refusal.make_released();
+        }
         match lane {
             Lane::Shard => Self::Batch(PeerMessage::Answer { id, answer: answer_of(reply) }),
             Lane::Coordination => Self::Transaction(TransactionMessage::Reply(id, result_of(reply))),
@@ -90,9 +93,6 @@ fn answer_of(reply: Reply) -> Answer {
         Reply::Value(value) => Answer::Value(value),
         Reply::Rows { rows, rest } => Answer::Rows { rows, rest },
         Reply::Done => Answer::Done,
-        Reply::Refused(Refusal::Stopped) => {
-            Answer::Refused(Refusal::Unavailable { reason: NODE_STOPPED.into() })
-        }
         Reply::Refused(refusal) => Answer::Refused(refusal),
         Reply::Unknown(reason) => Answer::Unknown(reason),
         Reply::Leader(_) | Reply::View(_) | Reply::Snapshot(_) | Reply::Checkpoints(_) | Reply::Meta(_) => {
@@ -118,7 +118,8 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, version: u16) -> Result<(),
 #[cfg(test)]
 mod tests {
     use super::*;
-    use floe_shard::{Consistency, ShardId};
+    use crate::op::MetaResult;
+    use floe_shard::{Consistency, Refusal, ShardId};
 
     fn sent(op: &Op) -> Request {
         let Message::Batch(PeerMessage::Request { request, .. }) = Message::of_op(1, NodeId(1), 0, op) else {
@@ -148,6 +149,21 @@ mod tests {
                 }
             };
             assert_eq!(Op::from(sent(&scan(0x1FF))), scan(on_the_wire));
+        }
+    }
+
+    #[test]
+    fn a_replica_that_sends_readers_on_is_a_missing_one_on_the_wire() {
+        for lane in [Lane::Shard, Lane::Coordination, Lane::Meta] {
+            let shard = ShardId::META;
+            let arrived: Reply =
+                match Message::of_reply(1, lane, Reply::Refused(Refusal::AskAnother { shard })) {
+                    Message::Batch(PeerMessage::Answer { answer, .. }) => answer.into(),
+                    Message::Transaction(TransactionMessage::Reply(_, result)) => result.into(),
+                    Message::Control(ControlMessage::Reply(_, Err(error))) => MetaResult::Err(error).into(),
+                    _ => panic!("{lane:?} has sent no refusal"),
+                };
+            assert_eq!(arrived, Reply::Refused(Refusal::NoSuchShard { shard }), "{lane:?}");
         }
     }
 

@@ -4,7 +4,7 @@
 //! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes.
 
 use crate::op::transaction::size_of_leader_request;
-use crate::op::{HeldView, HolderRequest, NODE_STOPPED, Op, Reply, Transact};
+use crate::op::{HeldView, HolderRequest, Op, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
@@ -187,9 +187,7 @@ impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Busy(reason) => Self::Busy(reason as u8),
-            Refusal::Merging => Self::Busy(BusyReason::MemberChange as u8),
             Refusal::Disabled { reason } => Self::Disabled(reason),
-            Refusal::Stopped => Self::Unavailable(NODE_STOPPED.into()),
             Refusal::NotLeader { leader } => Self::NotLeader(leader.map(|node| node.0)),
             Refusal::Overwritten => Self::NotLeader(None),
             Refusal::WrongEpoch { descriptor } => Self::WrongEpoch(descriptor.encode()),

@@ -10,14 +10,12 @@
 use super::plan::{Plan, Share};
 use super::snapshot;
 use crate::op::{Op, Outcome, Reply, Transact};
-use crate::placement::MergeOrder;
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
-use floe_shard::ownership::Frozen;
 use floe_shard::transaction::{Change, Check, Cleanup, Recovery, SmallBytes, Span, Step, TransactionId};
 use floe_shard::{BusyReason, CommandHead, Descriptor, KEY_BYTES_MAX, LeaderRequest, Refusal, Route, Stamp};
 use parking_lot::Mutex;
@@ -228,18 +226,6 @@ impl Coordinator {
                 drop(this.resolve(id, spans, commits, deadline + patience_ns).await);
             }
         });
-    }
-
-    /// Begins a merge that the placement driver has ordered.
-    pub fn merge(&self, order: Arc<MergeOrder>) {
-        let port = Arc::clone(&self.port);
-        spawn(async move { super::merge::freeze(&*port, &order).await });
-    }
-
-    /// Sends a frozen shard to its left neighbour.
-    pub fn absorb(&self, frozen: Frozen) {
-        let port = Arc::clone(&self.port);
-        spawn(async move { super::merge::absorb(&*port, frozen).await });
     }
 
     /// Whether the transaction has committed; if not, it never will. `None` = the primary doesn't say.

@@ -1,11 +1,11 @@
 //! A core's part in the checks that compare replicas.
 
 use super::context::Context;
-use crate::metrics::{add, set};
+use crate::metrics::set;
 use crate::placement::ClusterVersion;
 use crate::views::checks::CoreOrder;
 
-/// Carries the orders of checks out, and hands them the states that they wait for. Called regularly.
+/// Carries the orders of checks out, and ends those that were given up. Called regularly.
 pub(super) fn look_after_checks(cx: &mut Context) {
     let (checks, metrics) = (&cx.config.cells.checks, &cx.config.metrics);
     let all_know_entry =
@@ -19,13 +19,7 @@ pub(super) fn look_after_checks(cx: &mut Context) {
             CoreOrder::Replace(why) => cx.multi.note_damage(shard, why),
         }
     }
-    let mut unused = checks.take_unused(cx.now);
-    for state in cx.multi.take_checked() {
-        match checks.offer(state) {
-            Ok(()) => add(&metrics.replicas_checked, 1),
-            Err(rows) => unused.extend(rows),
-        }
-    }
+    let unused = checks.take_unused(cx.now);
     if !unused.is_empty() {
         cx.multi.free(unused);
     }

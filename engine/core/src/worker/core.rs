@@ -19,6 +19,7 @@ use super::stopping::Stopping;
 use super::{WorkerConfig, checks, gauges, ownership, repairs, restore, splits, transactions};
 use crate::boot_record::BootRecord;
 use crate::metrics::add;
+use crate::op::Reply;
 use crate::protocol::codec;
 use crate::protocol::control::ControlMessage;
 use crate::seam::{BackgroundTask, CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
@@ -26,7 +27,7 @@ use crate::tuning::CoreTuning;
 use floe_raft::Nanos;
 use floe_shard::output::{Output, PersistToken, RefusedMessage};
 use floe_shard::peer::{PeerBatch, PeerMessage};
-use floe_shard::{CoreAddr, MultiRaft, ShardId};
+use floe_shard::{CoreAddr, Event, MultiRaft, ShardId};
 use floe_wal::disk::{DiskResult, OpId, OpOwner};
 use floe_wal::{FrameSeq, Wal};
 use std::collections::VecDeque;
@@ -352,8 +353,7 @@ impl Core {
             cx.outbox.send_batch(peer, batch);
         }
         self.router.pass_answers_on(&mut output.answers, cx);
-        transactions::pass_transactions_on(&mut self.router, cx);
-        cx.effects.tasks.extend(cx.multi.take_frozen().into_iter().map(BackgroundTask::Absorb));
+        pass_events_on(&mut self.router, cx);
         gauges::note_leaders(&output.leaders, cx);
         self.router.unpark_split(&output.leaders, cx);
         output.leaders.clear();
@@ -423,6 +423,27 @@ impl Core {
             }
         }
     }
+}
+
+/// Called in each turn, once the views are published.
+fn pass_events_on(router: &mut Router, cx: &mut Context) {
+    let mut absorbs = Vec::new();
+    for event in cx.multi.take_events() {
+        match event {
+            Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),
+            Event::Resumed(id, resumed) => {
+                let Some(shard) = router.requests().get(id).map(|it| it.op.shard()) else { continue };
+                router.finish(id, transactions::hold_view(shard, *resumed, cx).into(), cx);
+            }
+            Event::Recover(recovery) => cx.effects.tasks.push(BackgroundTask::Recover(recovery)),
+            Event::Frozen(frozen) => absorbs.push(BackgroundTask::Absorb(*frozen)),
+            Event::Checked(state) => match cx.config.cells.checks.offer(*state) {
+                Ok(()) => add(&cx.config.metrics.replicas_checked, 1),
+                Err(rows) => cx.multi.free(Vec::from_iter(rows)),
+            },
+        }
+    }
+    cx.effects.tasks.extend(absorbs);
 }
 
 /// Keeps what has to wait until all records so far are durable. The turns of one frame share one list.

@@ -29,7 +29,8 @@ pub(super) fn successor_of(
     let table = &cx.config.cells.routing_table;
     match refusal {
         Refusal::WrongEpoch { descriptor } => table.learn([&**descriptor]),
-        Refusal::NotLeader { leader: None } | Refusal::NoSuchShard { .. } if shard != ShardId::META => {}
+        Refusal::NotLeader { leader: None } | Refusal::NoSuchShard { .. } | Refusal::AskAnother { .. }
+            if shard != ShardId::META => {}
         _ => return None,
     }
     let successor = table.map().successor(shard).cloned().map(Box::new);

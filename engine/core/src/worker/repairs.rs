@@ -48,7 +48,7 @@ pub(super) fn detour(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
         return None;
     }
     let Some(view) = op.view() else {
-        return cx.multi.is_damaged(shard).then_some(Reply::Refused(Refusal::NoSuchShard { shard }));
+        return cx.multi.is_damaged(shard).then_some(Reply::Refused(Refusal::AskAnother { shard }));
     };
     views.get(cx.now, view)?.view.is_damaged().then(|| {
         views.let_go(view);

@@ -10,7 +10,6 @@ use crate::worker::promise::{DurablePromise, wanted_promise_ns};
 use crate::worker::snapshots::snapshot_path;
 use crate::worker::start::{FoundAtStart, FoundShard};
 use bytes::Bytes;
-use floe_os::open_files;
 use floe_raft::{Entry, EntryKind, Mark, Membership, Nanos, Planted, is_planted};
 use floe_shard::output::ShardState;
 use floe_shard::{MultiRaft, Results, ShardId, StateMachine, kinds, open_dump_with};
@@ -119,6 +118,7 @@ fn restore_state(
     state: &mut ShardState,
     snapshot: Result<Bytes, String>,
     machine: &mut dyn StateMachine,
+    descriptors_lacked: fn() -> u64,
 ) -> Result<Results, Unrestored> {
     let path = snapshot_path(state.shard, state.replica, state.generation);
     let lost = |why: String| Unrestored::Lost(format!("{path}: {why}"));
@@ -136,10 +136,10 @@ fn restore_state(
         // The log's record of a flush only names the snapshot, which has the descriptor of that time.
         state.descriptor = head.descriptor.encode();
     }
-    let lacked = open_files::lacked_here();
+    let lacked = descriptors_lacked();
     machine.restore(&body).map_err(|error| match kinds::unreadable(&body, machine.kind_name()) {
         Some(why) => Unrestored::Fatal(Failure::Boot(format!("{path}: {error}; {why}"))),
-        None if open_files::lacked_here() > lacked => Unrestored::Fatal(Failure::Disk(error.to_string())),
+        None if descriptors_lacked() > lacked => Unrestored::Fatal(Failure::Disk(error.to_string())),
         None => Unrestored::Lost(error.to_string()),
     })?;
     let newer = machine.newer().filter(|_| !is_planted(Planted::FilesAheadReplayed));
@@ -170,7 +170,9 @@ fn restore(
 ) -> Result<(), Failure> {
     let FoundShard { mut state, dump: snapshot, moved } = found;
     let (shard, mut machine) = (state.shard, config.machine(state.shard));
-    let restored = snapshot.map(|snapshot| restore_state(&mut state, snapshot, &mut *machine)).transpose();
+    let restored = snapshot
+        .map(|snapshot| restore_state(&mut state, snapshot, &mut *machine, config.descriptors_lacked))
+        .transpose();
     let no_membership =
         |entry: &&Entry| entry.kind == EntryKind::Membership && Membership::decode(&entry.data).is_none();
     if let Some(entry) = state.entries.iter().find(no_membership) {

@@ -272,8 +272,11 @@ impl Router {
             // The replica here will soon find a leader to ask, or get the answer of the leader that it asked.
             Reply::Refused(Refusal::NotLeader { .. }) if is_local && stays_here => self.park(id),
             Reply::Refused(Refusal::NotLeader { leader }) if is_local => self.forward(id, leader, cx),
-            Reply::Refused(Refusal::NoSuchShard { shard }) if is_local && self.exists(shard, cx) => {
-                self.seek(id, shard, from, cx);
+            Reply::Refused(Refusal::NoSuchShard { shard } | Refusal::AskAnother { shard }) if is_local => {
+                match self.exists(shard, cx) {
+                    true => self.seek(id, shard, from, cx),
+                    false => self.finish(id, Reply::Refused(Refusal::NoSuchShard { shard }), cx),
+                }
             }
             // Only the leader lets a read wait for a lock.
             Reply::Refused(Refusal::Locked { leader }) if is_local && is_read => self.forward(id, leader, cx),

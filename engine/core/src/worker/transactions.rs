@@ -10,7 +10,7 @@ use crate::protocol::transaction::{LockedKey, TransactionMessage};
 use crate::seam::BackgroundTask;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Event, Resumed};
+use floe_shard::transaction::Resumed;
 use floe_shard::{BusyReason, CoreAddr, RequestId, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -36,22 +36,7 @@ pub(super) fn on_transaction_message(
     }
 }
 
-/// Called in each turn, once the views are published.
-pub(super) fn pass_transactions_on(router: &mut Router, cx: &mut Context) {
-    for event in cx.multi.take_transaction_events() {
-        match event {
-            Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),
-            Event::Resumed(id, resumed) => {
-                let Some(shard) = router.requests().get(id).map(|it| it.op.shard()) else { continue };
-                let result = hold_view(shard, *resumed, cx);
-                router.finish(id, result.into(), cx);
-            }
-            Event::Recover(recovery) => cx.effects.tasks.push(BackgroundTask::Recover(recovery)),
-        }
-    }
-}
-
-fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
+pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
     let (views, Resumed { snapshot, index, state, checkpoint }) = (&cx.config.cells.views, resumed);
     let span = state.range.clone().into();
     let number = match checkpoint {

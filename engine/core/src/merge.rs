@@ -7,9 +7,11 @@ use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::Position;
 use floe_shard::ownership::{Frozen, MergeRequest};
 use floe_shard::{Descriptor, LeaderRequest, Refusal};
+use std::sync::Arc;
 
 /// Has the right shard freeze, if the left one could take it in.
-pub(super) async fn freeze(port: &dyn Port, MergeOrder { left, right, deadline, outcome }: &MergeOrder) {
+pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
+    let MergeOrder { left, right, deadline, outcome } = &*order;
     let ask = |shard: &Descriptor, request| {
         port.ask_leader(shard.route(), LeaderRequest::Merge(request), *deadline)
     };
@@ -26,7 +28,7 @@ pub(super) async fn freeze(port: &dyn Port, MergeOrder { left, right, deadline, 
 }
 
 /// Sends a frozen shard to its left neighbour, and has this node learn what has come of it.
-pub(super) async fn absorb(port: &dyn Port, Frozen { descriptor: right, snapshot }: Frozen) {
+pub async fn absorb(port: Arc<dyn Port>, Frozen { descriptor: right, snapshot }: Frozen) {
     let (left, deadline) = (Position::Below(right.range.start.clone()), port.now() + 1_000 * MS);
     // The short question finds the leader, and afterwards its new descriptor.
     let question = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));
