@@ -189,5 +189,5 @@ pub use short_queue::ShortQueue;
 pub use status::{PeerStatus, RoleKind, Status};
 #[doc(hidden)]
 pub use support::{GrantedSupport, Support};
-pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId};
+pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId, mix};
 pub use validation::{ENTRY_BYTES_MAX, Nonsense};

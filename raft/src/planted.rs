@@ -26,9 +26,27 @@ macro_rules! if_planted {
     };
 }
 
-/// One known way to break the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Planted {
+/// Declares an enum of bugs, and the list of those that the simulator hunts.
+macro_rules! bugs {
+    ($(#[$head:meta])* pub enum $name:ident:
+        $($(#[$doc:meta])* $bug:ident $(($field:ty))? $([hunted: $is_hunted:tt])?,)*
+    ) => {
+        $(#[$head])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum $name {
+            $($(#[$doc])* $bug $(($field))?,)*
+        }
+
+        impl $name {
+            const HUNTED: &[Self] = &[$($(#[cfg($is_hunted)])? Self::$bug,)*];
+        }
+    };
+}
+
+bugs! {
+    /// One known way to break the store.
+    pub enum Planted:
+
     // --- consensus
     /// A vote is neither handed out to be persisted nor waited for: after a crash the same replica
     /// votes twice in one term (breaks Election Safety, paper §5.2).
@@ -95,7 +113,7 @@ pub enum Planted {
     /// A heartbeat to a lagging follower echoes a stamp beside a lower commit index (rule 3).
     StampBesideLess,
     /// A stamp of an earlier incarnation counts (rule 4).
-    StampOfFormerLife,
+    StampOfFormerLife [hunted: false],
     /// A stamp counts before the index beside it is applied (rule 5).
     FreshBeforeApplied,
     // --- shards
@@ -211,105 +229,23 @@ pub enum Planted {
     DoubtForgotten,
     /// After a split, parent and child both take a memtable for flushed when one of them has written it. A test of the
     /// store plants this one.
-    HalvesShareFlush,
+    HalvesShareFlush [hunted: false],
 }
 
 impl Planted {
     /// Those that the simulator hunts: all but [`Planted::StampOfFormerLife`], which needs a clock that begins anew
     /// where the one before ended, and has a test of its own.
-    pub const ALL: [Self; 82] = [
-        Self::VoteNotPersisted,
-        Self::OldTermCommitCounted,
-        Self::VoteForStaleLog,
-        Self::VoteGivenTwice,
-        Self::ReadWithoutRound,
-        Self::SecondChangeUncommitted,
-        Self::MembershipNotRolledBack,
-        Self::JointAsUnion,
-        Self::RemovedVoteCounted,
-        Self::ReadBeforeOwnCommit,
-        Self::ConflictKept,
-        Self::AckOfUnknown,
-        Self::CommitBeyondMatch,
-        Self::OlderWriteVouches,
-        Self::ChangeBeforeOwnCommit,
-        Self::HeardForPredecessor,
-        Self::LeaseOutlivesTransfer,
-        Self::PromiseForgotten,
-        Self::PromiseBroken,
-        Self::LeaseWithoutDrift,
-        Self::OldStreamPromiseForgotten,
-        Self::LeaseBeforeNoop,
-        Self::TimeInSteps,
-        Self::GrantOutlivesTerm,
-        Self::StampOfDeposedLeader,
-        Self::StampBeforeOwnCommit,
-        Self::StampBesideLess,
-        Self::FreshBeforeApplied,
-        Self::AnswerBeforeCommit,
-        Self::AnswerByIndex,
-        Self::DoubleForward,
-        Self::RequestNumberReused,
-        Self::RangeNotChecked,
-        Self::FirstEffectOnly,
-        Self::RangeDeleteIgnored,
-        Self::BoundaryRowSkipped,
-        Self::LeaderRestartIgnored,
-        Self::PageOfCurrentState,
-        Self::FetchedPushedOut,
-        Self::FetchedOutlivesCommand,
-        Self::DumpLosesRow,
-        Self::DumpMarkTooOld,
-        Self::DumpNameNotSynced,
-        Self::InstallBeforeRecord,
-        Self::DumpNotChecked,
-        Self::StrayDumpsKept,
-        Self::FilesAheadReplayed,
-        Self::FormerFilesGone,
-        Self::FilesGoneBeforeTombstone,
-        Self::AckBeforeDurable,
-        Self::OutOfOrderDurable,
-        Self::FrameBeyondLimit,
-        Self::FailedWriteIgnored,
-        Self::TornTailIgnored,
-        Self::TailNotSettled,
-        Self::StaleFramesReplayed,
-        Self::HardStateIgnored,
-        Self::FreedTooEarly,
-        Self::SegmentNameNotSynced,
-        Self::SettledEarly,
-        Self::HomeEpochIgnored,
-        Self::TombstoneIgnored,
-        Self::FoundedBeside,
-        Self::OlderCopyTaken,
-        Self::LearnerVotesUnfed,
-        Self::MoveWithoutEpoch,
-        Self::MetaBornTwice,
-        Self::MetaTombstoneIgnored,
-        Self::JoinedTwice,
-        Self::DumpBeforeSplitEnds,
-        Self::DumpSkipsSplit,
-        Self::HalfIgnoresTombstone,
-        Self::HalfReplacesReplica,
-        Self::SplitKeepsEpoch,
-        Self::EpochCheckedOnEntry,
-        Self::CommitToldEarly,
-        Self::VersionsBeginAnew,
-        Self::ResultsNotInherited,
-        Self::ResultsNotDumped,
-        Self::HorizonStays,
-        Self::RefusalNoted,
-        Self::DoubtForgotten,
-    ];
+    pub const ALL: [Self; 82] = *Self::HUNTED.first_chunk().expect("the list is released");
 }
 
-/// Any planted bug. Only this project's tests use it, so it may change in every release.
-#[doc(hidden)]
-#[non_exhaustive]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Bug {
+bugs! {
+    /// Any planted bug. Only this project's tests use it, so it may change in every release.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    pub enum Bug:
+
     /// One of the released list.
-    Released(Planted),
+    Released(Planted) [hunted: false],
     // --- splits and moves
     /// A repeated addition gets its version, but not its sum.
     SumNotRepeated,
@@ -342,13 +278,13 @@ pub enum Bug {
     /// A new epoch extends the support of the one before.
     SupportReused,
     /// A follower is confirmed with the support of the core that its shard has now, not of the one that answered.
-    SupportByRoute,
+    SupportByRoute [hunted: false],
     /// Support counts from when the answer came in.
     SupportFromReceipt,
     /// A restart begins no new epoch.
     EpochOfFormerBoot,
     /// Followers are released before readers have lost the lease.
-    ReleaseBeforePublish,
+    ReleaseBeforePublish [hunted: false],
     /// A late release ends the tie of a later term.
     ReleaseOfAnyTerm,
     /// A replica applies, and so snapshots, what its own log doesn't hold durably.
@@ -391,7 +327,7 @@ pub enum Bug {
     /// Writes that come while a job reads a page drop no optimistic lock.
     WritesDuringPageMissed,
     /// A leader validates without confirming its term.
-    ValidatedByOldLeader,
+    ValidatedByOldLeader [hunted: false],
     /// A read doesn't validate its own shard, although another one was under way.
     OwnShardNotValidated,
     /// A range condition misses rows that were deleted.
@@ -403,15 +339,15 @@ pub enum Bug {
     /// A pause takes its view while a write lock lies in its ranges.
     PauseIgnoresLocks,
     /// A leader sends a table that has rotted.
-    RotSent,
+    RotSent [hunted: false],
     /// A follower takes a table for whole without its checksum.
-    TableNotChecked,
+    TableNotChecked [hunted: false],
     /// A follower pulls tables for which its disk has no room.
-    RoomNotChecked,
+    RoomNotChecked [hunted: false],
     /// A received tree doesn't keep to its shard's range.
-    ForeignRowsReceived,
+    ForeignRowsReceived [hunted: false],
     /// A start keeps the staged tables of replicas that are gone.
-    StagedTablesKept,
+    StagedTablesKept [hunted: false],
     /// A frozen shard goes back to work once it has sent its state.
     FrozenShardThaws,
     /// A frozen shard is read under its new range epoch.
@@ -419,13 +355,13 @@ pub enum Bug {
     /// A shard freezes with prepared parts or commit records.
     FreezeIgnoresLocks,
     /// A merge keeps the rows that a split has left in the left shard's tables.
-    OldRowsNotDeleted,
+    OldRowsNotDeleted [hunted: false],
     /// A merged shard goes on with its own versions.
     VersionsNotRaised,
     /// A merge drops the right shard's sessions and watermarks.
-    SessionsNotAbsorbed,
+    SessionsNotAbsorbed [hunted: false],
     /// A frozen shard is taken in once more, after a split has made its boundary again.
-    AbsorbedTwice,
+    AbsorbedTwice [hunted: false],
     /// A merged descriptor is shown when its entry is proposed.
     ShownBeforeApplied,
     /// Survivors go on taking connections of lost nodes.
@@ -441,66 +377,10 @@ pub enum Bug {
     /// A late `CheckStatus` lowers the watermark that bars commits.
     WatermarkLowered,
     /// A survivor that lags behind a split keeps its whole range.
-    ParentKeepsRange,
+    ParentKeepsRange [hunted: false],
 }
 
 impl Bug {
-    /// The other variants that the simulator hunts.
-    const HUNTED: &[Self] = &[
-        Self::SumNotRepeated,
-        Self::FirstChildForgotten,
-        Self::LostVoterCreated,
-        Self::LearnerLeftBehind,
-        Self::IdentityByAddress,
-        Self::OriginNotChecked,
-        Self::ForeignRegistryTaken,
-        Self::VoteKeepsEpoch,
-        Self::StandKeepsEpoch,
-        Self::PreVoteUnties,
-        Self::TermUnties,
-        Self::LearnerUntied,
-        Self::OldAnswerCounts,
-        Self::SupportReused,
-        Self::SupportFromReceipt,
-        Self::EpochOfFormerBoot,
-        Self::ReleaseOfAnyTerm,
-        Self::FlushAheadOfLog,
-        Self::ReleaseOnce,
-        Self::RemovedNotReleased,
-        Self::TieAfterRelease,
-        Self::AsksWhenDeaf,
-        Self::NoCall,
-        Self::NoLapsePass,
-        Self::NoSettlePass,
-        Self::LocksTestedOnEntry,
-        Self::ReadsNotLocked,
-        Self::DoubtTakenForYes,
-        Self::AbortAfterDoubt,
-        Self::WatermarkIgnored,
-        Self::RecordForgottenEarly,
-        Self::SentAgainWithoutProbe,
-        Self::ViewIgnoresLocks,
-        Self::FollowerIgnoresLocks,
-        Self::WriteLockKeepsReaders,
-        Self::WritesDuringPageMissed,
-        Self::OwnShardNotValidated,
-        Self::RangeNotCounted,
-        Self::LocksNotInherited,
-        Self::WritesPassPause,
-        Self::PauseIgnoresLocks,
-        Self::FrozenShardThaws,
-        Self::FrozenShardRead,
-        Self::FreezeIgnoresLocks,
-        Self::VersionsNotRaised,
-        Self::ShownBeforeApplied,
-        Self::LostNodesNotBarred,
-        Self::VersionsReused,
-        Self::PlanNotAwaited,
-        Self::LostNodeServesOn,
-        Self::LongestLogSeized,
-        Self::WatermarkLowered,
-    ];
-
     /// All that the simulator hunts.
     pub fn all() -> impl Iterator<Item = Self> {
         Planted::ALL.into_iter().map(Self::Released).chain(Self::HUNTED.iter().copied())

@@ -7,6 +7,24 @@ use bytes::Bytes;
 use std::fmt;
 use std::num::NonZeroU64;
 
+/// Gives an id the same short text for `Debug` and `Display`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! show {
+    ($id:ty, $($text:tt)*) => {
+        $crate::show!(Debug for $id, $($text)*);
+        $crate::show!(Display for $id, $($text)*);
+    };
+    ($form:ident for $id:ty, |$it:ident| $($text:tt)*) => {
+        impl std::fmt::$form for $id {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                let $it = self;
+                write!(f, $($text)*)
+            }
+        }
+    };
+}
+
 /// An election term, which has at most one leader (paper §5.1). 0 = before any election.
 pub type Term = u64;
 /// A position in the log, counted from 1. 0 = before the first entry.
@@ -34,17 +52,7 @@ impl ReplicaId {
     }
 }
 
-impl fmt::Debug for ReplicaId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "r{}", self.0)
-    }
-}
-
-impl fmt::Display for ReplicaId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "r{}", self.0)
-    }
-}
+show!(ReplicaId, |it| "r{}", it.0);
 
 /// One position in one leader's log. Ordered by term first, then by index: this is the paper's
 /// "at least as up-to-date" order (§5.4.1).
@@ -66,17 +74,7 @@ impl Mark {
     }
 }
 
-impl fmt::Debug for Mark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.index, self.term)
-    }
-}
-
-impl fmt::Display for Mark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.index, self.term)
-    }
-}
+show!(Mark, |it| "{}@{}", it.index, it.term);
 
 /// What an entry is for. The number is part of the disk and wire formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -145,3 +143,12 @@ pub struct HardState {
 /// Numbers the writes that one replica hands out; see [`crate::Raft::persisted`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WriteId(pub u64);
+
+/// The finaliser of splitmix64: a bijection that spreads neighbouring numbers. Formats depend on its values.
+#[doc(hidden)]
+#[inline]
+pub const fn mix(number: u64) -> u64 {
+    let z = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    z ^ (z >> 31)
+}

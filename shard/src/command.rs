@@ -31,7 +31,6 @@ use bytes::{Buf, Bytes};
 use rkyv::api::high::to_bytes_in;
 use rkyv::rancor::Failure;
 use rkyv::util::AlignedVec;
-use std::fmt;
 
 /// Version byte of entries of kind `Command` that need nothing newer: see [`CommandHead::version_of`].
 pub const COMMAND_VERSION: u8 = 1;
@@ -51,58 +50,43 @@ const _: () = assert!(BATCH_BYTES_MAX + 4096 < floe_raft::ENTRY_BYTES_MAX, "a fo
 const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < BATCH_BYTES_MAX, "one largest put fits");
 
 /// Why a batch is not a command. Nothing was sent anywhere.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommandError {
     /// A key without bytes.
+    #[error("a key needs at least one byte")]
     EmptyKey,
     /// A key longer than [`KEY_BYTES_MAX`]; its length.
+    #[error("a key of {0} bytes; at most {KEY_BYTES_MAX}")]
     KeyTooLong(usize),
     /// A value longer than [`VALUE_BYTES_MAX`]; its length.
+    #[error("a value of {0} bytes; at most {VALUE_BYTES_MAX}")]
     ValueTooLong(usize),
     /// A batch larger than [`BATCH_BYTES_MAX`]; its size.
+    #[error("a batch of {0} bytes; at most {BATCH_BYTES_MAX}")]
     BatchTooLarge(usize),
     /// A batch with neither conditions nor effects.
+    #[error("a batch without conditions and effects")]
     EmptyBatch,
     /// A range delete whose end isn't above its start.
+    #[error("a range delete whose end is not above its start")]
     EmptyRange,
     /// The bytes are not an archived command.
+    #[error("the bytes are not a command")]
     Malformed,
     /// A batch with more than [`ADDITIONS_MAX`] additions; their number.
+    #[error("a batch with {0} additions; at most {ADDITIONS_MAX}")]
     TooManyAdditions(usize),
     /// A transaction, or a batch across shards, of more than 4 MiB; its size.
+    #[error("a transaction of {0} bytes; at most {TRANSACTION_BYTES_MAX}")]
     TransactionTooLarge(usize),
     /// A transaction, or a batch across shards, with more than 256 range deletes; their number.
+    #[error("a transaction with {0} range deletes; at most {RANGE_DELETES_MAX}")]
     TooManyRangeDeletes(usize),
     /// A range delete without an end, in a transaction or in a batch across shards.
+    #[error("a range delete in a transaction needs an end")]
     EndlessRange,
 }
-
-impl fmt::Display for CommandError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::EmptyKey => write!(f, "a key needs at least one byte"),
-            Self::KeyTooLong(len) => write!(f, "a key of {len} bytes; at most {KEY_BYTES_MAX}"),
-            Self::ValueTooLong(len) => write!(f, "a value of {len} bytes; at most {VALUE_BYTES_MAX}"),
-            Self::BatchTooLarge(len) => write!(f, "a batch of {len} bytes; at most {BATCH_BYTES_MAX}"),
-            Self::EmptyBatch => write!(f, "a batch without conditions and effects"),
-            Self::EmptyRange => write!(f, "a range delete whose end is not above its start"),
-            Self::TooManyAdditions(count) => {
-                write!(f, "a batch with {count} additions; at most {ADDITIONS_MAX}")
-            }
-            Self::TransactionTooLarge(len) => {
-                write!(f, "a transaction of {len} bytes; at most {TRANSACTION_BYTES_MAX}")
-            }
-            Self::TooManyRangeDeletes(count) => {
-                write!(f, "a transaction with {count} range deletes; at most {RANGE_DELETES_MAX}")
-            }
-            Self::EndlessRange => write!(f, "a range delete in a transaction needs an end"),
-            Self::Malformed => write!(f, "the bytes are not a command"),
-        }
-    }
-}
-
-impl std::error::Error for CommandError {}
 
 /// A batch being built. [`Data`] says what may be a key or a value. They are reference-counted; those that are handed
 /// over are copied once, by [`encode`].

@@ -49,6 +49,14 @@ impl KeyRange {
         self.start <= other.start && (self.end.is_empty() || !other.end.is_empty() && other.end <= self.end)
     }
 
+    /// The part of `start..end` that lies in the range, if any does. An empty `end`, or `None`, is no upper bound.
+    #[doc(hidden)]
+    pub fn clip<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> Option<(&'a [u8], Option<&'a [u8]>)> {
+        let low = start.max(&self.start[..]);
+        let high = [end, &self.end[..]].into_iter().filter(|end| !end.is_empty()).min();
+        high.is_none_or(|high| low < high).then_some((low, high))
+    }
+
     /// Whether a boundary at `key` would leave a part of the range on each side.
     pub fn is_parted_by(&self, key: &[u8]) -> bool {
         self.contains(key) && self.start != key

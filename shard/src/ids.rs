@@ -1,7 +1,5 @@
 //! Ids of nodes, shards and cores, and the epoch of a shard's descriptor.
 
-use std::fmt;
-
 /// A shard, and the range epoch by which a caller has chosen it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,49 +42,9 @@ impl Epoch {
     }
 }
 
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}", self.0)
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}", self.0)
-    }
-}
-
-impl fmt::Debug for ShardId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s{}", self.0)
-    }
-}
-
-impl fmt::Display for ShardId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s{}", self.0)
-    }
-}
-
-impl fmt::Debug for CoreAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}/c{}", self.node.0, self.core)
-    }
-}
-
-impl fmt::Display for CoreAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}/c{}", self.node.0, self.core)
-    }
-}
-
-/// The finaliser of splitmix64: a bijection that spreads neighbouring ids.
-const fn splitmix64(id: u64) -> u64 {
-    let mut z = id.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
-}
+floe_raft::show!(NodeId, |it| "n{}", it.0);
+floe_raft::show!(ShardId, |it| "s{}", it.0);
+floe_raft::show!(CoreAddr, |it| "n{}/c{}", it.node.0, it.core);
 
 impl ShardId {
     /// The shard that holds the cluster's nodes, moves and settings. It owns none of the users' keys.
@@ -99,7 +57,7 @@ impl ShardId {
     /// If `cores` is 0.
     pub fn core(self, cores: u16) -> u16 {
         assert!(cores > 0, "a node has at least one core");
-        (splitmix64(self.0) % u64::from(cores)) as u16
+        (floe_raft::mix(self.0.wrapping_add(0x9E37_79B9_7F4A_7C15)) % u64::from(cores)) as u16
     }
 }
 

@@ -67,6 +67,8 @@
 
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod archive;
 mod check;
 pub mod command;
 mod config;

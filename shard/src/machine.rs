@@ -26,7 +26,6 @@ mod tests;
 
 pub use export::{Export, FilePlace};
 pub use fetched::Fetched;
-pub(crate) use memory_store::mix;
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};
 pub use row_tree::RowTree;
 pub use state_machine::{

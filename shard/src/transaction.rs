@@ -55,7 +55,6 @@ pub(crate) use participant::Participant;
 pub use request::{Checkpoint, Page, Recovery, Resumed, Token};
 pub use small_bytes::SmallBytes;
 pub use span::Span;
-pub(crate) use step::unarchive;
 pub use step::{Cleanup, STEP_VERSION, Step, TransactionId};
 pub(crate) use waiting::Blocker;
 pub(crate) use watch::Watch;

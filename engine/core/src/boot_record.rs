@@ -23,7 +23,7 @@
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use crc_fast::{CrcAlgorithm, checksum};
+use crc_fast::crc32_iscsi as crc;
 use floe_shard::{Descriptor, NodeId, pre_split};
 use std::fmt;
 
@@ -258,10 +258,6 @@ impl BootRecord {
             sets,
         })
     }
-}
-
-fn crc(bytes: &[u8]) -> u32 {
-    u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("a CRC-32 has 32 bits")
 }
 
 /// Directory of a stream below `wal/`.

@@ -63,9 +63,7 @@ pub use cluster_state::{ClusterState, ClusterStateSetup};
 pub(crate) use directory::{DIRECTORY_END, DIRECTORY_START};
 pub(crate) use kept::KEPT_PREFIX;
 pub use merges::MergeOrder;
-pub use meta_request::{
-    Change, MetaReply, MetaRequest, NodeInfo, Report, ShardReport, pack, pack_behind, unpack, unpack_behind,
-};
+pub use meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report, ShardReport, pack, unpack};
 pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
 pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry, Transactions};

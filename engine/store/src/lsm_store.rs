@@ -17,7 +17,7 @@ use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::state_hash::chain;
 use super::stores::{Home, Stores};
-use super::view::{LsmView, clip};
+use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
 use floe_raft::{Mark, Planted, is_planted};
@@ -185,7 +185,7 @@ impl LsmStore {
             self.set_rows(at, effects.iter().zip(first..).filter_map(row));
             first += effects.len();
             if let Some(EffectView::DeleteRange { start, end }) = effects.last()
-                && let Some((low, high)) = clip(start, end, range)
+                && let Some((low, high)) = range.clip(start, end)
             {
                 let range = (StoredKey::new(low), high.map(StoredKey::new));
                 self.deletions.on_delete_range(range.clone());

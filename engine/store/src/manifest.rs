@@ -7,13 +7,12 @@
 //! It has numbers and no names, so no peer can make a follower write outside of its own folders. It is public for
 //! its fuzz target.
 
+use floe_shard::archive::{pack_behind, unpack_behind};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 
 use lsm_tree::checksum::ChecksummedWriter;
-use rkyv::rancor::{Failure, Panic, ResultExt};
-use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 pub(super) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
@@ -59,15 +58,12 @@ impl Manifest {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        [&MANIFEST_MAGIC[..], &rkyv::to_bytes::<Panic>(self).always_ok()].concat()
+        pack_behind(MANIFEST_MAGIC, self).into()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut archive = AlignedVec::<16>::new();
-        archive.extend_from_slice(bytes.strip_prefix(MANIFEST_MAGIC)?);
-        let manifest = rkyv::from_bytes::<Self, Failure>(&archive).ok()?;
-        let is_sound = manifest.files().all(|file| (1..1 << 40).contains(&file.len));
-        is_sound.then_some(manifest)
+        unpack_behind(MANIFEST_MAGIC, bytes)
+            .filter(|it: &Self| it.files().all(|file| (1..1 << 40).contains(&file.len)))
     }
 }
 

@@ -159,7 +159,7 @@ impl LsmView {
         let Query::Scan { start, end, limit, bytes_max, reverse, .. } = query else {
             return Ok(QueryResult::Value(None));
         };
-        let Some(bounds) = clip(start, end, range) else {
+        let Some(bounds) = range.clip(start, end) else {
             return Ok(QueryResult::Rows(Vec::new(), false));
         };
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
@@ -255,18 +255,6 @@ impl View for LsmView {
         let newest = self.home.upgrade().and_then(|home| home.tables());
         newest.as_ref().map(Arc::as_ptr) != self.tables.as_ref().map(Arc::as_ptr)
     }
-}
-
-/// The part of `start..end` that lies in `range`, or `None`. An empty `end` means that there is no end.
-pub(super) fn clip<'a>(
-    start: &'a [u8],
-    end: &'a [u8],
-    range: &'a KeyRange,
-) -> Option<(&'a [u8], Option<&'a [u8]>)> {
-    let low = start.max(&range.start[..]);
-    let ends = [end, &range.end[..]].into_iter().filter(|end| !end.is_empty());
-    let high = ends.min();
-    high.is_none_or(|high| low < high).then_some((low, high))
 }
 
 /// A run of deleted rows that a walk has just come through.

@@ -187,21 +187,14 @@ pub enum DiskErrorKind {
 }
 
 /// A call that failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct DiskError {
     /// The kind.
     pub kind: DiskErrorKind,
     /// What the system said, naming the file.
     pub message: String,
 }
-
-impl fmt::Display for DiskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for DiskError {}
 
 /// The outcome of a call.
 pub type DiskResult = Result<DiskDone, DiskError>;

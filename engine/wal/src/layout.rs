@@ -53,10 +53,7 @@ pub(super) const fn aligned(len: usize) -> usize {
 
 /// Mixes one more word into a seed that is a hash already (the finaliser of splitmix64).
 pub(super) const fn mix(seed: u64, word: u64) -> u64 {
-    let mut z = (seed ^ word).wrapping_add(0x9E37_79B9_7F4A_7C15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
+    floe_raft::mix((seed ^ word).wrapping_add(0x9E37_79B9_7F4A_7C15))
 }
 
 /// The checksum of bytes that belong at the place that `seed` stands for. The seed is XORed into the result. That is as

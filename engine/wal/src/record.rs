@@ -23,7 +23,7 @@ const MUST_UNDERSTAND: u8 = 1;
 /// A payload of this many bytes is shared until its frame is issued. A shorter one is copied at once, and again then.
 const SHARED_FROM: usize = 512;
 
-/// Kind numbers; part of the format. `CheckpointLease` and `SegmentFooter` are reserved.
+/// Kind numbers; part of the format. 7 and 9 are reserved.
 mod kind {
     pub const ENTRIES: u8 = 1;
     pub const HARD_STATE: u8 = 2;
@@ -31,11 +31,7 @@ mod kind {
     pub const SNAPSHOT_INSTALL: u8 = 4;
     pub const SHARD_RESET: u8 = 5;
     pub const SHARD_TOMBSTONE: u8 = 6;
-    #[expect(dead_code, reason = "reserved: a leader would note here what a follower still takes")]
-    pub const CHECKPOINT_LEASE: u8 = 7;
     pub const PROMISE: u8 = 8;
-    #[expect(dead_code, reason = "reserved for an index of sealed segments")]
-    pub const SEGMENT_FOOTER: u8 = 9;
     pub const SEAL: u8 = 10;
 }
 

@@ -6,7 +6,6 @@ use super::{FrameSeq, ShardState, StreamEnd};
 use crate::disk::{DiskError, DiskPath};
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// Advice for an operator who can't get lost data back. An empty directory under the same number would forget its
 /// votes.
@@ -16,10 +15,14 @@ pub const WITHOUT_IT: &str = "Without it this node must stay down. If other node
                               data: keep the directory";
 
 /// Why a stream can't be used. In every case nothing was changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
     /// Bytes that had been acknowledged are damaged or missing.
+    #[error(
+        "the write-ahead log is damaged: {file} at offset {offset}, frame {seq}, shards {shards:?}: {reason}. \
+         `floe wal verify` shows all of the damage. Restore the file. {WITHOUT_IT}"
+    )]
     Corruption {
         /// The file.
         file: DiskPath,
@@ -33,6 +36,8 @@ pub enum RecoveryError {
         reason: &'static str,
     },
     /// The files belong to another data directory or stream.
+    #[error("{file} at offset 0 belongs to store {:032x}, stream {}, not to store {:032x}, stream {}. \
+         Check which disk is mounted at the data directory", found.0, found.1, expected.0, expected.1)]
     WrongStore {
         /// The file.
         file: DiskPath,
@@ -42,6 +47,7 @@ pub enum RecoveryError {
         expected: (u128, u32),
     },
     /// A later version of Floe wrote the file.
+    #[error("{file} at offset {offset} was written by a later version: {what}. Start that version of floe")]
     UnknownFormat {
         /// The file.
         file: DiskPath,
@@ -51,35 +57,9 @@ pub enum RecoveryError {
         what: String,
     },
     /// A call to the disk failed.
+    #[error("reading the write-ahead log failed: {0}. Check the disk and restart")]
     Disk(DiskError),
 }
-
-impl fmt::Display for RecoveryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Corruption { file, offset, seq, shards, reason } => write!(
-                f,
-                "the write-ahead log is damaged: {file} at offset {offset}, frame {seq}, shards {shards:?}: {reason}. \
-                 `floe wal verify` shows all of the damage. Restore the file. {WITHOUT_IT}"
-            ),
-            Self::WrongStore { file, found, expected } => write!(
-                f,
-                "{file} at offset 0 belongs to store {:032x}, stream {}, not to store {:032x}, stream {}. \
-                 Check which disk is mounted at the data directory",
-                found.0, found.1, expected.0, expected.1
-            ),
-            Self::UnknownFormat { file, offset, what } => write!(
-                f,
-                "{file} at offset {offset} was written by a later version: {what}. Start that version of floe"
-            ),
-            Self::Disk(error) => {
-                write!(f, "reading the write-ahead log failed: {error}. Check the disk and restart")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RecoveryError {}
 
 impl From<DiskError> for RecoveryError {
     fn from(error: DiskError) -> Self {

@@ -2,10 +2,13 @@
 
 use crate::disk::{DiskError, DiskPath};
 use floe_raft::Nanos;
-use std::fmt;
 
 /// Why a stream has stopped for good. Records that aren't durable by then may or may not be there after a restart.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the write-ahead log stopped: {file} at offset {offset}: {error}; nothing more is acknowledged. \
+     Check the disk, then restart the node: what was acknowledged is recovered"
+)]
 pub struct WalFailure {
     /// The file or directory.
     pub file: DiskPath,
@@ -14,19 +17,6 @@ pub struct WalFailure {
     /// The disk's error.
     pub error: DiskError,
 }
-
-impl fmt::Display for WalFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, offset, error } = self;
-        write!(
-            f,
-            "the write-ahead log stopped: {file} at offset {offset}: {error}; nothing more is acknowledged. \
-             Check the disk, then restart the node: what was acknowledged is recovered"
-        )
-    }
-}
-
-impl std::error::Error for WalFailure {}
 
 /// What the writer has done since it was made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -15,32 +15,22 @@ use crate::cursor::Cursor;
 use crate::ids::{Epoch, NodeId, ShardId};
 use bytes::Bytes;
 use floe_raft::ReplicaId;
-use std::fmt;
 
 const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 49;
 const REPLICA_BYTES: usize = 17;
 
 /// Bytes that are not a descriptor of a version known here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadDescriptor {
     /// Another version of the encoding.
+    #[error("descriptor encoding {0} is not known here")]
     Version(u8),
     /// They end too early, or go on after the end, or hold an impossible value.
+    #[error("not a shard descriptor")]
     Malformed,
 }
-
-impl fmt::Display for BadDescriptor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Version(version) => write!(f, "descriptor encoding {version} is not known here"),
-            Self::Malformed => write!(f, "not a shard descriptor"),
-        }
-    }
-}
-
-impl std::error::Error for BadDescriptor {}
 
 impl Descriptor {
     /// The descriptor as bytes.

@@ -20,7 +20,7 @@
 use super::Peers;
 use crate::group::Replica;
 use crate::table::{Lap, ReadyQueue, Table};
-use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind};
+use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind, mix};
 use std::collections::BTreeSet;
 
 /// So many new shards elect their leaders within a heartbeat interval, even on a slow machine.
@@ -176,11 +176,4 @@ impl Replica {
         }
         self.raft.is_candidate()
     }
-}
-
-/// The finisher of splitmix64.
-fn mix(mut bits: u64) -> u64 {
-    bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    bits ^ (bits >> 31)
 }

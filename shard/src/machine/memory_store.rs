@@ -27,7 +27,7 @@ use crate::ids::ShardId;
 use crate::query::Query;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
-use floe_raft::{Mark, Planted, if_planted, is_planted};
+use floe_raft::{Mark, Planted, if_planted, is_planted, mix};
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -303,13 +303,7 @@ pub fn is_within(command: &CommandView, range: &KeyRange) -> bool {
     conditions && effects
 }
 
-/// A bijective mix, so that the sum over rows has no structure that CRCs would leave in it.
-pub(crate) fn mix(number: u64) -> u64 {
-    let z = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
-}
-
+/// It is mixed, so that the sum over rows has no structure that CRCs would leave in it.
 fn row_hash(key: &[u8], version: u64, value: &[u8]) -> u64 {
     let crc = |bytes| checksum(CrcAlgorithm::Crc64Nvme, bytes);
     mix(mix(crc(key).wrapping_add(mix(version.wrapping_add(1)))) ^ crc(value))

@@ -70,17 +70,9 @@ fn scan(
     QueryResult::Rows(taken, more)
 }
 
-/// The part of `start..end` that lies in `range`; an empty upper bound, or `None`, means none. `None` if
-/// nothing does.
+/// [`KeyRange::clip`] in the keys of a [`RowTree`].
 pub(crate) fn clip(start: &[u8], end: &[u8], range: &KeyRange) -> Option<(StoredKey, Option<StoredKey>)> {
-    let low = start.max(&range.start[..]);
-    let high = match (end.is_empty(), range.end.is_empty()) {
-        (true, _) => &range.end[..],
-        (false, true) => end,
-        (false, false) => end.min(&range.end[..]),
-    };
-    let high_key = (!high.is_empty()).then(|| StoredKey::new(high));
-    (high.is_empty() || low < high).then(|| (StoredKey::new(low), high_key))
+    range.clip(start, end).map(|(low, high)| (StoredKey::new(low), high.map(StoredKey::new)))
 }
 
 impl Slot {

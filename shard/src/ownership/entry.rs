@@ -1,6 +1,7 @@
 //! The log entries of merges and recoveries. They are of kind `Admin`, version 4: an rkyv archive of
 //! [`OwnershipEntry`].
 
+use crate::archive::unpack_behind;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index};
 use rkyv::rancor::{Panic, ResultExt};
@@ -8,7 +9,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::{Epoch, ShardId};
-use crate::transaction::unarchive;
 
 pub(crate) const OWNERSHIP_VERSION: u8 = 4;
 
@@ -78,7 +78,7 @@ impl OwnershipEntry {
     /// The step that an entry holds, if it holds one.
     pub fn of(entry: &Entry) -> Option<Self> {
         (entry.kind == EntryKind::Admin && entry.version == OWNERSHIP_VERSION)
-            .then(|| unarchive(&entry.data))?
+            .then(|| unpack_behind(b"", &entry.data))?
     }
 
     pub(crate) fn encode(&self) -> Bytes {

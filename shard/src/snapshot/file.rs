@@ -26,7 +26,6 @@ use crate::released::results::{ENCODED_BYTES_MAX, Results, is_extended};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};
-use std::fmt;
 use std::io::{self, Write};
 
 const MAGIC: &[u8; 8] = b"FLOEDUMP";
@@ -44,21 +43,25 @@ fn head_bytes_max(version: u32) -> usize {
 }
 
 /// Why bytes are not a snapshot. None of them may be used then.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[doc(alias = "SnapshotError")]
 pub enum DumpError {
     /// It doesn't begin as a snapshot does.
     #[doc(alias = "NotASnapshot")]
+    #[error("not a snapshot")]
     NotADump,
     /// Written by another version.
+    #[error("a snapshot of version {0}, not known here")]
     Version(u32),
     /// It ends within its head, or before its checksum.
+    #[error("{is} bytes are too few for a snapshot")]
     Length {
         /// Bytes that are there.
         is: u64,
     },
     /// Some byte is not what was written, or some are missing.
+    #[error("checksum {is:016x} instead of {should:016x}")]
     Checksum {
         /// Checksum of what is there.
         is: u64,
@@ -66,22 +69,9 @@ pub enum DumpError {
         should: u64,
     },
     /// The head makes no sense.
+    #[error("the head of the snapshot makes no sense")]
     Head,
 }
-
-impl fmt::Display for DumpError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotADump => write!(f, "not a snapshot"),
-            Self::Version(version) => write!(f, "a snapshot of version {version}, not known here"),
-            Self::Length { is } => write!(f, "{is} bytes are too few for a snapshot"),
-            Self::Checksum { is, should } => write!(f, "checksum {is:016x} instead of {should:016x}"),
-            Self::Head => write!(f, "the head of the snapshot makes no sense"),
-        }
-    }
-}
-
-impl std::error::Error for DumpError {}
 
 impl DumpHead {
     pub(crate) fn at(mark: Mark, descriptor: &Descriptor) -> Self {

@@ -10,12 +10,13 @@ use super::part::Change;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span, span_of, visit_batch};
 use super::span_index::{Claims, SpanIndex};
-use super::step::{TransactionId, unarchive};
+use super::step::TransactionId;
+use crate::archive::unpack_behind;
 use crate::descriptor::KeyRange;
-use crate::machine::{QueryResult, View, mix};
+use crate::machine::{QueryResult, View};
 use crate::query::{Query, Versioned};
 use bytes::Bytes;
-use floe_raft::Bug;
+use floe_raft::{Bug, mix};
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -226,7 +227,7 @@ impl LockTable {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let table = Self::of(unarchive(bytes)?);
+        let table = Self::of(unpack_behind(b"", bytes)?);
         (bytes.len() <= LOCKS_ENCODED_BYTES_MAX && table.has_room_for(0)).then_some(table)
     }
 

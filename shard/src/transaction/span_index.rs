@@ -4,7 +4,7 @@
 //! visited in their order, so no result depends on the tree's shape.
 
 use super::span::{Access, Span};
-use crate::machine::mix;
+use floe_raft::mix;
 use std::cmp::Ordering;
 use std::sync::Arc;
 

@@ -10,19 +10,15 @@
 use super::part::{Change, Part};
 use super::small_bytes::SmallBytes;
 use super::span::Span;
+use crate::archive::{SHORT_BYTES, unpack_behind};
 use crate::command::{CommandHead, Stamp};
 use crate::descriptor::KeyRange;
 use bytes::Bytes;
-use rkyv::api::high::{HighDeserializer, HighValidator};
-use rkyv::bytecheck::CheckBytes;
-use rkyv::rancor::{Failure, Panic, ResultExt};
-use rkyv::util::{Align, AlignedVec};
+use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The version of commands that are [`Step`]s.
 pub const STEP_VERSION: u8 = 3;
-/// The archives of most steps are no longer.
-const SHORT_BYTES: usize = 256;
 
 /// Names one attempt to commit. The ids of one coordinator rise, also through its restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +63,7 @@ impl Step {
 
     /// The step in the payload of a command of version 3; `None` if it is malformed, or breaks a limit.
     pub fn decode(payload: &[u8]) -> Option<Self> {
-        unarchive(payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
+        unpack_behind(b"", payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
     }
 
     pub(crate) fn part(&self) -> Option<&Part> {
@@ -97,19 +93,4 @@ impl Step {
         };
         has_primary && self.part().is_none_or(|part| part.spans().all(|(span, _)| span.lies_in(range)))
     }
-}
-
-/// Validates and reads an archive that lies at any address.
-pub(crate) fn unarchive<T: Archive>(bytes: &[u8]) -> Option<T>
-where
-    T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
-{
-    if bytes.len() <= SHORT_BYTES {
-        let mut aligned = Align([0; SHORT_BYTES]);
-        aligned[..bytes.len()].copy_from_slice(bytes);
-        return rkyv::from_bytes::<T, Failure>(&aligned[..bytes.len()]).ok();
-    }
-    let mut aligned = AlignedVec::<16>::with_capacity(bytes.len());
-    aligned.extend_from_slice(bytes);
-    rkyv::from_bytes::<T, Failure>(&aligned).ok()
 }

@@ -9,9 +9,10 @@ use super::registry::{Policy, Registry};
 use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
 use crate::placement::PROTOCOL_0_4;
 use bytes::Bytes;
+use floe_shard::archive::{pack_behind, unpack_behind};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
-use rkyv::rancor::{Failure, Panic, ResultExt};
+use rkyv::rancor::{Failure, Panic};
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -200,37 +201,9 @@ pub fn pack(value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandl
     pack_behind(MAGIC, value)
 }
 
-pub fn pack_behind(
-    magic: &[u8],
-    value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>,
-) -> Bytes {
-    [magic, &rkyv::to_bytes::<Panic>(value).always_ok()].concat().into()
-}
-
-/// What can be read from an archive that may be anything.
-pub trait Packed:
-    Sized
-    + Archive<
-        Archived: for<'a> CheckBytes<HighValidator<'a, Failure>>
-                      + Deserialize<Self, HighDeserializer<Failure>>,
-    >
+pub fn unpack<T: Archive>(bytes: &[u8]) -> Option<T>
+where
+    T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
 {
-}
-
-impl<
-    T: Archive<
-        Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
-    >,
-> Packed for T
-{
-}
-
-pub fn unpack<T: Packed>(bytes: &[u8]) -> Option<T> {
     unpack_behind(MAGIC, bytes)
-}
-
-pub fn unpack_behind<T: Packed>(magic: &[u8], bytes: &[u8]) -> Option<T> {
-    let mut archive = AlignedVec::<16>::new();
-    archive.extend_from_slice(bytes.strip_prefix(magic)?);
-    rkyv::from_bytes::<T, Failure>(&archive).ok()
 }

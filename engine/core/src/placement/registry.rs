@@ -2,12 +2,13 @@
 
 mod first;
 
-use super::meta_request::{NodeInfo, pack, pack_behind, unpack, unpack_behind};
+use super::meta_request::{NodeInfo, pack, unpack};
 use super::range_pin::RangePin;
 use super::version::ClusterVersion;
 use crate::boot_record::{FIRST_SHARDS_MAX, Founding};
 use bytes::Bytes;
 use floe_raft::Nanos;
+use floe_shard::archive::{pack_behind, unpack_behind};
 use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,11 +16,12 @@
 use crate::boot_record::Stage;
 use crate::op::{MetaResult, Reply};
 use crate::placement;
-use crate::placement::{MetaReply, MetaRequest, pack_behind, unpack_behind};
+use crate::placement::{MetaReply, MetaRequest};
 use crate::protocol::control::{
     CertificateInfo, ControlError, ControlMessage, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
 use bytes::Bytes;
+use floe_shard::archive::{pack_behind, unpack_behind};
 use floe_shard::peer::{ALL_OTHERS, PeerMessage};
 use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Versioned};
 use floe_shard::{NodeId, ShardId};
