@@ -131,8 +131,10 @@ fn control_frames() -> [Vec<u8>; 2] {
     let mut plan = Plan::default();
     plan.orders.push((1, 2, RecoveryOrder::Found(a_descriptor().encode())));
     let request = ControlRequest::Recover(RecoveryRequest::Store(plan.into()));
-    let absorb =
-        TransactionRequest::Leader((1, 2), LeaderRequest::Merge(MergeRequest::Absorb(a_snapshot().into())));
+    let absorb = TransactionRequest::Leader(
+        (1, 2),
+        LeaderRequest::Merge(MergeRequest::Absorb(a_snapshot().into())).into(),
+    );
     [
         ControlMessage::Request { id: 1, remaining_ns: 2, request },
         ControlMessage::Transactions(vec![TransactionMessage::Request(1, 2, absorb)]),

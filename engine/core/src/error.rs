@@ -3,6 +3,8 @@
 //!
 //! `is_retryable` means the same on every type: the same call may succeed later, and making it again can't apply a
 //! write twice. Its matches are exhaustive, so a new variant forces that decision.
+//!
+//! Released programs expect `Unavailable` of a stopped node. So here, and nowhere else, that is known by its text.
 
 use crate::op::{NODE_STOPPED, Reply};
 use floe_shard::CommandError;
@@ -220,19 +222,6 @@ impl WriteError {
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, Self::OutcomeUnknown(_) | Self::ReplyTooLong { .. })
     }
-
-    #[doc(hidden)]
-    pub fn from_refusal(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Busy(reason) => Self::Busy(reason),
-            Refusal::DeadlinePassed => Self::TimedOut,
-            Refusal::Denied { reason } => Self::Denied(reason),
-            Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
-            Refusal::SpansShards { boundary } => Self::SpansShards { boundary },
-            other if is_final(&other) => Self::Refused(explain(&other)),
-            other => Self::Unavailable(explain(&other)),
-        }
-    }
 }
 
 /// Why a read has no result. A read changes nothing, so trying it again does no harm.
@@ -292,20 +281,6 @@ impl ReadError {
             UnknownReason::BadAnswer => Self::Unavailable("the answer doesn't fit the request".into()),
         }
     }
-
-    #[doc(hidden)]
-    pub fn from_refusal(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Busy(reason) => Self::Busy(reason),
-            Refusal::DeadlinePassed => Self::TimedOut,
-            Refusal::Denied { reason } => Self::Denied(reason),
-            Refusal::TooStale { age } => Self::TooStale(age),
-            Refusal::ViewGone => Self::SnapshotGone,
-            Refusal::BadCommand { reason } => Self::Refused(reason),
-            Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
-            other => Self::Unavailable(explain(&other)),
-        }
-    }
 }
 
 /// Why a leadership is not known to have moved.
@@ -343,22 +318,39 @@ impl TransferError {
             Self::Refused(_) | Self::Denied(_) => false,
         }
     }
-
-    #[doc(hidden)]
-    pub fn from_refusal(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Busy(reason) => Self::Busy(reason),
-            Refusal::DeadlinePassed => Self::TimedOut,
-            Refusal::Denied { reason } => Self::Denied(reason),
-            other if is_final(&other) => Self::Refused(explain(&other)),
-            other => Self::Unavailable(explain(&other)),
-        }
-    }
 }
 
-/// Whether the same request would be refused again, however long one waits.
-fn is_final(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::BadCommand { .. } | Refusal::NotAMember { .. })
+/// Gives an error its `from_refusal`: these arms, and those that all errors share.
+macro_rules! from_refusal {
+    ($error:ty: $($refusal:pat => $own:expr,)*) => {
+        impl $error {
+            #[doc(hidden)]
+            pub fn from_refusal(refusal: Refusal) -> Self {
+                match refusal {
+                    $($refusal => $own,)*
+                    Refusal::Busy(reason) => Self::Busy(reason),
+                    Refusal::DeadlinePassed => Self::TimedOut,
+                    Refusal::Denied { reason } => Self::Denied(reason),
+                    Refusal::BadCommand { reason } => Self::Refused(reason),
+                    other => Self::Unavailable(explain(&other)),
+                }
+            }
+        }
+    };
+}
+
+from_refusal! { WriteError:
+    Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
+    Refusal::SpansShards { boundary } => Self::SpansShards { boundary },
+    lasting @ Refusal::NotAMember { .. } => Self::Refused(explain(&lasting)),
+}
+from_refusal! { ReadError:
+    Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
+    Refusal::TooStale { age } => Self::TooStale(age),
+    Refusal::ViewGone => Self::SnapshotGone,
+}
+from_refusal! { TransferError:
+    lasting @ Refusal::NotAMember { .. } => Self::Refused(explain(&lasting)),
 }
 
 fn explain(refusal: &Refusal) -> String {
@@ -368,9 +360,7 @@ fn explain(refusal: &Refusal) -> String {
         Refusal::NoSuchShard { shard } => format!("no replica of shard {shard} in reach"),
         Refusal::Overwritten => "a change of leader dropped the request".into(),
         Refusal::Stopped => NODE_STOPPED.into(),
-        Refusal::Unavailable { reason } | Refusal::Disabled { reason } | Refusal::BadCommand { reason } => {
-            reason.clone()
-        }
+        Refusal::Unavailable { reason } | Refusal::Disabled { reason } => reason.clone(),
         Refusal::BadChange { reason } => format!("the members can't be changed so: {reason}"),
         Refusal::NotAMember { node } => format!("node {node} has no replica of the shard"),
         other => format!("{other:?}"),

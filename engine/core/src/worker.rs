@@ -207,23 +207,17 @@ impl Worker {
 
     /// When the core wants a turn even without input; `Nanos::MAX` = never.
     pub fn deadline(&self) -> Nanos {
-        match &self.phase {
-            Phase::Running(running) => running.deadline(),
-            _ => Nanos::MAX,
-        }
+        self.core().map_or(Nanos::MAX, Core::deadline)
     }
 
     /// Whether another turn would do something at once, without input.
     pub fn has_work(&self) -> bool {
-        matches!(&self.phase, Phase::Running(running) if running.has_work())
+        self.core().is_some_and(Core::has_work)
     }
 
     /// The replicas, for checkers and status; `None` unless the core runs.
     pub fn multi(&self) -> Option<&MultiRaft> {
-        match &self.phase {
-            Phase::Running(running) => Some(running.multi()),
-            _ => None,
-        }
+        self.core().map(Core::multi)
     }
 
     /// The replicas, for the simulator's faults; `None` unless the core runs.
@@ -237,18 +231,12 @@ impl Worker {
 
     /// The files of this core's log, for checkers; none unless the core runs.
     pub fn log_files(&self) -> Vec<DiskPath> {
-        match &self.phase {
-            Phase::Running(running) => running.wal().files().cloned().collect(),
-            _ => Vec::new(),
-        }
+        self.core().into_iter().flat_map(|core| core.wal().files()).cloned().collect()
     }
 
     /// The shards whose replicas the last step may have changed, for checkers; none unless the core runs.
     pub fn turned(&self) -> &[ShardId] {
-        match &self.phase {
-            Phase::Running(running) => running.turned(),
-            _ => &[],
-        }
+        self.core().map_or(&[], Core::turned)
     }
 
     /// The status of each replica; `None` unless the core runs.
@@ -261,26 +249,26 @@ impl Worker {
         Some(self.multi()?.statuses_after(shard, limit).collect())
     }
 
+    fn core(&self) -> Option<&Core> {
+        if let Phase::Running(core) = &self.phase { Some(core) } else { None }
+    }
+
     fn take(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
         match (&mut self.phase, input) {
-            (Phase::Running(running), input) => running.take(now, input, effects),
+            (Phase::Running(running), input) => running.take(now, input, effects)?,
             (_, Input::PeerUp { peer, cores, version }) => {
                 // A connection that states another core count is left over from the node's former process.
                 self.early_peers.retain(|other, stated| other.node != peer.node || stated.0 == cores);
                 self.early_peers.insert(peer, (cores, version));
-                Ok(())
             }
             (_, Input::PeerDown { peer }) => {
                 self.early_peers.remove(&peer);
-                Ok(())
             }
             (_, Input::Tune(tuning)) => {
                 self.early_tuning = Some(tuning);
-                Ok(())
             }
             (phase, Input::Request { id, .. }) => {
                 effects.answers.push((id, Reply::Refused(Refusal::Unavailable { reason: phase.excuse() })));
-                Ok(())
             }
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk).map_err(Failure::Boot)? {
@@ -291,31 +279,27 @@ impl Worker {
                     }
                     self.start(record, effects);
                 }
-                Ok(())
             }
             (Phase::Booting(None), Input::Core { message: CoreMessage::Boot(record), .. }) => {
                 self.start(record, effects);
-                Ok(())
             }
             (Phase::Starting(start, record), Input::Disk { op, result }) => {
                 let record = record.clone();
                 if let Some(found) = start.on_disk(op, result, &mut effects.disk)? {
                     self.run(now, &record, found, effects)?;
                 }
-                Ok(())
             }
             (Phase::Booting(_) | Phase::Starting(..), Input::Core { message, .. }) => {
                 self.early_core_messages.push(message);
-                Ok(())
             }
             (phase, Input::Shutdown) => {
                 effects.events.push(Event::Stopped);
                 *phase = Phase::Ended("the node has shut down".into());
-                Ok(())
             }
             // Frames that come before the start are lost, as on a network. Nothing waits for the other inputs.
-            _ => Ok(()),
+            _ => {}
         }
+        Ok(())
     }
 
     fn start(&mut self, record: Arc<BootRecord>, effects: &mut Effects) {

@@ -82,7 +82,11 @@ impl Completions {
         for (place, answer) in answers {
             let place = &mut places[place as usize];
             if place.is_open() {
-                match std::mem::replace(place, Place::of(floe_shard::Answer::from(answer).into())) {
+                let answered = match answer {
+                    PlainAnswer::Written { version } => Place::Written(version),
+                    PlainAnswer::Value(value) => Place::Value(value),
+                };
+                match std::mem::replace(place, answered) {
                     Place::Awaited(waker) => wakers.push(waker),
                     Place::Blocks => has_blocked = true,
                     _ => {}

@@ -20,6 +20,7 @@ use crate::ids::{CoreAddr, ShardId};
 use floe_raft::{
     Bug, Config, GrantedSupport, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, if_planted, is_planted,
 };
+use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -28,8 +29,8 @@ pub const RELEASES_MAX: usize = 1024;
 /// The longest pause that a peer is given.
 const PAUSE_NS_MAX: Nanos = 3_000_000_000;
 
-/// One start of a node, as one of its cores names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One start of a node, as one of its cores names it. Its archived layout is part of protocol 6.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
     /// The node's boot epoch.
     pub epoch: u64,
@@ -63,8 +64,8 @@ pub struct Heartbeat {
     pub releases: Vec<Release>,
 }
 
-/// The answer to a [`Heartbeat`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The answer to a [`Heartbeat`]. Its archived layout is part of protocol 6.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatAnswer {
     /// The boot that sent the heartbeat.
     pub to: Boot,

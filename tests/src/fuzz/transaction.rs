@@ -21,11 +21,11 @@ pub fn run(bytes: &[u8]) {
             TransactionMessage::Request(_, _, TransactionRequest::Snapshot { spans, .. }) => {
                 spans.iter().for_each(clip)
             }
-            TransactionMessage::Request(
-                _,
-                _,
-                TransactionRequest::Leader(_, LeaderRequest::Read { span, .. }),
-            ) => clip(span),
+            TransactionMessage::Request(_, _, TransactionRequest::Leader(_, request))
+                if let LeaderRequest::Read { span, .. } = &**request =>
+            {
+                clip(span)
+            }
             _ => {}
         }
         let again = ControlMessage::decode(&aligned(&body_of(message.clone())));
@@ -65,10 +65,10 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let plain = Part { checks: vec![Check::Absent(a())], changes: vec![Change::Delete(long())] };
     let (id, span) = (TransactionId { coordinator: 1, serial: (2, 3) }, || Span::Range(a(), "".into()));
     let lock = rkyv::from_bytes::<Token, rancor::Error>(&aligned(&[1; 16])).expect("a token is two numbers");
-    let leader = |request| TransactionRequest::Leader((1, 2), request);
+    let leader = |request| TransactionRequest::Leader((1, 2), std::sync::Arc::new(request));
     let requests = [
-        TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }),
-        TransactionRequest::Transact(Transact { batch: plain, primary: long(), stamp: None }),
+        TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }.into()),
+        TransactionRequest::Transact(Transact { batch: plain, primary: long(), stamp: None }.into()),
         TransactionRequest::Snapshot { spans: vec![span(), Span::Key(long())], backup: Some(7) },
         TransactionRequest::Holder(1, HolderRequest::DropCheckpoints(7, Some(vec![1, 2]))),
         leader(LeaderRequest::Read { reader: 5, lock: Some(lock), span: span(), limit: 9, reverse: true }),

@@ -31,6 +31,16 @@
 //!
 //! The driver calls [`parse_header`] and [`check_body`], the worker `encode` and `decode`.
 
+/// The archived layout is the wire format: a change here needs a new protocol version.
+macro_rules! pin {
+    ($($archived:ty = $size:literal, $align:literal;)*) => {
+        $(const _: () = assert!(
+            size_of::<$archived>() == $size && align_of::<$archived>() == $align,
+            "the archived layout is the wire format"
+        );)*
+    };
+}
+
 mod archive;
 mod decode;
 mod encode;

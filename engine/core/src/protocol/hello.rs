@@ -38,7 +38,7 @@
 //! both ends have agreed.
 
 use crate::placement::ClusterVersion;
-use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum};
+use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
 use crate::protocol::incarnations::Objection;
 use floe_raft::Bug;
 use floe_shard::NodeId;
@@ -213,25 +213,9 @@ pub struct HelloIdentity {
 impl HelloIdentity {
     /// The hello of one of its cores to a core of another node.
     pub fn hello(&self, core: u16, target_core: u16) -> Hello {
-        Hello {
-            protocol_min: PROTOCOL_VERSION_MIN,
-            protocol_max: PROTOCOL_VERSION,
-            kind: HelloKind::Core,
-            cluster: self.cluster,
-            node: self.node,
-            store_uuid: self.store_uuid,
-            core,
-            cores: self.cores,
-            target_core,
-            boot_epoch: self.boot_epoch,
-            start: 0,
-            known: 0,
-            for_rows: false,
-            has_postscript: false,
-            origin: 0,
-            target: NodeId(0),
-            recovered_at: 0,
-        }
+        let Self { cluster, node, store_uuid, boot_epoch, cores } = *self;
+        let kind = HelloKind::Core;
+        Hello { kind, node, store_uuid, core, cores, target_core, boot_epoch, ..Hello::of_client(cluster) }
     }
 }
 
@@ -307,21 +291,13 @@ impl Hello {
 
     pub fn postscript(&self) -> [u8; POSTSCRIPT_LEN] {
         let mut out = [0; POSTSCRIPT_LEN];
-        out[..8].copy_from_slice(&POSTSCRIPT_MAGIC);
         out[8..24].copy_from_slice(&self.origin.to_le_bytes());
         out[24..32].copy_from_slice(&self.target.0.to_le_bytes());
-        let crc = checksum(&out[..32]);
-        out[32..].copy_from_slice(&crc.to_le_bytes());
-        out
+        seal(POSTSCRIPT_MAGIC, out)
     }
 
     pub fn with_postscript(self, bytes: &[u8; POSTSCRIPT_LEN]) -> Result<Self, HelloError> {
-        if bytes[..8] != POSTSCRIPT_MAGIC {
-            return Err(HelloError::Magic);
-        }
-        if field(bytes, 32) != checksum(&bytes[..32]).to_le_bytes() {
-            return Err(HelloError::Checksum);
-        }
+        check_seal(POSTSCRIPT_MAGIC, bytes)?;
         let (origin, target) = (u128::from_le_bytes(field(bytes, 8)), u64::from_le_bytes(field(bytes, 24)));
         Ok(Self { origin, target: NodeId(target), ..self })
     }
@@ -340,7 +316,6 @@ impl Hello {
     /// Its bytes.
     pub fn encode(&self) -> [u8; HELLO_LEN] {
         let mut out = [0; HELLO_LEN];
-        out[..8].copy_from_slice(&HELLO_MAGIC);
         out[8..10].copy_from_slice(&self.protocol_min.to_le_bytes());
         out[10..12].copy_from_slice(&self.protocol_max.to_le_bytes());
         out[12..14].copy_from_slice(&self.core.to_le_bytes());
@@ -354,9 +329,7 @@ impl Hello {
         out[48..64].copy_from_slice(&self.store_uuid.to_le_bytes());
         out[64..72].copy_from_slice(&self.boot_epoch.to_le_bytes());
         out[72..76].copy_from_slice(&self.known.to_le_bytes());
-        let crc = checksum(&out[..76]);
-        out[76..].copy_from_slice(&crc.to_le_bytes());
-        out
+        seal(HELLO_MAGIC, out)
     }
 
     /// Reads a hello.
@@ -364,12 +337,7 @@ impl Hello {
     /// # Errors
     /// If these are not the bytes of one.
     pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<Self, HelloError> {
-        if bytes[..8] != HELLO_MAGIC {
-            return Err(HelloError::Magic);
-        }
-        if field(bytes, 76) != checksum(&bytes[..76]).to_le_bytes() {
-            return Err(HelloError::Checksum);
-        }
+        check_seal(HELLO_MAGIC, bytes)?;
         let hello = Self {
             protocol_min: u16::from_le_bytes(field(bytes, 8)),
             protocol_max: u16::from_le_bytes(field(bytes, 10)),
@@ -406,6 +374,19 @@ impl Hello {
     }
 }
 
+/// Puts the magic first, and the checksum last.
+fn seal<const N: usize>(magic: [u8; 8], mut out: [u8; N]) -> [u8; N] {
+    out[..8].copy_from_slice(&magic);
+    let crc = checksum(&out[..N - 4]);
+    out[N - 4..].copy_from_slice(&crc.to_le_bytes());
+    out
+}
+
+fn check_seal(magic: [u8; 8], bytes: &[u8]) -> Result<(), HelloError> {
+    let fault = if bytes.starts_with(&magic) { HelloError::Checksum } else { HelloError::Magic };
+    if is_sealed(&magic, bytes) { Ok(()) } else { Err(fault) }
+}
+
 /// `N` bytes at `at`; both are constants of the layout.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut out = [0; N];
@@ -417,7 +398,6 @@ impl HelloReply {
     /// Its bytes; a text that is too long is cut.
     pub fn encode(&self) -> [u8; REPLY_LEN] {
         let mut out = [0; REPLY_LEN];
-        out[..8].copy_from_slice(&REPLY_MAGIC);
         match self {
             Self::Accepted(hello) => {
                 out[REPLY_HELLO_AT..TEXT_AT].copy_from_slice(&hello.encode());
@@ -432,9 +412,7 @@ impl HelloReply {
                 out[TEXT_AT..TEXT_AT + text.len()].copy_from_slice(text);
             }
         }
-        let crc = checksum(&out[..REPLY_LEN - 4]);
-        out[REPLY_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
-        out
+        seal(REPLY_MAGIC, out)
     }
 
     /// Reads a reply.
@@ -442,12 +420,7 @@ impl HelloReply {
     /// # Errors
     /// If these are not the bytes of one.
     pub fn parse(bytes: &[u8; REPLY_LEN]) -> Result<Self, HelloError> {
-        if bytes[..8] != REPLY_MAGIC {
-            return Err(HelloError::Magic);
-        }
-        if field(bytes, REPLY_LEN - 4) != checksum(&bytes[..REPLY_LEN - 4]).to_le_bytes() {
-            return Err(HelloError::Checksum);
-        }
+        check_seal(REPLY_MAGIC, bytes)?;
         let code = u16::from_le_bytes(field(bytes, 8));
         if code == 0 {
             let origin = u128::from_le_bytes(field(bytes, TEXT_AT));

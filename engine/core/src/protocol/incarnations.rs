@@ -33,7 +33,7 @@
 //! Version 1 had no flags, no starts, and of a peer only node and directory id.
 
 use crate::placement::{MemberState, NodeRecord};
-use crate::protocol::codec::checksum;
+use crate::protocol::codec::{checksum, is_sealed};
 use crate::protocol::hello::{Hello, RefusalCode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use floe_raft::if_planted;
@@ -201,11 +201,8 @@ impl PeerIncarnations {
     /// # Errors
     /// Why it can't be used.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let Some((body, mut crc_read)) = bytes.split_last_chunk::<4>().map(|(body, crc)| (body, &crc[..]))
-        else {
-            return Err("it is cut off".into());
-        };
-        if !body.starts_with(MAGIC) || crc_read.get_u32_le() != checksum(body) || body.len() < 16 {
+        let (body, _) = bytes.split_last_chunk::<4>().ok_or("it is cut off")?;
+        if !is_sealed(MAGIC, bytes) || body.len() < 16 {
             return Err("it is damaged, or no list of Floe's".into());
         }
         let mut rest = &body[MAGIC.len()..];

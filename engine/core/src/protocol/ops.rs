@@ -21,7 +21,8 @@ pub enum Message {
 }
 
 impl Message {
-    /// `id` is the sender's number for the op, and `origin` the node where it came in.
+    /// `id` is the sender's number for the op, and `origin` the node where it came in. The sender keeps the op
+    /// for another try, and the message shares its keys, commands and batches.
     pub fn of_op(id: u64, origin: NodeId, remaining_ns: Nanos, op: &Op) -> Self {
         let batch = |request| Self::Batch(PeerMessage::Request { id, origin, remaining_ns, request });
         let transaction = |request| Self::Transaction(TransactionMessage::Request(id, remaining_ns, request));
@@ -40,11 +41,10 @@ impl Message {
             Op::ChangeMembers { shard, changes, force } => {
                 batch(Request::ChangeMembers { shard, changes, force })
             }
-            Op::Leader(route, request) => transaction(TransactionRequest::Leader(
-                (route.shard.0, route.range_epoch),
-                (*request).clone(),
-            )),
-            Op::Transact(transact) => transaction(TransactionRequest::Transact((*transact).clone())),
+            Op::Leader(route, request) => {
+                transaction(TransactionRequest::Leader((route.shard.0, route.range_epoch), request))
+            }
+            Op::Transact(transact) => transaction(TransactionRequest::Transact(transact)),
             Op::Snapshot { spans, backup } => transaction(TransactionRequest::Snapshot { spans, backup }),
             Op::Holder(node, request) => transaction(TransactionRequest::Holder(node.0, request)),
             Op::Meta(request) => {

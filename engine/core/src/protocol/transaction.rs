@@ -14,7 +14,9 @@ use floe_shard::{
     BusyReason, CommandHead, Descriptor, LeaderReply, LeaderRequest, NodeId, Refusal, Route, ShardId,
     UnknownReason,
 };
+use rkyv::with::Unshare;
 use rkyv::{Archive, Deserialize, Serialize};
+use std::sync::Arc;
 
 /// A frame takes no further message once it has this many bytes.
 const FRAME_BYTES: usize = 1 << 20;
@@ -27,11 +29,11 @@ pub const FOR_NODES: &str = "only a node may send the steps of a commit or of a 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum TransactionRequest {
     /// The node that is asked coordinates the commit.
-    Transact(Transact),
+    Transact(#[rkyv(with = Unshare)] Arc<Transact>),
     /// The node that is asked takes a snapshot. With a backup's id, its views become checkpoints.
     Snapshot { spans: Vec<Span>, backup: Option<u128> },
     /// For the leader of a shard, in a range epoch.
-    Leader((u64, u64), LeaderRequest),
+    Leader((u64, u64), #[rkyv(with = Unshare)] Arc<LeaderRequest>),
     /// For this node.
     Holder(u64, HolderRequest),
 }
@@ -124,10 +126,10 @@ impl TransactionRequest {
 impl From<TransactionRequest> for Op {
     fn from(request: TransactionRequest) -> Self {
         match request {
-            TransactionRequest::Transact(transact) => Self::Transact(transact.into()),
+            TransactionRequest::Transact(transact) => Self::Transact(transact),
             TransactionRequest::Snapshot { spans, backup } => Self::Snapshot { spans, backup },
             TransactionRequest::Leader((shard, range_epoch), request) => {
-                Self::Leader(Route { shard: ShardId(shard), range_epoch }, request.into())
+                Self::Leader(Route { shard: ShardId(shard), range_epoch }, request)
             }
             TransactionRequest::Holder(node, request) => Self::Holder(NodeId(node), request),
         }

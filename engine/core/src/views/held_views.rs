@@ -131,13 +131,9 @@ impl HeldViews {
             HolderRequest::DropCheckpoints(backup, numbers) => {
                 self.checkpoints.release(backup, numbers.as_deref())
             }
-            HolderRequest::Release(snapshot) => self.release_snapshot(snapshot),
+            HolderRequest::Release(snapshot) => self.held.lock().release_snapshots(|id, _| id == snapshot),
         }
         Reply::Done
-    }
-
-    pub(crate) fn release_snapshot(&self, snapshot: u128) {
-        self.held.lock().release_snapshots(|id, _| id == snapshot);
     }
 
     /// A state that is held here.

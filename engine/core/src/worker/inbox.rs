@@ -6,12 +6,12 @@ use super::founding::Founders;
 use super::requests::Origin;
 use super::routing::Router;
 use super::stopping::{Stopping, on_farewell};
-use super::transactions::on_transaction_message;
 use crate::metrics::add;
 use crate::op::{Lane, MetaResult, Op};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use crate::protocol::transaction::refuse_step;
+use crate::protocol::transaction::{TransactionMessage, refuse_step};
 use crate::protocol::{codec, v5};
+use floe_raft::Nanos;
 use floe_shard::{Answer, CoreAddr, PeerBatch, PeerMessage, Request, RequestId};
 use std::sync::Arc;
 
@@ -43,8 +43,7 @@ impl Inbox<'_> {
                     cx.outbox.send(from, PeerMessage::Answer { id, answer: Answer::Refused(refusal) });
                 }
                 PeerMessage::Request { id, remaining_ns, request, .. } => {
-                    let deadline = cx.now.saturating_add(remaining_ns);
-                    self.router.admit(Origin::Peer(from, id), deadline, deadline, request.into(), cx);
+                    self.admit(from, id, remaining_ns, request.into(), cx);
                 }
                 PeerMessage::Answer { id, answer } => {
                     self.router.on_answer(RequestId(id), answer.into(), Some(from), cx);
@@ -57,15 +56,27 @@ impl Inbox<'_> {
         }
     }
 
+    fn on_transaction(&mut self, from: CoreAddr, message: TransactionMessage, cx: &mut Context) {
+        match message {
+            TransactionMessage::Request(id, left_ns, op) => self.admit(from, id, left_ns, op.into(), cx),
+            TransactionMessage::Reply(id, result) => {
+                self.router.on_reply(RequestId(id), from, Lane::Coordination, result.into(), cx)
+            }
+        }
+    }
+
+    fn admit(&mut self, from: CoreAddr, id: u64, remaining_ns: Nanos, op: Op, cx: &mut Context) {
+        let deadline = cx.now.saturating_add(remaining_ns);
+        self.router.admit(Origin::Peer(from, id), deadline, deadline, op, cx);
+    }
+
     /// Takes a control message of a peer's core.
     pub(super) fn on_control(&mut self, from: CoreAddr, message: ControlMessage, cx: &mut Context) {
         match message {
             ControlMessage::Request { id, remaining_ns, request } => {
                 let reply = match request {
                     ControlRequest::Meta(request) => {
-                        let (op, deadline) =
-                            (Op::Meta(Arc::new(request)), cx.now.saturating_add(remaining_ns));
-                        return self.router.admit(Origin::Peer(from, id), deadline, deadline, op, cx);
+                        return self.admit(from, id, remaining_ns, Op::Meta(Arc::new(request)), cx);
                     }
                     ControlRequest::Founding => Ok(self.founders.reply()),
                     ControlRequest::Ranges(after) => match cx.config.cells.routing_table.since(after) {
@@ -98,21 +109,11 @@ impl Inbox<'_> {
                     self.agent.note_ranges_heard(from.node, told);
                     cx.config.cells.routing_table.learn_encoded(&descriptors);
                 }
-                Ok(
-                    ControlReply::Notice(_)
-                    | ControlReply::Tls(_)
-                    | ControlReply::Driver(_)
-                    | ControlReply::Checkpoints(_)
-                    | ControlReply::LockedKeys(_)
-                    | ControlReply::Absent(_)
-                    | ControlReply::Check(_)
-                    | ControlReply::Recover(_)
-                    | ControlReply::Losses(_)
-                    | ControlReply::Tune(_),
-                ) => {}
+                // No core asks for the others.
+                Ok(_) => {}
             },
             ControlMessage::Transactions(messages) => {
-                messages.into_iter().for_each(|it| on_transaction_message(from, it, self.router, cx))
+                messages.into_iter().for_each(|it| self.on_transaction(from, it, cx))
             }
             ControlMessage::Repair(message) => cx.multi.receive_repair(cx.now, from, message),
             ControlMessage::Farewell => on_farewell(from, self.stopping, self.router, cx),

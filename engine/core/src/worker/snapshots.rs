@@ -83,16 +83,29 @@ impl Snapshots {
     /// Takes a call's outcome and tells the replicas.
     pub fn on_disk(&mut self, number: u64, result: DiskResult, multi: &mut MultiRaft, calls: &mut DiskCalls) {
         match self.ops.remove(&number).expect("a completion names a call in flight") {
-            Op::Save { shard, replica, generation, step } => match result {
-                Ok(done) => self.advance(shard, replica, generation, (step, done), multi, calls),
-                Err(error) => {
-                    tracing::warn!(%shard, generation, %error, "a snapshot could not be saved; it will be tried again");
-                    // The file is removed, since the disk may be full, and the next attempt uses another name.
-                    let path = temporary(shard, replica, generation);
-                    self.issue(Op::Remove, DiskCall::Remove { path }, calls);
-                    multi.dump_saved(shard, replica, generation, Err(error.to_string()));
-                }
-            },
+            Op::Save { shard, replica, generation, step } => {
+                let mut report = |saved| multi.dump_saved(shard, replica, generation, saved);
+                let path = temporary(shard, replica, generation);
+                let (step, call) = match (step, result) {
+                    (_, Err(error)) => {
+                        tracing::warn!(%shard, generation, %error, "a snapshot could not be saved; it will be tried again");
+                        // The file is removed, since the disk may be full, and the next attempt uses another name.
+                        self.issue(Op::Remove, DiskCall::Remove { path }, calls);
+                        return report(Err(error.to_string()));
+                    }
+                    (Step::Save, Ok(DiskDone::Saved(len))) => {
+                        let to = snapshot_path(shard, replica, generation);
+                        (Step::Rename(len), DiskCall::Rename { from: path, to })
+                    }
+                    (Step::Save, Ok(other)) => panic!("saving a snapshot was answered by {other:?}"),
+                    (Step::Rename(len), _) => {
+                        if_planted!(Planted::DumpNameNotSynced => return report(Ok(len)));
+                        (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
+                    }
+                    (Step::Sync(len), _) => return report(Ok(len)),
+                };
+                self.issue(Op::Save { shard, replica, generation, step }, call, calls);
+            }
             Op::Read { token, len } => multi.dump_read(token, read_bytes(result, len)),
             Op::Job { token } => {
                 let done = match result {
@@ -116,31 +129,6 @@ impl Snapshots {
     /// Whether nothing is in flight.
     pub fn is_idle(&self) -> bool {
         self.ops.is_empty()
-    }
-
-    fn advance(
-        &mut self,
-        shard: ShardId,
-        replica: ReplicaId,
-        generation: u64,
-        done: (Step, DiskDone),
-        multi: &mut MultiRaft,
-        calls: &mut DiskCalls,
-    ) {
-        let (step, call) = match done {
-            (Step::Save, DiskDone::Saved(len)) => {
-                let (from, to) =
-                    (temporary(shard, replica, generation), snapshot_path(shard, replica, generation));
-                (Step::Rename(len), DiskCall::Rename { from, to })
-            }
-            (Step::Rename(len), _) => {
-                if_planted!(Planted::DumpNameNotSynced => return multi.dump_saved(shard, replica, generation, Ok(len)));
-                (Step::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
-            }
-            (Step::Sync(len), _) => return multi.dump_saved(shard, replica, generation, Ok(len)),
-            (Step::Save, other) => panic!("saving a snapshot was answered by {other:?}"),
-        };
-        self.issue(Op::Save { shard, replica, generation, step }, call, calls);
     }
 
     fn issue(&mut self, op: Op, call: DiskCall, calls: &mut DiskCalls) {

@@ -12,13 +12,12 @@
 //!    log.
 
 use super::context::Context;
-use super::core::Progress;
+use super::core::{MS, Progress};
 use super::routing::Router;
 use crate::protocol::control::ControlMessage;
 use floe_raft::Nanos;
 use floe_shard::CoreAddr;
 
-const MS: Nanos = 1_000_000;
 /// How long the core waits for requests under way, and again as long for the end of its log.
 const DRAIN_NS: Nanos = 3_000 * MS;
 /// How long the core waits for the peers' farewells. Peers of an older build send none.

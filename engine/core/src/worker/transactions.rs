@@ -2,39 +2,22 @@
 
 use super::context::Context;
 use super::core::MS;
-use super::requests::{Origin, Pending};
+use super::requests::Pending;
 use super::routing::Router;
 use crate::metrics::set;
-use crate::op::{HeldView, Lane, Outcome, Reply};
-use crate::protocol::transaction::{LockedKey, TransactionMessage};
+use crate::op::{HeldView, Outcome, Reply};
+use crate::protocol::transaction::LockedKey;
 use crate::seam::BackgroundTask;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::transaction::Resumed;
-use floe_shard::{BusyReason, CoreAddr, RequestId, ShardId};
+use floe_shard::{BusyReason, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// A forwarded write stops waiting for a lock this long before its deadline. So its origin hears in time that the write
 /// surely wasn't done.
 const FORWARDED_MARGIN_NS: Nanos = 100 * MS;
-
-pub(super) fn on_transaction_message(
-    from: CoreAddr,
-    message: TransactionMessage,
-    router: &mut Router,
-    cx: &mut Context,
-) {
-    match message {
-        TransactionMessage::Request(id, remaining_ns, request) => {
-            let deadline = cx.now.saturating_add(remaining_ns);
-            router.admit(Origin::Peer(from, id), deadline, deadline, request.into(), cx);
-        }
-        TransactionMessage::Reply(id, result) => {
-            router.on_reply(RequestId(id), from, Lane::Coordination, result.into(), cx)
-        }
-    }
-}
 
 pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
     let (views, Resumed { snapshot, index, state, checkpoint }) = (&cx.config.cells.views, resumed);

@@ -198,7 +198,7 @@ fn transactions_keep_to_a_role_and_no_client_sends_their_steps() {
         let frame = frame_of(PeerMessage::Request { id: 1, origin: NodeId(0), remaining_ns, request });
         let answer = codec::decode(exchange(&engine, &admin, &frame)).unwrap().messages;
         assert!(format!("{answer:?}").contains("only a node may"), "{answer:?}");
-        let request = TransactionRequest::Leader((1, 1), LeaderRequest::Cleanup(cleanup));
+        let request = TransactionRequest::Leader((1, 1), LeaderRequest::Cleanup(cleanup).into());
         let frame = ControlMessage::Transactions(vec![TransactionMessage::Request(1, remaining_ns, request)])
             .encode()
             .unwrap();

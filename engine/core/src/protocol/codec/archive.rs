@@ -1,9 +1,10 @@
-//! Frames whose body is one rkyv archive, behind the two lengths that every body begins with. They have no payloads.
+//! The rkyv archive behind the two lengths that every body begins with. Only batches have payloads after it.
 
 use super::{CodecError, FRAME_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN, u32_at, write_header};
+use crc_fast::{CrcAlgorithm, Digest};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
-use rkyv::rancor::{Error, Panic};
+use rkyv::rancor::{Error, Panic, ResultExt};
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -12,18 +13,27 @@ pub(crate) fn encode_archive(
     kind: FrameKind,
     value: &impl for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Panic>>,
 ) -> Option<Vec<u8>> {
-    let empty = vec![0; HEADER_LEN + PROLOGUE_LEN];
-    let mut frame =
-        rkyv::api::high::to_bytes_in::<_, Panic>(value, empty).unwrap_or_else(|never| match never {});
-    let body_len = frame.len() - HEADER_LEN;
-    if body_len > FRAME_BYTES_MAX {
-        return None;
-    }
-    let meta_len = u32::try_from(body_len - PROLOGUE_LEN).expect("bounded right above");
-    frame[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
-    let crc = super::checksum(&frame[HEADER_LEN..]);
-    write_header(&mut frame[..HEADER_LEN], kind as u8, meta_len, 0, crc);
-    Some(frame)
+    Some(frame_head(kind, value, 0, 0, |_| {})).filter(|frame| frame.len() - HEADER_LEN <= FRAME_BYTES_MAX)
+}
+
+/// A frame up to its payloads, in a buffer of at least `capacity` bytes. `sum_payloads` adds them to the checksum.
+pub(super) fn frame_head(
+    kind: FrameKind,
+    meta: &impl for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Panic>>,
+    capacity: usize,
+    payload_len: u32,
+    sum_payloads: impl FnOnce(&mut Digest),
+) -> Vec<u8> {
+    let (mut head, meta_at) = (Vec::with_capacity(capacity), HEADER_LEN + PROLOGUE_LEN);
+    head.resize(meta_at, 0);
+    let mut head = rkyv::api::high::to_bytes_in::<_, Panic>(meta, head).always_ok();
+    let meta_len = (head.len() - meta_at) as u32;
+    head[HEADER_LEN..meta_at].copy_from_slice([meta_len, payload_len].map(u32::to_le_bytes).as_flattened());
+    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    digest.update(&head[HEADER_LEN..]);
+    sum_payloads(&mut digest);
+    write_header(&mut head[..HEADER_LEN], kind as u8, meta_len, payload_len, digest.finalize() as u32);
+    head
 }
 
 /// Decodes a body whose checksum was checked. It must be aligned as the widest number in it.

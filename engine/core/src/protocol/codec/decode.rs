@@ -67,10 +67,7 @@ impl<'a> Columns<'a> {
         }
         let meta = rkyv::access::<ArchivedWireBatch, rkyv::rancor::Error>(&body[PROLOGUE_LEN..payload_at])
             .map_err(|error| CodecError::Metadata(error.to_string()))?;
-        Self::new(meta, body, payload_at)
-    }
 
-    fn new(meta: &'a ArchivedWireBatch, body: &'a Bytes, payload_at: usize) -> Result<Self> {
         let parallel = meta.run_terms.len() == meta.run_counts.len()
             && meta.entry_kinds.len() == meta.entry_versions.len()
             && meta.place_replicas.len() == meta.place_nodes.len()

@@ -3,8 +3,9 @@
 //! An [`Encoder`] takes one message at a time, and keeps no reference to it. Its rows and columns are archived when the
 //! frame ends. Its payloads are gathered apart, since the length of the metadata before them isn't known until then.
 
+use super::archive::frame_head;
 use super::wire::*;
-use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, HEADER_LEN, KIND_BATCH, PROLOGUE_LEN, write_header};
+use super::{COPY_BYTES_MAX, FRAME_BYTES_MAX, FrameKind, PROLOGUE_LEN};
 use crate::protocol::codec::OutFrame;
 use bytes::Bytes;
 use floe_raft::{Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
@@ -164,24 +165,16 @@ impl Encoder {
         let meta = &self.meta;
         let rows = meta.messages.len() * ROW_BYTES + ROOT_BYTES;
         let columns = meta.lens.len() * 8 + meta.run_terms.len() * 12 + meta.entry_kinds.len() * 2;
-        let mut head =
-            Vec::with_capacity(rows + columns + 256 + self.payloads.copied_len().min(COPY_BYTES_MAX));
-        head.resize(HEADER_LEN + PROLOGUE_LEN, 0);
-        let mut head = rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(meta, head)
-            .unwrap_or_else(|never| match never {});
-        let meta_len = narrow(head.len() - HEADER_LEN - PROLOGUE_LEN);
+        let capacity = rows + columns + 256 + self.payloads.copied_len().min(COPY_BYTES_MAX);
         let payload_len = narrow(meta.lens.iter().map(|&len| padded(len as usize)).sum());
-        head[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
-        head[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&payload_len.to_le_bytes());
-        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
-        digest.update(&head[HEADER_LEN..]);
-        self.payloads.for_each_slice(|slice| digest.update(slice));
-        write_header(&mut head[..HEADER_LEN], KIND_BATCH, meta_len, payload_len, digest.finalize() as u32);
-        self.payloads.move_behind(head, &mut self.ended.parts);
-        match meta_len as usize > KEPT_BYTES_MAX {
+        let head = frame_head(FrameKind::Batch, meta, capacity, payload_len, |digest| {
+            self.payloads.for_each_slice(|slice| digest.update(slice))
+        });
+        match head.len() > KEPT_BYTES_MAX {
             true => self.meta = WireBatch::default(),
             false => self.meta.clear(),
         }
+        self.payloads.move_behind(head, &mut self.ended.parts);
         self.planned_bytes = 0;
     }
 
@@ -191,10 +184,11 @@ impl Encoder {
         self.payloads.put_payload(bytes, COPY_BYTES_MAX);
     }
 
-    fn text(&mut self, text: &str) {
+    fn with_text(&mut self, text: &str, row: WireAnswer) -> WireAnswer {
         self.meta.lens.push(narrow(text.len()));
         self.payloads.put(text.as_bytes());
         self.payloads.pad(text.len());
+        row
     }
 
     fn message(&mut self, message: &PeerMessage) -> WireMessage {
@@ -407,38 +401,25 @@ impl Encoder {
                 WireAnswer::OutOfRange { descriptor: self.descriptor(descriptor) }
             }
             Refusal::NoSuchShard { shard } => WireAnswer::NoSuchShard { shard: shard.0 },
-            Refusal::BadCommand { reason } => {
-                self.text(reason);
-                WireAnswer::BadCommand
-            }
+            Refusal::BadCommand { reason } => self.with_text(reason, WireAnswer::BadCommand),
             Refusal::Overwritten => WireAnswer::Overwritten,
             Refusal::DeadlinePassed => WireAnswer::DeadlinePassed,
-            Refusal::Unavailable { reason } => {
-                self.text(reason);
-                WireAnswer::Unavailable
-            }
+            Refusal::Unavailable { reason } => self.with_text(reason, WireAnswer::Unavailable),
             Refusal::NotAMember { node } => WireAnswer::NotAMember { node: node.0 },
             Refusal::TooStale { age } => {
                 WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
             }
             Refusal::Forgotten { horizon } => WireAnswer::Forgotten { horizon: *horizon },
-            Refusal::Denied { reason } => {
-                self.text(reason);
-                WireAnswer::Denied
-            }
+            Refusal::Denied { reason } => self.with_text(reason, WireAnswer::Denied),
             Refusal::Locked { leader } => WireAnswer::Locked { leader: leader.map(|node| node.0) },
             Refusal::Aborted => WireAnswer::Aborted,
             Refusal::ViewGone => WireAnswer::ViewGone,
-            Refusal::BadChange { reason } => {
-                self.text(reason);
-                WireAnswer::BadChange
-            }
+            Refusal::BadChange { reason } => self.with_text(reason, WireAnswer::BadChange),
             other => {
                 // A later version of the shard crate has added this refusal. Like every refusal, it says that the
                 // request had no effect.
                 tracing::error!(?other, "a refusal without an encoding is sent as 'unavailable'");
-                self.text("refused for a reason that this version can't send");
-                WireAnswer::Unavailable
+                self.with_text("refused for a reason that this version can't send", WireAnswer::Unavailable)
             }
         }
     }

@@ -130,19 +130,12 @@ pub struct ReplicaStatus {
     pub others: Vec<u64>,
 }
 
-/// The archived layout is the wire format: a change here needs a new protocol version.
-macro_rules! pin {
-    ($($archived:ty = $size:literal;)*) => {
-        $(const _: () = assert!(size_of::<$archived>() == $size, "the archived layout is the wire format");)*
-    };
-}
-
 pin! {
-    ArchivedInfo = 56;
-    ArchivedMapInfo = 48;
-    ArchivedNodeStatus = 40;
-    ArchivedCoreStatus = 56;
-    ArchivedReplicaStatus = 120;
+    ArchivedInfo = 56, 8;
+    ArchivedMapInfo = 48, 8;
+    ArchivedNodeStatus = 40, 8;
+    ArchivedCoreStatus = 56, 8;
+    ArchivedReplicaStatus = 120, 8;
 }
 
 /// Encodes one frame; `None` if it would be over [`FRAME_BYTES_MAX`](super::FRAME_BYTES_MAX).

@@ -4,9 +4,10 @@
 //! On the wire they are rows of a batch like any other. In memory they take a third of a
 //! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no buffer of their own.
 
+use super::archive::frame_head;
 use super::encode::wire_consistency;
 use super::wire::{ROOT_BYTES, ROW_BYTES, WireAnswer, WireBatch, WireMessage, WireRequest};
-use super::{COPY_BYTES_MAX, HEADER_LEN, KIND_BATCH, PROLOGUE_LEN, write_header};
+use super::{COPY_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
@@ -145,19 +146,9 @@ impl PlainFrames {
         }
         let (messages, lens) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.lens));
         let (meta, payloads) = (WireBatch { messages, lens, ..WireBatch::default() }, &mut self.payloads);
-        let meta_at = HEADER_LEN + PROLOGUE_LEN;
-        let mut head = Vec::with_capacity(meta_at + meta.messages.len() * (ROW_BYTES + 4) + 8 + ROOT_BYTES);
-        head.resize(meta_at, 0);
-        let mut head = rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Panic>(&meta, head)
-            .unwrap_or_else(|never| match never {});
-        // Both are little more than `FRAME_BYTES` at most.
-        let (meta_len, payload_len) = ((head.len() - meta_at) as u32, payloads.len() as u32);
-        head[HEADER_LEN..HEADER_LEN + 4].copy_from_slice(&meta_len.to_le_bytes());
-        head[HEADER_LEN + 4..meta_at].copy_from_slice(&payload_len.to_le_bytes());
-        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
-        digest.update(&head[HEADER_LEN..]);
-        digest.update(payloads);
-        write_header(&mut head[..HEADER_LEN], KIND_BATCH, meta_len, payload_len, digest.finalize() as u32);
+        let capacity = HEADER_LEN + PROLOGUE_LEN + meta.messages.len() * (ROW_BYTES + 4) + 8 + ROOT_BYTES;
+        let head =
+            frame_head(FrameKind::Batch, &meta, capacity, payloads.len() as u32, |it| it.update(payloads));
         self.parts.push(head.into());
         if !payloads.is_empty() {
             self.parts.push(std::mem::take(payloads).into());

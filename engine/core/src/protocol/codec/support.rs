@@ -12,15 +12,9 @@ pub const SUPPORT_VERSION: u16 = 6;
 
 #[derive(Archive, Serialize, Deserialize)]
 struct WireSupport {
-    boot: WireBoot,
+    boot: Boot,
     heartbeat: Option<WireHeartbeat>,
-    answer: Option<WireAnswer>,
-}
-
-#[derive(Archive, Serialize, Deserialize)]
-struct WireBoot {
-    epoch: u64,
-    nonce: u64,
+    answer: Option<HeartbeatAnswer>,
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -37,14 +31,6 @@ const _: () =
     assert!(std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12, "`fitness` moves no field");
 
 #[derive(Archive, Serialize, Deserialize)]
-struct WireAnswer {
-    to: WireBoot,
-    sent_at: u64,
-    epoch: u64,
-    promise_ns: u64,
-}
-
-#[derive(Archive, Serialize, Deserialize)]
 struct WireRelease {
     shard: u64,
     from: u64,
@@ -54,7 +40,6 @@ struct WireRelease {
 
 /// Encodes one frame.
 pub fn encode_support(message: &SupportMessage) -> OutFrame {
-    let boot = |Boot { epoch, nonce }| WireBoot { epoch, nonce };
     let release = |Release { shard, from, to, term }| WireRelease {
         shard: shard.0,
         from: from.get(),
@@ -68,16 +53,10 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
         pause_ns: it.pause_ns,
         releases: it.releases.iter().copied().map(release).collect(),
     };
-    let answer = |HeartbeatAnswer { to, sent_at, epoch, promise_ns }| WireAnswer {
-        to: boot(to),
-        sent_at,
-        epoch,
-        promise_ns,
-    };
     let wire = WireSupport {
-        boot: boot(message.boot),
+        boot: message.boot,
         heartbeat: message.heartbeat.as_ref().map(heartbeat),
-        answer: message.answer.map(answer),
+        answer: message.answer,
     };
     let frame = encode_archive(FrameKind::Support, &wire).expect("a heartbeat has few releases");
     OutFrame { parts: vec![frame.into()] }
@@ -89,7 +68,6 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
 /// Names what is wrong; the connection that it came from should be closed.
 pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
     let wire: WireSupport = decode_archive(body)?;
-    let boot = |WireBoot { epoch, nonce }| Boot { epoch, nonce };
     let replica = |id| ReplicaId::new(id).ok_or(CodecError::Inconsistent("a release names replica 0"));
     let release = |WireRelease { shard, from, to, term }| {
         Ok::<_, CodecError>(Release { shard: ShardId(shard), from: replica(from)?, to: replica(to)?, term })
@@ -112,16 +90,10 @@ pub fn decode_support(body: &[u8]) -> Result<SupportMessage, CodecError> {
             releases: releases.into_iter().map(release).collect::<Result<_, _>>()?,
         })
     };
-    let answer = |WireAnswer { to, sent_at, epoch, promise_ns }| HeartbeatAnswer {
-        to: boot(to),
-        sent_at,
-        epoch,
-        promise_ns,
-    };
     Ok(SupportMessage {
-        boot: boot(wire.boot),
+        boot: wire.boot,
         heartbeat: wire.heartbeat.map(heartbeat).transpose()?,
-        answer: wire.answer.map(answer),
+        answer: wire.answer,
     })
 }
 

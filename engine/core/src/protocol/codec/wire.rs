@@ -323,16 +323,6 @@ pub(super) struct WireDescriptor {
     pub(super) places: u32,
 }
 
-/// The archived layout is the wire format: a change here needs a new protocol version.
-macro_rules! pin {
-    ($($archived:ty = $size:literal, $align:literal;)*) => {
-        $(const _: () = assert!(
-            size_of::<$archived>() == $size && align_of::<$archived>() == $align,
-            "the archived layout is the wire format"
-        );)*
-    };
-}
-
 pin! {
     ArchivedWireBatch = 296, 8;
     ArchivedWireBeat = 120, 8;
