@@ -46,8 +46,21 @@ use worker::{Script, Worker};
 /// Generous: only a hang takes so long.
 const GUARD: Duration = Duration::from_secs(30);
 
+/// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
+fn is_skipped() -> bool {
+    let Err(refusal) = driver::probe::check(driver::probe::FOR_RING) else { return false };
+    let test = std::thread::current();
+    // `eprintln!` of a test that passes would be hidden.
+    let _ = writeln!(
+        std::io::stderr(),
+        "{}: skipped what needs io_uring: {refusal}",
+        test.name().unwrap_or("a test")
+    );
+    true
+}
+
 fn with_io_uring(driver: DriverKind, rule: fn(DriverKind)) {
-    if !driver::probe::is_skipped() {
+    if !is_skipped() {
         rule(driver);
     }
 }

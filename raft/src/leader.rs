@@ -6,9 +6,7 @@
 use crate::config::Config;
 use crate::error::Refused;
 use crate::feed::{feed_probe, feed_replicate, send_heartbeat};
-use crate::if_planted;
 use crate::lazy::Lazy;
-use crate::lease;
 use crate::lend::SendAppend;
 use crate::log::Log;
 use crate::membership::Membership;
@@ -17,11 +15,11 @@ use crate::output::Outbox;
 use crate::planted::{self, Planted};
 use crate::progress::{Feed, FeedState, Progress};
 use crate::quiescence::Asleep;
-use crate::quorum;
-use crate::raft::{Raft, Role};
+use crate::raft::{Raft, Role, view_of};
 use crate::read_index::{Asked, Reads};
 use crate::ready::ReadState;
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
+use crate::{if_planted, lease, quorum};
 
 /// What a leader's functions see of the replica.
 pub(crate) struct View<'a> {
@@ -436,19 +434,7 @@ impl Raft {
         act: impl FnOnce(&mut Leader, &View<'_>, &mut Lazy<Outbox>) -> T,
     ) -> T {
         let Role::Leader(leader) = &mut self.role else { return T::default() };
-        let view = View {
-            id: self.id,
-            term: self.term,
-            now: self.now,
-            commit: self.commit,
-            tellable: if planted::is(Planted::CommitToldEarly) { self.commit } else { self.applying },
-            log: &self.log,
-            config: &self.config,
-            append_entries_max: self.append_entries_max,
-            pressed: self.pressed,
-            membership: &self.members.current,
-        };
-        act(leader, &view, &mut self.outbox)
+        act(leader, &view_of!(self), &mut self.outbox)
     }
 
     /// Commits what a quorum holds durably; the leader counts itself like anybody else.

@@ -103,6 +103,25 @@ pub struct Raft {
     pub(crate) announced: (Term, Option<ReplicaId>),
 }
 
+/// [`Raft::view`], which borrows neither the role nor the outbox.
+macro_rules! view_of {
+    ($raft:ident) => {
+        View {
+            id: $raft.id,
+            term: $raft.term,
+            now: $raft.now,
+            commit: $raft.commit,
+            tellable: if planted::is(Planted::CommitToldEarly) { $raft.commit } else { $raft.applying },
+            log: &$raft.log,
+            config: &$raft.config,
+            append_entries_max: $raft.append_entries_max,
+            pressed: $raft.pressed,
+            membership: &$raft.members.current,
+        }
+    };
+}
+pub(crate) use view_of;
+
 impl Raft {
     /// Starts a replica as a follower without a leader. The only voter of a group campaigns at its first tick.
     ///
@@ -381,18 +400,7 @@ impl Raft {
 
     /// What a leader's functions see of the rest.
     pub(crate) fn view(&self) -> View<'_> {
-        View {
-            id: self.id,
-            term: self.term,
-            now: self.now,
-            commit: self.commit,
-            tellable: if planted::is(Planted::CommitToldEarly) { self.commit } else { self.applying },
-            log: &self.log,
-            config: &self.config,
-            append_entries_max: self.append_entries_max,
-            pressed: self.pressed,
-            membership: &self.members.current,
-        }
+        view_of!(self)
     }
 
     /// Sends a message that reveals the term, and possibly the vote: it waits until they are durable.

@@ -16,7 +16,8 @@
 //!
 //! Leases depend on the rules of `support` and `passes`. Only liveness depends on the rest.
 //!
-//! The core tells its `Leadership` what happens, and lends it the [`Table`] of replicas.
+//! The core tells its `Leadership` what happens, and lends it the [`Table`] of replicas. An event that concerns
+//! only one part goes straight to that.
 
 mod apply_stall;
 mod elections;
@@ -68,7 +69,7 @@ pub struct Liveness {
 /// What one core knows of its peers, its leaders and its elections.
 pub(crate) struct Leadership {
     boot_epoch: u64,
-    peers: Peers,
+    pub(crate) peers: Peers,
     supports: Supports,
     /// When the next heartbeat is due.
     heartbeat_at: Nanos,
@@ -77,12 +78,12 @@ pub(crate) struct Leadership {
     /// How many replicas lead.
     leading: usize,
     lists: Lists,
-    elections: Elections,
+    pub(crate) elections: Elections,
     pauses: Pauses,
     gauge: Gauge,
-    spreading: Spreading,
-    apply_stalls: ApplyStalls,
-    older: Older,
+    pub(crate) spreading: Spreading,
+    pub(crate) apply_stalls: ApplyStalls,
+    pub(crate) older: Older,
     /// Is there while the log's disk doesn't answer.
     stall: Option<Stall>,
     /// The core has given up leading.
@@ -112,16 +113,8 @@ impl Leadership {
 
     // --- looking at it
 
-    pub(crate) fn peers(&self) -> &Peers {
-        &self.peers
-    }
-
     pub(crate) fn supports(&self) -> &Supports {
         &self.supports
-    }
-
-    pub(crate) fn apply_stalls(&self) -> &ApplyStalls {
-        &self.apply_stalls
     }
 
     pub(crate) fn boot_epoch(&self) -> u64 {
@@ -162,16 +155,6 @@ impl Leadership {
         self.supports.disconnect(peer);
     }
 
-    /// A part of a long frame has come in.
-    pub(crate) fn on_arriving(&mut self, now: Nanos, peer: CoreAddr) {
-        self.peers.arriving(peer, now);
-    }
-
-    /// This core had no turn for a while. No peer counts as silent before `until`.
-    pub(crate) fn on_deaf(&mut self, until: Nanos) {
-        self.peers.set_deaf_until(until);
-    }
-
     // --- one replica
 
     /// The replica has just come to this core.
@@ -179,13 +162,8 @@ impl Leadership {
         let (now, replica) = (table.now(), &mut table[slot]);
         replica.raft.set_wedged(now, self.is_wedged || replica.has_missed_split());
         if replica.head_starts > 0 {
-            self.add_starter(slot);
+            self.elections.add_starter(slot);
         }
-    }
-
-    /// The replica may have head starts.
-    pub(crate) fn add_starter(&mut self, slot: usize) {
-        self.elections.add_starter(slot);
     }
 
     /// Queues the replica's election, if it has a head start to use.
@@ -195,24 +173,9 @@ impl Leadership {
         }
     }
 
-    /// The replica is no candidate any more, or was refused.
-    pub(crate) fn on_campaign_over(&mut self, slot: usize) {
-        self.elections.on_settled(slot);
-    }
-
-    /// A request has come for the replica.
-    pub(crate) fn on_request(&mut self, slot: usize, table: &mut Table) {
-        self.elections.hurry(slot, table);
-    }
-
     /// Wakes a quiet replica before it gets a message of `from`, or a read.
     pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, table: &mut Table) {
         self.older.wake_by(slot, from, &self.peers, table);
-    }
-
-    /// The replica is awake, or gone.
-    pub(crate) fn on_awake(&mut self, slot: usize) {
-        self.older.on_awake(slot);
     }
 
     /// A peer has told the replica to go quiet, in a heartbeat under `boot_epoch`.
@@ -230,11 +193,6 @@ impl Leadership {
         if self.pauses.note(slot, entries) {
             self.supports.announce_pause(self.pauses.longest_ahead(table));
         }
-    }
-
-    /// A shard has another leader, or none.
-    pub(crate) fn on_leader_changed(&mut self) {
-        self.spreading.on_change();
     }
 
     /// The replica has had its turn. If it was stalled and applies again, it may lead again.
@@ -256,19 +214,9 @@ impl Leadership {
         self.gauge.sample(table.now(), table.config().raft.heartbeat_interval_ns, latest);
     }
 
-    /// The node is about to stop.
-    pub(crate) fn retire(&mut self, table: &Table) {
-        self.spreading.retire(table);
-    }
-
-    /// Whether leaderships are being handed over, or wait for that.
-    pub(crate) fn is_handing_over(&self) -> bool {
-        self.spreading.is_handing_over()
-    }
-
     /// Sees what has come of hand-overs, and begins the next ones that wait.
     pub(crate) fn hand_over_next(&mut self, table: &mut Table) {
-        if self.is_handing_over() {
+        if self.spreading.is_handing_over() {
             self.spreading.hand_over_next(&self.peers, table);
         }
     }

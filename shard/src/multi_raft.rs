@@ -84,7 +84,7 @@ impl MultiRaft {
     /// # Panics
     /// If the settings aren't valid, or change `cores` or `dump_chunk_bytes`.
     pub fn tune(&mut self, now: Nanos, config: ShardConfig, limits: BatchLimits) {
-        let me = self.leadership.peers().me();
+        let me = self.leadership.peers.me();
         config.validate().unwrap_or_else(|error| panic!("{me}: {error}"));
         assert!(limits.append_entries_max > 0 && limits.turn_replicas_max > 0, "{me}: {limits:?}");
         let fixed = |config: &ShardConfig| (config.cores, config.dump_chunk_bytes);
@@ -104,7 +104,7 @@ impl MultiRaft {
         self.leadership.on_peer_up(now, node, cores);
         for slot in 0..self.table.slot_count() {
             if self.table[slot].has_member_on(node) {
-                self.table.refresh_routes(slot, self.leadership.peers());
+                self.table.refresh_routes(slot, &self.leadership.peers);
             }
         }
     }
@@ -156,7 +156,7 @@ impl MultiRaft {
         for slot in table.take_watched() {
             snapshots.check_transfers(slot, table, outbox);
             table[slot].check_hand_over(outbox);
-            placement.check_changes(slot, leadership.peers(), table, outbox);
+            placement.check_changes(slot, &leadership.peers, table, outbox);
             split::advance_order(slot, placement.awaits_meta(&table[slot]), table);
             snapshots.schedule.maybe_start_first(slot, table, outbox);
             if table[slot].work.merge.is_under_way() {
@@ -189,7 +189,7 @@ impl MultiRaft {
     fn advance_clock(&mut self, now: Nanos) -> Nanos {
         let patience = self.table.config().raft.heartbeat_interval_ns;
         if now.saturating_sub(self.table.now()) > patience {
-            self.leadership.on_deaf(now.saturating_add(patience));
+            self.leadership.peers.set_deaf_until(now.saturating_add(patience));
         }
         self.table.advance_clock(now);
         self.table.now()

@@ -70,20 +70,23 @@ fn explain(error: &io::Error, disabled: Option<u8>) -> ProbeError {
     }
 }
 
-/// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
-pub fn is_skipped() -> bool {
-    use std::io::Write;
-    let Err(refusal) = check(FOR_RING) else { return false };
-    let test = std::thread::current();
-    // `eprintln!` of a test that passes would be hidden.
-    let _ =
-        writeln!(io::stderr(), "{}: skipped what needs io_uring: {refusal}", test.name().unwrap_or("a test"));
-    true
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+
+    /// For a test that needs io_uring: whether it can't run here. If so, the reason is printed.
+    pub fn is_skipped() -> bool {
+        use std::io::Write;
+        let Err(refusal) = check(FOR_RING) else { return false };
+        let test = std::thread::current();
+        // `eprintln!` of a test that passes would be hidden.
+        let _ = writeln!(
+            io::stderr(),
+            "{}: skipped what needs io_uring: {refusal}",
+            test.name().unwrap_or("a test")
+        );
+        true
+    }
 
     #[test]
     fn a_missing_operation_is_refused_by_name() {

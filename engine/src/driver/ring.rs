@@ -242,7 +242,7 @@ mod tests {
     /// A core with work never waits in the ring; what has completed must reach it all the same.
     #[test]
     fn completions_reach_a_core_that_never_waits() {
-        if probe::is_skipped() {
+        if probe::tests::is_skipped() {
             return;
         }
         let mut ring = Uring::new().unwrap();

@@ -126,7 +126,7 @@ pub fn disk_steps() -> Vec<Step> {
 /// The log's peer benchmark writes through it.
 #[test]
 fn a_log_disk_carries_out_calls_without_a_core() {
-    if crate::driver::probe::is_skipped() {
+    if crate::is_skipped() {
         return;
     }
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

@@ -51,6 +51,11 @@ impl FrameHeader {
         frame_bytes(self.body_bytes as usize)
     }
 
+    /// Whether this frame proves that an earlier one had been acknowledged.
+    pub(super) fn proves(&self, earlier: FrameSeq) -> bool {
+        self.durable >= earlier || self.seq - earlier >= u64::from(self.frames_in_flight)
+    }
+
     /// What the next frame states as `previous`.
     pub fn link(&self, salt: u64, offset: u64) -> u32 {
         let mut bytes = [0; FRAME_HEAD];

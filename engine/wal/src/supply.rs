@@ -125,7 +125,7 @@ impl Supply {
     pub fn take(&mut self, frame: u64) -> Option<SegmentFile> {
         self.frame_waiting = frame;
         let next = self.ready.front()?;
-        if self.making().is_some_and(|id| id < next.id) || next.bytes - FRAMES_AT < frame {
+        if self.in_the_making().is_some_and(|it| it.id < next.id) || next.bytes - FRAMES_AT < frame {
             return None;
         }
         self.frame_waiting = 0;
@@ -345,10 +345,6 @@ impl Supply {
     /// A removal is done.
     pub fn on_removed(&mut self, bytes: u64) {
         self.bytes_removing -= bytes;
-    }
-
-    fn making(&self) -> Option<u64> {
-        self.in_the_making().map(|file| file.id)
     }
 
     fn in_the_making(&self) -> Option<&SegmentFile> {

@@ -52,7 +52,7 @@ pub struct SegmentSurvey {
 }
 
 /// The contents of one stream, and its damage.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Survey {
     /// The stream.
     pub stream: u32,
@@ -88,6 +88,7 @@ struct Frame {
 }
 
 /// A survey in progress.
+#[derive(Default)]
 struct Surveyor {
     survey: Survey,
     headers: Vec<SegmentHeader>,
@@ -111,7 +112,7 @@ pub fn survey(
         DiskDone::Listed(listed) => listed,
         other => panic!("a listing answered {other:?}"),
     };
-    let mut surveyor = Surveyor::new(stream);
+    let mut surveyor = Surveyor { survey: Survey { stream, ..Survey::default() }, ..Surveyor::default() };
     for file in segment_files(dir, &listed) {
         let salt = salt(store_uuid, stream, file.id);
         match read(&file, disk) {
@@ -160,19 +161,6 @@ fn read(file: &SegmentFile, disk: &mut ReadOnlyDisk) -> Result<Bytes, DiskError>
 }
 
 impl Surveyor {
-    fn new(stream: u32) -> Self {
-        let survey = Survey {
-            stream,
-            segments: Vec::new(),
-            records: BTreeMap::new(),
-            shards: BTreeMap::new(),
-            end: None,
-            torn_bytes: 0,
-            findings: Vec::new(),
-        };
-        Self { survey, headers: Vec::new(), frames: Vec::new(), headless: BTreeMap::new() }
-    }
-
     /// Notes a loss of acknowledged data. The first finding at a place stays.
     fn note(&mut self, file: &DiskPath, offset: u64, seq: FrameSeq, shards: Vec<ShardId>, what: &str) {
         let is_known = |known: &Finding| known.file == *file && known.offset == offset && known.is_loss;
@@ -270,7 +258,7 @@ impl Surveyor {
         for (at, frame) in frames.iter().enumerate() {
             let (seq, rest) = (frame.header.seq, &frames[at + 1..]);
             if let Some((what, shards)) = &frame.fault
-                && is_proved(seq, rest)
+                && rest.iter().any(|later| later.header.proves(seq))
             {
                 let path = self.survey.segments[frame.at].file.path.clone();
                 self.note(&path, frame.offset, seq, shards.clone(), what);
@@ -278,7 +266,7 @@ impl Surveyor {
             if let Some(next) = rest.first()
                 && next.header.seq > seq + 1
                 && next.header.boot_epoch == frame.header.boot_epoch
-                && is_proved(seq + 1, rest)
+                && rest.iter().any(|later| later.header.proves(seq + 1))
             {
                 self.note_missing(frame, next);
             }
@@ -320,14 +308,6 @@ impl Surveyor {
             Err(RecoveryError::Disk(error)) => self.note(dir, 0, 0, Vec::new(), &error.message),
         }
     }
-}
-
-/// Whether a later frame proves that this one had been acknowledged.
-fn is_proved(seq: FrameSeq, later: &[Frame]) -> bool {
-    later.iter().any(|frame| {
-        let FrameHeader { seq: later, durable, frames_in_flight, .. } = frame.header;
-        durable >= seq || later - seq >= u64::from(frames_in_flight)
-    })
 }
 
 fn later(what: &str) -> String {

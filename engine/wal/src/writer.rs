@@ -42,6 +42,7 @@ const ALLOWANCE_NS_MAX: Nanos = 1_000_000_000;
 const REST_NS: Nanos = 15_000_000_000;
 
 /// A frame before it is issued.
+#[derive(Default)]
 struct Open {
     seq: FrameSeq,
     /// The records, encoded except for their checksums.
@@ -251,9 +252,8 @@ impl Wal {
     }
 
     fn issue(&mut self, frame: Open, now: Nanos, calls: &mut DiskCalls) {
+        assert_eq!(frame.seq, self.seq_unissued(), "frames are issued in sequence");
         let current = self.current.as_mut().expect("room was made");
-        let expected = self.in_flight.back().map_or(self.durable, |last| last.seq) + 1;
-        assert_eq!(frame.seq, expected, "frames are issued in sequence");
         let header = FrameHeader {
             segment: current.file.id,
             seq: frame.seq,

@@ -28,7 +28,7 @@ const ELECTED_PER_INTERVAL: usize = 256;
 
 /// Slots whose replicas campaign, or want to.
 #[derive(Default)]
-pub(super) struct Elections {
+pub(crate) struct Elections {
     /// Replicas whose election waits for the limit on concurrent campaigns.
     waiting: ReadyQueue,
     /// Those of them for which a request waits.
@@ -42,7 +42,7 @@ pub(super) struct Elections {
 
 impl Elections {
     /// The replica has head starts to use.
-    pub(super) fn add_starter(&mut self, slot: usize) {
+    pub(crate) fn add_starter(&mut self, slot: usize) {
         self.starters.insert(slot);
     }
 
@@ -58,7 +58,7 @@ impl Elections {
     }
 
     /// The replica is no candidate any more, or was refused.
-    pub(super) fn on_settled(&mut self, slot: usize) {
+    pub(crate) fn on_settled(&mut self, slot: usize) {
         self.in_flight.remove(&slot);
     }
 
@@ -68,7 +68,7 @@ impl Elections {
     }
 
     /// A request has come for the replica, so its election goes first. If it has lost its leader, it looks for that.
-    pub(super) fn hurry(&mut self, slot: usize, table: &mut Table) {
+    pub(crate) fn hurry(&mut self, slot: usize, table: &mut Table) {
         if self.waiting.contains(slot) {
             self.urgent.push(slot);
         }

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Older nodes, and the groups that have gone quiet because of them.
 #[derive(Default)]
-pub(super) struct Older {
+pub(crate) struct Older {
     /// Nodes whose last connection was without support.
     nodes: BTreeSet<NodeId>,
     /// The slots of quiet replicas, by the core that leads them, which may be this one; never empty.
@@ -69,7 +69,7 @@ impl Older {
     }
 
     /// The replica is awake, or gone.
-    pub(super) fn on_awake(&mut self, slot: usize) {
+    pub(crate) fn on_awake(&mut self, slot: usize) {
         self.quiet.retain(|_, slots| !(slots.remove(&slot) && slots.is_empty()));
     }
 

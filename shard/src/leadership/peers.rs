@@ -54,7 +54,8 @@ impl Peers {
         self.deaf_until
     }
 
-    pub(super) fn set_deaf_until(&mut self, until: Nanos) {
+    /// This core had no turn for a while. No peer counts as silent before `until`.
+    pub(crate) fn set_deaf_until(&mut self, until: Nanos) {
         self.deaf_until = until;
     }
 
@@ -82,7 +83,7 @@ impl Peers {
     }
 
     /// A part of a long frame has come in.
-    pub(super) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
+    pub(crate) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
         if let Some(life) = self.lives.get_mut(&core) {
             (life.heard_at, life.arriving_at) = (now, now);
         }

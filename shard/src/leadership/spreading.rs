@@ -44,7 +44,7 @@ const DOUBLINGS_MAX: u8 = 4;
 
 /// What a core knows of who leads, and of leaderships that are on their way.
 #[derive(Default)]
-pub(super) struct Spreading {
+pub(crate) struct Spreading {
     /// Slots whose leadership is being handed over, and how often that was tried.
     moving: BTreeMap<usize, u8>,
     /// Slots whose leadership somebody didn't take, since the last count. They aren't tried again before the
@@ -89,7 +89,7 @@ impl Spreading {
     }
 
     /// A shard has another leader, or none, or other members.
-    pub(super) fn on_change(&mut self) {
+    pub(crate) fn on_change(&mut self) {
         self.is_stirred = true;
     }
 
@@ -104,7 +104,7 @@ impl Spreading {
     }
 
     /// The node is about to stop: its leaderships go to others from now on.
-    pub(super) fn retire(&mut self, table: &Table) {
+    pub(crate) fn retire(&mut self, table: &Table) {
         if !std::mem::replace(&mut self.is_leaving, true) {
             self.shortage = None;
             self.queue_all(table);
@@ -135,7 +135,7 @@ impl Spreading {
     }
 
     /// Whether leaderships are being handed over, or wait for that.
-    pub(super) fn is_handing_over(&self) -> bool {
+    pub(crate) fn is_handing_over(&self) -> bool {
         !self.moving.is_empty() || self.may_hand_over()
     }
 

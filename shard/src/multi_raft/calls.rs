@@ -128,7 +128,7 @@ impl MultiRaft {
     }
 
     fn status_at(&self, slot: usize) -> ShardStatus {
-        let stall = || self.leadership.apply_stalls().fault(slot, &self.table);
+        let stall = || self.leadership.apply_stalls.fault(slot, &self.table);
         self.table[slot].status(self.table[slot].damage_report().or_else(stall))
     }
 
@@ -184,7 +184,7 @@ impl MultiRaft {
     /// groups may have to wait for the rest of the frame.
     pub fn on_arriving(&mut self, now: Nanos, core: CoreAddr) {
         let now = self.advance_clock(now);
-        self.leadership.on_arriving(now, core);
+        self.leadership.peers.arriving(core, now);
     }
 
     /// Readers have read the shard under its lease, without asking this core. If the shard has a member on a node that
@@ -199,12 +199,12 @@ impl MultiRaft {
     /// that is done, as far as it can be.
     pub fn retire(&mut self, now: Nanos) {
         self.advance_clock(now);
-        self.leadership.retire(&self.table);
+        self.leadership.spreading.retire(&self.table);
     }
 
     /// Whether all leaderships were handed over, or given up.
     pub fn has_retired(&self) -> bool {
-        !self.leadership.is_handing_over()
+        !self.leadership.spreading.is_handing_over()
     }
 
     /// Says whether the log's disk is stalled. If it is, and other nodes do better for `patience_ns`, the core gives up
@@ -236,7 +236,7 @@ impl MultiRaft {
     /// Damaged ones count, too.
     #[doc(alias = "stalled_replicas")]
     pub fn standing_still(&self) -> usize {
-        let stalls = self.leadership.apply_stalls();
+        let stalls = &self.leadership.apply_stalls;
         stalls.count(&self.table)
             + self.repairs.slots().filter(|&slot| stalls.check(slot, &self.table).is_ok()).count()
     }

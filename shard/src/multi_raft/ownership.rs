@@ -59,7 +59,7 @@ impl MultiRaft {
         machine: impl FnOnce() -> Box<dyn StateMachine>,
     ) {
         let (now, me, slot) =
-            (self.advance_clock(now), self.leadership.peers().me().node, self.table.running(shard));
+            (self.advance_clock(now), self.leadership.peers.me().node, self.table.running(shard));
         match (order, slot) {
             (RecoveryOrder::Found(descriptor), _) => {
                 if let Some(descriptor) = Descriptor::decode(descriptor).ok().filter(|it| it.shard == shard) {

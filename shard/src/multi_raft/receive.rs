@@ -122,7 +122,7 @@ impl MultiRaft {
             }
             self.leadership.wake_by(slot, from, &mut self.table);
             if matches!(message.body, Body::PreVoteReply { granted: false }) {
-                self.leadership.on_campaign_over(slot);
+                self.leadership.elections.on_settled(slot);
             }
             match self.step_raft(slot, peer, message) {
                 Ok(true) => self.table.touch(slot),

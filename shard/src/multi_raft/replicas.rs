@@ -28,7 +28,7 @@ impl MultiRaft {
     /// # Panics
     /// If the shard is here already, or `descriptor` names no replica on this node.
     pub fn bootstrap(&mut self, now: Nanos, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
-        let (now, me) = (self.advance_clock(now), self.leadership.peers().me());
+        let (now, me) = (self.advance_clock(now), self.leadership.peers.me());
         let Some(place) = descriptor.replica_on(me.node) else {
             panic!("{me}: {descriptor:?} has no replica here")
         };
@@ -100,7 +100,7 @@ impl MultiRaft {
 
     /// Makes the replica of a split child, unless this core has a replica of the child, or had one.
     pub fn adopt(&mut self, now: Nanos, half: Half) {
-        let (me, had_one) = (self.leadership.peers().me(), self.placement.has_tombstone(half.shard()));
+        let (me, had_one) = (self.leadership.peers.me(), self.placement.has_tombstone(half.shard()));
         let Some((child, head_starts)) = self.splits.adopt(half, had_one, &mut self.table) else { return };
         let SavedState { mark, descriptor, machine, system } = child;
         let place = descriptor.replica_on(me.node).expect("only a member makes a split child");
@@ -112,7 +112,7 @@ impl MultiRaft {
         (replica.work.is_unborn, replica.head_starts, *replica.system) = (true, head_starts, system);
         self.table.begin_boot(slot);
         self.table.watch(slot);
-        self.leadership.add_starter(slot);
+        self.leadership.elections.add_starter(slot);
         self.snapshots.schedule.maybe_start_first(slot, &mut self.table, &mut self.outbox);
     }
 
@@ -145,7 +145,7 @@ impl MultiRaft {
         self.splits.on_descriptor(&descriptor);
         let slot =
             table.insert(state, descriptor, machine, matches!(origin, Origin::OwnLog | Origin::OtherLog));
-        table.refresh_routes(slot, leadership.peers());
+        table.refresh_routes(slot, &leadership.peers);
         leadership.on_added(slot, table);
         if matches!(origin, Origin::Empty | Origin::OtherLog) {
             table.begin_boot(slot);
@@ -217,7 +217,7 @@ impl MultiRaft {
     /// Begins to destroy the replica.
     pub(super) fn leave(&mut self, slot: usize) {
         self.placement.on_leaving(slot);
-        self.leadership.on_awake(slot);
+        self.leadership.older.on_awake(slot);
         self.snapshots.on_leaving(slot, &mut self.table, &mut self.outbox);
         self.table[slot].begin_leave();
         let now = self.table.now();

@@ -179,7 +179,7 @@ impl MultiRaft {
             }
         }
         self.placement.on_needs_leader(slot, &self.table[slot]);
-        self.leadership.on_request(slot, &mut self.table);
+        self.leadership.elections.hurry(slot, &mut self.table);
         Ok(slot)
     }
 
@@ -192,7 +192,7 @@ impl MultiRaft {
     ) -> Result<(), Refusal> {
         let replica = &self.table[slot];
         replica.check_leads()?;
-        self.leadership.apply_stalls().check(slot, &self.table)?;
+        self.leadership.apply_stalls.check(slot, &self.table)?;
         let is_step = CommandHead::version_of(&command) == STEP_VERSION;
         let is_full =
             self.snapshots.log_budget.is_full() || is_step && self.transactions.is_full(&self.table);
@@ -237,7 +237,7 @@ impl MultiRaft {
             return Err(Answer::Refused(replica.read_refusal(read.consistency, now)));
         }
         replica.check_read(&read).map_err(Answer::Refused)?;
-        self.leadership.apply_stalls().check(slot, &self.table).map_err(Answer::Refused)?;
+        self.leadership.apply_stalls.check(slot, &self.table).map_err(Answer::Refused)?;
         self.table[slot].work.reads.push(read);
         self.leadership.wake_by(slot, self.table[slot].id, &mut self.table);
         Ok(())

@@ -112,7 +112,7 @@ impl MultiRaft {
         if replica.raft.is_candidate() {
             self.placement.on_needs_leader(slot, replica);
         } else {
-            self.leadership.on_campaign_over(slot);
+            self.leadership.elections.on_settled(slot);
         }
         self.note_role(slot);
         if !self.table[slot].takes_part() {
@@ -120,7 +120,7 @@ impl MultiRaft {
             return self.leadership.note_progress(slot, &mut self.table);
         }
         if !self.table[slot].raft.is_quiet() {
-            self.leadership.on_awake(slot);
+            self.leadership.older.on_awake(slot);
         }
         // What a turn applies is still in the log after it for whoever looks at the replica, unless that falls idle.
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
@@ -135,7 +135,7 @@ impl MultiRaft {
         let replica = &mut self.table[slot];
         replica.turn_bytes = 0;
         if let Some(leadership) = ready.leadership {
-            self.leadership.on_leader_changed();
+            self.leadership.spreading.on_change();
             self.outbox.stats.elections += u64::from(leadership.is_self && replica.shard != ShardId::META);
             replica.on_leader_changed(leadership, &mut self.outbox, out);
         }
@@ -185,7 +185,7 @@ impl MultiRaft {
         }
         if self.table[slot].has_follower_reads()
             && (!self.table.takes_commands(slot)
-                || self.leadership.apply_stalls().check(slot, &self.table).is_err())
+                || self.leadership.apply_stalls.check(slot, &self.table).is_err())
         {
             self.table[slot].turn_reads_away(&mut self.outbox);
         }
@@ -195,7 +195,7 @@ impl MultiRaft {
         }
         snapshots.schedule.maybe_want(slot, table);
         if table[slot].routes.since != table[slot].raft.membership_index() {
-            table.refresh_routes(slot, self.leadership.peers());
+            table.refresh_routes(slot, &self.leadership.peers);
         }
         let (replica, config) = table.with_config(slot);
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
@@ -293,7 +293,7 @@ impl MultiRaft {
         sink.write(record);
         replica.skip_proposals(&mut self.outbox, out);
         self.splits.on_descriptor(&replica.descriptor);
-        self.table.refresh_routes(slot, self.leadership.peers());
+        self.table.refresh_routes(slot, &self.leadership.peers);
         if_planted!(Planted::InstallBeforeRecord => self.finish_install(slot));
     }
 
@@ -367,7 +367,7 @@ impl MultiRaft {
             leadership.note_use(slot, true, table);
         }
         if table[slot].descriptor.epoch.membership != members_before {
-            table.refresh_routes(slot, leadership.peers());
+            table.refresh_routes(slot, &leadership.peers);
             leadership.on_members_changed(&table[slot]);
         }
         self.snapshots.log_budget.maybe_detach(slot, table);

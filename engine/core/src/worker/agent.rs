@@ -13,7 +13,7 @@ use crate::protocol::control::{ControlError, MetaResult};
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::ownership::Service;
-use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ShardId, SplitLimits};
+use floe_shard::{Descriptor, Epoch, KeyRange, ShardId, SplitLimits};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Shards in one report, and the bytes after which it takes no further one.
@@ -48,7 +48,7 @@ pub(crate) struct Agent {
     refusal: Option<String>,
     /// The shards that the registry had moves for at the last look.
     moving: BTreeSet<ShardId>,
-    ranges: RangePoller,
+    pub(super) ranges: RangePoller,
     /// The registry says that shards may have merged.
     has_merges: bool,
 }
@@ -73,15 +73,10 @@ impl Agent {
         if cx.config.owns(ShardId::META) {
             let founders = cluster_state.pins().founders.take();
             founders.into_iter().for_each(|founders| cx.multi.maybe_found_meta(cx.now, founders));
-            router.maybe_vacate_seat(cx);
+            router.seat.maybe_vacate(cx.multi);
             self.maybe_report(cluster_state, router, cx);
             self.ranges.maybe_ask(cluster_state, self.has_merges, cx);
         }
-    }
-
-    /// A peer has told so many descriptors since it was connected.
-    pub(super) fn note_ranges_heard(&mut self, node: NodeId, descriptors: u64) {
-        self.ranges.note_heard(node, descriptors);
     }
 
     fn follow_cluster_state(&mut self, cluster_state: &ClusterState, cx: &mut Context) {

@@ -213,7 +213,7 @@ impl Core {
         let cx = &mut self.shared.at(now, effects);
         cx.connections.down(peer);
         self.founders.peer_down(peer);
-        self.agent.note_ranges_heard(peer.node, 0);
+        self.agent.ranges.note_heard(peer.node, 0);
         // Messages for the peer must not reach its next process, which numbers its requests anew.
         cx.outbox.forget(peer);
         self.held.iter_mut().for_each(|held| held.sends.retain(|(to, _)| *to != peer));

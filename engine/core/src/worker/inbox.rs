@@ -106,7 +106,7 @@ impl Inbox<'_> {
                 }
                 Ok(ControlReply::Founding(stage, digest)) => self.founders.hear(from.node, stage, digest),
                 Ok(ControlReply::Ranges(told, descriptors)) => {
-                    self.agent.note_ranges_heard(from.node, told);
+                    self.agent.ranges.note_heard(from.node, told);
                     cx.config.cells.routing_table.learn_encoded(&descriptors);
                 }
                 // No core asks for the others.

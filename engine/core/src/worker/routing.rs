@@ -36,7 +36,7 @@ pub(super) struct Router {
     parked: Vec<RequestId>,
     /// For shards without a replica on this node: a node where a replica was found.
     members_found: BTreeMap<ShardId, NodeId>,
-    seat: DriverSeat,
+    pub(super) seat: DriverSeat,
     /// What came of the agent's report.
     report_reply: Option<MetaResult>,
     /// The core stops, and takes no new requests.
@@ -62,11 +62,6 @@ impl Router {
 
     pub(super) fn take_report_reply(&mut self) -> Option<MetaResult> {
         self.report_reply.take()
-    }
-
-    /// Drops the placement driver, unless this core leads the meta shard.
-    pub(super) fn maybe_vacate_seat(&mut self, cx: &Context) {
-        self.seat.maybe_vacate(cx.multi);
     }
 
     pub(super) fn count(&mut self, metrics: &CoreMetrics) {

@@ -116,6 +116,7 @@ pub(super) struct RangePoller {
 }
 
 impl RangePoller {
+    /// A peer has told so many descriptors since it was connected.
     pub(super) fn note_heard(&mut self, node: NodeId, descriptors: u64) {
         self.heard.insert(node, descriptors);
     }

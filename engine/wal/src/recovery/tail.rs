@@ -75,7 +75,7 @@ impl Recovery {
         if header.seq == bad.seq {
             return Ok(());
         }
-        if header.durable >= bad.seq || header.seq - bad.seq >= u64::from(header.frames_in_flight) {
+        if header.proves(bad.seq) {
             return Err(self.corrupt_frame(bad.clone(), found));
         }
         self.durable_known = self.durable_known.max(header.durable);

@@ -165,15 +165,7 @@ impl Wal {
         let open = self.open.get_or_insert_with(|| {
             self.seq_next += 1;
             let (seq, body) = (self.seq_next - 1, Gather::expecting(self.copied_last));
-            Open {
-                seq,
-                body,
-                body_bytes: 0,
-                records: 0,
-                ends_with_seal: false,
-                entries: 0,
-                moves: Vec::new(),
-            }
+            Open { seq, body, ..Open::default() }
         });
         open.body_bytes += len;
         open.records += 1;
