@@ -112,7 +112,7 @@ impl Raft {
     /// That breaks every promise of Raft, unless no majority of the old voters ever meets again. What only others had
     /// is lost even then.
     #[doc(hidden)]
-    pub fn seize(&mut self, now: Nanos, entry: Entry, context: &[u8]) {
+    pub fn force_quorum(&mut self, now: Nanos, entry: Entry, context: &[u8]) {
         let Mark { term, index } = entry.mark;
         if term <= self.term
             || !(self.commit + 1..=self.log.last_index() + 1).contains(&index)
@@ -129,7 +129,7 @@ impl Raft {
         self.campaign(now);
     }
 
-    /// Counts the log as committed up to `index`, without asking anybody. It is as unsafe as [`Raft::seize`].
+    /// Counts the log as committed up to `index`, without asking anybody. It is as unsafe as [`Raft::force_quorum`].
     #[doc(hidden)]
     pub fn assume_committed(&mut self, now: Nanos, index: Index) {
         self.wake(now, now);

@@ -373,7 +373,7 @@ bugs! {
     /// A lost node that comes back serves on, although it is told that it is out.
     LostNodeServesOn,
     /// A recovery takes the survivor with the longest log instead of the newest.
-    LongestLogSeized,
+    LongestLogChosen,
     /// A late `CheckStatus` lowers the watermark that bars commits.
     WatermarkLowered,
     /// A survivor that lags behind a split keeps its whole range.

@@ -23,7 +23,7 @@ pub(crate) use entry::OWNERSHIP_VERSION;
 pub use entry::{OwnershipEntry, Piece, Release};
 pub(crate) use merge::{Awaited, Merge};
 pub use merge::{Frozen, MERGE_BYTES_MAX, MergeRequest};
-pub use recovery::{PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, Salvage, Seizure};
+pub use recovery::{ForcedQuorum, PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, Salvage};
 
 /// Whether a shard serves its keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -82,7 +82,7 @@ pub struct PendingSplit {
 
 /// An order to force a new quorum. It has no effect unless the replica's log still ends at `last`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Seizure {
+pub struct ForcedQuorum {
     /// The replica.
     pub replica: u64,
     /// The end of its log.
@@ -108,7 +108,7 @@ pub struct Salvage {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryOrder {
     /// The node's replica becomes the only voter, and is held.
-    Seize(Seizure),
+    ForceQuorum(ForcedQuorum),
     /// The node founds an empty shard with this encoded descriptor, which is held.
     Found(Bytes),
     /// The node's replica, which leads, proposes this.
@@ -183,9 +183,11 @@ impl RecoveryOrder {
     pub(crate) fn carry_out(&self, now: Nanos, me: NodeId, replica: &mut Replica, splits: &mut Splits) {
         let (id, last, ownership) = (replica.id, replica.raft.last_mark(), replica.system.ownership);
         match self {
-            Self::Seize(order) if order.replica == id.get() && order.last == (last.term, last.index) => {
+            Self::ForceQuorum(order)
+                if order.replica == id.get() && order.last == (last.term, last.index) =>
+            {
                 let hold = OwnershipEntry::hold_after(order.through, order.floor);
-                replica.raft.seize(now, hold, &encode_newcomers(&[(id, me)]));
+                replica.raft.force_quorum(now, hold, &encode_newcomers(&[(id, me)]));
             }
             Self::Release(release) if !ownership.is_serving() && replica.has_final_descriptor() => {
                 let entry = OwnershipEntry::Release(release.clone()).encode();

@@ -29,7 +29,7 @@ use crate::plan::FaultKind;
 
 const PATIENCE_NS: Nanos = 120 * SEC;
 /// Only a recovery brings a term so far.
-const SEIZED_TERM: u64 = 1_000_000;
+const FORCED_TERM: u64 = 1_000_000;
 
 /// What the simulator knows of the last act.
 #[derive(Default)]
@@ -190,7 +190,7 @@ impl Cluster {
         let mut options =
             RecoveryOptions::lost(self.nodes.iter().filter(|it| it.is_condemned).map(|it| it.id.0));
         let (end, mut recoverer) = (self.now() + PATIENCE_NS, Recoverer::new(options.clone()));
-        let (mut carries_out, mut may_seize, refused) = (None, false, |why| Violation::new("recovery", why));
+        let (mut carries_out, mut may_force, refused) = (None, false, |why| Violation::new("recovery", why));
         loop {
             let round = self.random.next_u64();
             let Some(surveys) = self.ask_survivors(&RecoveryRequest::Survey(SurveyPage {
@@ -202,7 +202,7 @@ impl Cluster {
                 recoverer = Recoverer::new(options.clone());
                 continue;
             };
-            self.check_surveys(&surveys, lost, may_seize)?;
+            self.check_surveys(&surveys, lost, may_force)?;
             match recoverer.next(&surveys).map_err(refused)? {
                 step if self.now() > end => {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
@@ -214,7 +214,7 @@ impl Cluster {
                     self.found.recovery_orders += plan.orders.len() as u64;
                     self.ask_survivors(&RecoveryRequest::Store(plan))?;
                 }
-                Step::CarryOut(number) => (carries_out, may_seize) = (Some(number), true),
+                Step::CarryOut(number) => (carries_out, may_force) = (Some(number), true),
                 Step::Wait(_) => self.run_for(50 * MS)?,
                 Step::Done => {
                     let missing = recoverer.assess(&surveys).map_err(refused)?.missing;
@@ -234,10 +234,10 @@ impl Cluster {
         &mut self,
         surveys: &[Survey],
         lost: &[usize],
-        may_seize: bool,
+        may_force: bool,
     ) -> Result<(), Violation> {
-        if !may_seize && surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= SEIZED_TERM) {
-            return Err(Violation::new("plan before steps", "a shard is seized, and nobody has said so"));
+        if !may_force && surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= FORCED_TERM) {
+            return Err(Violation::new("plan before steps", "a quorum is forced, and nobody has said so"));
         }
         let (ids, is_back) = (
             Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0)),

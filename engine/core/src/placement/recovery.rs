@@ -6,8 +6,8 @@
 //!          +--------------------------------------- store a plan without orders on all <--------------------+
 //! ```
 //!
-//! The first plan only bars the lost nodes. Later ones seize shards, and then release them with the keys that no newer
-//! shard has (`shard/src/ownership/recovery.rs`).
+//! The first plan only bars the lost nodes. Later ones force new quorums, and then release the shards with the keys
+//! that no newer shard has (`shard/src/ownership/recovery.rs`).
 //!
 //! - `node`: what a survivor keeps and answers;
 //! - `losses`: how lost nodes that come back learn that they are out;

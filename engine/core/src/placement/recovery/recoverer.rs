@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use floe_raft::{Bug, ReplicaId};
-use floe_shard::ownership::{Piece, RecoveryOrder, Release, Salvage, Seizure, Service};
+use floe_shard::ownership::{ForcedQuorum, Piece, RecoveryOrder, Release, Salvage, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
 
 use super::assessment::RecoveryPlan;
@@ -195,7 +195,7 @@ impl<'a> Orders<'a> {
             (self.plan.registry, self.plan.next_shard) =
                 (Some((self.registry.clone(), version)), self.next_shard);
         }
-        // A seizure may destroy the replica that a salvage copies from.
+        // A forced quorum may destroy the replica that a salvage copies from.
         self.salvage();
         if !report.stale_copies.is_empty() || report.shards.values().any(Shard::is_new) {
             return Some("new shards are being saved".into());
@@ -211,7 +211,7 @@ impl<'a> Orders<'a> {
                 shard.node,
                 shard.descriptor.shard,
                 &shard.descriptor.range,
-                RecoveryOrder::Seize(Seizure { replica, last, through, floor: self.floor }),
+                RecoveryOrder::ForceQuorum(ForcedQuorum { replica, last, through, floor: self.floor }),
             );
         }
         let unsettled = report.shards.iter().find(|(_, it)| !it.is_settled()).map(|(id, _)| *id);

@@ -63,14 +63,15 @@ impl<'a> RecoveryReport<'a> {
         shards.into_iter().for_each(|shard| report.add(shard));
         let absorbs = Vec::from_iter(report.shards.values().flat_map(|it| &it.best.absorbs));
         let lost = report.shards.iter().filter(|(_, shard)| !shard.has_majority);
-        let dropped = lost.flat_map(|(id, shard)| report.dropped_by_seizure(shard, &groups[id], &absorbs));
+        let dropped =
+            lost.flat_map(|(id, shard)| report.dropped_by_forced_quorum(shard, &groups[id], &absorbs));
         let unfed = groups.values().filter(|replicas| replicas.iter().all(|(_, it, _)| it.last.1 == 0));
         let spares = unfed.flatten().filter_map(|(node, it, half)| StaleCopy::spare_of(*node, it, half));
         report.keep_newest(dropped.chain(spares).collect(), &absorbs);
         Ok(report)
     }
 
-    fn dropped_by_seizure(
+    fn dropped_by_forced_quorum(
         &self,
         shard: &Shard,
         replicas: &Replicas<'a>,
@@ -218,7 +219,7 @@ impl<'a> Shard<'a> {
             };
             it.may_stand && it.voters.iter().all(wins)
         });
-        let term = |it: &ReplicaReport| if Bug::LongestLogSeized.is_planted() { 0 } else { it.last.0 };
+        let term = |it: &ReplicaReport| if Bug::LongestLogChosen.is_planted() { 0 } else { it.last.0 };
         let &(node, best, _) = fed().max_by_key(|(_, it, _)| (term(it), it.leads, it.last.1))?;
         Some(Self {
             node,

@@ -1,8 +1,8 @@
-//! [`StaleCopy`]: rows of a split's child that a replica of the parent still has, and that a seizure would drop.
+//! [`StaleCopy`]: rows of a split's child that a replica of the parent still has, and that a forced quorum would drop.
 //!
-//! A seizure removes all replicas but the best one. That one applies the splits in its log, but a child may not come
-//! of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it in.
-//! The best one goes, too, if the seizure of its left neighbour applies a merge that it has missed.
+//! A forced quorum removes all replicas but the best one. That one applies the splits in its log, but a child may not
+//! come of them: the node may have destroyed it before, be no member of it, or know of a lost shard that has taken it
+//! in. The best one goes, too, if the forced quorum of its left neighbour applies a merge that it has missed.
 //! A replica that has restarted knows none of its log to be committed, so the whole log is looked at.
 //! A voter of the child that has no state may keep such rows, too, as a spare half.
 

@@ -91,10 +91,10 @@ fn a_frozen_shard_is_released_only_if_a_lost_one_had_taken_it_in() {
 }
 
 #[test]
-fn an_idle_leader_without_a_majority_is_seized_once_its_lease_is_over() {
+fn an_idle_leader_without_a_majority_gets_a_new_quorum_once_its_lease_is_over() {
     let idle = outvoted(led(1, ["", ""], 1, Service::Serving));
     assert_eq!(orders(vec![ReplicaReport { has_lease: true, ..idle.clone() }]), []);
-    assert!(matches!(&orders(vec![idle])[..], [RecoveryOrder::Seize(it)] if it.through == 9));
+    assert!(matches!(&orders(vec![idle])[..], [RecoveryOrder::ForceQuorum(it)] if it.through == 9));
 }
 
 #[test]
@@ -103,7 +103,10 @@ fn a_merge_that_a_split_has_overwritten_isnt_committed() {
     let left = ReplicaReport { absorbs, ..outvoted(led(1, ["", "m"], 2, Service::Serving)) };
     for (childs_epoch, through) in [(3, 6), (5, 9)] {
         let orders = orders(vec![left.clone(), led(3, ["g", "m"], childs_epoch, Service::Serving)]);
-        assert!(matches!(&orders[..], [RecoveryOrder::Seize(it)] if it.through == through), "{orders:?}");
+        assert!(
+            matches!(&orders[..], [RecoveryOrder::ForceQuorum(it)] if it.through == through),
+            "{orders:?}"
+        );
     }
 }
 
@@ -165,7 +168,7 @@ fn a_laggard_applies_its_log_as_far_as_it_keeps_the_rows_and_stays_a_member() {
 }
 
 #[test]
-fn a_laggard_salvages_what_no_newer_shard_has_before_anything_is_seized() {
+fn a_laggard_salvages_what_no_newer_shard_has_before_any_quorum_is_forced() {
     let laggard =
         ReplicaReport { replica: 4, last: (1, 5), ..outvoted(led(1, ["", "x"], 1, Service::Serving)) };
     let parent = outvoted(led(1, ["", "g"], 2, Service::Serving));
@@ -186,7 +189,7 @@ fn a_laggard_salvages_what_no_newer_shard_has_before_anything_is_seized() {
     });
     assert_eq!(orders_for(&surveys), [], "the new shard isn't durable yet");
     surveys[1].replicas[1].leads = true;
-    assert!(matches!(orders_for(&surveys)[..], [RecoveryOrder::Seize(_)]));
+    assert!(matches!(orders_for(&surveys)[..], [RecoveryOrder::ForceQuorum(_)]));
 }
 
 #[test]
