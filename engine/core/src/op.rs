@@ -4,7 +4,7 @@
 //! `protocol/ops.rs` says how they travel between processes.
 
 mod meta;
-pub(crate) mod transaction;
+mod transaction;
 
 pub use floe_shard::NODE_STOPPED;
 pub use meta::{ControlError, MetaResult};
@@ -166,12 +166,12 @@ impl Op {
                 }
                 Self::Read { query: Query::Scan { start, end, .. }, .. } => start.len() + end.len(),
                 Self::Query { key, payload, .. } => key.len() + payload.len(),
-                Self::TransferLeadership { .. } | Self::Meta(_) => 0,
                 Self::ChangeMembers { changes, .. } => size_of_val(&changes[..]),
                 Self::Leader(_, request) => transaction::size_of_leader_request(request),
-                Self::Transact(transact) => transact.size(),
+                Self::Transact(transact) => transact.batch.size() + transact.primary.len(),
                 Self::Snapshot { spans, .. } => spans.iter().map(Span::size).sum(),
-                Self::Holder(_, request) => request.size(),
+                Self::Holder(_, HolderRequest::DropCheckpoints(_, Some(all))) => size_of_val(&all[..]),
+                Self::TransferLeadership { .. } | Self::Holder(..) | Self::Meta(_) => 0,
             }
     }
 

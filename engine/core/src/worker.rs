@@ -181,9 +181,8 @@ impl Worker {
         let mut inputs = inputs.drain(..);
         while inputs.len() > 0 {
             if let Phase::Running(running) = &mut self.phase {
-                running
-                    .multi_mut()
-                    .prefetch(inputs.as_slice().iter().take(INPUTS_AHEAD).filter_map(Input::shard));
+                let ahead = inputs.as_slice().iter().take(INPUTS_AHEAD);
+                running.shared.multi.prefetch(ahead.filter_map(Input::shard));
             }
             for input in inputs.by_ref().take(INPUTS_AHEAD) {
                 if let Err(failure) = self.take(now, input, effects) {
@@ -224,14 +223,14 @@ impl Worker {
     #[doc(hidden)]
     pub fn multi_mut(&mut self) -> Option<&mut MultiRaft> {
         match &mut self.phase {
-            Phase::Running(running) => Some(running.multi_mut()),
+            Phase::Running(running) => Some(&mut running.shared.multi),
             _ => None,
         }
     }
 
     /// The files of this core's log, for checkers; none unless the core runs.
     pub fn log_files(&self) -> Vec<DiskPath> {
-        self.core().into_iter().flat_map(|core| core.wal().files()).cloned().collect()
+        self.core().into_iter().flat_map(|core| core.shared.wal.files()).cloned().collect()
     }
 
     /// The shards whose replicas the last step may have changed, for checkers; none unless the core runs.

@@ -20,8 +20,8 @@ pub(super) struct Replay {
     /// The latest promise and the segment of its record.
     pub promise: Option<(u64, u64)>,
     parts: BTreeMap<ShardId, (ResetPart, u64)>,
-    /// Shards that have records but no base.
-    orphans: BTreeSet<ShardId>,
+    /// Shards that have records but neither a base nor a tombstone. A part of the log is lost if any stays here.
+    pub orphans: BTreeSet<ShardId>,
 }
 
 /// One shard while it is replayed.
@@ -119,11 +119,6 @@ impl Replay {
             return Ok(());
         };
         live.apply(record).map_err(|reason| Contradiction { shard, reason })
-    }
-
-    /// Shards that have records but neither a base nor a tombstone. A part of the log is lost then.
-    pub fn orphans(&self) -> Vec<ShardId> {
-        self.orphans.iter().copied().collect()
     }
 }
 

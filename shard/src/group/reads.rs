@@ -41,7 +41,7 @@ pub(crate) struct PendingRead {
 }
 
 /// What is known of a round.
-enum Confirmed {
+pub(super) enum Confirmed {
     NotYet,
     At(Index),
     Dropped,
@@ -97,14 +97,6 @@ impl Reads {
         asked
     }
 
-    pub(crate) fn confirm(&mut self, context: u64, index: Index) {
-        self.set(context, Confirmed::At(index));
-    }
-
-    pub(crate) fn drop_round(&mut self, context: u64) {
-        self.set(context, Confirmed::Dropped);
-    }
-
     /// The next read that can be answered, and whether it may be served: it may not if its round was dropped. Call
     /// until `None`.
     pub(crate) fn pop(&mut self, applied: Index) -> Option<(PendingRead, bool)> {
@@ -127,7 +119,7 @@ impl Reads {
     }
 
     /// Rounds are few, and the one looked for is nearly always the first that isn't confirmed.
-    fn set(&mut self, context: u64, confirmed: Confirmed) {
+    pub(super) fn set(&mut self, context: u64, confirmed: Confirmed) {
         if let Some(round) = self.rounds.iter_mut().find(|round| round.context == context) {
             round.confirmed = confirmed;
         }

@@ -1,7 +1,7 @@
 //! What one replica does with callers' requests: it checks them, proposes or holds commands, serves reads, and answers.
 
 use super::proposals::Fate;
-use super::reads::{PendingRead, Reading};
+use super::reads::{Confirmed, PendingRead, Reading};
 use super::replica::{Applied, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
@@ -277,8 +277,8 @@ impl Replica {
 
     /// Serves the reads whose index is confirmed and applied, and turns away those whose round was dropped.
     pub(crate) fn answer_reads(&mut self, now: Nanos, ready: &Ready, outbox: &mut Outbox, out: &mut Output) {
-        ready.reads.iter().for_each(|read| self.work.reads.confirm(read.context, read.index));
-        ready.reads_dropped.iter().for_each(|&context| self.work.reads.drop_round(context));
+        ready.reads.iter().for_each(|read| self.work.reads.set(read.context, Confirmed::At(read.index)));
+        ready.reads_dropped.iter().for_each(|&context| self.work.reads.set(context, Confirmed::Dropped));
         while self.work.reads.len() > 0
             && let Some((read @ PendingRead { id, .. }, may_serve)) = self.work.reads.pop(self.applied.index)
         {

@@ -39,20 +39,8 @@ pub struct HeldView {
     pub number: u64,
 }
 
-impl Transact {
-    pub(crate) fn size(&self) -> usize {
-        self.batch.size() + self.primary.len()
-    }
-}
-
-impl HolderRequest {
-    pub(crate) fn size(&self) -> usize {
-        if let Self::DropCheckpoints(_, Some(numbers)) = self { size_of_val(&numbers[..]) } else { 0 }
-    }
-}
-
 /// Bytes of the keys and rows in a request to a leader.
-pub(crate) fn size_of_leader_request(request: &LeaderRequest) -> usize {
+pub(super) fn size_of_leader_request(request: &LeaderRequest) -> usize {
     match request {
         LeaderRequest::Pause { spans, .. } => spans.iter().map(Span::size).sum(),
         LeaderRequest::Read { span, .. } => span.size(),

@@ -53,7 +53,7 @@ pub struct Report {
 }
 
 /// What a node knows of one shard.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardReport {
     /// The encoded descriptor that the node has applied.
     pub(crate) descriptor: Vec<u8>,

@@ -41,6 +41,7 @@ struct Notes {
     receives_until: Nanos,
 }
 
+#[derive(Default)]
 pub(crate) struct PlacementDriver {
     me: u64,
     pub(crate) term: u64,
@@ -78,7 +79,6 @@ impl PlacementDriver {
         interval_ns: Nanos,
         stored: impl Iterator<Item = Descriptor>,
     ) -> Self {
-        let (notes, left, charged, surveyed) = Default::default();
         let directory = Directory::new(stored);
         Self {
             me,
@@ -86,18 +86,9 @@ impl PlacementDriver {
             interval_ns,
             began_at: now,
             listens_since: now,
-            notes,
             directory,
-            left,
-            charged,
-            stalls: Stalls::default(),
-            sweep: Sweep::default(),
-            merges: Merges::default(),
             has_files: true,
-            releases: Releases::default(),
-            finishes_alone: false,
-            write_error: None,
-            surveyed,
+            ..Self::default()
         }
     }
 

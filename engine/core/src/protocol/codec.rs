@@ -81,12 +81,8 @@ pub const PROTOCOL_VERSION: u16 = PROTOCOL_0_4;
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
 const MAGIC: [u8; 4] = *b"FLOE";
-const KIND_BATCH: u8 = 0;
-const KIND_INFO: u8 = 1;
 /// Part of a cut frame: `pieces.rs`.
 const KIND_PIECE: u8 = 2;
-const KIND_CONTROL: u8 = 3;
-const KIND_SUPPORT: u8 = 4;
 /// The version that headers state. Frames are the same in both protocol versions.
 const FRAME_VERSION: u16 = 1;
 /// Flags that a receiver must know; none is defined yet.
@@ -173,13 +169,13 @@ pub enum CodecError {
 #[repr(u8)]
 pub enum FrameKind {
     /// A `PeerBatch`: what one core has for another.
-    Batch = KIND_BATCH,
+    Batch = 0,
     /// An [`Info`]; only between a client and a node.
-    Info = KIND_INFO,
+    Info = 1,
     /// A control message.
-    Control = KIND_CONTROL,
+    Control = 3,
     /// A heartbeat or its answer; only between cores.
-    Support = KIND_SUPPORT,
+    Support = 4,
 }
 
 /// A frame's header, after it was checked.

@@ -3,8 +3,7 @@
 //!
 //! `Prepare` and `Commit` aren't among them: they are commands, and travel as writes.
 
-use crate::op::transaction::size_of_leader_request;
-use crate::op::{HeldView, HolderRequest, Op, Reply, Transact};
+use crate::op::{HeldView, HolderRequest, OP_BYTES, Op, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
@@ -109,18 +108,6 @@ pub struct HeldCheckpoints {
     pub unused_for: std::time::Duration,
     /// When the node drops them, unless the backup goes on.
     pub dropped_in: std::time::Duration,
-}
-
-impl TransactionRequest {
-    fn size(&self) -> usize {
-        MESSAGE_BYTES
-            + match self {
-                Self::Transact(transact) => transact.size(),
-                Self::Snapshot { spans, .. } => spans.iter().map(Span::size).sum(),
-                Self::Leader(_, request) => size_of_leader_request(request),
-                Self::Holder(_, request) => request.size(),
-            }
-    }
 }
 
 impl From<TransactionRequest> for Op {
@@ -235,7 +222,7 @@ impl TransactionMessage {
     /// What it counts for in byte budgets.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Self::Request(_, _, request) => request.size(),
+            Self::Request(_, _, request) => MESSAGE_BYTES + Op::from(request.clone()).size() - OP_BYTES,
             Self::Reply(_, Err(Failure::WrongEpoch(descriptor))) => MESSAGE_BYTES + descriptor.len(),
             Self::Reply(_, reply) => MESSAGE_BYTES + reply.as_ref().map_or(0, TransactionReply::size),
         }

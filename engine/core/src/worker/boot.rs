@@ -137,12 +137,6 @@ impl Boot {
         Ok(())
     }
 
-    /// A new node's first start.
-    fn begin(&mut self, calls: &mut DiskCalls) {
-        self.record = Some(self.fresh());
-        self.save(calls);
-    }
-
     fn issue(&mut self, step: Step, call: DiskCall, calls: &mut DiskCalls) {
         self.step = step;
         calls.push((OpId { owner: OpOwner::Boot, number: step as u64 }, call));
@@ -157,7 +151,8 @@ impl Boot {
         );
     }
 
-    fn fresh(&self) -> BootRecord {
+    /// A new node's first start.
+    fn begin(&mut self, calls: &mut DiskCalls) {
         let Identity { cluster, node, founding, cores, new_store_uuid: store_uuid } = self.identity.clone();
         let sets = vec![StreamSet { first: 1, cores }];
         // The only node of a cluster has nobody to ask.
@@ -167,7 +162,7 @@ impl Boot {
             () if founds => Stage::Founded,
             () => Stage::New,
         };
-        BootRecord {
+        self.record = Some(BootRecord {
             cluster,
             node,
             founding,
@@ -178,7 +173,8 @@ impl Boot {
             knew_splits: true,
             knew_versions: true,
             sets,
-        }
+        });
+        self.save(calls);
     }
 
     fn raise(&self, mut record: BootRecord) -> BootRecord {

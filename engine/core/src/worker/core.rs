@@ -57,7 +57,7 @@ struct HeldBack {
 
 /// A core that runs.
 pub struct Core {
-    shared: Shared,
+    pub(super) shared: Shared,
     router: Router,
     snapshots: Snapshots,
     held: VecDeque<HeldBack>,
@@ -270,14 +270,6 @@ impl Core {
     /// The replicas.
     pub fn multi(&self) -> &MultiRaft {
         &self.shared.multi
-    }
-
-    pub(super) fn multi_mut(&mut self) -> &mut MultiRaft {
-        &mut self.shared.multi
-    }
-
-    pub(super) fn wal(&self) -> &Wal {
-        &self.shared.wal
     }
 
     /// Ends all requests, because the core has failed.

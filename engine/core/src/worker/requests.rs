@@ -60,53 +60,43 @@ pub struct Pending {
     pub op: Op,
 }
 
-#[allow(clippy::large_enum_variant, reason = "a place that was used once is there to be used again")]
-enum Entry {
-    Free { next: Option<u32> },
-    Used(Pending),
-}
-
 /// A slab of requests. An id names a slot and counts its uses, so that a late answer doesn't reach the slot's next
 /// request.
 pub struct Requests {
-    slots: Vec<(u32, Entry)>,
-    free: Option<u32>,
-    len: usize,
+    slots: Vec<(u32, Option<Pending>)>,
+    free: Vec<u32>,
     earliest: Nanos,
 }
 
 impl Requests {
     /// An empty table.
     pub fn new() -> Self {
-        Self { slots: Vec::new(), free: None, len: 0, earliest: Nanos::MAX }
+        Self { slots: Vec::new(), free: Vec::new(), earliest: Nanos::MAX }
     }
 
     /// How many are under way.
     pub fn len(&self) -> usize {
-        self.len
+        self.slots.len() - self.free.len()
     }
 
     /// Whether no request is under way.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.len() == 0
     }
 
     /// Adds a request.
     pub fn insert(&mut self, pending: Pending) -> RequestId {
         self.earliest = self.earliest.min(pending.deadline);
-        self.len += 1;
-        let Some(at) = self.free else {
+        let Some(at) = self.free.pop() else {
             let at = u32::try_from(self.slots.len()).expect("requests_max is far below 2^32");
-            self.slots.push((0, Entry::Used(pending)));
+            self.slots.push((0, Some(pending)));
             return id(at, 0);
         };
-        let (usage, entry) = &mut self.slots[at as usize];
-        let Entry::Free { next } = *entry else { panic!("slot {at} of the free list is in use") };
-        self.free = next;
-        *entry = Entry::Used(pending);
-        let inserted = id(at, *usage);
-        next.into_iter().for_each(|next| self.prefetch(id(next, 0)));
-        inserted
+        self.free.last().into_iter().for_each(|&next| self.prefetch(id(next, 0)));
+        let (usage, slot) = &mut self.slots[at as usize];
+        assert!(slot.is_none(), "slot {at} of the free list is in use");
+        *slot = Some(pending);
+        id(at, *usage)
     }
 
     /// Says that a request is going to be looked at soon. It changes nothing but the time that this takes.
@@ -117,36 +107,25 @@ impl Requests {
     /// The request with this id, if it is still under way.
     pub fn get(&self, request: RequestId) -> Option<&Pending> {
         let (at, usage) = parts(request);
-        match self.slots.get(at as usize) {
-            Some((current, Entry::Used(pending))) if *current == usage => Some(pending),
-            _ => None,
-        }
+        self.slots.get(at as usize).filter(|(current, _)| *current == usage)?.1.as_ref()
     }
 
     /// [`Requests::get`] for a change.
     pub fn get_mut(&mut self, request: RequestId) -> Option<&mut Pending> {
         let (at, usage) = parts(request);
-        match self.slots.get_mut(at as usize) {
-            Some((current, Entry::Used(pending))) if *current == usage => Some(pending),
-            _ => None,
-        }
+        self.slots.get_mut(at as usize).filter(|(current, _)| *current == usage)?.1.as_mut()
     }
 
     /// Takes the request out.
     pub fn remove(&mut self, request: RequestId) -> Option<Pending> {
         self.get_mut(request)?;
         let (at, _) = parts(request);
-        let (usage, entry) = &mut self.slots[at as usize];
-        let taken = std::mem::replace(entry, Entry::Free { next: self.free });
+        let (usage, slot) = &mut self.slots[at as usize];
 
         *usage = usage.wrapping_add(1);
         if_planted!(Planted::RequestNumberReused => *usage -= 1);
-        self.free = Some(at);
-        self.len -= 1;
-        match taken {
-            Entry::Used(pending) => Some(pending),
-            Entry::Free { .. } => unreachable!("get_mut found it in use"),
-        }
+        self.free.push(at);
+        slot.take()
     }
 
     /// A lower bound of all deadlines.
@@ -172,10 +151,7 @@ impl Requests {
 
     /// All requests in order of their slots.
     pub fn iter(&self) -> impl Iterator<Item = (RequestId, &Pending)> {
-        self.slots.iter().enumerate().filter_map(|(at, (usage, entry))| match entry {
-            Entry::Used(pending) => Some((id(at as u32, *usage), pending)),
-            Entry::Free { .. } => None,
-        })
+        self.slots.iter().zip(0..).filter_map(|((usage, slot), at)| Some((id(at, *usage), slot.as_ref()?)))
     }
 }
 

@@ -66,15 +66,7 @@ fn on_missed(descriptor: Descriptor, is_ordered: bool, founders: &Founders, cx: 
     let is_safe = !founders.has_lost_a_store() || is_ordered && pins.status.is_some() || is_listed;
     if !is_safe && !Bug::LostVoterCreated.is_planted() {
         // The reply has the directory's descriptor, if that is newer.
-        let encoded = descriptor.encode().to_vec();
-        let report = ShardReport {
-            descriptor: encoded,
-            term: None,
-            bytes: 0,
-            percent: 0,
-            is_busy: false,
-            split_at: None,
-        };
+        let report = ShardReport { descriptor: descriptor.encode().to_vec(), ..ShardReport::default() };
         pins.untold.entry(descriptor.shard).or_insert(report);
     } else if cx.now >= since + 2 * cluster_state.setup.interval_ns {
         drop(pins);

@@ -56,6 +56,7 @@ enum Load {
 }
 
 /// A core's start in progress.
+#[derive(Default)]
 pub struct Start {
     core: u16,
     cores: u16,
@@ -80,16 +81,7 @@ impl Start {
                 (stream, Recovery::new(dir, stream, record.store_uuid, calls))
             })
             .collect();
-        Self {
-            core,
-            cores,
-            own_stream,
-            running,
-            recovered: BTreeMap::new(),
-            found: Vec::new(),
-            loads: BTreeMap::new(),
-            next: 0,
-        }
+        Self { core, cores, own_stream, running, ..Self::default() }
     }
 
     /// Takes a call's outcome. `Some` = everything is read.

@@ -126,7 +126,7 @@ impl Recovery {
             let boot_start = self.found[run.files[0]].header.as_ref().and_then(|header| header.boot_start);
             return missing(boot_start.map_or(first.id - 1, |end| end.segment).max(1));
         }
-        let shards = self.replay.orphans();
+        let shards = Vec::from_iter(self.replay.orphans.iter().copied());
         if !shards.is_empty() {
             let (file, reason) =
                 (first.path.clone(), "there are records of a shard, but not the state they build on");

@@ -154,7 +154,7 @@ pub fn decode_info(body: &[u8]) -> Result<Info, CodecError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::codec::{HEADER_LEN, KIND_INFO, check_body, parse_client_header, parse_header};
+    use crate::protocol::codec::{HEADER_LEN, check_body, parse_client_header, parse_header};
     use rkyv::util::AlignedVec;
 
     fn infos() -> [Info; 6] {
@@ -194,7 +194,7 @@ mod tests {
             let header = frame[..HEADER_LEN].try_into().expect("a header's length");
             let (head, kind) = parse_client_header(&header).expect("it was just made");
             assert_eq!(kind, FrameKind::Info);
-            assert_eq!(parse_header(&header), Err(CodecError::Kind(KIND_INFO)));
+            assert_eq!(parse_header(&header), Err(CodecError::Kind(FrameKind::Info as u8)));
             let body = aligned(&frame[HEADER_LEN..]);
             check_body(&head, &body).expect("it was just made");
             assert_eq!(decode_info(&body), Ok(info));
