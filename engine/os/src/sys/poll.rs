@@ -15,7 +15,7 @@ use std::time::Duration;
 const EVENTS_MAX: usize = 256;
 
 /// What somebody wants to do with a descriptor. Its end is always reported.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Interest {
     pub read: bool,
     pub write: bool,
