@@ -68,7 +68,7 @@ pub enum EnableCommand {
 }
 
 pub fn enable(EnableCommand::Transactions(cluster): &EnableCommand) -> Result<(), Failure> {
-    cluster.administer()?.enable_transactions().wait().map_err(|error| error.to_string())?;
+    cluster.administer()?.enable_transactions().wait()?;
     tell("transactions are enabled\n");
     Ok(())
 }

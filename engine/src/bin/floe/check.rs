@@ -38,8 +38,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     options.shards = args.shards.iter().copied().map(ShardId).collect();
     (options.repair, options.bytes_per_second) = (!args.no_repair, u64::from(args.rate.unwrap_or(0)) << 20);
     let (admin, mut spinner) = (args.cluster.administer()?.admin(), Spinner::new());
-    let report =
-        admin.check_blocking(&options, move |it| spinner.show(it)).map_err(|error| error.to_string())?;
+    let report = admin.check_blocking(&options, move |it| spinner.show(it))?;
     let findings = String::from_iter(report.findings.iter().map(|finding| format!("{finding}\n")));
     let agree = if findings.is_empty() { ": all replicas agree" } else { "" };
     crate::print(&if args.json {
@@ -47,15 +46,10 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     } else {
         format!("{findings}{report}{agree}\n")
     })?;
+    let repair = if args.no_repair { "" } else { ", and are being replaced" };
+    let minority = format!("differ from a majority{repair}");
     let summary = [
-        (
-            FindingKind::Minority,
-            if args.no_repair {
-                "differ from a majority"
-            } else {
-                "differ from a majority, and are being replaced"
-            },
-        ),
+        (FindingKind::Minority, &*minority),
         (FindingKind::NoMajority, "differ without a majority"),
         (FindingKind::Unchecked, "weren't compared"),
     ];

@@ -120,13 +120,11 @@ fn said(error: impl std::fmt::Display, timed_out: bool) -> String {
 }
 
 fn write_failed(error: WriteError) -> String {
-    let timed_out = error == WriteError::TimedOut;
-    said(error, timed_out)
+    said(&error, error == WriteError::TimedOut)
 }
 
 fn read_failed(error: ReadError) -> String {
-    let timed_out = error == ReadError::TimedOut;
-    said(error, timed_out)
+    said(&error, error == ReadError::TimedOut)
 }
 
 // The help of `put` names these limits.

@@ -10,7 +10,7 @@ use crate::formats::Format;
 use clap::Args;
 use floe::rows::{self, escape};
 use floe::{Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use interrupt::Interrupt;
 use output::{Left, Output};
 use std::ffi::OsString;
@@ -85,10 +85,7 @@ pub fn run(args: ExportArgs) -> Result<(), Failure> {
     let consistency = if args.stale { Consistency::ANY_AGE } else { Consistency::Linearizable };
     let client = args.cluster.client()?.with_consistency(consistency);
     let mut output = Output::open(args.output.as_deref(), args.append)?;
-    let bar = ProgressBar::new_spinner();
-    bar.set_style(
-        ProgressStyle::with_template("{spinner} {pos} rows {per_sec}").expect("a constant that was tried"),
-    );
+    let bar = ProgressBar::new_spinner().with_style(crate::import::style("{spinner} {pos} rows {per_sec}"));
     let start = args.start.clone().map(key).unwrap_or_default();
     let mut progress = Progress { start, rows: 0, unreadable: None };
     let done = write(&args, &client, &interrupt, &mut output, &mut progress, &bar);

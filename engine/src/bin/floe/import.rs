@@ -22,7 +22,7 @@ use floe::rows::unescape;
 use form::{Asked, Form, Head, short};
 use indicatif::{ProgressBar, ProgressStyle};
 use lanes::Lanes;
-use load::{BadRows, Load};
+use load::Load;
 use note::{EarlierImport, Mark, Note};
 use repeats::Repeats;
 use resume::go_on;
@@ -105,7 +105,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     }
     let client = args.cluster.client()?;
     let lanes = Lanes::new(client.clone(), Duration::from_secs(args.patience));
-    let mut load = Load::new(lanes, (args.window as usize) << 20, bar, note(&args)?);
+    let mut load = Load::new(lanes, (args.window as usize) << 20, bar, note(&args));
     if !resume(&args, &form, &client, &mut load, &mut records)? {
         load.bar.reset();
         records = Records::new(source::open(&args.file, args.encoding, &load.bar)?.text, form.layout);
@@ -133,7 +133,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     }
 }
 
-fn style(template: &str) -> ProgressStyle {
+pub fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("a constant that was tried")
 }
 
@@ -178,9 +178,9 @@ fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn B
 }
 
 /// Where progress is noted; says so if that isn't beside the file.
-fn note(args: &ImportArgs) -> Result<Option<Note>, String> {
+fn note(args: &ImportArgs) -> Option<Note> {
     if source::is_stream(&args.file) {
-        return Ok(None);
+        return None;
     }
     // The short form is also that of earlier releases, so their imports can be resumed.
     let is_short = args.key.len() <= 1 && args.key_separator == KEY_SEPARATOR;
@@ -200,7 +200,7 @@ fn note(args: &ImportArgs) -> Result<Option<Note>, String> {
         }
         Some(_) => {}
     }
-    Ok(note)
+    note
 }
 
 /// Goes on where an earlier import was cut, and says so; false if the file has to be read anew.
@@ -216,22 +216,20 @@ fn resume(
     let useless = match note.load()? {
         EarlierImport::Nothing => return Ok(true),
         EarlierImport::Useless(reason) => reason,
-        EarlierImport::Cut(mark) => {
-            match go_on(client, records, form, &mark, &mut load.bad, &mut load.repeats)? {
-                Ok(()) => {
-                    load.mark = mark;
-                    eprintln!(
-                        "going on after line {} of {name}, where an earlier import was cut",
-                        mark.end.lines
-                    );
-                    return Ok(true);
-                }
-                Err(reason) => reason,
+        EarlierImport::Cut(mark) => match go_on(client, records, form, &mark, load)? {
+            Ok(()) => {
+                load.mark = mark;
+                eprintln!(
+                    "going on after line {} of {name}, where an earlier import was cut",
+                    mark.end.lines
+                );
+                return Ok(true);
             }
-        }
+            Err(reason) => reason,
+        },
     };
     eprintln!("beginning anew, not where an earlier import of {name} was cut: {useless}");
-    (load.bad, load.repeats) = (BadRows::default(), Repeats::default());
+    (load.bad, load.repeats) = (Vec::new(), Repeats::default());
     Ok(false)
 }
 
@@ -252,7 +250,7 @@ fn report(file: &Path, load: &Load, took: Duration) {
     if let Some(repeats) = load.repeats.told() {
         eprintln!("  {repeats}");
     }
-    let listed = &load.bad.listed;
+    let listed = &load.bad;
     for (line, reason) in listed {
         eprintln!("  line {line}: {reason}");
     }

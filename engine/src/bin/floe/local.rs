@@ -5,17 +5,17 @@ mod resize;
 
 use crate::Failure;
 use crate::signals::{StopSignals, terminate};
+use crate::spawn;
 use clap::{Args, ValueEnum};
 use floe::config_file;
 use floe::{Config, LsmSettings, Member, NodeId, Settings, Store, Tls};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread;
 
 /// Runs a cluster on this machine, each node a process of its own, until Ctrl-C.
 ///
@@ -79,7 +79,7 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     if let Some(node) = args.drain {
         return resize::drain(&args.dir, node);
     }
-    let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
+    let signals = StopSignals::block().map_err(crate::node::no_signals)?;
     fs::create_dir_all(&args.dir)
         .map_err(|error| format!("can't make {}: {error}; choose another --dir", args.dir.display()))?;
     let dir = fs::canonicalize(&args.dir).map_err(|error| format!("{}: {error}", args.dir.display()))?;
@@ -112,13 +112,8 @@ fn run_nodes(files: &Files, signals: StopSignals) -> Result<(), String> {
     let (events, arrived) = channel();
     let mut nodes = Vec::new();
     for (&number, file) in files {
-        match Node::start(number, file, &events) {
-            Ok(node) => nodes.push(node),
-            Err(reason) => {
-                nodes.iter().for_each(Node::stop);
-                return Err(reason);
-            }
-        }
+        let node = Node::start(number, file, &events).inspect_err(|_| nodes.iter().for_each(Node::stop))?;
+        nodes.push(node);
     }
     spawn("floe-signals", move || {
         while let Ok(signal) = signals.wait() {
@@ -137,13 +132,11 @@ fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> 
         if args.tls && settings.tls().is_none() {
             return Err(format!("{} belongs to a cluster without TLS: choose another --dir", file.display()));
         }
-        let config = settings.config;
-        if config.members.len() != usize::from(args.nodes) {
+        let nodes = settings.config.members.len();
+        if nodes != usize::from(args.nodes) {
             return Err(format!(
-                "{} belongs to a cluster of {} nodes: use --nodes {}, or another --dir",
-                file.display(),
-                config.members.len(),
-                config.members.len()
+                "{} belongs to a cluster of {nodes} nodes: use --nodes {nodes}, or another --dir",
+                file.display()
             ));
         }
         return Ok(());
@@ -219,7 +212,11 @@ impl Node {
         let process = child.id();
         let events = events.clone();
         let waits = move || {
-            relay(child.stdout.take(), &events);
+            if let Some(said) = child.stdout.take() {
+                for line in BufReader::new(said).lines().map_while(Result::ok) {
+                    let _ = events.send(Event::Said(line));
+                }
+            }
             let status = end_of(&mut child, &log_path);
             let _ = events.send(Event::Ended { node: number, status });
         };
@@ -230,18 +227,6 @@ impl Node {
     fn stop(&self) {
         // An error means that it has ended.
         let _ = terminate(self.process);
-    }
-}
-
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
-    let thread = thread::Builder::new().name(name.into()).spawn(work);
-    thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))
-}
-
-fn relay(said: Option<impl Read>, events: &Sender<Event>) {
-    let Some(said) = said else { return };
-    for line in BufReader::new(said).lines().map_while(Result::ok) {
-        let _ = events.send(Event::Said(line));
     }
 }
 

@@ -170,7 +170,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Cert(args) => cert::run(args)?,
         Command::Config => print(&floe::config_file::explain_settings(&node::of_new_node()))?,
         Command::Tune(command) => tune::run(&command)?,
-        Command::Wal(command) => return Ok(wal::run(&command)),
+        Command::Wal(command) => return wal::run(&command),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "floe", &mut script);
@@ -195,4 +195,10 @@ fn show(bytes: &[u8]) -> Result<(), Failure> {
         std::io::ErrorKind::BrokenPipe => Failure::Unheard,
         _ => Failure::Trouble(format!("can't write to the standard output: {error}")),
     })
+}
+
+/// Starts a thread that nobody waits for.
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
+    thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))
 }

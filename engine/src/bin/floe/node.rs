@@ -1,7 +1,7 @@
 //! `floe node`: one node in a process of its own.
 
-use crate::output;
 use crate::signals::StopSignals;
+use crate::{output, spawn};
 use clap::Args;
 use floe::{Config, Engine, Settings, StartReport, config_file};
 use floe_core::boot_record::BootRecord;
@@ -131,7 +131,7 @@ fn last_cores(dir: &Path) -> Option<u16> {
 
 /// Runs the node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), String> {
-    let signals = StopSignals::block().map_err(|error| format!("can't wait for signals: {error}"))?;
+    let signals = StopSignals::block().map_err(no_signals)?;
     crate::signals::ignore_hangup();
     output::spool()?;
     crate::logging::start();
@@ -155,11 +155,17 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     if args.until_stdin_ends {
         stop_with_stdin()?;
     }
-    let why = await_end(&signals, &engine)?;
-    match &why {
-        End::Asked(signal) => output::tell(&format!("node {}: stopping ({signal})\n", config.node.0)),
-        End::Failed(reason) => give_up_later(reason)?,
-    }
+    let failure = loop {
+        if let Some(signal) = signals.wait_for(LOOK_EVERY).map_err(no_signals)? {
+            output::tell(&format!("node {}: stopping ({signal})\n", config.node.0));
+            break None;
+        }
+        if let Some(reason) = engine.failure() {
+            let reason = format!("the node can't go on: {reason}");
+            give_up_later(reason.clone())?;
+            break Some(reason);
+        }
+    };
     let engine = loop {
         match Arc::try_unwrap(engine) {
             Ok(engine) => break engine,
@@ -169,9 +175,9 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
         std::thread::sleep(Duration::from_millis(1));
     };
     engine.shutdown();
-    match why {
-        End::Asked(_) => output::tell(&format!("node {}: stopped\n", config.node.0)),
-        End::Failed(reason) => return Err(reason),
+    match failure {
+        None => output::tell(&format!("node {}: stopped\n", config.node.0)),
+        Some(reason) => return Err(reason),
     }
     Ok(())
 }
@@ -180,52 +186,28 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
 /// more harm than a crash.
 fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, String> {
     let (done, opened) = channel();
-    let thread = std::thread::Builder::new().name("floe-open".into());
-    let open = move || done.send(Engine::open_tuned(settings)).is_ok();
-    thread.spawn(open).map_err(|error| format!("can't start a thread: {error}"))?;
+    spawn("floe-open", move || drop(done.send(Engine::open_tuned(settings))))?;
     loop {
         match opened.recv_timeout(LOOK_EVERY) {
             Ok(engine) => return engine.map(Some).map_err(|error| error.to_string()),
             Err(RecvTimeoutError::Disconnected) => return Err("the node's start has panicked".into()),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let signal = signals.wait_for(Duration::ZERO);
-        if let Some(signal) = signal.map_err(|error| format!("can't wait for signals: {error}"))? {
+        if let Some(signal) = signals.wait_for(Duration::ZERO).map_err(no_signals)? {
             output::tell(&format!("the node has stopped before it served ({signal})\n"));
             return Ok(None);
         }
     }
 }
 
-/// Why a node ends.
-enum End {
-    Asked(&'static str),
-    Failed(String),
-}
-
-fn await_end(signals: &StopSignals, engine: &Engine) -> Result<End, String> {
-    loop {
-        let signal = signals.wait_for(LOOK_EVERY);
-        if let Some(signal) = signal.map_err(|error| format!("can't wait for signals: {error}"))? {
-            return Ok(End::Asked(signal));
-        }
-        if let Some(reason) = engine.failure() {
-            return Ok(End::Failed(format!("the node can't go on: {reason}")));
-        }
-    }
-}
-
 /// Ends the process if the node doesn't stop in time.
-fn give_up_later(reason: &str) -> Result<(), String> {
-    let reason = reason.to_owned();
-    let wait = move || {
+fn give_up_later(reason: String) -> Result<(), String> {
+    spawn("floe-give-up", move || {
         std::thread::sleep(GIVE_UP_AFTER);
         eprintln!("floe: {reason}");
         output::drain();
         std::process::exit(2);
-    };
-    let thread = std::thread::Builder::new().name("floe-give-up".into()).spawn(wait);
-    thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))
+    })
 }
 
 fn started(config: &Config, engine: &Engine, took: Duration) -> String {
@@ -248,7 +230,7 @@ fn started(config: &Config, engine: &Engine, took: Duration) -> String {
 /// Prints each new notice for the operator: why the node has no replicas yet, and what to do.
 fn tell_notices(engine: &Arc<Engine>) -> Result<(), String> {
     let engine = Arc::downgrade(engine);
-    let tell = move || {
+    spawn("floe-notices", move || {
         let mut told = None;
         while let Some(notice) = engine.upgrade().map(|engine| engine.notice()) {
             if notice != told
@@ -259,20 +241,20 @@ fn tell_notices(engine: &Arc<Engine>) -> Result<(), String> {
             told = notice;
             std::thread::sleep(NOTICE_EVERY);
         }
-    };
-    let thread = std::thread::Builder::new().name("floe-notices".into()).spawn(tell);
-    thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))
+    })
 }
 
 /// Sends this process SIGTERM once standard input ends.
 fn stop_with_stdin() -> Result<(), String> {
-    let wait = || {
+    spawn("floe-stdin", || {
         // An error means the same as the end: the process that started this one is gone.
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         if let Err(error) = crate::signals::terminate(std::process::id()) {
             tracing::error!(%error, "can't send SIGTERM to this process");
         }
-    };
-    let thread = std::thread::Builder::new().name("floe-stdin".into()).spawn(wait);
-    thread.map(drop).map_err(|error| format!("can't start a thread: {error}"))
+    })
+}
+
+pub fn no_signals(error: std::io::Error) -> String {
+    format!("can't wait for signals: {error}")
 }

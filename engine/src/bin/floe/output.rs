@@ -35,8 +35,7 @@ pub fn tell(text: &str) {
 /// From now on, no message holds up its writer.
 pub fn spool() -> Result<(), String> {
     for stream in [&STDOUT, &STDERR] {
-        let thread = std::thread::Builder::new().name("floe-output".into()).spawn(|| stream.serve());
-        thread.map_err(|error| format!("can't start a thread: {error}"))?;
+        crate::spawn("floe-output", || stream.serve())?;
         stream.is_spooled.store(true, Ordering::Relaxed);
     }
     Ok(())

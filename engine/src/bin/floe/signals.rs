@@ -44,9 +44,7 @@ impl StopSignals {
             error => Err(io::Error::from_raw_os_error(error)),
         }
     }
-}
 
-impl StopSignals {
     /// Waits for one of the signals, up to `limit`. Returns its name if one came.
     ///
     /// # Errors

@@ -16,8 +16,8 @@ pub enum UpgradeCommand {
 
 pub fn run(UpgradeCommand::Finish(cluster): &UpgradeCommand) -> Result<(), Failure> {
     let admin = cluster.administer()?.admin();
-    let status = admin.finish_upgrade().wait().and_then(|()| admin.status().wait());
-    let version = status.map_err(|error| error.to_string())?.version;
+    admin.finish_upgrade().wait()?;
+    let version = admin.status().wait()?.version;
     crate::output::tell(&format!("the cluster's version is {version}\n"));
     Ok(())
 }

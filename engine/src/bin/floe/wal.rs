@@ -38,24 +38,16 @@ pub struct Target {
 }
 
 /// Prints what was found; the exit status says whether the log is sound.
-pub fn run(command: &WalCommand) -> ExitCode {
+pub fn run(command: &WalCommand) -> Result<ExitCode, crate::Failure> {
     let (target, in_full) = match command {
         WalCommand::Verify(target) => (target, false),
         WalCommand::Inspect(target) => (target, true),
     };
-    let found = match survey_directory(&target.dir) {
-        Ok(found) => found,
-        Err(error) => {
-            eprintln!("floe: {error}");
-            return ExitCode::from(2);
-        }
-    };
+    let found = survey_directory(&target.dir).map_err(|error| error.to_string())?;
     let text = if target.json { format!("{:#}\n", as_json(&found)) } else { as_text(&found, in_full) };
     // A reader that has seen enough may close the pipe; the status says the rest.
-    if let Err(reason) = crate::print(&text) {
-        return crate::report(reason.into());
-    }
-    if found.is_sound() { ExitCode::SUCCESS } else { ExitCode::from(1) }
+    crate::print(&text)?;
+    Ok(if found.is_sound() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 fn as_text(found: &DirectorySurvey, in_full: bool) -> String {

@@ -1,10 +1,12 @@
 //! Ctrl-C and SIGTERM during an export. The export ends behind a whole row, so that another one can go on there.
 
 use crate::signals::StopSignals;
+use floe_core::routing::task::block_on;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::task::Poll;
+use std::thread;
 
 /// The signal that has come, if any. The default one catches none.
 #[derive(Default)]
@@ -31,24 +33,11 @@ impl Interrupt {
     /// # Errors
     /// The name of a signal that has come, before or meanwhile.
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T, &'static str> {
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut future = pin!(future);
-        loop {
-            if let Some(name) = self.0.get() {
-                return Err(name);
-            }
-            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(outcome) => return Ok(outcome),
-                Poll::Pending => thread::park(),
-            }
-        }
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
+        let either = poll_fn(|context| match self.0.get() {
+            Some(&name) => Poll::Ready(Err(name)),
+            None => future.as_mut().poll(context).map(Ok),
+        });
+        block_on(either, u64::MAX).expect("the deadline never comes")
     }
 }

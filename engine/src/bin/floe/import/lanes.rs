@@ -204,10 +204,7 @@ impl Lanes {
         let lane = &mut self.lanes[at];
         match std::mem::take(&mut lane.state) {
             State::Idle => Ok(()),
-            State::UnderWay { batch, call, failing } => {
-                let outcome = call.wait();
-                self.settle(at, batch, failing, outcome)
-            }
+            State::UnderWay { batch, call, failing } => self.settle(at, batch, failing, call.wait()),
             State::Failed { batch, since, again_at } => {
                 lane.state = State::Failed { batch, since, again_at };
                 std::thread::sleep(again_at.saturating_duration_since(Instant::now()));

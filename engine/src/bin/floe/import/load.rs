@@ -24,21 +24,6 @@ const RECORDS_MAX: usize = 1 << 20;
 /// Bad rows that are listed in full.
 const LISTED_MAX: usize = 20;
 
-/// Rows that can't be imported.
-#[derive(Default)]
-pub struct BadRows {
-    /// Lines and reasons of the first ones.
-    pub listed: Vec<(u64, String)>,
-}
-
-impl BadRows {
-    pub fn add(&mut self, line: u64, reason: String) {
-        if self.listed.len() < LISTED_MAX {
-            self.listed.push((line, reason));
-        }
-    }
-}
-
 /// A record that was read, in the order of the file.
 struct Pending {
     /// In which it begins.
@@ -61,7 +46,8 @@ pub struct Load {
     pub lanes: Lanes,
     pub window_bytes: usize,
     pub mark: Mark,
-    pub bad: BadRows,
+    /// The first rows that can't be imported: their lines, and the reasons.
+    pub bad: Vec<(u64, String)>,
     pub repeats: Repeats,
     /// Key of the row that was read last.
     pub last: Vec<u8>,
@@ -82,7 +68,7 @@ impl Load {
             lanes,
             window_bytes,
             mark: Mark::default(),
-            bad: BadRows::default(),
+            bad: Vec::new(),
             repeats: Repeats::default(),
             last: Vec::new(),
             bar,
@@ -158,12 +144,12 @@ impl Load {
             self.pending[(number - self.settled) as usize].fate = Fate::Written;
         }
         let before = self.settled;
-        while self.pending.front().is_some_and(|record| !matches!(record.fate, Fate::Awaited)) {
-            let Some(Pending { line, end, fate }) = self.pending.pop_front() else { break };
+        let is_settled = |record: &mut Pending| !matches!(record.fate, Fate::Awaited);
+        while let Some(Pending { line, end, fate }) = self.pending.pop_front_if(is_settled) {
             match fate {
                 Fate::Bad(reason) => {
                     self.mark.bad += 1;
-                    self.bad.add(line, reason);
+                    self.list_bad(line, reason);
                 }
                 Fate::Written => self.mark.rows += 1,
                 Fate::Nothing | Fate::Awaited => {}
@@ -200,6 +186,12 @@ impl Load {
     /// Above the bar.
     fn say(&self, line: &str) {
         self.bar.suspend(|| eprintln!("{line}"));
+    }
+
+    pub fn list_bad(&mut self, line: u64, reason: String) {
+        if self.bad.len() < LISTED_MAX {
+            self.bad.push((line, reason));
+        }
     }
 
     fn given_up(&self, GivenUp { row, reason }: GivenUp) -> String {

@@ -4,9 +4,8 @@
 //! that was begun anew meanwhile has none of them. Otherwise going on would skip rows and say nothing.
 
 use super::form::Form;
-use super::load::BadRows;
+use super::load::Load;
 use super::note::Mark;
-use super::repeats::Repeats;
 use floe::Client;
 use floe::cli::records::Records;
 use std::io::BufRead;
@@ -21,8 +20,7 @@ pub fn go_on<R: BufRead>(
     records: &mut Records<R>,
     form: &Form,
     mark: &Mark,
-    bad: &mut BadRows,
-    repeats: &mut Repeats,
+    load: &mut Load,
 ) -> Result<Result<(), &'static str>, String> {
     let mut last = Vec::new();
     let changed = Ok(Err("the file isn't what it was"));
@@ -31,10 +29,10 @@ pub fn go_on<R: BufRead>(
         match form.row(&record) {
             None => {}
             Some(Ok((key, _))) => {
-                repeats.add(record.line, &key);
+                load.repeats.add(record.line, &key);
                 key.as_ref().clone_into(&mut last);
             }
-            Some(Err(reason)) => bad.add(record.line, reason),
+            Some(Err(reason)) => load.list_bad(record.line, reason),
         }
     }
     if records.place() != mark.end {

@@ -22,19 +22,19 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     let mut out = String::new();
     for (name, about, value) in counted.counters() {
         if let Some(stem) = name.strip_suffix("_milliseconds") {
-            single(&mut out, &format!("{stem}_seconds"), about, "gauge", value as f64 / 1e3);
+            gauge(&mut out, &format!("{stem}_seconds"), about, value as f64 / 1e3);
         } else if Metrics::is_gauge(name) {
-            single(&mut out, name, about, "gauge", value);
+            gauge(&mut out, name, about, value);
         } else {
             single(&mut out, &format!("{name}_total"), about, "counter", value);
             single(&mut out, name, &format!("Older name of floe_{name}_total."), "untyped", value);
         }
     }
     let led = leaders.values().filter(|leader| **leader == Some(node)).count();
-    single(&mut out, "shards_led", "Shards that this node leads.", "gauge", led);
+    gauge(&mut out, "shards_led", "Shards that this node leads.", led);
     let without = leaders.values().filter(|leader| leader.is_none()).count();
     let about = "Shards with a replica on this node that have no known leader.";
-    single(&mut out, "shards_without_leader", about, "gauge", without);
+    gauge(&mut out, "shards_without_leader", about, without);
     for (name, old_name, about, latencies) in [
         (
             "request_duration_seconds",
@@ -63,7 +63,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     damage(&mut out, engine);
     let heard = engine.cluster();
     let about = "1 if the meta shard's leader has answered this node within five seconds.";
-    single(&mut out, "meta_shard_heard", about, "gauge", u8::from(heard.is_some()));
+    gauge(&mut out, "meta_shard_heard", about, u8::from(heard.is_some()));
     heard.iter().for_each(|heard| cluster(&mut out, heard));
     engine.tls_status().iter().for_each(|status| tls(&mut out, status));
     out
@@ -72,12 +72,8 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
 fn damage(out: &mut String, engine: &Engine) {
     let found = engine.damage_found();
     if !found.is_empty() {
-        describe(
-            out,
-            "damage_found",
-            "1 for each of the last replicas that were found damaged here.",
-            "gauge",
-        );
+        let about = "1 for each of the last replicas that were found damaged here.";
+        describe(out, "damage_found", about, "gauge");
     }
     for (shard, reason) in found {
         let reason = reason.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
@@ -87,22 +83,16 @@ fn damage(out: &mut String, engine: &Engine) {
 
 fn tls(out: &mut String, status: &TlsStatus) {
     let about = "When the node's certificate expires, in seconds since 1970.";
-    single(out, "tls_certificate_expiry_timestamp_seconds", about, "gauge", status.expires_at);
+    gauge(out, "tls_certificate_expiry_timestamp_seconds", about, status.expires_at);
     if let Some(until) = status.trust.ca_expires_at() {
         let about = "When the CA of the node's certificate expires, in seconds since 1970.";
-        single(out, "tls_ca_expiry_timestamp_seconds", about, "gauge", until);
+        gauge(out, "tls_ca_expiry_timestamp_seconds", about, until);
     }
     let about = "1 if the CA of the node's certificate is in the last tenth of its lifetime.";
-    single(out, "tls_ca_expires_soon", about, "gauge", u8::from(status.trust.ca_expires_soon()));
+    gauge(out, "tls_ca_expires_soon", about, u8::from(status.trust.ca_expires_soon()));
     let about = "1 if the files for TLS have changed and can't be used, so that the ones before stay in use.";
-    single(out, "tls_files_unusable", about, "gauge", u8::from(status.unusable.is_some()));
-    single(
-        out,
-        "tls_plain_clients",
-        "Clients that are connected without TLS.",
-        "gauge",
-        status.plain_clients,
-    );
+    gauge(out, "tls_files_unusable", about, u8::from(status.unusable.is_some()));
+    gauge(out, "tls_plain_clients", "Clients that are connected without TLS.", status.plain_clients);
 }
 
 /// Writes the figures of the whole cluster. Every node serves the same ones.
@@ -113,31 +103,24 @@ fn cluster(out: &mut String, cluster: &ClusterStatus) {
         let _ = writeln!(out, "floe_cluster_nodes{{state=\"{state}\"}} {count}");
     }
     let about = "Shards of the cluster with too few voters on nodes that are heard.";
-    single(out, "cluster_under_replicated_shards", about, "gauge", cluster.under_replicated);
-    single(out, "cluster_moves", "Moves of replicas under way in the cluster.", "gauge", cluster.moves.len());
-    single(out, "cluster_shards", "Shards of the cluster.", "gauge", cluster.shards);
-    single(
-        out,
-        "cluster_splits_pending",
-        "Boundaries that were asked for, or are being made.",
-        "gauge",
-        cluster.splits_pending,
-    );
+    gauge(out, "cluster_under_replicated_shards", about, cluster.under_replicated);
+    gauge(out, "cluster_moves", "Moves of replicas under way in the cluster.", cluster.moves.len());
+    gauge(out, "cluster_shards", "Shards of the cluster.", cluster.shards);
+    let about = "Boundaries that were asked for, or are being made.";
+    gauge(out, "cluster_splits_pending", about, cluster.splits_pending);
     let left: u64 =
         cluster.moves.iter().map(|it| it.bytes / 100 * u64::from(100 - it.percent.min(100))).sum();
-    single(
-        out,
-        "cluster_moves_left_bytes",
-        "Bytes that the moves under way have yet to send.",
-        "gauge",
-        left,
-    );
+    gauge(out, "cluster_moves_left_bytes", "Bytes that the moves under way have yet to send.", left);
 }
 
 fn single(out: &mut String, name: &str, about: &str, kind: &str, value: impl Display) {
     describe(out, name, about, kind);
     // Writing to a String can't fail.
     let _ = writeln!(out, "floe_{name} {value}");
+}
+
+fn gauge(out: &mut String, name: &str, about: &str, value: impl Display) {
+    single(out, name, about, "gauge", value);
 }
 
 fn describe(out: &mut String, name: &str, about: &str, kind: &str) {
