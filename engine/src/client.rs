@@ -111,13 +111,15 @@ impl Client {
         Self { local: Arc::downgrade(local), ..Self::new(Backend::Node(shared), timeout) }
     }
 
-    /// Refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline. A remote client that
-    /// knows only some ranges leaves this to the node.
-    fn check_shard(&self, shard: ShardId) -> Result<(), Refusal> {
+    /// [`Client::post`] that refuses a shard that doesn't exist. Otherwise it would be looked for until the deadline. A
+    /// remote client that knows only some ranges leaves this to the node.
+    fn post_checked(&self, request: Op) -> Started {
+        let shard = request.shard();
         match &self.backend {
-            Backend::Remote(remote) if shard != ShardId::META && !remote.is_told_all_shards() => Ok(()),
-            _ => self.routing_table().check_shard(shard),
+            Backend::Remote(remote) if shard != ShardId::META && !remote.is_told_all_shards() => {}
+            _ => self.routing_table().check_shard(shard)?,
         }
+        self.post(request)
     }
 
     pub(crate) fn routing_table(&self) -> &RoutingTable {
@@ -187,7 +189,7 @@ impl Client {
             routed_request
                 .count_once(session.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
         }
-        self.dispatch(routed_request, deadline).map_err(WriteError::from_refusal)
+        self.dispatch(routed_request).map_err(WriteError::from_refusal)
     }
 
     /// A get that needs no wait; `None` = post it.
@@ -209,11 +211,11 @@ impl Client {
     }
 
     fn start_read(&self, request: Op, deadline: Nanos) -> Started {
-        self.dispatch(RoutedRequest::new(request, RoutingKey::Inside, deadline), deadline)
+        self.dispatch(RoutedRequest::new(request, RoutingKey::Inside, deadline))
     }
 
-    fn dispatch(&self, routed_request: RoutedRequest, deadline: Nanos) -> Started {
-        let wait = Wait { slot: Slot::new(), deadline };
+    fn dispatch(&self, routed_request: RoutedRequest) -> Started {
+        let wait = Wait { slot: Slot::new(), deadline: routed_request.deadline() };
         let slot = wait.slot.clone();
         let done = move |answer| slot.answer(answer);
         match &self.backend {

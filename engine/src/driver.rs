@@ -130,11 +130,8 @@ fn launch<R>(
                 let _ = started.send(Err(error));
             }
         })?;
-    match start.recv() {
-        Ok(Ok(())) => Ok(thread),
-        Ok(Err(error)) => Err(error),
-        Err(_) => Err(io::Error::other("the core's thread panicked while starting")),
-    }
+    start.recv().map_err(|_| io::Error::other("the core's thread panicked while starting"))??;
+    Ok(thread)
 }
 
 /// Runs a core. If it panics, the process ends, because state that broke an invariant must not be used any further.

@@ -22,7 +22,7 @@ use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
 use crate::fit;
 use crate::machine_kind::{self, Noted};
-use crate::mailbox::{Control, Mailbox};
+use crate::mailbox::Control;
 use crate::node_handle::NodeHandle;
 use crate::open_files;
 use crate::tls::{Keyring, TlsStatus};
@@ -45,17 +45,15 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
-use std::{fmt, fs};
+use std::{fmt, fs, io};
 
 /// A running node. Dropping it shuts it down cleanly.
 pub struct Engine {
-    client: Client,
     shared: Arc<NodeHandle>,
-    mailboxes: Vec<Arc<Mailbox>>,
     metrics: Vec<Arc<CoreMetrics>>,
     checkpoints: Arc<CheckpointFiles>,
     report: StartReport,
@@ -170,22 +168,16 @@ impl Engine {
         let disk_watch = space::Watch::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
         let (events, arrived) = channel();
         let cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
-        let threads = cores
-            .map(|(core, pin)| {
-                spawn(driver, parts.core(config, core, pin, events.clone())).map_err(OpenError::Spawn)
-            })
-            .collect::<Result<_, _>>()?;
+        let threads = cores.map(|(core, pin)| spawn(driver, parts.core(config, core, pin, events.clone())));
+        let threads = threads.collect::<io::Result<_>>().map_err(OpenError::Spawn)?;
         drop(events);
         let shared = parts.access(config, driver);
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
-        let client = Client::embedded(shared.clone(), &local, config.timeout);
         let (disk_watch, lock) = (Some(disk_watch), Some(lock));
         let running = Running { threads, disk_watch, lock, ..Running::default() };
         let mut engine = Self {
-            client,
             shared,
-            mailboxes: parts.mailboxes.clone(),
             metrics: parts.metrics.clone(),
             checkpoints: parts.checkpoints.clone(),
             report: StartReport::default(),
@@ -203,27 +195,14 @@ impl Engine {
         }
         engine.janitor.get_mut().iter().for_each(|janitor| parts.remove_strays(janitor));
         parts.start_transactions(&engine.shared, &engine.report);
-        engine.connect(config, listener, &parts.identity, parts.stores)?;
-        engine.start_row_scrub().map(|()| engine)
-    }
-
-    /// A node without an address has no replicas to compare its own with.
-    fn start_row_scrub(&mut self) -> Result<(), OpenError> {
-        let Some(cluster_state) = self.bound.and(self.shared.cluster_state.clone()) else { return Ok(()) };
-        let (tuner, cores) = (self.local.tuner.clone(), self.metrics.clone());
-        let scrub = RowScrub { node: self.node(), client: self.client(), tuner, cluster_state, cores };
-        self.running.get_mut().row_scrub = Some(scrub.start().map_err(OpenError::Spawn)?);
-        Ok(())
+        engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
+        Ok(engine)
     }
 
     /// Connects the node with others, and lets others connect to it. Its identity is durable by now.
-    fn connect(
-        &mut self,
-        config: &Config,
-        listener: Option<TcpListener>,
-        identity: &OnceLock<HelloIdentity>,
-        stores: Arc<PeerStores>,
-    ) -> Result<(), OpenError> {
+    fn connect(&mut self, config: &Config, listener: Option<TcpListener>, parts: Parts) -> io::Result<()> {
+        let Parts { identity, mailboxes, metrics: cores, stores, .. } = parts;
+        let (tuner, keyring) = (self.local.tuner.clone(), self.keyring());
         let own = HelloIdentity {
             cluster: config.cluster,
             node: config.node,
@@ -232,7 +211,7 @@ impl Engine {
             cores: config.cores,
         };
         identity.set(own.clone()).expect("set here only");
-        for mailbox in &self.mailboxes {
+        for mailbox in &mailboxes {
             mailbox.control(Control::Connect);
         }
         let gateway = Gateway::new(
@@ -240,46 +219,31 @@ impl Engine {
             config,
             stores.clone(),
             self.shared.clone(),
-            self.metrics.clone(),
-            self.local.tuner.clone(),
-            self.local.keyring.clone(),
+            cores.clone(),
+            tuner.clone(),
+            keyring.clone(),
         );
         *self.gateway.get_mut() = Some(gateway.clone());
-        if let Some((listener, cluster_state)) = listener.zip(self.shared.cluster_state.as_ref()) {
-            // The boot record has the directory id by now. Only a node that has just joined has this file.
-            let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
-            let known = cluster_state
-                .setup
-                .founding
-                .members
-                .iter()
-                .copied()
-                .filter(|&node| node != config.node)
-                .collect();
-            let listed = cluster_state
-                .members()
-                .into_iter()
-                .filter(|(node, _)| cluster_state.setup.listed.contains_key(node));
-            let (mailboxes, keyring) = (self.mailboxes.clone(), self.local.keyring.clone());
-            let peer_prober =
-                PeerProber::start(own.clone(), listed.collect(), stores.clone(), keyring.clone());
-            let running = self.running.get_mut();
-            running.peer_prober = Some(peer_prober.map_err(OpenError::Spawn)?);
-            let acceptor = Acceptor::start(
-                listener,
-                own,
-                known,
-                mailboxes,
-                Some(gateway.clone()),
-                stores,
-                keyring.clone(),
-            );
-            let bound = running.acceptor.insert(acceptor.map_err(OpenError::Spawn)?).address();
-            self.bound = Some(bound);
-            let registry_watcher =
-                RegistryWatcher::start(config, cluster_state, gateway, Connector::of_node(keyring), bound);
-            running.registry_watcher = Some(registry_watcher.map_err(OpenError::Spawn)?);
-        }
+        // A node without an address has no peers, and no replicas to compare its own with.
+        let Some(listener) = listener else { return Ok(()) };
+        // The boot record has the directory id by now. Only a node that has just joined has this file.
+        let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
+        let (cluster_state, client) = (self.shared.cluster_state.clone(), self.client());
+        let setup = &cluster_state.setup;
+        let known = setup.founding.members.iter().copied().filter(|&node| node != config.node).collect();
+        let listed = cluster_state.members().into_iter().filter(|(node, _)| setup.listed.contains_key(node));
+        let running = self.running.get_mut();
+        running.peer_prober =
+            Some(PeerProber::start(own.clone(), listed.collect(), stores.clone(), keyring.clone())?);
+        let acceptor =
+            Acceptor::start(listener, own, known, mailboxes, Some(gateway.clone()), stores, keyring.clone())?;
+        let bound = running.acceptor.insert(acceptor).address();
+        self.bound = Some(bound);
+        let connector = Connector::of_node(keyring);
+        running.registry_watcher =
+            Some(RegistryWatcher::start(config, &cluster_state, gateway, connector, bound)?);
+        running.row_scrub =
+            Some(RowScrub { node: config.node, client, tuner, cluster_state, cores }.start()?);
         Ok(())
     }
 
@@ -290,7 +254,7 @@ impl Engine {
 
     /// A client of this node, for any thread and any async runtime.
     pub fn client(&self) -> Client {
-        self.client.with_timeout(self.local.tuner.timeout())
+        Client::embedded(self.shared.clone(), &self.local, self.local.tuner.timeout())
     }
 
     /// Changes settings of this node while it runs: all of `changes`, or none. Each is a name and a value, as for
@@ -323,11 +287,7 @@ impl Engine {
 
     /// The address at which others reach this node, if it has one.
     pub fn address(&self) -> Option<&str> {
-        self.shared
-            .cluster_state
-            .as_ref()
-            .map(|cluster_state| &*cluster_state.setup.node_info.address)
-            .filter(|address| !address.is_empty())
+        Some(&*self.shared.cluster_state.setup.node_info.address).filter(|address| !address.is_empty())
     }
 
     /// The address that this node has bound, if it listens. Unlike [`Engine::address`] it is never a name.
@@ -338,7 +298,7 @@ impl Engine {
     /// The cluster's status as of this node's last report; `None` if the meta shard hasn't answered for five seconds.
     /// Unlike [`Admin::status`](crate::Admin::status) it sends no request.
     pub fn cluster(&self) -> Option<ClusterStatus> {
-        self.shared.cluster_state.as_ref()?.status(clock::now())
+        self.shared.cluster_state.status(clock::now())
     }
 
     /// What recovery found when the node started.
@@ -374,10 +334,8 @@ impl Engine {
     /// cores go on. The core doesn't come back by itself: shut the node down, and open it again once the reason is
     /// gone.
     pub fn failure(&self) -> Option<String> {
-        let failures = self.metrics.iter().map(|core| core.failure.get());
-        let (core, reason) = (0..).zip(failures).find_map(|(core, failure)| Some((core, failure?)))?;
-        let core: u16 = core;
-        Some(format!("core {core} has ended: {reason}"))
+        let mut cores = self.metrics.iter().enumerate();
+        cores.find_map(|(core, metrics)| Some(format!("core {core} has ended: {}", metrics.failure.get()?)))
     }
 
     /// What the node's operator should know, and what to do. There is a notice if the node's peers keep it out, for
@@ -390,13 +348,13 @@ impl Engine {
     /// Why the node is cut off from its cluster, for the command's `/health`.
     #[doc(hidden)]
     pub fn isolation(&self) -> Option<String> {
-        self.shared.cluster_state.as_ref()?.isolation(clock::now())
+        self.shared.cluster_state.isolation(clock::now())
     }
 
     /// Why this new node may stand in the place of a lost one, for the command's `/health`.
     #[doc(hidden)]
     pub fn unmet_predecessor(&self) -> Option<String> {
-        self.shared.cluster_state.as_ref()?.unmet_predecessor()
+        self.shared.cluster_state.unmet_predecessor()
     }
 
     /// The status of the node's TLS, and when its certificate expires; `None` if it has no TLS, or was stopped.
@@ -413,8 +371,7 @@ impl Engine {
     /// Reaches the nodes of this cluster in this node's name, for the command's `/ready` and `/may-stop`.
     #[doc(hidden)]
     pub fn connector(&self) -> Connector {
-        let origin = self.shared.cluster_state.as_ref().map_or(0, |state| state.origin());
-        Connector::of_node(self.keyring()).for_origin(origin)
+        Connector::of_node(self.keyring()).for_origin(self.shared.cluster_state.origin())
     }
 
     fn gateway(&self) -> Option<Arc<Gateway>> {
@@ -454,10 +411,8 @@ impl Engine {
         running.peer_prober = None;
         running.row_scrub = None;
         running.disk_watch = None;
-        if let Some(acceptor) = running.acceptor.take() {
-            acceptor.stop();
-        }
-        for mailbox in &self.mailboxes {
+        running.acceptor = None;
+        for mailbox in &self.shared.mailboxes {
             mailbox.control(Control::Shutdown);
         }
         for thread in running.threads.drain(..) {
@@ -482,7 +437,7 @@ impl Engine {
     /// Waits until every core has started; fails with the first that can't.
     fn await_start(&self, arrived: &Receiver<(u16, Event)>) -> Result<StartReport, OpenError> {
         let mut sum = StartReport::default();
-        let mut waiting = self.mailboxes.len();
+        let mut waiting = self.shared.mailboxes.len();
         while waiting > 0 {
             let gone = || Failure::Boot("a core ended while it was starting; see the log".into());
             match arrived.recv().map_err(|_| gone())?.1 {

@@ -68,6 +68,7 @@ pub mod driver;
 pub mod engine;
 #[doc(hidden)]
 pub mod error;
+mod files;
 mod fit;
 pub mod machine;
 mod machine_kind;

@@ -13,18 +13,18 @@
 //! A directory of an older build has no such file. It gets one once a start has restored a snapshot, which shows the
 //! kind. Until then, a snapshot that can't be restored shows which kind wrote it (`kinds::unreadable`).
 
+use crate::files;
 use crate::machine::check_files;
 use floe_core::protocol::codec::{checksum, is_sealed};
 use floe_shard::StateMachine;
 use floe_shard::kinds::{is_built_in, refusal};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"FLOEKIND";
 const VERSION: u32 = 1;
 const FILE: &str = "machine.floe";
-const FILE_NEW: &str = "machine.floe.new";
 
 /// Whether a directory has its note of the kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,15 +87,7 @@ fn check(dir: &Path, kind: &str) -> Result<Noted, String> {
 /// # Errors
 /// The disk's.
 pub(crate) fn note(dir: &Path, kind: &str) -> Result<(), String> {
-    let save = || {
-        let (new, path) = (dir.join(FILE_NEW), dir.join(FILE));
-        let mut file = File::create(&new)?;
-        file.write_all(&encode(kind))?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(dir)?.sync_all()
-    };
-    save().map_err(|error: io::Error| format!("{FILE} can't be written: {error}"))
+    files::replace(dir, FILE, &encode(kind)).map_err(|error| format!("{FILE} can't be written: {error}"))
 }
 
 fn encode(kind: &str) -> Vec<u8> {

@@ -173,7 +173,7 @@ pub struct Mailbox {
     writes_wait: AtomicBool,
     control: SegQueue<Control>,
     asleep: AtomicBool,
-    waker: Mutex<Option<Waker>>,
+    waker: Mutex<Waker>,
 }
 
 impl Mailbox {
@@ -189,7 +189,7 @@ impl Mailbox {
             writes_wait: AtomicBool::new(false),
             control: SegQueue::new(),
             asleep: AtomicBool::new(false),
-            waker: Mutex::new(None),
+            waker: Mutex::new(Waker::noop().clone()),
         }
     }
 
@@ -327,9 +327,8 @@ impl Mailbox {
 
     /// Refuses all requests that still wait in a closed mailbox.
     pub fn refuse_posts(&self) {
-        let (mut postings, reason) = (Vec::new(), "the core has stopped".to_owned());
+        let (mut postings, refusal) = (Vec::new(), core_stopped());
         self.take(usize::MAX, &mut postings);
-        let refusal = Refusal::Unavailable { reason };
         postings.into_iter().for_each(|posting| drop(posting.keep(0, &refusal)));
     }
 
@@ -346,8 +345,7 @@ impl Mailbox {
     pub(crate) fn drop_controls(&self) {
         while let Some(control) = self.take_control() {
             if let Control::Post(post) = control {
-                post.slot
-                    .answer(Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() }));
+                post.slot.answer(Reply::Refused(core_stopped()));
             }
         }
     }
@@ -413,13 +411,7 @@ impl Mailbox {
     /// The core is about to sleep: from now on, whoever posts wakes `waker`. Returns false if something waits already;
     /// then the core must not sleep.
     pub fn sleep(&self, waker: &Waker) -> bool {
-        {
-            let mut slot = self.waker.lock();
-            match &*slot {
-                Some(old) if old.will_wake(waker) => {}
-                _ => *slot = Some(waker.clone()),
-            }
-        }
+        self.waker.lock().clone_from(waker);
         self.asleep.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         if !self.has_due() {
@@ -438,19 +430,19 @@ impl Mailbox {
     /// of its own, and its thread sleeps with work to do.
     pub fn nudge(&self) {
         let waker = self.waker.lock().clone();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        waker.wake();
     }
 
     /// Wakes the core if it sleeps. Drivers call this when they have something else for it.
     pub fn wake(&self) {
         fence(Ordering::SeqCst);
         if self.asleep.load(Ordering::SeqCst) && self.asleep.swap(false, Ordering::SeqCst) {
-            let waker = self.waker.lock().clone();
-            if let Some(waker) = waker {
-                waker.wake();
-            }
+            self.nudge();
         }
     }
+}
+
+/// The refusal of a request that a core leaves undone when it stops.
+pub(crate) fn core_stopped() -> Refusal {
+    Refusal::Unavailable { reason: "the core has stopped".into() }
 }

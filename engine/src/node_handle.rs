@@ -9,7 +9,7 @@ use self::readers::Readers;
 use crate::config::DriverKind;
 use crate::dispatch;
 use crate::mailbox::{Mailbox, Post, completions};
-use floe_core::op::{Lane, Op, Reply};
+use floe_core::op::{Lane, Op};
 use floe_core::placement::{ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
@@ -33,8 +33,7 @@ pub(crate) struct NodeHandle {
     pub cells: Arc<ReadCells>,
     pub readers: Arc<Readers>,
     pub node: NodeId,
-    /// `None` in tests of a client.
-    pub cluster_state: Option<Arc<ClusterState>>,
+    pub cluster_state: Arc<ClusterState>,
     /// Is set when the node has booted.
     pub transactions: OnceLock<Arc<Service>>,
 }
@@ -90,11 +89,6 @@ impl NodeHandle {
         self.mailbox_of(shard).write((shard, deadline), bytes, append, rerouter).map_err(for_embedded)
     }
 
-    /// Answers a read on this thread, which may wait for the disk; `None` = ask the core.
-    pub(crate) fn read_here(&self, request: &Op) -> Option<Reply> {
-        self.cells.read(request, clock::now)
-    }
-
     /// Hands a request to the core that owns its shard. There the request may wait until `park_until` for a leader to
     /// be known. A read that a view can answer goes to the node's readers instead.
     pub(crate) fn post(
@@ -130,19 +124,14 @@ impl NodeHandle {
     /// may still be removed.
     fn check_nodes(&self, request: &Op) -> Result<(), Refusal> {
         let Op::ChangeMembers { changes, .. } = request else { return Ok(()) };
-        let cluster_state = self.cluster_state.as_ref();
-        let nodes = cluster_state
-            .map_or_else(|| vec![self.node], |cluster_state| cluster_state.members().into_keys().collect());
+        let nodes = Vec::from_iter(self.cluster_state.members().into_keys());
         for &MemberChange { node, .. } in changes.iter().filter(|change| change.to != Seat::Vacant) {
             if !nodes.contains(&node) {
                 let all: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
                 let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
                 return Err(Refusal::BadCommand { reason });
             }
-            if cluster_state
-                .and_then(|cluster_state| cluster_state.record_of(node))
-                .is_some_and(|it| it.standing == MemberState::Draining)
-            {
+            if self.cluster_state.record_of(node).is_some_and(|it| it.standing == MemberState::Draining) {
                 return Err(Refusal::BadChange { reason: format!("{node} is draining") });
             }
         }

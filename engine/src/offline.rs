@@ -1,13 +1,12 @@
 //! Inspects the data directory of a stopped node, and changes nothing. `floe wal` uses it.
 
 use crate::dir_lock::{LOCK, lock_or_holder};
-use bytes::Bytes;
+use crate::files;
 use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
-use floe_wal::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
+use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use floe_wal::{Finding, Survey, survey};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// Why a directory can't be inspected.
@@ -122,43 +121,13 @@ fn read_only(root: &Path, call: &DiskCall) -> DiskResult {
         DiskError { kind, message: format!("{path}: {error}") }
     };
     match call {
-        DiskCall::List { dir } => match list(&root.join(&**dir)) {
-            Ok(entries) => Ok(DiskDone::Listed(entries)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DiskDone::Listed(Vec::new())),
-            Err(error) => Err(fail(dir, &error)),
-        },
+        DiskCall::List { dir } => {
+            files::list(&root.join(&**dir)).map(DiskDone::Listed).map_err(|error| fail(dir, &error))
+        }
         DiskCall::Read { path, offset, len } => {
-            let bytes = read(&root.join(&**path), *offset, *len);
+            let bytes = files::read(&root.join(&**path), *offset, *len);
             bytes.map(DiskDone::Read).map_err(|error| fail(path, &error))
         }
         other => panic!("{other:?} doesn't only read"),
     }
-}
-
-fn list(dir: &Path) -> io::Result<Vec<DirEntry>> {
-    let mut entries = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let meta = entry.metadata()?;
-        let (len, is_dir) = (if meta.is_dir() { 0 } else { meta.len() }, meta.is_dir());
-        entries.push(DirEntry { name: entry.file_name().to_string_lossy().into_owned(), len, is_dir });
-    }
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(entries)
-}
-
-fn read(path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
-    let file = File::open(path)?;
-    let mut bytes = vec![0; len];
-    let mut filled = 0;
-    while filled < len {
-        match file.read_at(&mut bytes[filled..], offset + filled as u64) {
-            Ok(0) => break,
-            Ok(read) => filled += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    bytes.truncate(filled);
-    Ok(bytes.into())
 }

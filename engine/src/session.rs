@@ -57,6 +57,7 @@ pub(crate) struct Session {
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
     /// Answers and replies that `writer` is yet to get.
     waiting: Outgoing,
@@ -175,28 +176,10 @@ impl Session {
         has_control_frames: bool,
         poller_handle: Arc<PollerHandle>,
     ) -> Arc<Self> {
-        let state = Mutex::new(State {
-            waiting: Outgoing::default(),
-            waiting_bytes: 0,
-            leaving_bytes: 0,
-            writer: Some(FrameWriter::new(cipher.clone())),
-            interest: Interest::READ,
-            is_called: false,
-            requests: 0,
-            request_bytes: 0,
-            questions: 0,
-            questions_replied: 0,
-            is_closed: false,
-        });
-        Arc::new(Self {
-            number,
-            socket,
-            cipher,
-            has_control_frames,
-            poller_handle,
-            heard_at: AtomicU64::new(clock::now()),
-            state,
-        })
+        let writer = Some(FrameWriter::new(cipher.clone()));
+        let state = Mutex::new(State { writer, interest: Interest::READ, ..State::default() });
+        let heard_at = AtomicU64::new(clock::now());
+        Arc::new(Self { number, socket, cipher, has_control_frames, poller_handle, heard_at, state })
     }
 
     /// Counts a request in, or says why not.

@@ -60,7 +60,7 @@ impl Client {
         match &self.backend {
             Backend::Remote(remote) => Ok(remote.connector()),
             Backend::Node(shared) => {
-                let origin = shared.cluster_state.as_ref().map_or(0, |state| state.origin());
+                let origin = shared.cluster_state.origin();
                 Ok(Connector::of_node(self.running_node(shared)?.keyring.clone()).for_origin(origin))
             }
         }
@@ -76,7 +76,7 @@ impl Client {
 impl Admin {
     /// The cluster's nodes, moves, pins and policy.
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
-        self.client.ask(MetaRequest::Status, |reply| match reply? {
+        self.client.ask(MetaRequest::Status, |reply| match reply.into_meta()? {
             MetaReply::Status(status) => Ok(status),
             _ => Err(misfit()),
         })
@@ -99,7 +99,7 @@ impl Admin {
 
     /// Where a shard's replicas are, and why.
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
-        self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply? {
+        self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply.into_meta()? {
             MetaReply::Explanation(explanation) => Ok(explanation),
             _ => Err(misfit()),
         })
@@ -107,7 +107,7 @@ impl Admin {
 
     /// The moves that would begin now under [`Balance::Full`](crate::Balance). Changes nothing.
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
-        self.client.ask(MetaRequest::Plan, |reply| match reply? {
+        self.client.ask(MetaRequest::Plan, |reply| match reply.into_meta()? {
             MetaReply::Plan(moves) => Ok(moves),
             _ => Err(misfit()),
         })
@@ -118,7 +118,7 @@ impl Admin {
     /// # Errors
     /// [`ClusterError::Refused`] if the node that is asked, or the meta shard's leader, runs an earlier release.
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
-        self.client.ask(MetaRequest::Stuck, |reply| match reply? {
+        self.client.ask(MetaRequest::Stuck, |reply| match reply.into_meta()? {
             MetaReply::Stuck(orders) => Ok(orders),
             _ => Err(misfit()),
         })
@@ -230,10 +230,7 @@ impl Admin {
 
     /// Hands the leadership of a shard to a node. No data is lost, whatever the outcome.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Call<(), TransferError> {
-        let started = self
-            .client
-            .check_shard(shard)
-            .and_then(|()| self.client.post(Op::TransferLeadership { shard, to }));
+        let started = self.client.post_checked(Op::TransferLeadership { shard, to });
         Call::new(started.map_err(TransferError::from_refusal), decide_transfer)
     }
 
@@ -256,8 +253,7 @@ impl Admin {
         changes: &[MemberChange],
         force: bool,
     ) -> Call<(), WriteError> {
-        let request = Op::ChangeMembers { shard, changes: changes.to_vec(), force };
-        let started = self.client.check_shard(shard).and_then(|()| self.client.post(request));
+        let started = self.client.post_checked(Op::ChangeMembers { shard, changes: changes.to_vec(), force });
         Call::new(started.map_err(WriteError::from_refusal), decide_change)
     }
 

@@ -1,7 +1,8 @@
 //! The calls that a program needs first: connect, put, get, delete, write a batch, and scan.
 
+use super::call::{Waiting, complete};
 use super::remote::{ConnectError, Connector};
-use super::scan::{Collected, Pages, ScanOptions};
+use super::scan::{Pages, ScanOptions};
 use super::{Backend, Call, Client, decide_get, decide_write};
 use crate::error::{ReadError, WriteError, WriteOutcome};
 use crate::node_handle::NodeHandle;
@@ -165,7 +166,7 @@ impl Client {
         &self,
         options: ScanOptions,
     ) -> impl Future<Output = Result<Vec<Row>, ReadError>> + Send + 'static + use<> {
-        Collected::new(self, options).all()
+        Pages::new(self, options, Some(self.deadline())).all(Waiting::Async)
     }
 
     /// [`Client::scan`] on this thread.
@@ -173,7 +174,7 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        Collected::new(self, options).all_blocking()
+        complete(Pages::new(self, options, Some(self.deadline())).all(Waiting::Blocking))
     }
 
     /// Reads a range in pages of up to 1 MiB; only one page is in memory at a time. The rows of one shard are from one

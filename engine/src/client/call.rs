@@ -2,7 +2,6 @@
 
 use crate::mailbox::completions::Completion;
 use floe_core::op::Reply;
-use floe_core::protocol::control::MetaResult;
 use floe_core::routing::slot::Wait;
 use std::cell::Cell;
 use std::future::Future;
@@ -20,10 +19,8 @@ enum State<T, E> {
     Known(Result<T, E>),
     /// A shard will answer, in a place among those of other calls.
     Shares(Completion, fn(Reply) -> Result<T, E>),
-    /// A shard will answer, in a slot.
+    /// A shard or the placement driver will answer, in a slot.
     Waits(Wait, fn(Reply) -> Result<T, E>),
-    /// The placement driver will reply.
-    Asks(Wait, fn(MetaResult) -> Result<T, E>),
     /// The outcome was taken.
     Taken,
 }
@@ -45,10 +42,6 @@ impl<T, E> Call<T, E> {
         Self { state }
     }
 
-    pub(crate) fn asking(wait: Wait, decide: fn(MetaResult) -> Result<T, E>) -> Self {
-        Self { state: State::Asks(wait, decide) }
-    }
-
     pub(crate) fn known(outcome: T) -> Self {
         Self { state: State::Known(Ok(outcome)) }
     }
@@ -66,7 +59,6 @@ impl<T, E> Call<T, E> {
             State::Known(outcome) => outcome,
             State::Shares(completion, decide) => decide(completion.wait()),
             State::Waits(wait, decide) => decide(wait.wait()),
-            State::Asks(wait, decide) => decide(wait.wait().into_meta()),
             State::Taken => panic!("a call is awaited again after it was done"),
         }
     }
@@ -120,9 +112,6 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
         match &mut self.state {
             State::Shares(completion, decide) => return completion.poll(context.waker()).map(*decide),
             State::Waits(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
-            State::Asks(wait, decide) => {
-                return Pin::new(wait).poll(context).map(|reply| decide(reply.into_meta()));
-            }
             State::Known(_) | State::Taken => {}
         }
         if others_are_due() {

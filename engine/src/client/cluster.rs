@@ -3,26 +3,26 @@
 use super::{Backend, Call, Client};
 use crate::dispatch::change;
 use crate::error::ClusterError;
+use floe_core::op::Reply;
 use floe_core::placement::{Change, MetaRequest};
-use floe_core::protocol::control::MetaResult;
 use floe_core::routing::slot::{Slot, Wait};
 
 impl Client {
     pub(super) fn change(&self, change: Change) -> Call<(), ClusterError> {
-        self.ask(MetaRequest::ChangeAt(None, change), |reply| Ok(reply.map(drop)?))
+        self.ask(MetaRequest::ChangeAt(None, change), |reply| Ok(reply.into_meta().map(drop)?))
     }
 
     pub(super) fn ask<T>(
         &self,
         request: MetaRequest,
-        decide: fn(MetaResult) -> Result<T, ClusterError>,
+        decide: fn(Reply) -> Result<T, ClusterError>,
     ) -> Call<T, ClusterError> {
         let (slot, deadline) = (Slot::new(), self.deadline());
         match &self.backend {
             Backend::Node(shared) => change::ask(shared, request, deadline, slot.clone()),
             Backend::Remote(remote) => change::ask(remote, request, deadline, slot.clone()),
         }
-        Call::asking(Wait { slot, deadline }, decide)
+        Call::new(Ok(Wait { slot, deadline }), decide)
     }
 }
 

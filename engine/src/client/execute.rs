@@ -80,7 +80,7 @@ impl Client {
         let key = Bytes::copy_from_slice(key);
         let (route, payload) = (Route { shard, range_epoch }, Bytes::copy_from_slice(payload));
         let request = Op::Query { route, key: key.clone(), payload, consistency: self.consistency };
-        self.dispatch(RoutedRequest::new(request, RoutingKey::Key(key), deadline), deadline)
+        self.dispatch(RoutedRequest::new(request, RoutingKey::Key(key), deadline))
             .map_err(ReadError::from_refusal)
     }
 }

@@ -6,14 +6,13 @@
 pub use floe_core::scan_options::ScanOptions;
 
 use crate::client::bounds::successor;
-use crate::client::call::Waiting;
+use crate::client::call::{Call, Waiting, complete};
 use crate::client::transaction::snapshot::Views;
 use crate::client::{Backend, Client};
 use crate::error::ReadError;
 use bytes::Bytes;
 use floe_core::error::read_failure;
 use floe_core::op::{Op, Reply};
-use floe_core::routing::slot::Wait;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
 use floe_os::clock;
 use floe_raft::Nanos;
@@ -58,14 +57,6 @@ pub struct Pages {
     snapshot: Option<Arc<Views>>,
 }
 
-/// Where a page comes from.
-enum Page {
-    /// Read on this thread.
-    Read(Reply),
-    /// A reader or a core will answer.
-    Asked(Wait),
-}
-
 impl Pages {
     pub(crate) fn new(client: &Client, options: ScanOptions, deadline: Option<Nanos>) -> Self {
         let ScanOptions { start, end, limit, reverse } = options;
@@ -101,37 +92,46 @@ impl Pages {
 
     /// The next page; `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
-        let until = clock::now() + LOOK_FOR_ROWS_NS;
-        self.rerouted_until = None;
-        loop {
-            let answer = match self.ask(Waiting::Async)? {
-                Ok(Page::Read(answer)) => {
-                    yield_now().await;
-                    answer
-                }
-                Ok(Page::Asked(wait)) => wait.await,
-                Err(error) => return Some(Err(error)),
-            };
-            if let Some(page) = self.take_by(until, answer) {
-                return Some(page);
-            }
-        }
+        self.next_page(Waiting::Async).await.transpose()
     }
 
     /// [`Pages::next`] on this thread.
     pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
+        complete(self.next_page(Waiting::Blocking)).transpose()
+    }
+
+    async fn next_page(&mut self, waiting: Waiting) -> Result<Option<Vec<Row>>, ReadError> {
         let until = clock::now() + LOOK_FOR_ROWS_NS;
         self.rerouted_until = None;
-        loop {
-            let answer = match self.ask(Waiting::Blocking)? {
-                Ok(Page::Read(answer)) => answer,
-                Ok(Page::Asked(wait)) => wait.wait(),
-                Err(error) => return Some(Err(error)),
-            };
+        while !self.done {
+            let answer = self.ask(waiting).await?;
             if let Some(page) = self.take_by(until, answer) {
-                return Some(page);
+                return page.map(Some);
             }
         }
+        Ok(None)
+    }
+
+    /// The rows of all pages. A shard whose view is gone is read again from its beginning.
+    pub(super) async fn all(mut self, waiting: Waiting) -> Result<Vec<Row>, ReadError> {
+        let mut rows = Vec::new();
+        // The bounds, the rows left and the rows read when the current shard was begun.
+        let mut began = (self.start.clone(), self.end.clone(), self.left, 0);
+        while let Some(page) = self.next_page(waiting).await.transpose() {
+            match page {
+                Ok(page) => rows.extend(page),
+                Err(ReadError::SnapshotGone) if self.snapshot.is_none() => {
+                    let count;
+                    (self.start, self.end, self.left, count) = began.clone();
+                    rows.truncate(count);
+                }
+                Err(error) => return Err(error),
+            }
+            if self.view.is_none() {
+                began = (self.start.clone(), self.end.clone(), self.left, rows.len());
+            }
+        }
+        Ok(rows)
     }
 
     /// The shard that was asked last, with its range; `None` before the first page. After an error, this is the shard
@@ -155,22 +155,16 @@ impl Pages {
         (!has_no_rows || clock::now() >= until).then_some(page)
     }
 
-    /// Reads the next page, or asks a reader or a core for it; `None` after the last one.
-    fn ask(&mut self, waiting: Waiting) -> Option<Result<Page, ReadError>> {
-        if self.done {
-            return None;
-        }
+    /// Reads the next page, or asks a reader or a core for it.
+    async fn ask(&mut self, waiting: Waiting) -> Result<Reply, ReadError> {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
         if deadline <= clock::now() {
-            return Some(Err(ReadError::TimedOut));
+            return Err(ReadError::TimedOut);
         }
         if let (Some(snapshot), None) = (&self.snapshot, self.view) {
-            match snapshot
-                .first_of(&KeyRange { start: self.start.clone(), end: self.end.clone() }, self.reverse)
-            {
-                Ok((shard, view)) => (self.current, self.view) = (Some(shard), Some(view)),
-                Err(error) => return Some(Err(error)),
-            }
+            let rest = KeyRange { start: self.start.clone(), end: self.end.clone() };
+            let (shard, view) = snapshot.first_of(&rest, self.reverse)?;
+            (self.current, self.view) = (Some(shard), Some(view));
         }
         // Later pages of a shard are asked for with the descriptor of the first one, even if the shard has changed
         // since.
@@ -180,12 +174,14 @@ impl Pages {
         };
         let request = self.request(&descriptor);
         self.current = Some(descriptor);
-        Some(match self.read_here(&request, waiting) {
-            Some(answer) => Ok(Page::Read(answer)),
-            None => {
-                self.client.start_read(request, deadline).map(Page::Asked).map_err(ReadError::from_refusal)
+        if let Some(answer) = self.read_here(&request, waiting) {
+            if let Waiting::Async = waiting {
+                yield_now().await;
             }
-        })
+            return Ok(answer);
+        }
+        let wait = self.client.start_read(request, deadline).map_err(ReadError::from_refusal)?;
+        Call::new(Ok(wait), Ok).outcome(waiting).await
     }
 
     fn request(&self, descriptor: &Descriptor) -> Op {
@@ -206,7 +202,7 @@ impl Pages {
         let Backend::Node(shared) = &self.client.backend else { return None };
         match waiting {
             Waiting::Async => shared.cells.page_now(request, clock::now),
-            Waiting::Blocking => shared.read_here(request),
+            Waiting::Blocking => shared.cells.read(request, clock::now),
         }
     }
 
@@ -277,56 +273,6 @@ impl Drop for Pages {
     }
 }
 
-/// All rows of a scan. If the view of a shard is lost meanwhile, that shard is read again from its beginning.
-pub(crate) struct Collected {
-    pages: Pages,
-    rows: Vec<Row>,
-    /// The range, the limit and the number of rows at the start of the current shard.
-    began: (Bytes, Bytes, Option<usize>, usize),
-}
-
-impl Collected {
-    pub(crate) fn new(client: &Client, options: ScanOptions) -> Self {
-        Self::of(Pages::new(client, options, Some(client.deadline())))
-    }
-
-    pub(super) fn of(pages: Pages) -> Self {
-        let began = (pages.start.clone(), pages.end.clone(), pages.left, 0);
-        Self { pages, rows: Vec::new(), began }
-    }
-
-    pub(crate) async fn all(mut self) -> Result<Vec<Row>, ReadError> {
-        while let Some(page) = self.pages.next().await {
-            self.add(page)?;
-        }
-        Ok(self.rows)
-    }
-
-    pub(crate) fn all_blocking(mut self) -> Result<Vec<Row>, ReadError> {
-        while let Some(page) = self.pages.next_blocking() {
-            self.add(page)?;
-        }
-        Ok(self.rows)
-    }
-
-    fn add(&mut self, page: Result<Vec<Row>, ReadError>) -> Result<(), ReadError> {
-        let pages = &mut self.pages;
-        match page {
-            Ok(rows) => self.rows.extend(rows),
-            Err(ReadError::SnapshotGone) if pages.snapshot.is_none() => {
-                let rows;
-                (pages.start, pages.end, pages.left, rows) = self.began.clone();
-                self.rows.truncate(rows);
-            }
-            Err(error) => return Err(error),
-        }
-        if pages.view.is_none() {
-            self.began = (pages.start.clone(), pages.end.clone(), pages.left, self.rows.len());
-        }
-        Ok(())
-    }
-}
-
 /// Returns to the executor once. A scan whose pages are read on the caller's thread would never do so otherwise.
 async fn yield_now() {
     let mut went = false;
@@ -345,6 +291,7 @@ mod tests {
     use super::*;
     use crate::mailbox::{Mailbox, Post};
     use crate::node_handle::NodeHandle;
+    use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, ClusterVersion, Policy};
     use floe_core::views::read_cell::ReadCells;
     use floe_shard::NodeId;
     use floe_shard::request::Versioned;
@@ -354,6 +301,24 @@ mod tests {
     use std::time::Duration;
 
     const VIEW: ViewId = ViewId { node: NodeId(2), number: 9 };
+
+    fn cluster_state() -> Arc<ClusterState> {
+        let setup = ClusterStateSetup {
+            cluster: 1,
+            founding: crate::Config::embedded("").founding(),
+            node_info: Default::default(),
+            listed: Default::default(),
+            machine: String::new(),
+            can_split: true,
+            can_merge: true,
+            has_files: false,
+            release: ClusterVersion::NEWEST,
+            finishes_alone: false,
+            policy: Policy::new(Balance::Off, 1),
+            interval_ns: 1,
+        };
+        ClusterState::new(setup, None)
+    }
 
     /// A client whose shards, on one core, have nothing to read on its own thread, and what it posts.
     fn client(shards: u32) -> (Client, Arc<Mailbox>) {
@@ -367,10 +332,17 @@ mod tests {
             readers: crate::node_handle::readers::Readers::new(&cells, 10),
             cells,
             node: NodeId(1),
-            cluster_state: None,
+            cluster_state: cluster_state(),
             transactions: Default::default(),
         };
         (Client::new(Backend::Node(Arc::new(access)), Duration::from_secs(10)), mailbox)
+    }
+
+    /// Asks for the next page, which must go to the core, and doesn't wait for it.
+    fn ask_core(pages: &mut Pages, mailbox: &Mailbox) {
+        let before = mailbox.len();
+        assert!(pin!(pages.next()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert_eq!(mailbox.len(), before + 1);
     }
 
     fn rows(keys: &[&'static str], rest: Rest) -> Reply {
@@ -441,9 +413,9 @@ mod tests {
         assert_eq!(keys(&found), [b"y"], "a resume marker doesn't count as a row");
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::range("a", "z").reverse());
-        assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
+        ask_core(&mut pages, &mailbox);
         assert_eq!(pages.take(place("k", Rest::Held(VIEW))), Ok(Vec::new()));
-        assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
+        ask_core(&mut pages, &mailbox);
         mailbox.take_post().expect("the first page");
         let post = mailbox.take_post().expect("the second one");
         let Op::Read { query: Query::Scan { start, end, .. }, .. } = &post.request else { panic!() };
@@ -508,7 +480,7 @@ mod tests {
     fn a_view_that_is_not_read_to_its_end_is_let_go() {
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::default());
-        assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
+        ask_core(&mut pages, &mailbox);
         assert_eq!(pages.take(rows(&["a"], Rest::Held(VIEW))).map(|rows| rows.len()), Ok(1));
         asked(&mailbox);
         drop(pages);
@@ -532,8 +504,9 @@ mod tests {
     fn an_answer_that_is_no_page_is_an_error_and_no_panic() {
         let no_rows = rows(&[], Rest::More);
         for answer in [no_rows, Reply::Value(None), Reply::Written { version: 1 }, Reply::Done] {
-            let mut pages = client(1).0.pages(ScanOptions::default());
-            assert!(matches!(pages.ask(Waiting::Async), Some(Ok(Page::Asked(_)))));
+            let (client, mailbox) = client(1);
+            let mut pages = client.pages(ScanOptions::default());
+            ask_core(&mut pages, &mailbox);
             assert_eq!(
                 pages.take(answer.clone()),
                 Err(ReadError::from_unknown(UnknownReason::BadAnswer)),

@@ -9,15 +9,15 @@
 //! touches the disk on behalf of a core whose thread has ended.
 
 use super::zeros::{self, LogWrites};
+use crate::files;
 use crate::mailbox::Mailbox;
 use crate::open_files;
-use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use floe_os::pool::{Pool, Priority};
 use floe_os::sys;
 use floe_shard::Dump;
-use floe_wal::disk::{DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
-use rkyv::util::AlignedVec;
+use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::fd::AsFd;
@@ -37,15 +37,25 @@ const CACHED_BYTES: i64 = 64 << 20;
 pub(super) const FULL_PAUSE: Duration = Duration::from_millis(100);
 
 /// How a call has changed a file's name, for a driver that keeps files open.
-pub(super) enum NameChange {
-    None,
-    Renamed { from: DiskPath, to: DiskPath },
+pub(super) struct NameChange {
+    from: DiskPath,
+    to: DiskPath,
+}
+
+impl NameChange {
+    /// Keeps an open file under its new name, and closes the one that had this name.
+    pub(super) fn apply<F>(self, open: &mut BTreeMap<DiskPath, F>) {
+        open.remove(&self.to);
+        if let Some(file) = open.remove(&self.from) {
+            open.insert(self.to, file);
+        }
+    }
 }
 
 /// A call that came back.
 pub(super) struct Done {
     pub(super) op: OpId,
-    pub(super) change: NameChange,
+    pub(super) change: Option<NameChange>,
     pub(super) result: DiskResult,
 }
 
@@ -141,8 +151,11 @@ impl Background {
         let shared = Arc::clone(&self.shared);
         self.pools[Kind::of(&call) as usize].run_anyway(move || {
             let _guard = AbortOnPanic;
-            let (result, change) = shared.disk.carry_out(call);
-            shared.done.push(Done { op, change, result });
+            let change = match &call {
+                DiskCall::Rename { from, to } => Some(NameChange { from: from.clone(), to: to.clone() }),
+                _ => None,
+            };
+            shared.done.push(Done { op, change, result: shared.disk.carry_out(call) });
             shared.mailbox.wake();
         });
     }
@@ -218,8 +231,7 @@ pub(super) fn make_dirs(dir: &Path) -> Result<(), DiskError> {
 }
 
 fn sync_dir(dir: &Path) -> Result<(), DiskError> {
-    let synced = File::open(dir).and_then(|file| file.sync_all());
-    synced.map_err(|error| disk_error("syncing directory", dir, &error))
+    files::sync(dir).map_err(|error| disk_error("syncing directory", dir, &error))
 }
 
 #[derive(Default)]
@@ -253,12 +265,13 @@ impl Disk {
         }
     }
 
-    fn carry_out(&self, call: DiskCall) -> (DiskResult, NameChange) {
-        let done = |result: Result<(), DiskError>| (result.map(|()| DiskDone::Done), NameChange::None);
+    fn carry_out(&self, call: DiskCall) -> DiskResult {
+        let done = |result: Result<(), DiskError>| result.map(|()| DiskDone::Done);
         match call {
             DiskCall::List { dir } => {
-                let listed = self.patiently(|| list(&self.path(&dir)));
-                (listed.map(DiskDone::Listed), NameChange::None)
+                let dir = self.path(&dir);
+                let fail = |error| disk_error("listing", &dir, &error);
+                self.patiently(|| files::list(&dir).map_err(fail)).map(DiskDone::Listed)
             }
             DiskCall::Create { path, len } => {
                 done(self.patiently(|| create(&self.path(&path), len, &self.log_writes)))
@@ -266,14 +279,14 @@ impl Disk {
             DiskCall::Rename { from, to } => {
                 let (old, new) = (self.path(&from), self.path(&to));
                 let what = || format!("renaming {} to", old.display());
-                let result = fs::rename(&old, &new).map_err(|e| disk_error(&what(), &new, &e));
-                (result.map(|()| DiskDone::Done), NameChange::Renamed { from, to })
+                done(fs::rename(&old, &new).map_err(|error| disk_error(&what(), &new, &error)))
             }
             DiskCall::Remove { path } => done(remove(&self.path(&path))),
             DiskCall::SyncDir { dir } => done(self.patiently(|| sync_dir(&self.path(&dir)))),
             DiskCall::Read { path, offset, len } => {
-                let read = self.patiently(|| read(&self.path(&path), offset, len));
-                (read.map(DiskDone::Read), NameChange::None)
+                let path = self.path(&path);
+                let fail = |error| disk_error(&format!("reading at {offset} of"), &path, &error);
+                self.patiently(|| files::read(&path, offset, len).map_err(fail)).map(DiskDone::Read)
             }
             DiskCall::Write { path, offset, data } => {
                 let mut bytes = vec![0; data.len()];
@@ -283,82 +296,24 @@ impl Disk {
             }
             DiskCall::Save { path, data, is_long } => {
                 let path = self.path(&path);
-                let saved =
-                    self.patiently(|| create_empty(&path)).and_then(|file| save(&path, file, data, is_long));
-                (saved.map(DiskDone::Saved), NameChange::None)
+                let file = self.patiently(|| create_empty(&path))?;
+                save(&path, file, data, is_long).map(DiskDone::Saved)
             }
             DiskCall::Run { job, .. } => {
-                let failed = |message| DiskError { kind: DiskErrorKind::Io, message };
-                (job().map(DiskDone::Ran).map_err(failed), NameChange::None)
+                job().map(DiskDone::Ran).map_err(|message| DiskError { kind: DiskErrorKind::Io, message })
             }
         }
     }
-}
-
-fn list(dir: &Path) -> Result<Vec<DirEntry>, DiskError> {
-    let fail = |error: io::Error| disk_error("listing", dir, &error);
-    let found = match fs::read_dir(dir) {
-        Ok(found) => found,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(fail(error)),
-    };
-    let mut entries = Vec::new();
-    for entry in found {
-        let entry = entry.map_err(fail)?;
-        let metadata = match entry.metadata() {
-            Ok(metadata) => metadata,
-            // The file was removed since the directory was read, as another core's probe file is.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(fail(error)),
-        };
-        let is_dir = metadata.is_dir();
-        entries.push(DirEntry {
-            name: entry.file_name().to_string_lossy().into_owned(),
-            len: if is_dir { 0 } else { metadata.len() },
-            is_dir,
-        });
-    }
-    entries.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(entries)
-}
-
-fn make_parent(path: &Path) -> Result<(), DiskError> {
-    path.parent().map_or(Ok(()), make_dirs)
 }
 
 fn create(path: &Path, len: u64, log_writes: &LogWrites) -> Result<(), DiskError> {
-    make_parent(path)?;
-    let created = File::create(path).and_then(|file| {
-        zeros::fill(path, len, log_writes)?;
-        file.sync_data()
-    });
+    let file = create_empty(path)?;
+    let created = zeros::fill(path, len, log_writes).and_then(|()| file.sync_data());
     created.map_err(|error: io::Error| disk_error("creating", path, &error))
 }
 
-fn remove(path: &Path) -> Result<(), DiskError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error("removing", path, &error)),
-        _ => Ok(()),
-    }
-}
-
-fn read(path: &Path, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-    let fail = |error: io::Error| disk_error(&format!("reading at {offset} of"), path, &error);
-    let file = File::open(path).map_err(fail)?;
-    let left = file.metadata().map_err(fail)?.len().saturating_sub(offset);
-    let len = len.min(usize::try_from(left).unwrap_or(usize::MAX));
-    let mut buffer = AlignedVec::<16>::with_capacity(len);
-    buffer.resize(len, 0);
-    let mut have = 0;
-    while have < len {
-        match file.read_at(&mut buffer[have..], offset + have as u64) {
-            Ok(0) => break,
-            Ok(n) => have += n,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(fail(error)),
-        }
-    }
-    Ok(Bytes::from_owner(buffer).slice(..have))
+pub(super) fn remove(path: &Path) -> Result<(), DiskError> {
+    files::if_found(fs::remove_file(path)).map(drop).map_err(|error| disk_error("removing", path, &error))
 }
 
 /// Writes through the page cache, for file systems without O_DIRECT and for a core that found no file descriptor.
@@ -372,7 +327,7 @@ fn write(path: &Path, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
 }
 
 fn create_empty(path: &Path) -> Result<File, DiskError> {
-    make_parent(path)?;
+    path.parent().map_or(Ok(()), make_dirs)?;
     File::create(path).map_err(|error| disk_error("creating", path, &error))
 }
 

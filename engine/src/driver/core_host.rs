@@ -11,7 +11,7 @@ use super::pacer::Pacer;
 use super::requests::{Group, Requests};
 use super::{CoreSetup, Hosted};
 use crate::mailbox::load_shedder::{AdmissionController, Arrival};
-use crate::mailbox::{Control, Mailbox, PeerSocket, Post, Posting, TaskRunner};
+use crate::mailbox::{Control, Mailbox, PeerSocket, Post, Posting, TaskRunner, core_stopped};
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
 use crate::transport::{DialSetup, Dialer, HelloIdentity, PeerStores};
@@ -117,7 +117,7 @@ impl CoreHost {
     pub(super) fn collect(&mut self) -> Collected {
         let mut collected = Collected::default();
         while let Some(done) = self.background.take_done() {
-            collected.names.push(done.change);
+            collected.names.extend(done.change);
             self.inputs.push(Input::Disk { op: done.op, result: done.result });
         }
         while let Some(control) = self.mailbox.take_control() {
@@ -402,8 +402,7 @@ impl CoreHost {
         self.backlog.release(usize::MAX, &mut unbegun);
         for write in unbegun {
             if let Input::Request { id, .. } = write {
-                let reason = "the core has stopped".to_owned();
-                self.requests.answer(id, Reply::Refused(Refusal::Unavailable { reason }));
+                self.requests.answer(id, Reply::Refused(core_stopped()));
             }
         }
     }

@@ -1,13 +1,18 @@
-//! Finds out whether a data directory takes direct writes, by making one.
+//! Direct writes: the bounds that all drivers keep, and a probe whether a data directory takes such writes.
 
-use super::background::disk_error;
+use super::background::{disk_error, remove};
 use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
 use rkyv::util::AlignedVec;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::fs::{File, OpenOptions};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+/// Open files that are kept: the newest, since full segments aren't written to any more. A file that is no longer kept
+/// stays open until its last write ends.
+pub(super) const OPEN_MAX: usize = 8;
+/// A write fails after more short writes in a row than this, none of which completes a block.
+pub(super) const STUCK_MAX: usize = 8;
 /// Bytes of the probe file.
 pub(super) const PROBE_LEN: usize = 2 * BLOCK;
 
@@ -57,9 +62,7 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
 }
 
 fn write(path: &Path) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(&[0; PROBE_LEN])?;
-    file.sync_all()?;
+    crate::files::write(path, &[0; PROBE_LEN])?;
     let file = open(path)?;
     let mut block = AlignedVec::<BLOCK>::with_capacity(PROBE_LEN);
     block.resize(PROBE_LEN, 0);
@@ -74,12 +77,7 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
 
 /// Removes the probe file, and warns if writes will be slow.
 pub(super) fn conclude(root: &Path, path: &Path, is_direct: bool) -> Result<(), DiskError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(disk_error("removing", path, &error));
-        }
-        _ => {}
-    }
+    remove(path)?;
     if !is_direct {
         tracing::warn!(
             directory = %root.display(),

@@ -1,11 +1,11 @@
 //! Callers that wait for an answer of their core. Requests that came in together share one entry, with a bit for each.
 
-use crate::mailbox::Recipient;
 use crate::mailbox::load_shedder::Arrival;
 use crate::mailbox::writes::WRITES_MAX;
+use crate::mailbox::{Recipient, core_stopped};
 use floe_core::op::Reply;
 use floe_core::seam::Misrouted;
-use floe_shard::request::{Refusal, RequestId, UnknownReason};
+use floe_shard::request::{RequestId, UnknownReason};
 use std::sync::Arc;
 
 /// The low bits of an id count the requests of a group.
@@ -113,7 +113,7 @@ impl Drop for Requests {
             let Some(group) = group else { continue };
             let answer = match group.changes_something {
                 true => Reply::Unknown(UnknownReason::ShuttingDown),
-                false => Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() }),
+                false => Reply::Refused(core_stopped()),
             };
             for offset in (0..u64::BITS).filter(|offset| waiting >> offset & 1 == 1) {
                 group.recipient.receive(group.first + offset, answer.clone());
@@ -125,6 +125,7 @@ impl Drop for Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use floe_shard::Refusal;
     use parking_lot::Mutex;
 
     #[derive(Default)]

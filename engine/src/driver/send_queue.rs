@@ -27,6 +27,7 @@ struct Part {
 }
 
 /// The frames that wait to be sent on one connection, urgent ones first.
+#[derive(Default)]
 pub(super) struct SendQueue {
     urgent: VecDeque<Part>,
     others: VecDeque<Part>,
@@ -49,19 +50,7 @@ pub(super) struct SendQueue {
 
 impl SendQueue {
     pub(super) fn new(bytes_max: usize, cuts: bool, cipher: Option<Cipher>) -> Self {
-        let (urgent, others, lent) = (VecDeque::new(), VecDeque::new(), VecDeque::new());
-        Self {
-            urgent,
-            others,
-            is_midway: false,
-            lent,
-            urgent_bytes: 0,
-            other_bytes: 0,
-            bytes_max,
-            cuts,
-            cipher,
-            sealed: Bytes::new(),
-        }
+        Self { bytes_max, cuts, cipher, ..Self::default() }
     }
 
     /// Queues a frame; false if it would exceed the bound of its line. Urgent frames aren't cut, because the pieces of

@@ -7,6 +7,7 @@
 //! Invariant: a file is durably gone before the tree that it names is removed. Otherwise it might name another tree
 //! later.
 
+use crate::files;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::MachineFactory;
 use floe_os::clock;
@@ -15,8 +16,8 @@ use floe_shard::transaction::Checkpoint;
 use floe_shard::{DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -105,13 +106,11 @@ impl CheckpointFiles {
         machine.flush_ended();
         if !self.is_dir_durable.load(Ordering::Relaxed) || !self.dir.exists() {
             fs::create_dir_all(&self.dir)?;
-            File::open(self.dir.join(".."))?.sync_all()?;
+            files::sync(&self.dir.join(".."))?;
             self.is_dir_durable.store(true, Ordering::Relaxed);
         }
-        let mut file = File::create(path)?;
-        file.write_all(&encode_dump(head, &body.into()))?;
-        file.sync_all()?;
-        File::open(&self.dir)?.sync_all()
+        files::write(path, &encode_dump(head, &body.into()))?;
+        files::sync(&self.dir)
     }
 
     fn serve(&self, number: u64, head: DumpHead, saved: Saved) {
@@ -138,11 +137,11 @@ impl CheckpointFiles {
 
     /// Returns whether the file is durably gone.
     fn unlink(&self, path: &Path) -> bool {
-        let error = fs::remove_file(path).and_then(|()| File::open(&self.dir)?.sync_all()).err();
-        let error = error.filter(|error| error.kind() != io::ErrorKind::NotFound);
-        error
-            .inspect(|error| tracing::warn!(path = %path.display(), %error, "a checkpoint can't be removed"))
-            .is_none()
+        let removed = files::if_found(fs::remove_file(path).and_then(|()| files::sync(&self.dir)));
+        if let Err(error) = &removed {
+            tracing::warn!(path = %path.display(), %error, "a checkpoint can't be removed");
+        }
+        removed.is_ok()
     }
 
     /// Returns when no thread works on the files any more.

@@ -33,9 +33,6 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// A node's place in its cluster.
 pub(super) struct Entry {
-    pub founding: Founding,
-    /// The id of the store if the directory is new.
-    pub new_store: u128,
     pub cluster_state: Arc<ClusterState>,
     /// The node's TLS, with a certificate that names its number.
     pub keyring: Option<Arc<Keyring>>,
@@ -63,10 +60,8 @@ pub(super) fn enter(
             Some(record) => (record.node, record.cluster, record.founding),
             None => {
                 let connector = Connector::of_node(keyring.clone());
-                place_in(
-                    copy.insert(join(config, &mut node_info, machine, &connector, bound)?),
-                    node_info.store,
-                )?
+                let registry = join(config, &mut node_info, machine, &connector, bound)?;
+                place_in(copy.insert(registry), node_info.store)?
             }
         };
         config.shards = founding.shards;
@@ -80,10 +75,9 @@ pub(super) fn enter(
     };
     keyring.iter().try_for_each(|keyring| keyring.check_node(config.node))?;
     let policy = first_policy(config, listener.is_some(), &founding);
-    let new_store = node_info.store;
     let setup = ClusterStateSetup {
         cluster: config.cluster,
-        founding: founding.clone(),
+        founding,
         node_info: NodeInfo { node: config.node.0, ..node_info },
         listed: config.listed().map(|member| (member.node, member.address.clone())).collect(),
         machine: machine.into(),
@@ -97,7 +91,7 @@ pub(super) fn enter(
     };
     let cluster_state = ClusterState::new(setup, copy);
     super::recoveries::load(&cluster_state, &config.dir).map_err(Failure::Boot)?;
-    Ok(Entry { founding, new_store, cluster_state, keyring })
+    Ok(Entry { cluster_state, keyring })
 }
 
 /// The settings of a cluster that this node founds.

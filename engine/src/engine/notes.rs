@@ -4,11 +4,12 @@
 //! | "floemet2" to "floemet4" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
 //! ```
 
+use crate::files;
 use floe_core::placement::recovery::{Losses, Plan};
 use floe_core::placement::{Registry, unpack};
 use floe_core::protocol::codec::checksum;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::Path;
 
 /// A file's name, and how to read what it holds.
@@ -46,10 +47,5 @@ pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<
 }
 
 pub(super) fn write<T>(dir: &Path, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(&[packed, &checksum(packed).to_le_bytes()].concat())?;
-    file.sync_all()?;
-    fs::rename(new, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    files::replace(dir, name, &[packed, &checksum(packed).to_le_bytes()].concat())
 }

@@ -43,7 +43,7 @@ pub(super) struct Parts {
 impl Parts {
     pub fn new(settings: &Settings, machines: MachineFactory, stores: PeerStores, entry: Entry) -> Self {
         let config = &settings.config;
-        let descriptors = entry.founding.descriptors();
+        let descriptors = entry.cluster_state.setup.founding.descriptors();
         let cells = ReadCells::new(config.node, random(), &descriptors);
         Self {
             mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
@@ -52,7 +52,7 @@ impl Parts {
             cells,
             descriptors: Arc::new(descriptors),
             identity: Arc::new(OnceLock::new()),
-            stores: Arc::new(stores.with_cluster_state(Some(entry.cluster_state.clone()))),
+            stores: Arc::new(stores.with_cluster_state(entry.cluster_state.clone())),
             machines,
             disk: Arc::default(),
             tuning: settings.core_tuning(),
@@ -69,7 +69,7 @@ impl Parts {
             cells: self.cells.clone(),
             readers: Readers::new(&self.cells, config.requests_max),
             node: config.node,
-            cluster_state: Some(self.entry.cluster_state.clone()),
+            cluster_state: self.entry.cluster_state.clone(),
             transactions: OnceLock::new(),
         })
     }
@@ -80,12 +80,9 @@ impl Parts {
             mailboxes: node.mailboxes.clone(),
             cells: node.cells.clone(),
         })));
-        let new = || {
-            let cluster_state = self.entry.cluster_state.clone();
-            Arc::new(Service::new(cores.clone(), cluster_state, start, self.metrics[0].clone()))
-        };
-        let (coordinator, files) =
-            (node.transactions.get_or_init(new).coordinator.clone(), self.checkpoints.clone());
+        let service = Service::new(cores.clone(), node.cluster_state.clone(), start, self.metrics[0].clone());
+        let coordinator = node.transactions.get_or_init(|| Arc::new(service)).coordinator.clone();
+        let files = self.checkpoints.clone();
         let runner: TaskRunner = Arc::new(move |task| match task {
             BackgroundTask::Recover(recovery) => coordinator.recover(recovery),
             BackgroundTask::Merge(order) => spawn(merge::freeze(cores.clone(), order)),
@@ -105,11 +102,7 @@ impl Parts {
         janitor.remove_strays_once(move || {
             cores.iter().all(|core| core.replicas_damaged.load(Ordering::Relaxed) == 0)
         });
-        janitor.keep_staged(|shard| self.has_replica(shard));
-    }
-
-    fn has_replica(&self, shard: floe_shard::ShardId) -> bool {
-        self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard))
+        janitor.keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
     }
 
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {
@@ -117,8 +110,8 @@ impl Parts {
             me,
             cores: config.cores,
             cluster: config.cluster,
-            new_store_uuid: self.entry.new_store,
-            founding: self.entry.founding.clone(),
+            new_store_uuid: self.entry.cluster_state.setup.node_info.store,
+            founding: self.entry.cluster_state.setup.founding.clone(),
             shard: self.tuning.shard.clone(),
             wal: self.tuning.wal.clone(),
             bootstrap: self.descriptors.clone(),

@@ -1,6 +1,7 @@
 //! A node's part in recoveries, outside its cores: it keeps what it knows of them on its disk, and compares its list of
 //! lost nodes with those of others (`placement/recovery/losses.rs`). The registry watcher's threads do both.
 
+use crate::files;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::{io, thread};
@@ -63,8 +64,8 @@ impl RecoveryNotes {
     fn save_news(&mut self, cluster_state: &ClusterState, dir: &Path) -> io::Result<()> {
         if let Some(why) = cluster_state.why_lost().filter(|_| !self.is_barred) {
             // An empty file needs no block of a full disk.
-            std::fs::File::create(dir.join(BARRED))?.sync_all()?;
-            std::fs::File::open(dir)?.sync_all()?;
+            files::write(&dir.join(BARRED), &[])?;
+            files::sync(dir)?;
             self.is_barred = true;
             tracing::error!("{why}");
         }

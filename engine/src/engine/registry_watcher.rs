@@ -113,20 +113,13 @@ struct Saved {
 
 impl Saved {
     fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
-        let Some(registry) = cluster_state
-            .registry()
-            .filter(|it| (&it.nodes, it.cluster_version()) != (&self.nodes, self.version))
-        else {
+        let Some(registry) = cluster_state.registry() else { return };
+        let version = registry.cluster_version();
+        if registry.nodes == self.nodes && version == self.version {
             return;
-        };
+        }
         match notes::write(dir, COPY, &registry.encode()) {
-            Ok(()) => {
-                *self = Self {
-                    nodes: registry.nodes.clone(),
-                    version: registry.cluster_version(),
-                    has_failed: false,
-                }
-            }
+            Ok(()) => *self = Self { nodes: registry.nodes.clone(), version, has_failed: false },
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
             Err(error) => tracing::warn!(%error, "can't write {}; it is tried again", COPY.0),
         }

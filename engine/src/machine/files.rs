@@ -14,6 +14,7 @@
 
 use super::adapter::Make;
 use super::{Files, Machine, Result, Task};
+use crate::files::{if_found, sync};
 use bytes::Bytes;
 use floe_os::clock::random;
 use floe_os::pool::{Pool, Priority};
@@ -141,10 +142,6 @@ impl Drop for History {
     }
 }
 
-fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
-}
-
 /// Calls `each` for a path and for everything below it. Returns the size of the files.
 fn visit(path: &Path, each: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<u64> {
     each(path)?;
@@ -157,7 +154,7 @@ fn visit(path: &Path, each: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<u64>
 
 fn delete(path: &Path) {
     let deleted = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    if let Some(error) = deleted.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+    if let Err(error) = if_found(deleted) {
         tracing::warn!("{} is no longer needed, but can't be deleted: {error}", path.display());
     }
 }

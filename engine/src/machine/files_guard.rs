@@ -6,7 +6,7 @@
 
 use super::files::is_history_name;
 use floe_shard::open_dump;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -20,7 +20,7 @@ const NAMING_BYTES_MAX: u64 = 64 << 20;
 /// The directory needs a machine with files, or can't be used.
 pub(crate) fn check_files(dir: &Path, has_files: bool) -> Result<(), String> {
     let marker = dir.join(MARKER);
-    let sync = |()| File::open(dir)?.sync_all();
+    let sync = |()| crate::files::sync(dir);
     match (has_files, marker.exists()) {
         (true, false) | (false, true) => Ok(()),
         (true, true) => fs::remove_file(marker)

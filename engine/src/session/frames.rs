@@ -153,10 +153,7 @@ impl Outgoing {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.plain.is_empty()
-            && self.messages.is_empty()
-            && self.transactions.is_empty()
-            && self.encoded.is_empty()
+        self.message_count() == 0 && self.encoded.is_empty()
     }
 }
 

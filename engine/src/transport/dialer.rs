@@ -114,15 +114,19 @@ impl Complaints {
 }
 
 /// Why an attempt failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// What was tried, and the system's error.
+    #[error("{0}: {1}")]
     Io(&'static str, io::Error),
     /// The other end refuses, and why.
+    #[error("refused ({0:?}): {1}")]
     Refused(RefusalCode, String),
     /// Something else answers than was expected.
+    #[error("{0}")]
     Wrong(String),
     /// One end doesn't take the other's certificate, or has no TLS.
+    #[error("{prefix}{0}", prefix = Self::TLS)]
     Tls(String),
 }
 
@@ -134,17 +138,6 @@ impl DialError {
         move |error| match error {
             ChannelError::Io(error) => Self::Io(what, error),
             other => Self::Tls(other.to_string()),
-        }
-    }
-}
-
-impl std::fmt::Display for DialError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Io(what, error) => write!(f, "{what}: {error}"),
-            Self::Refused(code, text) => write!(f, "refused ({code:?}): {text}"),
-            Self::Wrong(text) => f.write_str(text),
-            Self::Tls(text) => write!(f, "{}{text}", Self::TLS),
         }
     }
 }
@@ -161,20 +154,14 @@ impl DialLoop {
         loop {
             let now = Instant::now();
             let due = self.targets.iter().filter_map(|(core, t)| Some((t.due?, *core))).min();
-            match due {
-                Some((at, core)) if at <= now => {
-                    if self.dial(core).is_err() {
-                        return;
-                    }
-                }
-                due => {
-                    let wait = due.map_or(Duration::from_secs(3600), |(at, _)| at - now);
-                    match self.commands.recv_timeout(wait) {
-                        Ok(core) => self.on_lost(core),
-                        Err(RecvTimeoutError::Timeout) => {}
-                        Err(RecvTimeoutError::Disconnected) => return,
-                    }
-                }
+            if let Some((_, core)) = due.filter(|(at, _)| *at <= now) {
+                let Ok(()) = self.dial(core) else { return };
+                continue;
+            }
+            match self.commands.recv_timeout(due.map_or(Duration::from_secs(3600), |(at, _)| at - now)) {
+                Ok(core) => self.on_lost(core),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }

@@ -145,10 +145,7 @@ impl Gateway {
         keyring: Option<Arc<Keyring>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            takes_batches: shared
-                .cluster_state
-                .as_ref()
-                .is_some_and(|cluster_state| is_built_in(&cluster_state.setup.machine)),
+            takes_batches: is_built_in(&shared.cluster_state.setup.machine),
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),

@@ -17,22 +17,22 @@
 //! directory id is enough: nodes must still connect then, or nothing could ever be deleted.
 
 use super::{Hello, RefusalCode};
+use crate::files;
 use floe_core::placement::{ClusterState, NodeRecord};
 use floe_core::protocol::codec::is_sealed;
 use floe_core::protocol::incarnations::{MAGIC, Objection, PeerIncarnations, judge_by_registry};
 use floe_shard::NodeId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const FILE: &str = "peers.floe";
-const FILE_NEW: &str = "peers.floe.new";
 /// How long a hello waits for a newer copy of the registry.
 const NEWS_LIMIT: Duration = Duration::from_millis(300);
 
@@ -80,21 +80,16 @@ impl PeerStores {
             )
         };
         let incarnations = incarnations.map_err(explain)?;
-        let is_older_copy = AtomicBool::new(incarnations.is_older_copy());
-        let barred = incarnations.is_older_copy().then(|| incarnations.clone());
-        let (incarnations, refusals, met) = (Mutex::new(incarnations), Mutex::default(), Mutex::default());
-        // A new hasher differs from all before, also in other processes.
-        let start = (RandomState::new().hash_one(dir) as u32).max(1);
-        let is_closed = AtomicBool::new(false);
         Ok(Self {
             dir: dir.to_owned(),
-            incarnations,
-            is_older_copy,
-            barred,
-            is_closed,
-            start,
-            refusals,
-            met,
+            is_older_copy: AtomicBool::new(incarnations.is_older_copy()),
+            barred: incarnations.is_older_copy().then(|| incarnations.clone()),
+            incarnations: Mutex::new(incarnations),
+            is_closed: AtomicBool::new(false),
+            // A new hasher differs from all before, also in other processes.
+            start: (RandomState::new().hash_one(dir) as u32).max(1),
+            refusals: Mutex::default(),
+            met: Mutex::default(),
             cluster_state: None,
         })
     }
@@ -103,16 +98,13 @@ impl PeerStores {
     ///
     /// A list that has this node among its peers is another node's, and is made anew. By its starts this node would
     /// take itself for an older copy.
-    pub(crate) fn with_cluster_state(mut self, cluster_state: Option<Arc<ClusterState>>) -> Self {
-        let own = cluster_state.as_ref().map(|cluster_state| NodeId(cluster_state.setup.node_info.node));
-        if own.is_some_and(|own| self.incarnations.get_mut().knows_store_of(own)) {
+    pub(crate) fn with_cluster_state(mut self, cluster_state: Arc<ClusterState>) -> Self {
+        if self.incarnations.get_mut().knows_store_of(NodeId(cluster_state.setup.node_info.node)) {
             tracing::warn!("{FILE} is another node's, so it is made anew");
             (self.incarnations, self.is_older_copy, self.barred) = Default::default();
         }
-        cluster_state
-            .iter()
-            .for_each(|cluster_state| cluster_state.pins().is_older_copy = self.is_older_copy());
-        Self { cluster_state, ..self }
+        cluster_state.pins().is_older_copy = self.is_older_copy();
+        Self { cluster_state: Some(cluster_state), ..self }
     }
 
     /// Drops an earlier build's verdict that the directory `dir` is an older copy. Returns whether there was one.
@@ -123,7 +115,8 @@ impl PeerStores {
         let mut incarnations = Self::open(dir)?.incarnations.into_inner();
         let was_barred = incarnations.recheck();
         if was_barred {
-            save(dir, &incarnations.encode()).map_err(|error| format!("{FILE} can't be written: {error}"))?;
+            files::replace(dir, FILE, &incarnations.encode())
+                .map_err(|error| format!("{FILE} can't be written: {error}"))?;
         }
         Ok(was_barred)
     }
@@ -312,19 +305,10 @@ impl PeerStores {
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(io::Error::other("this node has stopped"));
         }
-        save(&self.dir, &next.encode())?;
+        files::replace(&self.dir, FILE, &next.encode())?;
         *incarnations = next;
         Ok(())
     }
-}
-
-fn save(dir: &Path, bytes: &[u8]) -> io::Result<()> {
-    let (new, path) = (dir.join(FILE_NEW), dir.join(FILE));
-    let mut file = File::create(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&new, &path)?;
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

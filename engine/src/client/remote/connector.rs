@@ -2,7 +2,7 @@
 
 use super::Remote;
 use super::identity::Expected;
-use super::link::{ConnectError, no_answer};
+use super::link::{ConnectError, Conversation, MISFIT, failure_at, no_answer};
 use crate::client::cluster::misfit;
 use crate::client::{Backend, Client};
 use crate::config::DriverKind;
@@ -64,13 +64,7 @@ impl Connector {
     /// # Errors
     /// The node can't be reached, or doesn't answer within `limit`.
     pub fn ask_status(&self, endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
-        let mut node = self.converse(endpoint, limit)?;
-        if node.hello.has_control_frames() {
-            return node.status_by_pages();
-        }
-        let told = node.ask(&Info::AskStatus)?;
-        let Info::Status(status) = told else { return Err(no_answer(endpoint)) };
-        Ok(status)
+        self.converse(endpoint, limit).and_then(Conversation::status).map_err(failure_at(endpoint))
     }
 
     /// Asks one node who is in its cluster and which shards there are. They come in pages, and `limit` holds for each.
@@ -78,13 +72,7 @@ impl Connector {
     /// # Errors
     /// As [`Connector::ask_status`].
     pub fn ask_map(&self, endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
-        let mut node = self.converse(endpoint, limit)?;
-        if node.hello.has_control_frames() {
-            return node.map_by_pages();
-        }
-        let told = node.ask(&Info::AskMap { known: 0 })?;
-        let Info::Map(map) = told else { return Err(no_answer(endpoint)) };
-        Ok(map)
+        self.converse(endpoint, limit).and_then(Conversation::map).map_err(failure_at(endpoint))
     }
 
     /// Asks one node how its TLS stands; `None` if it has none.
@@ -147,7 +135,7 @@ impl Connector {
     /// # Errors
     /// As [`Connector::ask_status`].
     pub fn ask_release(&self, endpoint: &str, limit: Duration) -> Result<ClusterVersion, ConnectError> {
-        Ok(self.converse(endpoint, limit)?.hello.release())
+        Ok(self.converse(endpoint, limit).map_err(failure_at(endpoint))?.hello.release())
     }
 
     /// Asks one node which driver it runs on. A node of an older build doesn't say.
@@ -179,14 +167,10 @@ impl Connector {
     /// # Errors
     /// The node can't be reached, doesn't answer within `limit`, or refuses; the text says why.
     pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
-        match self
-            .converse(endpoint, limit)
-            .and_then(|mut asked| asked.ask(&Info::ForgetStore { node: node.0 }))
-            .map_err(|error| error.reason())?
-        {
+        match self.converse(endpoint, limit)?.ask(&Info::ForgetStore { node: node.0 })? {
             Info::Forgotten { refusal } if refusal.is_empty() => Ok(()),
             Info::Forgotten { refusal } => Err(refusal),
-            _ => Err(no_answer(endpoint).reason()),
+            _ => Err(MISFIT.into()),
         }
     }
 
@@ -198,7 +182,7 @@ impl Connector {
     pub fn ask_cluster(&self, endpoint: &str, limit: Duration) -> Result<ClusterStatus, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Status, limit)? {
             MetaReply::Status(status) => Ok(status),
-            _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
+            _ => Err(unanswered(no_answer(endpoint))),
         }
     }
 
@@ -209,7 +193,7 @@ impl Connector {
     pub fn ask_stuck_orders(&self, endpoint: &str, limit: Duration) -> Result<Vec<StuckOrder>, ClusterError> {
         match self.ask_meta(endpoint, &MetaRequest::Stuck, limit)? {
             MetaReply::Stuck(orders) => Ok(orders),
-            _ => Err(ClusterError::Unanswered(no_answer(endpoint).reason())),
+            _ => Err(unanswered(no_answer(endpoint))),
         }
     }
 
@@ -220,8 +204,8 @@ impl Connector {
         meta_request: &MetaRequest,
         limit: Duration,
     ) -> Result<MetaReply, ClusterError> {
-        let reply = self.ask_node(endpoint, ControlRequest::Meta(meta_request.clone()), limit);
-        match reply.map_err(|error| ClusterError::Unanswered(error.reason()))?? {
+        let request = ControlRequest::Meta(meta_request.clone());
+        match self.ask_node(endpoint, request, limit).map_err(unanswered)?? {
             ControlReply::Meta(reply) => Ok(reply),
             _ => Err(misfit()),
         }
@@ -235,8 +219,7 @@ impl Connector {
         step: CheckStep,
         limit: Duration,
     ) -> Result<CheckReply, ClusterError> {
-        let reply = self.ask_node(endpoint, ControlRequest::Check(id, step), limit);
-        match reply.map_err(|error| ClusterError::Unanswered(error.reason()))?? {
+        match self.ask_node(endpoint, ControlRequest::Check(id, step), limit).map_err(unanswered)?? {
             ControlReply::Check(reply) => Ok(reply),
             _ => Err(misfit()),
         }
@@ -279,8 +262,7 @@ impl Connector {
         tune: Tune,
         limit: Duration,
     ) -> Result<Vec<SettingStatus>, ClusterError> {
-        let reply = self.ask_node(endpoint, ControlRequest::Tune(tune), limit);
-        settings_in(reply.map_err(|error| ClusterError::Unanswered(error.reason()))?)
+        settings_in(self.ask_node(endpoint, ControlRequest::Tune(tune), limit).map_err(unanswered)?)
     }
 }
 
@@ -298,4 +280,8 @@ fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingS
         Err(ControlError::Unsupported) => Err(ClusterError::Refused(TOO_OLD.into())),
         Err(error) => Err(error.into()),
     }
+}
+
+pub(super) fn unanswered(error: ConnectError) -> ClusterError {
+    ClusterError::Unanswered(error.reason())
 }

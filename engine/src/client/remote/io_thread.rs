@@ -97,20 +97,17 @@ pub(super) struct IoThread {
 impl IoThread {
     /// Runs until the client is dropped.
     pub(super) fn run(inner: Arc<Inner>) {
-        let buffer = vec![0; BUFFER_BYTES];
-        let (candidates, identify_at) = (inner.connector.origin().is_none().then(Vec::new), Nanos::MAX);
-        let (lines, dialed) = (Vec::new(), channel());
         let mut io_thread = Self {
-            inner,
-            lines,
-            dialed,
-            candidates,
-            identify_at,
+            lines: Vec::new(),
+            dialed: channel(),
+            candidates: inner.connector.origin().is_none().then(Vec::new),
+            identify_at: Nanos::MAX,
             hear_all_until: Nanos::MAX,
             members: Vec::new(),
             send_at: 0,
             refresh_at: 0,
-            buffer,
+            buffer: vec![0; BUFFER_BYTES],
+            inner,
         };
         while !io_thread.inner.table.lock().closed {
             let now = clock::now();

@@ -122,25 +122,19 @@ impl Connector {
         request: ControlRequest,
         limit: Duration,
     ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
-        self.converse(endpoint, limit)?.request(request)
+        self.converse(endpoint, limit).and_then(|node| node.request(request)).map_err(failure_at(endpoint))
     }
 
     /// Opens a connection for questions to one node. Each answer may keep the caller waiting for `limit`.
-    pub(super) fn converse<'a>(
-        &self,
-        endpoint: &'a str,
-        limit: Duration,
-    ) -> Result<Conversation<'a>, ConnectError> {
-        let fail = |reason: String| failure(endpoint, reason);
-        let (channel, hello) = self.dial(endpoint, 0, false).map_err(fail)?;
-        self.recognise(&hello, false).map_err(fail)?;
-        Conversation::over(channel, hello, endpoint, limit)
+    pub(super) fn converse(&self, endpoint: &str, limit: Duration) -> Result<Conversation, String> {
+        let (channel, hello) = self.dial(endpoint, 0, false)?;
+        self.recognise(&hello, false)?;
+        Conversation::over(channel, hello, limit).map_err(|error| error.to_string())
     }
 }
 
 /// A connection of its own to one node, on the caller's thread.
-pub(super) struct Conversation<'a> {
-    endpoint: &'a str,
+pub(super) struct Conversation {
     limit: Duration,
     pub(super) hello: Hello,
     socket: TcpStream,
@@ -151,25 +145,19 @@ pub(super) struct Conversation<'a> {
     frames: Vec<Frame>,
 }
 
-impl<'a> Conversation<'a> {
-    pub(super) fn over(
-        channel: Channel,
-        hello: Hello,
-        endpoint: &'a str,
-        limit: Duration,
-    ) -> Result<Self, ConnectError> {
-        let io = |error: io::Error| failure(endpoint, error);
-        let (socket, cipher) = channel.hand_over().map_err(io)?;
-        socket.set_read_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
-        socket.set_write_timeout(Some(limit.max(LIMIT_MIN))).map_err(io)?;
+impl Conversation {
+    pub(super) fn over(channel: Channel, hello: Hello, limit: Duration) -> io::Result<Self> {
+        let (socket, cipher) = channel.hand_over()?;
+        socket.set_read_timeout(Some(limit.max(LIMIT_MIN)))?;
+        socket.set_write_timeout(Some(limit.max(LIMIT_MIN)))?;
         let (reader, buffer, frames) = (FrameReader::new(cipher.clone()), vec![0; BUFFER_BYTES], Vec::new());
-        Ok(Self { endpoint, limit, hello, socket, cipher, reader, buffer, frames })
+        Ok(Self { limit, hello, socket, cipher, reader, buffer, frames })
     }
 
     pub(super) fn request(
         mut self,
         request: ControlRequest,
-    ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
+    ) -> Result<Result<ControlReply, ControlError>, String> {
         let remaining_ns = self.limit.as_nanos().try_into().unwrap_or(u64::MAX);
         if !request.fits(self.hello.protocol_max) {
             return Ok(Err(ControlError::Unsupported));
@@ -178,7 +166,7 @@ impl<'a> Conversation<'a> {
         if self.hello.has_control_frames() {
             self.send(message.encode())?;
             let ControlMessage::Reply(_, reply) = self.receive_control()? else {
-                return Err(no_answer(self.endpoint));
+                return Err(MISFIT.into());
             };
             return Ok(reply);
         }
@@ -194,58 +182,62 @@ impl<'a> Conversation<'a> {
         {
             return Ok(v5::decode_reply(&request, &answer));
         }
-        Err(no_answer(self.endpoint))
+        Err(MISFIT.into())
     }
 
-    fn send(&self, frame: Option<Vec<u8>>) -> Result<(), ConnectError> {
-        let frame = frame.ok_or_else(|| failure(self.endpoint, "the request is too long"))?;
+    fn send(&self, frame: Option<Vec<u8>>) -> Result<(), String> {
+        let frame = frame.ok_or("the request is too long")?;
         let (mut left, mut socket) = (&frame[..], &self.socket);
         while !left.is_empty() {
             let (taken, bytes) = match &self.cipher {
-                Some(cipher) => cipher.seal([left].into_iter()).map_err(|why| failure(self.endpoint, why))?,
+                Some(cipher) => cipher.seal([left].into_iter())?,
                 None => (left.len(), Bytes::copy_from_slice(left)),
             };
-            socket.write_all(&bytes).map_err(|error| failure(self.endpoint, error))?;
+            socket.write_all(&bytes).map_err(|error| error.to_string())?;
             left = &left[taken..];
         }
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<Frame, ConnectError> {
+    fn receive(&mut self) -> Result<Frame, String> {
         while self.frames.is_empty() {
             let read = self.reader.read(&self.socket, &mut self.buffer, &mut self.frames);
-            if read.map_err(|error| failure(self.endpoint, error))? == 0 {
-                return Err(failure(self.endpoint, format!("no answer within {:?}", self.limit)));
+            if read.map_err(|error| error.to_string())? == 0 {
+                return Err(format!("no answer within {:?}", self.limit));
             }
         }
         Ok(self.frames.remove(0))
     }
 
-    pub(super) fn ask(&mut self, question: &Info) -> Result<Info, ConnectError> {
+    pub(super) fn ask(&mut self, question: &Info) -> Result<Info, String> {
         self.send(codec::encode_info(question))?;
-        let Frame::Info(info) = self.receive()? else { return Err(no_answer(self.endpoint)) };
+        let Frame::Info(info) = self.receive()? else { return Err(MISFIT.into()) };
         Ok(info)
     }
 
-    fn receive_control(&mut self) -> Result<ControlMessage, ConnectError> {
-        let Frame::Control(message, _) = self.receive()? else { return Err(no_answer(self.endpoint)) };
+    fn receive_control(&mut self) -> Result<ControlMessage, String> {
+        let Frame::Control(message, _) = self.receive()? else { return Err(MISFIT.into()) };
         Ok(*message)
     }
 
-    fn receive_listing(&mut self) -> Result<Listing, ConnectError> {
+    fn receive_listing(&mut self) -> Result<Listing, String> {
         let ControlMessage::Listing(listing) = self.receive_control()? else {
-            return Err(no_answer(self.endpoint));
+            return Err(MISFIT.into());
         };
         Ok(listing)
     }
 
-    /// The node's status, from its pages.
-    pub(super) fn status_by_pages(&mut self) -> Result<NodeStatus, ConnectError> {
+    /// The node's status, from its pages. An older node sends it in one frame.
+    pub(super) fn status(mut self) -> Result<NodeStatus, String> {
+        if !self.hello.has_control_frames() {
+            let Info::Status(status) = self.ask(&Info::AskStatus)? else { return Err(MISFIT.into()) };
+            return Ok(status);
+        }
         self.send(Lookup::Status.encode())?;
         let mut shards = Vec::new();
         loop {
             let Listing::Status { mut page, is_last } = self.receive_listing()? else {
-                return Err(no_answer(self.endpoint));
+                return Err(MISFIT.into());
             };
             shards.append(&mut page.shards);
             if is_last {
@@ -254,29 +246,33 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// The node's whole map, from its pages.
-    pub(super) fn map_by_pages(&mut self) -> Result<MapInfo, ConnectError> {
+    /// The node's whole map, from its pages. An older node sends it in one frame.
+    pub(super) fn map(mut self) -> Result<MapInfo, String> {
+        if !self.hello.has_control_frames() {
+            let Info::Map(map) = self.ask(&Info::AskMap { known: 0 })? else { return Err(MISFIT.into()) };
+            return Ok(map);
+        }
         let mut pages = MapPages::default();
         while let Some(key) = pages.next_key() {
             self.send(Lookup::ranges_from(&key).encode())?;
-            let Listing::Ranges(page) = self.receive_listing()? else { return Err(no_answer(self.endpoint)) };
-            pages.add(&page).map_err(|why| failure(self.endpoint, why))?;
+            let Listing::Ranges(page) = self.receive_listing()? else { return Err(MISFIT.into()) };
+            pages.add(&page)?;
         }
         let (descriptors, leaders): (Vec<_>, _) = pages.shards.into_iter().unzip();
         let shards = descriptors.iter().map(|shard| shard.encode().to_vec()).collect();
         // This comes last, because the node tells each change of its members from then on.
         self.send(Lookup::Members.encode())?;
-        let Listing::Members(members) = self.receive_listing()? else { return Err(no_answer(self.endpoint)) };
+        let Listing::Members(members) = self.receive_listing()? else { return Err(MISFIT.into()) };
         let (nodes, addresses) = members.nodes.into_iter().unzip();
         let (version, replication) = (MapInfo::version_of(descriptors.iter()), members.replication);
         Ok(MapInfo { nodes, addresses, version, replication, shards, leaders })
     }
 }
 
-fn failure(endpoint: &str, reason: impl ToString) -> ConnectError {
-    ConnectError::NoNode(vec![(endpoint.to_owned(), reason.to_string())])
+pub(super) fn failure_at(endpoint: &str) -> impl Fn(String) -> ConnectError {
+    move |reason| ConnectError::NoNode(vec![(endpoint.to_owned(), reason)])
 }
 
 pub(super) fn no_answer(endpoint: &str) -> ConnectError {
-    failure(endpoint, MISFIT)
+    failure_at(endpoint)(MISFIT.into())
 }

@@ -36,7 +36,7 @@ impl Connector {
         } else if hello.recovered_at == own.recovered_at {
             return Some((hello.node, own));
         }
-        let node = Conversation::over(channel, hello, address, ASK_LIMIT).ok()?;
+        let node = Conversation::over(channel, hello, ASK_LIMIT).ok()?;
         match node.request(ControlRequest::Losses(own.into())) {
             Ok(Ok(ControlReply::Losses(losses))) => Some((hello.node, *losses)),
             _ => None,

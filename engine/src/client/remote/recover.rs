@@ -1,5 +1,6 @@
 //! The operator's side of a recovery: it asks each survivor what `placement/recovery.rs` says.
 
+use super::connector::unanswered;
 use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::Duration;
@@ -130,7 +131,7 @@ impl<'a> Run<'a> {
             match node_at(address) {
                 Ok(node) if options.lost.contains(&node) => return Err(runs(node, address)),
                 Ok(node) => drop(run.survivors.insert(node, address.into())),
-                Err(error) => failure = error.reason(),
+                Err(reason) => failure = reason,
             }
         }
         let surveys = run.survey_all(None)?;
@@ -142,11 +143,8 @@ impl<'a> Run<'a> {
             return Err(runs(*node, address));
         }
         let plan = run.recoverer.assess(&surveys).map_err(refused)?;
-        match options
-            .found_empty
-            .iter()
-            .find(|key| !plan.is_begun && plan.missing.iter().all(|it| it.start != **key))
-        {
+        let is_missing = |key: &[u8]| plan.missing.iter().any(|range| range.start == key);
+        match options.found_empty.iter().find(|key| !plan.is_begun && !is_missing(key)) {
             Some(key) => Err(refused(format!(
                 "no range that nobody has begins at \"{}\"; the plan lists them",
                 escape(key)
@@ -203,7 +201,7 @@ impl<'a> Run<'a> {
         let began = clock::now();
         while Duration::from_nanos(clock::now() - began) < ASK_LIMIT {
             let reply = self.connector.ask_node(address, ControlRequest::Recover(request.clone()), ASK_LIMIT);
-            match reply.map_err(|error| ClusterError::Unanswered(error.reason()))? {
+            match reply.map_err(unanswered)? {
                 Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(ASK_AGAIN_AFTER),
                 Ok(ControlReply::Recover(reply)) => return Ok(reply),
                 Ok(_) => return Err(misfit()),

@@ -240,8 +240,7 @@ impl Table {
     pub(super) fn down(&mut self, at: usize, reason: String) -> Vec<Done> {
         self.links.down(at, reason);
         self.maybe_ask_for_page();
-        let gone: Vec<_> = self.of(|place| place == Place::Queued(at) || place == Place::Sent(at));
-        gone.into_iter().filter_map(|id| self.lose(id, at)).collect()
+        self.on_link(at).into_iter().filter_map(|id| self.lose(id, at)).collect()
     }
 
     /// The node there stops. It has answered all requests that it took in, and refused the rest. So the rest go to
@@ -249,7 +248,7 @@ impl Table {
     fn stops(&mut self, at: usize) {
         self.links[at].given_up = Some("the node stops");
         self.links[at].queue.clear();
-        for id in self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)) {
+        for id in self.on_link(at) {
             let pending = self.requests.get_mut(id).expect("listed right above");
             (pending.place, pending.avoid) = (Place::Parked, Some(at));
             self.has_parked = true;
@@ -266,15 +265,16 @@ impl Table {
         None
     }
 
-    fn of(&self, is_there: impl Fn(Place) -> bool) -> Vec<u64> {
-        self.requests.ids_of(|pending| is_there(pending.place))
+    /// The requests that are queued for a link, or were sent on it.
+    fn on_link(&self, at: usize) -> Vec<u64> {
+        self.requests.ids_of(|pending| pending.place == Place::Queued(at) || pending.place == Place::Sent(at))
     }
 
     fn route_parked(&mut self) {
         if !std::mem::take(&mut self.has_parked) {
             return;
         }
-        for id in self.of(|place| place == Place::Parked) {
+        for id in self.requests.ids_of(|pending| pending.place == Place::Parked) {
             self.route(id);
         }
     }
@@ -400,7 +400,7 @@ impl Table {
                 continue;
             }
             self.links[at].queue.clear();
-            for id in self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)) {
+            for id in self.on_link(at) {
                 let pending = self.requests.get_mut(id).expect("listed right above");
                 if pending.place == Place::Queued(at) || !pending.call.changes_something() {
                     (pending.place, pending.avoid) = (Place::Parked, Some(at));
@@ -461,7 +461,7 @@ impl Table {
     pub(super) fn on_members(&mut self, members: Members) {
         self.links.on_members(members);
         for at in self.links.spare() {
-            if self.of(|place| place == Place::Queued(at) || place == Place::Sent(at)).is_empty() {
+            if self.on_link(at).is_empty() {
                 self.links[at].given_up = Some("the node has left the cluster");
             }
         }

@@ -3,7 +3,8 @@
 
 use crate::client::Client;
 use crate::client::bounds::successor;
-use crate::client::scan::{Collected, Pages, ScanOptions};
+use crate::client::call::{Waiting, complete};
+use crate::client::scan::{Pages, ScanOptions};
 use crate::error::ReadError;
 use bytes::Bytes;
 use floe_core::error::read_failure;
@@ -110,7 +111,7 @@ impl Snapshot {
     /// # Errors
     /// See [`ReadError`].
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        self.collected(options).all().await
+        self.pages_by_deadline(options).all(Waiting::Async).await
     }
 
     /// [`Snapshot::scan`] on this thread.
@@ -118,7 +119,7 @@ impl Snapshot {
     /// # Errors
     /// See [`ReadError`].
     pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        self.collected(options).all_blocking()
+        complete(self.pages_by_deadline(options).all(Waiting::Blocking))
     }
 
     /// Reads a range in pages of up to 1 MiB. They never go on in another state: [`ReadError::SnapshotGone`] stays.
@@ -126,10 +127,8 @@ impl Snapshot {
         self.client.pages(options).within(self.views.clone())
     }
 
-    fn collected(&self, options: ScanOptions) -> Collected {
-        Collected::of(
-            Pages::new(&self.client, options, Some(self.client.deadline())).within(self.views.clone()),
-        )
+    fn pages_by_deadline(&self, options: ScanOptions) -> Pages {
+        Pages::new(&self.client, options, Some(self.client.deadline())).within(self.views.clone())
     }
 }
 

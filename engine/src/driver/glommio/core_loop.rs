@@ -32,8 +32,7 @@ pub(super) struct CoreLoop {
     // The first field is dropped first: callers that wait are answered.
     host: CoreHost,
     inbox: Rc<Inbox>,
-    /// `None` once it is cancelled, at the end.
-    ticker: Option<Task<()>>,
+    ticker: Task<()>,
     files: Rc<Files>,
     links: Links<Connection>,
 }
@@ -46,7 +45,7 @@ impl CoreLoop {
         let files = Files::new(setup.data_dir.clone(), setup.me.core).await?;
         Ok(Self {
             inbox,
-            ticker: Some(ticker),
+            ticker,
             files: Rc::new(files),
             links: Links::new(setup.send_queue_bytes_max),
             host: CoreHost::new(setup, background),
@@ -127,9 +126,7 @@ impl CoreLoop {
         self.host.close();
         self.links.clear();
         self.files.close().await;
-        if let Some(ticker) = self.ticker.take() {
-            ticker.cancel().await;
-        }
+        self.ticker.cancel().await;
         // Cancelled tasks let go of their sockets when they are next scheduled.
         sleep(MOMENT).await;
     }

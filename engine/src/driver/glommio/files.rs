@@ -1,7 +1,7 @@
 //! Writes of the log: O_DIRECT and O_DSYNC through the ring, several in flight; and the files kept open for them.
 
 use super::super::background::{FULL_PAUSE, NameChange, disk_error, make_dirs};
-use super::super::direct::{self, PROBE_LEN, Verdict};
+use super::super::direct::{self, OPEN_MAX, PROBE_LEN, STUCK_MAX, Verdict};
 use crate::open_files;
 use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions};
@@ -12,12 +12,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-
-/// Open files that are kept: the newest, since full segments aren't written to any more. A file that is no longer kept
-/// stays open until its last write ends.
-const OPEN_MAX: usize = 8;
-/// A write fails after more short writes in a row than this, none of which completes a block.
-const STUCK_MAX: usize = 8;
 
 /// The files of one core.
 pub(super) struct Files {
@@ -80,16 +74,7 @@ impl Files {
 
     /// Follows a rename that has been done.
     pub(super) fn on_name_change(&self, change: NameChange) {
-        let mut open = self.open.borrow_mut();
-        match change {
-            NameChange::None => {}
-            NameChange::Renamed { from, to } => {
-                open.remove(&to);
-                if let Some(file) = open.remove(&from) {
-                    open.insert(to, file);
-                }
-            }
-        }
+        change.apply(&mut self.open.borrow_mut());
     }
 
     /// Closes what is kept open.

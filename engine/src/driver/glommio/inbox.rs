@@ -10,7 +10,7 @@ use std::task::Waker;
 pub(super) struct Inbox {
     inputs: RefCell<Vec<Input>>,
     ended: RefCell<Vec<EndedConnection>>,
-    waker: RefCell<Option<Waker>>,
+    waker: Cell<Option<Waker>>,
     /// Whether the core's loop took anything since the ticker last looked.
     pub(super) active: Cell<bool>,
 }
@@ -24,12 +24,12 @@ pub(super) struct EndedConnection {
 impl Inbox {
     pub(super) fn push(&self, input: Input) {
         self.inputs.borrow_mut().push(input);
-        self.wake();
+        wake(&self.waker);
     }
 
     pub(super) fn push_ended(&self, ended: EndedConnection) {
         self.ended.borrow_mut().push(ended);
-        self.wake();
+        wake(&self.waker);
     }
 
     /// Moves everything that waits to the end of `inputs`.
@@ -47,13 +47,13 @@ impl Inbox {
 
     /// The core's loop sleeps: the next push wakes it.
     pub(super) fn sleep(&self, waker: &Waker) {
-        *self.waker.borrow_mut() = Some(waker.clone());
+        self.waker.set(Some(waker.clone()));
     }
+}
 
-    fn wake(&self) {
-        let waker = self.waker.borrow_mut().take();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+/// Wakes the task that has left its waker in this cell, if one has.
+pub(super) fn wake(waker: &Cell<Option<Waker>>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
     }
 }

@@ -7,7 +7,7 @@
 use super::super::assembler::Assembler;
 use super::super::links::{self, ConnectionId, Opened};
 use super::super::send_queue::SendQueue;
-use super::inbox::{EndedConnection, Inbox};
+use super::inbox::{EndedConnection, Inbox, wake};
 use crate::session::frames::FrameError;
 use ::glommio::net::TcpStream;
 use ::glommio::{Task, spawn_local};
@@ -18,7 +18,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -41,9 +41,9 @@ struct Link {
     inbox: Rc<Inbox>,
     ended: Cell<bool>,
     queue: RefCell<SendQueue>,
-    writer: RefCell<Option<Waker>>,
+    writer: Cell<Option<Waker>>,
     inbound_bytes: Cell<usize>,
-    reader: RefCell<Option<Waker>>,
+    reader: Cell<Option<Waker>>,
 }
 
 impl Connection {
@@ -59,9 +59,9 @@ impl Connection {
             inbox,
             ended: Cell::new(false),
             queue: RefCell::new(queue),
-            writer: RefCell::new(None),
+            writer: Cell::new(None),
             inbound_bytes: Cell::new(0),
-            reader: RefCell::new(None),
+            reader: Cell::new(None),
         });
         let tasks = [spawn_local(read(Rc::clone(&link), assembler)), spawn_local(write(Rc::clone(&link)))];
         Ok(Self { link, _tasks: tasks })
@@ -106,21 +106,10 @@ impl Drop for Connection {
     }
 }
 
-fn wake(waker: &RefCell<Option<Waker>>) {
-    let waker = waker.borrow_mut().take();
-    if let Some(waker) = waker {
-        waker.wake();
-    }
-}
-
 impl Link {
-    fn socket(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
-
     fn end(&self, reason: String) {
         if !self.ended.replace(true) {
-            sys::shutdown(self.socket());
+            sys::shutdown(self.socket.as_fd());
             self.inbox.push_ended(EndedConnection { id: self.id, reason });
             wake(&self.writer);
             wake(&self.reader);
@@ -132,7 +121,7 @@ impl Link {
         let mut queue = self.queue.borrow_mut();
         while !queue.is_empty() {
             let parts: Vec<Bytes> = queue.lend(sys::PARTS_MAX).collect();
-            let result = sys::send_parts(self.socket(), parts.iter());
+            let result = sys::send_parts(self.socket.as_fd(), parts.iter());
             queue.on_sent(*result.as_ref().unwrap_or(&0));
             if result? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -143,39 +132,20 @@ impl Link {
 
     /// Waits until the socket takes bytes again, and sends some of `part`.
     async fn send_first(&self, part: &Bytes) -> io::Result<usize> {
-        poll_fn(|context| {
-            let mut stream = self.stream.borrow_mut();
-            Pin::new(&mut *stream).poll_write(context, part)
-        })
-        .await
+        poll_fn(|context| Pin::new(&mut *self.stream.borrow_mut()).poll_write(context, part)).await
     }
 
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        poll_fn(|context| {
-            let mut stream = self.stream.borrow_mut();
-            Pin::new(&mut *stream).poll_read(context, buffer)
-        })
-        .await
+        poll_fn(|context| Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer)).await
     }
 
-    /// Waits until the core's loop has taken enough of what came in.
-    async fn room(&self) {
+    /// Waits until `is_due` holds or the connection has ended. The task leaves its waker in `waker` meanwhile.
+    async fn until(&self, waker: &Cell<Option<Waker>>, is_due: impl Fn() -> bool) {
         poll_fn(|context| {
-            if self.inbound_bytes.get() < INBOUND_BYTES_MAX || self.ended.get() {
+            if is_due() || self.ended.get() {
                 return Poll::Ready(());
             }
-            *self.reader.borrow_mut() = Some(context.waker().clone());
-            Poll::Pending
-        })
-        .await;
-    }
-
-    async fn queue_filled(&self) {
-        poll_fn(|context| {
-            if !self.queue.borrow().is_empty() || self.ended.get() {
-                return Poll::Ready(());
-            }
-            *self.writer.borrow_mut() = Some(context.waker().clone());
+            waker.set(Some(context.waker().clone()));
             Poll::Pending
         })
         .await;
@@ -184,7 +154,7 @@ impl Link {
 
 async fn write(link: Rc<Link>) {
     while !link.ended.get() {
-        link.queue_filled().await;
+        link.until(&link.writer, || !link.queue.borrow().is_empty()).await;
         let result = match link.send_now() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let first = link.queue.borrow_mut().lend(1).next();
@@ -213,7 +183,8 @@ enum ReadError {
 
 async fn read(link: Rc<Link>, mut assembler: Assembler) {
     loop {
-        link.room().await;
+        // Waits until the core's loop has taken enough of what came in.
+        link.until(&link.reader, || link.inbound_bytes.get() < INBOUND_BYTES_MAX).await;
         let result = read_some(&link, &mut assembler).await;
         if link.ended.get() {
             return;

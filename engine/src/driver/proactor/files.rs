@@ -4,7 +4,7 @@
 //! succeeds. To the core it looks like a slow write.
 
 use super::super::background::{Background, FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
-use super::super::direct;
+use super::super::direct::{self, OPEN_MAX, STUCK_MAX};
 use super::{Proactor, Work};
 use crate::open_files;
 use floe_os::clock;
@@ -19,15 +19,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Open files that are kept: the newest, since full segments aren't written to any more. A file that is no longer kept
-/// stays open until its last write ends.
-const OPEN_MAX: usize = 8;
 /// Buffers kept for the next writes: fresh ones cost a page fault per block.
 const SPARE_MAX: usize = 8;
 /// Bigger buffers are not kept.
 const SPARE_BYTES_MAX: usize = 1 << 20;
-/// A write fails after more short writes in a row than this, none of which completes a block.
-const STUCK_MAX: usize = 8;
 
 /// A write in flight.
 pub(in super::super) struct DiskWrite {
@@ -54,6 +49,7 @@ impl DiskWrite {
 }
 
 /// The files of one core.
+#[derive(Default)]
 pub(super) struct Files {
     root: PathBuf,
     open: BTreeMap<DiskPath, Arc<File>>,
@@ -75,16 +71,7 @@ impl Files {
         let path = direct::probe_path(&root, core);
         let direct = direct::probe(&path)?.is_direct();
         direct::conclude(&root, &path, direct)?;
-        Ok(Self {
-            root,
-            open: BTreeMap::new(),
-            spare: Vec::new(),
-            writing: 0,
-            waiting: Vec::new(),
-            again_at: 0,
-            said_full: false,
-            direct,
-        })
+        Ok(Self { root, direct, ..Self::default() })
     }
 
     /// Starts a disk call: a direct write at the proactor, and any other call on a background thread.
@@ -212,15 +199,7 @@ impl Files {
 
     /// Follows a rename that has been done.
     pub(super) fn on_name_change(&mut self, change: NameChange) {
-        match change {
-            NameChange::None => {}
-            NameChange::Renamed { from, to } => {
-                self.open.remove(&to);
-                if let Some(file) = self.open.remove(&from) {
-                    self.open.insert(to, file);
-                }
-            }
-        }
+        change.apply(&mut self.open);
     }
 
     /// Writes in flight.

@@ -66,7 +66,7 @@ impl LogDisk {
             }
         }
         while let Some(done) = self.background.take_done() {
-            self.files.on_name_change(done.change);
+            done.change.into_iter().for_each(|change| self.files.on_name_change(change));
             results.push((done.op, done.result));
         }
         Ok(results)

@@ -49,7 +49,7 @@ impl Gateway {
     /// Answers a client's question that isn't to reach the placement driver. `sender` is the node that its certificate
     /// names.
     pub(super) fn intercept(&self, meta_request: &MetaRequest, sender: Option<NodeId>) -> Option<MetaResult> {
-        let cluster_state = self.shared.cluster_state.as_ref()?;
+        let cluster_state = &self.shared.cluster_state;
         match meta_request {
             MetaRequest::Swap(node_infos, copy) => {
                 // A node that was drained may hear so, but isn't believed any more.
@@ -71,7 +71,7 @@ impl Gateway {
 
     /// Takes the list of a member or an administrator, and tells anybody this node's.
     pub(super) fn compare_losses(&self, losses: Losses, permit: Option<&Permit>) -> Losses {
-        let Some(cluster_state) = &self.shared.cluster_state else { return Losses::default() };
+        let cluster_state = &self.shared.cluster_state;
         let is_member = |node| !cluster_state.is_gone(node);
         if permit.is_none_or(|permit| permit.node().is_some_and(is_member) || permit.check_admin().is_ok()) {
             cluster_state.hear_losses(losses);
@@ -87,14 +87,10 @@ impl Gateway {
     /// Frees a node's number in the registry, if there is one. Waits until the node has left the meta shard, too.
     /// While the meta shard is away, the number is freed in this node's copy alone.
     pub(super) fn free_number(&self, node: NodeId) -> Result<(), String> {
-        let Some(cluster_state) = self
-            .shared
-            .cluster_state
-            .as_ref()
-            .filter(|cluster_state| cluster_state.record_of(node).is_some())
-        else {
+        let cluster_state = &self.shared.cluster_state;
+        if cluster_state.record_of(node).is_none() {
             return Ok(());
-        };
+        }
         let deadline = clock::now() + EVICT_LIMIT_NS;
         loop {
             let (slot, evict) = (Slot::new(), MetaRequest::ChangeAt(None, Change::Evict(node.0)));
@@ -121,21 +117,17 @@ impl Gateway {
 
     /// The members that this node isn't connected to, and for how long.
     pub(super) fn absent(&self) -> Vec<(u64, Duration)> {
-        let absent = self.shared.cluster_state.iter().flat_map(|state| state.pins().absent.clone());
-        absent
-            .map(|(node, since)| (node.0, Duration::from_nanos(clock::now().saturating_sub(since))))
-            .collect()
+        let away = |since| Duration::from_nanos(clock::now().saturating_sub(since));
+        self.shared.cluster_state.pins().absent.iter().map(|(node, &since)| (node.0, away(since))).collect()
     }
 
     /// Why the registry gives this node no replicas.
     pub(super) fn cluster_notice(&self) -> Option<Notice> {
-        let (cluster_state, node) = (self.shared.cluster_state.as_ref()?, self.node.0);
+        let (cluster_state, node) = (&self.shared.cluster_state, self.node.0);
         let is_newcomer = !cluster_state.setup.founding.members.contains(&self.node)
             && self.metrics.iter().all(|core| core.leaders.lock().is_empty());
-        let text = match (
-            cluster_state.record_of(self.node)?.standing,
-            cluster_state.registry()?.policy.balance,
-        ) {
+        let standing = cluster_state.record_of(self.node)?.standing;
+        let text = match (standing, cluster_state.registry()?.policy.balance) {
             (MemberState::Gone, _) => {
                 format!("node {node} was drained and is no member any more: stop it for good")
             }

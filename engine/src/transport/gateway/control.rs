@@ -3,6 +3,7 @@
 use super::requests::REMAINING_MAX_NS;
 use super::{Permit, Visit};
 use crate::dispatch::RequestSink;
+use crate::tls::TlsStatus;
 use floe_core::op::{Lane, Op};
 use floe_core::placement::{Change, MetaRequest};
 use floe_core::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
@@ -59,16 +60,13 @@ impl Visit {
             return done(Err(ControlError::Denied(reason)));
         }
         if let ControlRequest::Meta(MetaRequest::Change(Change::Join(..))) = request
-            && let Some(Err(why)) =
-                gateway.shared.cluster_state.as_ref().map(|it| it.check_takes(self.release))
+            && let Err(why) = gateway.shared.cluster_state.check_takes(self.release)
         {
             return done(Err(ControlError::Refused(why)));
         }
         let reply = match request {
             ControlRequest::Notice => Ok(ControlReply::Notice(gateway.notice())),
-            ControlRequest::Tls => {
-                Ok(ControlReply::Tls(gateway.tls_status().map(|status| status.into_info())))
-            }
+            ControlRequest::Tls => Ok(ControlReply::Tls(gateway.tls_status().map(TlsStatus::into_info))),
             ControlRequest::Driver => Ok(ControlReply::Driver(gateway.shared.driver)),
             ControlRequest::Checkpoints => {
                 Ok(ControlReply::Checkpoints(gateway.shared.cells.views.checkpoints.held(clock::now())))
@@ -79,13 +77,10 @@ impl Visit {
                 keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
                 Ok(ControlReply::LockedKeys(keys))
             }
-            ControlRequest::Recover(request) => match &gateway.shared.cluster_state {
-                Some(state) => state
-                    .serve_recovery(request, gateway.shared.cores)
-                    .map(ControlReply::Recover)
-                    .map_err(ControlError::Refused),
-                None => Err(ControlError::NoMetaShard),
-            },
+            ControlRequest::Recover(request) => {
+                let reply = gateway.shared.cluster_state.serve_recovery(request, gateway.shared.cores);
+                reply.map(ControlReply::Recover).map_err(ControlError::Refused)
+            }
             ControlRequest::Losses(losses) => {
                 Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
             }

@@ -2,6 +2,7 @@
 //! (`control/listing.rs`). Older ones get it whole, as long as it fits into a frame.
 
 use super::{Gateway, Visit};
+use crate::dispatch::RequestSink;
 use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info, MapInfo, NodeStatus, ReplicaStatus, encode_info};
 use floe_core::protocol::control::listing::{LEADERS_MAX, Listing, Lookup, Members, PAGE_BYTES, Page};
 use floe_shard::{Descriptor, KeyRange, ShardId};
@@ -47,9 +48,7 @@ impl Visit {
 
 impl Gateway {
     pub(super) fn members(&self) -> Members {
-        let Some(cluster_state) = &self.shared.cluster_state else {
-            return Members { replication: 1, ..Members::default() };
-        };
+        let cluster_state = &self.shared.cluster_state;
         let registry = cluster_state.registry();
         Members {
             version: registry.as_ref().map_or(0, |registry| registry.version),
@@ -83,7 +82,7 @@ impl Gateway {
 
     /// The reply to [`Lookup::Ranges`].
     fn ranges(&self, within: &KeyRange, from: Option<Vec<u8>>) -> Page {
-        let (map, mut room) = (self.shared.cells.routing_table.map(), PAGE_BYTES);
+        let (map, mut room) = (self.routing_table().map(), PAGE_BYTES);
         let first = from.map_or_else(|| map.last_below(&within.end), |key| map.locate(&key));
         let Some(first) = first else { return Page::default() };
         let above = KeyRange { start: first.range.start.clone(), end: within.end.clone() };
@@ -98,7 +97,7 @@ impl Gateway {
 
     /// The reply to [`Lookup::Leaders`].
     fn leaders(&self, shards: &[(u64, u64)]) -> Listing {
-        let (map, mut room) = (self.shared.cells.routing_table.map(), PAGE_BYTES);
+        let (map, mut room) = (self.routing_table().map(), PAGE_BYTES);
         let newer = |&(shard, epoch): &(u64, u64)| {
             map.get(ShardId(shard))
                 .or_else(|| map.successor(ShardId(shard)))
@@ -113,20 +112,13 @@ impl Gateway {
     /// Whether the whole map fits into a frame. O(what fits).
     pub(super) fn map_fits_a_frame(&self) -> bool {
         let take = |room: usize, shard: &Descriptor| room.checked_sub(shard.encode().len() + ENTRY_BYTES);
-        self.shared
-            .cells
-            .routing_table
-            .map()
-            .iter()
-            .try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take)
-            .is_some()
+        self.routing_table().map().iter().try_fold(FRAME_BYTES_MAX - MEMBERS_BYTES_MAX, take).is_some()
     }
 
     /// The reply to [`Info::AskMap`]. If the map has outgrown a frame, a client that has a `known` one is left with
     /// that: this node reroutes its gets and batches. Any other client gets `None`.
     pub(super) fn map_frame(&self, known: u64) -> Option<Vec<u8>> {
-        let (map, Members { nodes, replication, .. }) =
-            (self.shared.cells.routing_table.map(), self.members());
+        let (map, Members { nodes, replication, .. }) = (self.routing_table().map(), self.members());
         let (nodes, addresses) = nodes.into_iter().unzip();
         let version = MapInfo::version_of(map.iter());
         let mut info = MapInfo { nodes, addresses, version, replication, ..MapInfo::default() };

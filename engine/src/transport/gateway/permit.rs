@@ -14,6 +14,8 @@
 //! | join, swap of registries | a node's certificate, which is good for nothing else here |
 //! | anything else | `admin` on all keys |
 
+use super::Gateway;
+use crate::dispatch::RequestSink;
 use crate::tls::{Holder, Right, Role};
 use bytes::Bytes;
 use floe_core::key_text::escape;
@@ -24,7 +26,7 @@ use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::command::{Batch, EffectView};
 use floe_shard::request::{Query, Refusal};
 use floe_shard::transaction::{Part, Span};
-use floe_shard::{CommandHead, KeyRange, LeaderRequest, NodeId, ShardId, with_batch};
+use floe_shard::{CommandHead, KeyRange, LeaderRequest, NodeId, Route, ShardId, with_batch};
 
 /// Bytes of a key that a refusal quotes.
 const QUOTED_BYTES_MAX: usize = 64;
@@ -60,18 +62,13 @@ impl Permit {
         if let Holder::Node(node) = self.holder { Some(node) } else { None }
     }
 
-    /// Says what is missing for an op. With `takes_batches` the keys of commands can be read.
-    pub(super) fn check(
-        &self,
-        request: &Op,
-        routing_table: &RoutingTable,
-        takes_batches: bool,
-    ) -> Result<(), Refusal> {
+    /// Says what is missing for an op.
+    pub(super) fn check(&self, request: &Op, gateway: &Gateway) -> Result<(), Refusal> {
+        let table = gateway.routing_table();
         let checked = match request {
-            Op::Query { route, .. } => self.check_range(
-                Right::Read,
-                &self.range_of((route.shard, route.range_epoch), Right::Read, routing_table)?,
-            ),
+            Op::Query { route, .. } => {
+                self.check_range(Right::Read, &self.range_of(*route, Right::Read, table)?)
+            }
             Op::Read { query: Query::Get { key }, .. } => self.check_key(Right::Read, key),
             Op::Read { query: Query::Scan { start, end, view: Some(_), .. }, .. }
                 if start == end && !end.is_empty() =>
@@ -83,7 +80,7 @@ impl Permit {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
             }
             Op::Write { shard, command } => {
-                return self.check_write(*shard, command, routing_table, takes_batches);
+                return self.check_write(*shard, command, table, gateway.takes_batches);
             }
             Op::Transact(transact) => self.check_batch_across(&transact.batch),
             Op::Snapshot { spans, backup: None } => {
@@ -110,44 +107,41 @@ impl Permit {
         &self,
         request: PlainRequest,
         payload: &[u8],
-        routing_table: &RoutingTable,
-        takes_batches: bool,
+        gateway: &Gateway,
     ) -> Result<(), Refusal> {
         match request {
             PlainRequest::Get { .. } => self.check_key(Right::Read, payload).map_err(denied),
-            PlainRequest::Write { shard } => self.check_write(shard, payload, routing_table, takes_batches),
+            PlainRequest::Write { shard } => {
+                self.check_write(shard, payload, gateway.routing_table(), gateway.takes_batches)
+            }
         }
     }
 
+    /// With `takes_batches` the keys of commands can be read.
     fn check_write(
         &self,
         shard: ShardId,
         command: &[u8],
-        routing_table: &RoutingTable,
+        table: &RoutingTable,
         takes_batches: bool,
     ) -> Result<(), Refusal> {
         if self.role.allows(Right::Write, &KeyRange::all()) {
             return Ok(());
         }
-        let route = (shard, CommandHead::split(command).map_or(0, |(head, _)| head.range_epoch));
-        let of_batch =
-            |payload| with_batch(payload, |batch| self.check_batch(batch, route, routing_table)).ok();
+        let range_epoch = CommandHead::split(command).map_or(0, |(head, _)| head.range_epoch);
+        let route = Route { shard, range_epoch };
+        let of_batch = |payload| with_batch(payload, |batch| self.check_batch(batch, route, table)).ok();
         let payload = CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
         payload.and_then(of_batch).unwrap_or_else(|| {
-            self.check_range(Right::Write, &self.range_of(route, Right::Write, routing_table)?)
-                .map_err(denied)
+            self.check_range(Right::Write, &self.range_of(route, Right::Write, table)?).map_err(denied)
         })
     }
 
     /// A range that has all keys that a request with this route can touch. The shard refuses an older range epoch.
     /// Under one that isn't known here it may have grown by a merge, so the client has to ask again.
-    fn range_of(
-        &self,
-        (shard, range_epoch): (ShardId, u64),
-        right: Right,
-        routing_table: &RoutingTable,
-    ) -> Result<KeyRange, Refusal> {
-        let map = routing_table.map();
+    fn range_of(&self, route: Route, right: Right, table: &RoutingTable) -> Result<KeyRange, Refusal> {
+        let Route { shard, range_epoch } = route;
+        let map = table.map();
         match map.get(shard).or_else(|| map.successor(shard)) {
             // The keys that the client means may have gone to another shard, which its role covers.
             Some(known) if known.epoch.range > range_epoch && !self.role.allows(right, &known.range) => {
@@ -156,7 +150,7 @@ impl Permit {
             Some(known) if known.epoch.range >= range_epoch => Ok(known.range.clone()),
             _ if self.role.allows(right, &KeyRange::all()) => Ok(KeyRange::all()),
             _ => {
-                routing_table.doubt();
+                table.doubt();
                 Err(Refusal::NotLeader { leader: None })
             }
         }
@@ -207,12 +201,7 @@ impl Permit {
         }
     }
 
-    fn check_batch(
-        &self,
-        batch: &Batch<'_>,
-        route: (ShardId, u64),
-        routing_table: &RoutingTable,
-    ) -> Result<(), Refusal> {
+    fn check_batch(&self, batch: &Batch<'_>, route: Route, table: &RoutingTable) -> Result<(), Refusal> {
         batch.keys_read().try_for_each(|key| self.check_key(Right::Write, key)).map_err(denied)?;
         batch.command.effects.iter().try_for_each(|effect| match effect {
             EffectView::Put { key, .. } | EffectView::Delete { key } => {
@@ -220,7 +209,7 @@ impl Permit {
             }
             EffectView::DeleteRange { start, end } => {
                 let end = if end.is_empty() {
-                    self.range_of(route, Right::Write, routing_table)?.end
+                    self.range_of(route, Right::Write, table)?.end
                 } else {
                     Bytes::copy_from_slice(end)
                 };

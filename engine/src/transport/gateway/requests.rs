@@ -183,8 +183,7 @@ impl Visit {
             refuse_step(payload)?;
         }
         if let Some(permit) = &self.permit {
-            let Gateway { shared, takes_batches, .. } = &*self.gateway;
-            permit.check_plain(request, payload, shared.routing_table(), *takes_batches)?;
+            permit.check_plain(request, payload, &self.gateway)?;
         }
         self.check_rows()
     }
@@ -210,7 +209,7 @@ impl Visit {
             _ => {}
         }
         if let Some(permit) = &self.permit {
-            permit.check(&request, self.gateway.routing_table(), self.gateway.takes_batches)?;
+            permit.check(&request, &self.gateway)?;
         }
         if matches!(request, Op::TransferLeadership { .. } | Op::ChangeMembers { .. }) {
             self.gateway.routing_table().check_shard(request.shard())?;
@@ -239,12 +238,8 @@ impl RequestSink for Gateway {
 pub(super) fn unmended(answer: Reply, follows: Follows, gateway: &Weak<Gateway>) -> Reply {
     const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
     const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, or use a release with protocol 6";
-    let has_merges = || {
-        gateway
-            .upgrade()
-            .and_then(|it| it.shared.cluster_state.as_ref()?.registry())
-            .is_some_and(|it| it.has_merges)
-    };
+    let registry = || gateway.upgrade()?.shared.cluster_state.registry();
+    let has_merges = || registry().is_some_and(|it| it.has_merges);
     Reply::Refused(match answer {
         Reply::Refused(
             Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. } | Refusal::SpansShards { .. },
